@@ -7,35 +7,46 @@ use std::ffi::OsString;
 /// that command's help.
 const PAGES: [(&str, &str); 17] = [
     ("application", include_str!("../../docs/start/application.md")),
-    ("by-hand", include_str!("../../docs/install/manual.md")),
+    ("authentication", include_str!("../../docs/guides/authentication.md")),
     ("compose", include_str!("../../docs/guides/compose.md")),
     ("consistency", include_str!("../../docs/troubleshooting/consistency.md")),
     ("disk", include_str!("../../docs/troubleshooting/disk.md")),
+    ("dns", include_str!("../../docs/concepts/service-discovery.md")),
     ("install", include_str!("../../docs/install/README.md")),
+    ("isolation", include_str!("../../docs/guides/isolation.md")),
     ("kubernetes", include_str!("../../docs/guides/kubernetes.md")),
+    ("manual-install", include_str!("../../docs/install/manual.md")),
+    ("migration", include_str!("../../docs/install/migration.md")),
     ("monitoring", include_str!("../../docs/guides/monitoring.md")),
-    ("moving", include_str!("../../docs/install/migration.md")),
-    ("names", include_str!("../../docs/concepts/service-discovery.md")),
     ("overlayd", include_str!("../../docs/guides/overlay.md")),
     ("problems", include_str!("../../docs/troubleshooting/problems.md")),
     ("recovery", include_str!("../../docs/guides/recovery.md")),
     ("security", include_str!("../../docs/concepts/security.md")),
-    ("separation", include_str!("../../docs/guides/isolation.md")),
     ("troubleshooting", include_str!("../../docs/troubleshooting/network.md")),
-    ("users", include_str!("../../docs/guides/authentication.md")),
+];
+
+/// The names of topics in releases up to 0.3.0, each with its current name.
+const ALIASES: [(&str, &str); 5] = [
+    ("by-hand", "manual-install"),
+    ("moving", "migration"),
+    ("names", "dns"),
+    ("separation", "isolation"),
+    ("users", "authentication"),
 ];
 
 /// Returns the page if the command line is `cli help TOPIC`.
 pub(crate) fn page(words: &[OsString]) -> Option<&'static str> {
     let [_, help, topic] = words else { return None };
-    PAGES.into_iter().find(|(name, _)| help == "help" && topic == name).map(|(_, page)| page)
+    let topic = topic.to_str()?;
+    let topic = ALIASES.into_iter().find(|(alias, _)| topic == *alias).map_or(topic, |(_, name)| name);
+    PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name).map(|(_, page)| page)
 }
 
-/// Returns the topic names on two lines, for `cli --help`.
+/// Returns the topic names on three lines, for `cli --help`.
 pub(crate) fn topics() -> String {
     PAGES
         .map(|(name, _)| name)
-        .chunks(PAGES.len().div_ceil(2))
+        .chunks(PAGES.len().div_ceil(3))
         .map(|line| line.join(", "))
         .collect::<Vec<_>>()
         .join(",\n  ")
@@ -55,5 +66,14 @@ mod tests {
             assert!(Cli::command().find_subcommand(name).is_none(), "{name}");
         }
         assert_eq!(page(&["cli", "get", "disk"].map(OsString::from)), None);
+    }
+
+    #[test]
+    fn every_released_topic_has_a_page() {
+        let released = "application by-hand compose consistency disk install kubernetes monitoring moving names \
+                        overlayd problems recovery security separation troubleshooting users";
+        for topic in released.split(' ') {
+            assert!(page(&["cli", "help", topic].map(OsString::from)).is_some(), "{topic}");
+        }
     }
 }

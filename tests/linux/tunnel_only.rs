@@ -74,7 +74,7 @@ impl Fixture {
     fn boot(&self) {
         sh(&self.hosts, 1, self.flush);
         let overlayd = programs::ours("overlayd").unwrap();
-        self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-filter-only", &self.saved_subnet_flag()]);
+        self.hosts.exec(1, &[overlayd.to_str().unwrap(), "-firewall-only", &self.saved_subnet_flag()]);
     }
 
     /// Returns the number of chains that end in a drop rule.

@@ -177,7 +177,7 @@ fn containers_survive_a_restore_certificate_renewal_and_an_upgrade() -> Result<(
 
         site.run(NEW_BINARIES)?.ok()?;
         let [upgrade, up] = block("docs/guides/upgrading.md#upgrading", 0)?.commands()?;
-        let upgraded = site.run_interrupted(&format!("{upgrade} --programs new"))?;
+        let upgraded = site.run_interrupted(&format!("{upgrade} --binaries new"))?;
         expect_stdout(&upgraded, "the store's keys are saved in web1:/var/backups/weft-")?;
         expect_stdout(&machines[0].run("cat /proc/$(pidof store)/exe | tail -c 1 | od -A n -t x1")?, "0a")?;
         site.run_confirmed(&format!("new/{up}"))?.ok()?;
@@ -203,9 +203,9 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         // A host is lost and replaced. It later returns, still trusting only the old CA.
         machines.swap_remove(2).power_off()?;
         site.run(NEW_BINARIES)?.ok()?;
-        let refused = site.run_confirmed("cli cluster upgrade --programs new")?;
+        let refused = site.run_confirmed("cli cluster upgrade --binaries new")?;
         ensure!(refused.exits(3)?.contains("the store may stop if another one fails"), "{refused}");
-        let upgraded = site.run_confirmed("cli cluster upgrade --programs $PROGRAMS")?;
+        let upgraded = site.run_confirmed("cli cluster upgrade --binaries $PROGRAMS")?;
         ensure!(upgraded.code == Some(1), "{upgraded}");
         expect_stdout(&upgraded, "not reached: web3")?;
         // The replacement is refused while the store has no quorum.

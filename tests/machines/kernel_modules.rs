@@ -155,7 +155,7 @@ logs() { wait_for "'$1' in the log" $TIMEOUT grep -q "$1" /log; }
 peer_route() { ip -n b route show 10.50.1.0/24 dev flannel.1; }
 launch() { # STORE
     : >/log
-    ip netns exec b overlayd -etcd-endpoints=http://$1:2379 -saved-subnet-file=/kept/subnet.env -public-ip=10.99.0.3 -names >>/log 2>&1 &
+    ip netns exec b overlayd -etcd-endpoints=http://$1:2379 -saved-subnet-file=/kept/subnet.env -public-ip=10.99.0.3 -dns >>/log 2>&1 &
     b=$!
 }
 boot() {

@@ -268,9 +268,9 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     std::fs::write(&resolv_conf, format!("nameserver {ROUTER}\n"))?;
     let flags = [
         format!("-containers-file={}", list.display()),
-        format!("-names-resolv-conf={}", resolv_conf.display()),
+        format!("-dns-resolv-conf={}", resolv_conf.display()),
     ];
-    let nodes = [overlay.node(0, &["-names", &flags[0], &flags[1]])?, overlay.node(1, &[])?];
+    let nodes = [overlay.node(0, &["-dns", &flags[0], &flags[1]])?, overlay.node(1, &[])?];
     nodes[0].host.ns.ip("link del docker0")?;
     let pod = Pod::new(overlay.file("flannel"), nodes[0].host)?;
     let mut watch = Command::new(programs::ours("cli")?);

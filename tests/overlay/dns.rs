@@ -38,9 +38,9 @@ impl<'f> DnsHost<'f> {
             ["list", "resolv", "saved"].map(|name| overlay.file(&format!("{name}-{host}.env")));
         fs::write(&resolv_conf, format!("nameserver {ROUTER}\nsearch corp.example\n"))?;
         let flags = [
-            "-names".to_owned(),
+            "-dns".to_owned(),
             format!("-containers-file={}", list.display()),
-            format!("-names-resolv-conf={}", resolv_conf.display()),
+            format!("-dns-resolv-conf={}", resolv_conf.display()),
             format!("-saved-subnet-file={}", saved.display()),
         ];
         let mut list = Writer::new(&list)?;
@@ -432,17 +432,17 @@ fn daemon_that_cannot_start_leaves_the_port_to_the_fallback_dns_server() -> Resu
     a.wait_for("db", &[a.address(2)])?;
     for (wrong, word) in [("-etcd-cafile=/missing.pem", "/missing.pem"), ("-ip-masq=perhaps", "perhaps")] {
         a.node.stop()?;
-        let failed = a.node.start_with(&["-names", wrong]).expect_err("the flag is wrong");
+        let failed = a.node.start_with(&["-dns", wrong]).expect_err("the flag is wrong");
         ensure!(format!("{failed:#}").contains(word), "{failed:#}");
 
         let mut fallback = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
-        fallback.args(["-names", "-names-only"]).env("FLANNELD_IP_MASQ", "perhaps");
+        fallback.args(["-dns", "-dns-only"]).env("FLANNELD_IP_MASQ", "perhaps");
         fallback.arg("-subnet-file").arg(overlay.file(&format!("{}/subnet.env", HOSTS[A])));
         fallback.arg("-containers-file").arg(overlay.file(&format!("list-{A}.env")));
-        let mut fallback = Process::spawn("names-only", fallback, &overlay.file("names-only.log"))?;
+        let mut fallback = Process::spawn("dns-only", fallback, &overlay.file("dns-only.log"))?;
         a.wait_for("db", &[a.address(2)])?;
         fallback.kill9()?;
-        a.node.start_with(&["-names"])?;
+        a.node.start_with(&["-dns"])?;
     }
     Ok(())
 }

@@ -100,7 +100,7 @@ fn restart_without_the_fast_path_detaches_its_programs() -> Result<()> {
     let port = testbed.containers[A].port();
     count_forwarded(host)?;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    for flags in [&["-datapath=rust", "-datapath-shortcut=false"], KERNEL] {
+    for flags in [&["-datapath=rust", "-datapath-fast-path=false"], KERNEL] {
         for device in [&port, "eth0"] {
             ensure!(has_programs(host, device)?, "{device} has no fast path program");
         }

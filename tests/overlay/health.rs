@@ -363,7 +363,7 @@ fn missing_container_list_shows_in_the_log_the_metrics_and_the_strict_exit_code(
     let out = health_outside(&fabric, &["--strict", "--prefix", "/typo"])?;
     ensure!(out.exits(1)?.contains("[config-invalid] there is no network config"), "{out}");
     let list = format!("-containers-file={}", overlay.file("missing.json").display());
-    let mut node = overlay.node(0, &["-names", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
+    let mut node = overlay.node(0, &["-dns", &list, "-healthz-ip=127.0.0.1", "-healthz-port=8089"])?;
     node.process()?.wait_for_log("[names-no-list] ", TIMEOUT)?;
     wait_for("the problem", SOON, || {
         ensure!(metric(&node.host.ns, r#"overlayd_problems{code="names-no-list",severity="error"}"#)? == 1);

@@ -95,7 +95,7 @@ impl<'f> Fixture<'f> {
             let list = format!("-containers-file={}", file.display());
             let node = testbed
                 .overlay
-                .node(host, &["-names", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
+                .node(host, &["-dns", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
             testbed.containers[host].push(node.container("first")?);
             testbed.nodes.push(node);
             (0..2 - host).try_for_each(|_| testbed.add(host))?;

@@ -710,7 +710,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let wait_for_fault = |pair: &ContainerPair<'_>, hosts: &str| {
         let cut = [(A, B), (B, A)].map(|(from, to)| {
             format!(
-                "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });
@@ -726,7 +726,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     wait_for_fault(&pair, "<both>")?;
 
     pair.nodes[1].stop()?;
-    pair.nodes[1].start_with(&["-datapath=rust", "-datapath-shortcut=false"])?;
+    pair.nodes[1].start_with(&["-datapath=rust", "-datapath-fast-path=false"])?;
     pair.wait_complete()?;
     // The other host's working fast path is still tested.
     wait_for("probes on the fast path", SOON, || {

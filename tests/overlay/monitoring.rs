@@ -106,7 +106,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
         format!("-containers-file={}", file("list.json")),
     ];
     let mut flags: Vec<&str> = flags.iter().map(String::as_str).collect();
-    flags.extend(["-healthz-port=2382", "-names", "-names-upstream=192.168.31.1"]);
+    flags.extend(["-healthz-port=2382", "-dns", "-dns-upstream=192.168.31.1"]);
     let mut overlay = Overlay::with_store(&fabric, store)?;
     let mut nodes = [overlay.node(0, &flags)?, overlay.node(1, &flags)?];
     let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];

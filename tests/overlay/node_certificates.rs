@@ -38,9 +38,9 @@ fn flags(certs: &Path, name: &str) -> [String; 7] {
         format!("-etcd-cafile={certs}/ca.pem"),
         format!("-etcd-certfile={certs}/{name}.pem"),
         format!("-etcd-keyfile={certs}/{name}-key.pem"),
-        "-names".to_owned(),
+        "-dns".to_owned(),
         format!("-containers-file={certs}/list.json"),
-        "-names-resolv-conf=/dev/null".to_owned(),
+        "-dns-resolv-conf=/dev/null".to_owned(),
     ]
 }
 

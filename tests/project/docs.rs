@@ -107,6 +107,10 @@ fn no_link_is_broken() -> Result<()> {
             let target = if file.is_empty() { page.clone() } else { target_of(&page, file) };
             let why = if !root().join(&target).exists() {
                 "there is no such file"
+            } else if page.starts_with("docs")
+                && !(target.starts_with("docs") && root().join(&target).is_file())
+            {
+                "the built book has only the files below docs; cite a source file by its path in backticks"
             } else if !anchor.is_empty() && !anchors(&read(&target)?).contains(anchor) {
                 "the page has no such heading"
             } else {
@@ -116,6 +120,28 @@ fn no_link_is_broken() -> Result<()> {
         }
     }
     ensure!(dead.is_empty(), "dead links:\n{}", dead.join("\n"));
+    Ok(())
+}
+
+/// The pages cite source files by their paths, because the built book cannot link to them.
+#[test]
+fn cited_source_paths_exist() -> Result<()> {
+    const FOLDERS: [&str; 8] =
+        [".ci/", "bench/", "cli/", "overlay/", "packaging/", "pki/", "store/", "tests/"];
+    let is_path = |code: &&str| {
+        FOLDERS.iter().any(|folder| code.starts_with(folder))
+            && code.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter))
+    };
+    let mut missing = Vec::new();
+    for page in pages()? {
+        for (number, line) in prose(&read(&page)?) {
+            let paths = line.split('`').skip(1).step_by(2).filter(is_path);
+            for path in paths.filter(|path| !root().join(path).exists()) {
+                missing.push(format!("{}:{number}: {path}", page.display()));
+            }
+        }
+    }
+    ensure!(missing.is_empty(), "these files do not exist:\n{}", missing.join("\n"));
     Ok(())
 }
 

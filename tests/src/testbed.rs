@@ -27,7 +27,7 @@ pub const K: usize = 2;
 pub const RUST: &[&str] = &["-datapath=rust"];
 /// The flags for the Rust data path, with the fast path also enabled for published ports and external
 /// traffic.
-pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-shortcut-outside"];
+pub const RUST_OUTSIDE: &[&str] = &["-datapath=rust", "-datapath-fast-path-external"];
 /// The flags for the kernel data path.
 pub const KERNEL: &[&str] = &["-datapath=kernel"];
 /// The flags for the user-space data path, which overlayd uses on kernels that are too old for our eBPF

@@ -368,9 +368,9 @@ mod tests {
     async fn reboot_waits_for_list_and_store_then_keeps_saved_records() {
         let directory = tempfile::tempdir().unwrap();
         let missing = |name: &str| directory.path().join(name).display().to_string();
-        let files = ["subnet-file", "containers-file", "names-resolv-conf"];
+        let files = ["subnet-file", "containers-file", "dns-resolv-conf"];
         let mut args = files.map(|flag| format!("-{flag}={}", missing(flag))).to_vec();
-        args.push("-names".to_owned());
+        args.push("-dns".to_owned());
         let Ok(Command::Run(config)) = parse(&args, &|_| None) else { panic!("{args:?}") };
         let before = watch::Sender::new(Table::default());
         let saver = Saver::new(config.persistent_file("names.json"), before.subscribe());

@@ -40,6 +40,21 @@ impl Flag {
     pub fn variable(&self, prefix: &str) -> String {
         format!("{prefix}_{}", self.name.to_uppercase().replace('-', "_"))
     }
+
+    /// Returns the flag's environment variable and then those of its aliases, in order of precedence.
+    pub fn variables(&self, prefix: &str, aliases: &[Alias]) -> Vec<String> {
+        let own_aliases = aliases.iter().filter(|alias| alias.flag == self.name).map(|alias| alias.name);
+        let names = std::iter::once(self.name).chain(own_aliases);
+        names.map(|name| Self { name, ..*self }.variable(prefix)).collect()
+    }
+}
+
+/// Another name for a flag, which is accepted on the command line and as an environment variable.
+#[derive(Debug, Clone, Copy)]
+pub struct Alias {
+    pub name: &'static str,
+    /// The name of the flag that the alias sets.
+    pub flag: &'static str,
 }
 
 /// Where a value came from.
@@ -150,6 +165,21 @@ pub fn parse(
     args: &[String],
     env: &dyn Fn(&str) -> Option<String>,
 ) -> Result<Parsed, FlagError> {
+    parse_with_aliases(flags, &[], env_prefix, args, env)
+}
+
+/// Parses `args` as [`parse`] does, and also accepts `aliases`. The result has every value under the name of
+/// its flag.
+///
+/// # Errors
+/// Returns the first error, with the spelling that the user wrote.
+pub fn parse_with_aliases(
+    flags: &[Flag],
+    aliases: &[Alias],
+    env_prefix: &str,
+    args: &[String],
+    env: &dyn Fn(&str) -> Option<String>,
+) -> Result<Parsed, FlagError> {
     let mut parsed =
         Parsed { defaults: flags.iter().map(|f| (f.name, f.default)).collect(), ..Parsed::default() };
     let mut words = args.iter();
@@ -172,7 +202,8 @@ pub fn parse(
             Some((name, value)) => (name, Some(value.to_owned())),
             None => (body, None),
         };
-        let Some(flag) = flags.iter().find(|flag| flag.name == name) else {
+        let flag_name = aliases.iter().find(|alias| alias.name == name).map_or(name, |alias| alias.flag);
+        let Some(flag) = flags.iter().find(|flag| flag.name == flag_name) else {
             return Err(if matches!(name, "h" | "help") {
                 FlagError::Help
             } else {
@@ -193,8 +224,10 @@ pub fn parse(
         }
         all.push(value);
     }
-    for flag in flags {
-        let variable = flag.variable(env_prefix);
+    let variables = flags.iter().flat_map(|flag| {
+        flag.variables(env_prefix, aliases).into_iter().map(move |variable| (flag, variable))
+    });
+    for (flag, variable) in variables {
         let Some(value) = env(&variable).filter(|value| !value.is_empty()) else { continue };
         if parsed.values.contains_key(flag.name) {
             parsed.shadowed.push(variable);

@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use crate::flags::{Flag, Kind};
+use crate::flags::{Alias, Flag, Kind};
 
 /// Lines are wrapped at this column.
 const WIDTH: usize = 100;
@@ -24,6 +24,8 @@ pub struct Help<'a> {
     /// Shell commands and comments, a line each. Do not indent continuation lines: help2man would take them for flags.
     pub examples: &'a [&'a str],
     pub flags: &'a [Flag],
+    /// Other names of the flags. They are listed after the flags.
+    pub aliases: &'a [Alias],
     /// Each flag is listed in the first group that matches it. Unmatched flags come last.
     pub groups: &'a [Group],
     /// Flags that are accepted and do nothing. Only their names are listed.
@@ -55,6 +57,12 @@ impl fmt::Display for Help<'_> {
             write_group(f, heading, &group)?;
         }
         write_group(f, if self.groups.is_empty() { "Flags" } else { "Other flags" }, &flags)?;
+        if !self.aliases.is_empty() {
+            writeln!(f, "\nAliases:")?;
+        }
+        for alias in self.aliases {
+            writeln!(f, "  --{}\n        same as --{}", alias.name, alias.flag)?;
+        }
         if !self.without_effect.is_empty() {
             writeln!(f, "\nAccepted without effect:")?;
             wrap(f, "  ", &self.without_effect.join(", "))?;
@@ -117,6 +125,7 @@ mod tests {
                 flag("name", Kind::Value, "n"),
                 flag("peer-old", Kind::Value, ""),
             ],
+            aliases: &[Alias { name: "verbose", flag: "debug" }],
             groups: &[("Member", &["name", "peer-*"]), ("Empty", &["peer-key"])],
             without_effect: &["peer-old", "older"],
         };
@@ -141,6 +150,10 @@ Member:
 Other flags:
   --debug
         Help.
+
+Aliases:
+  --verbose
+        same as --debug
 
 Accepted without effect:
   peer-old, older

@@ -49,6 +49,7 @@ pub fn usage() -> String {
         env_prefix: "ETCD",
         examples: EXAMPLES,
         flags: &table::flags(),
+        aliases: &[],
         groups: GROUPS,
         without_effect: &table::without_effect(),
     };

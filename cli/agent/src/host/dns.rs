@@ -11,7 +11,7 @@ use cli_common::{
 };
 use cli_install::cluster::{
     planning::{
-        dns::{CONTAINER_LIST_UNIT, DNS_VARIABLE, SERVICES, Scope, Work, warnings},
+        dns::{CONTAINER_LIST_UNIT, DNS_VARIABLE, DNS_VARIABLES, SERVICES, Scope, Work, warnings},
         dockerd,
         inspected::InspectedHost,
     },
@@ -42,8 +42,13 @@ fn server() -> Option<Ipv4Addr> {
 }
 
 async fn is_dns_enabled() -> bool {
-    let value = system::service_env_var("overlayd", DNS_VARIABLE).await;
-    value.is_some_and(|value| flags::parse_bool(&value) == Some(true))
+    for name in DNS_VARIABLES {
+        let value = system::service_env_var("overlayd", name).await;
+        if let Some(is_enabled) = value.as_deref().and_then(flags::parse_bool) {
+            return is_enabled;
+        }
+    }
+    false
 }
 
 pub(super) async fn inspect() -> DnsFacts {

@@ -222,7 +222,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
             let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
             format!(
-                "the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_SHORTCUT=false)",
+                "the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.join(" and ")
             )
         }

@@ -177,7 +177,7 @@ pub(crate) struct HostsArgs {
     pub(crate) list: PathBuf,
     /// Directory with the store, overlayd and cli binaries to install. Repeat it for each CPU architecture
     /// [default: this binary's directory]
-    #[arg(long = "programs", value_name = "DIR")]
+    #[arg(long, alias = "programs", value_name = "DIR")]
     pub(crate) binaries: Vec<PathBuf>,
     /// Ignore the problems that this check finds. Repeatable
     #[arg(long, value_name = "CHECK", value_parser = PossibleValuesParser::new(finding::NAMES))]
@@ -326,7 +326,7 @@ pub(crate) struct PackArgs {
     #[arg(long)]
     pub(crate) encrypt: bool,
     /// Directory with the store, overlayd and cli binaries to install [default: this binary's directory]
-    #[arg(long = "programs", value_name = "DIR")]
+    #[arg(long, alias = "programs", value_name = "DIR")]
     pub(crate) binaries: Option<PathBuf>,
     /// Output directory for the installer files
     #[arg(long, value_name = "DIR", default_value = ".")]

@@ -28,8 +28,8 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
-        fast_path: parsed.bool("datapath-shortcut"),
-        fast_path_external: parsed.bool("datapath-shortcut-outside"),
+        fast_path: parsed.bool("datapath-fast-path"),
+        fast_path_external: parsed.bool("datapath-fast-path-external"),
         obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
     })
 }

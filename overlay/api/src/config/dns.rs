@@ -20,7 +20,7 @@ pub struct DnsOptions {
 
 /// Parses the DNS options. Returns `None` without `-dns`.
 pub(super) fn options(parsed: &Parsed) -> Result<Option<DnsOptions>, UsageError> {
-    const UPSTREAM: &str = "names-upstream";
+    const UPSTREAM: &str = "dns-upstream";
     let server = |given: &str| {
         let server = given.parse().or_else(|_| given.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
         let server = server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified());
@@ -42,9 +42,9 @@ pub(super) fn options(parsed: &Parsed) -> Result<Option<DnsOptions>, UsageError>
             &format!("takes at most {MAX_SERVERS} name servers"),
         ));
     }
-    Ok(parsed.bool("names").then(|| DnsOptions {
+    Ok(parsed.bool("dns").then(|| DnsOptions {
         containers_file: text(parsed, "containers-file").into(),
-        resolv_conf: text(parsed, "names-resolv-conf").into(),
+        resolv_conf: text(parsed, "dns-resolv-conf").into(),
         upstream,
     }))
 }

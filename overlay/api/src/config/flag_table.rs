@@ -1,6 +1,6 @@
 //! The tables of flags: those that overlayd supports, and those of flanneld that it refuses.
 
-use weft_common::flags::{Flag, Kind, Parsed};
+use weft_common::flags::{Alias, Flag, Kind, Parsed};
 
 use super::Prefix;
 
@@ -148,7 +148,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         "minutes before expiry at which the lease is renewed (1 to 1439)",
     ),
     flag(
-        "names",
+        "dns",
         Kind::Bool,
         "false",
         "publish DNS records for this host's containers, and serve DNS on the subnet's first address",
@@ -160,19 +160,19 @@ pub(crate) const FLAGS: &[Flag] = &[
         "with -dns: the container list that `cli watch-containers` writes",
     ),
     flag(
-        "names-resolv-conf",
+        "dns-resolv-conf",
         Kind::Value,
         "/etc/resolv.conf",
         "with -dns: the resolv.conf file that lists the upstream DNS servers",
     ),
     flag(
-        "names-upstream",
+        "dns-upstream",
         Kind::List,
         "",
         "with -dns: upstream DNS server, such as 10.0.0.2 or 10.0.0.2:5353; overrides -dns-resolv-conf; repeatable",
     ),
     flag(
-        "names-only",
+        "dns-only",
         Kind::Bool,
         "false",
         "with -dns: only serve DNS from the saved records, as a fallback while the daemon is stopped",
@@ -210,13 +210,13 @@ pub(crate) const FLAGS: &[Flag] = &[
         "rust data path: accept packets only from known peers at their own underlay address",
     ),
     flag(
-        "datapath-shortcut",
+        "datapath-fast-path",
         Kind::Bool,
         "true",
         "rust data path: enable the eBPF fast path, on which established flows bypass the host's bridge, firewall and routing",
     ),
     flag(
-        "datapath-shortcut-outside",
+        "datapath-fast-path-external",
         Kind::Bool,
         "false",
         "rust data path: also use the fast path for published ports and external connections; firewall rules then see only one of their packets per second",
@@ -233,12 +233,23 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("log-format", Kind::Value, "text", "text or json"),
     flag("v", Kind::Value, "0", "flanneld's verbosity: 1 to 3 mean -log-level debug, more means trace"),
     flag(
-        "filter-only",
+        "firewall-only",
         Kind::Bool,
         "false",
         "restore the saved firewall rules of an encrypted network (see -saved-subnet-file) and exit; for use at boot",
     ),
     flag("version", Kind::Bool, "false", "print the version on standard error and exit"),
+];
+
+/// The names that these flags have in releases up to 0.3.0.
+pub(super) const ALIASES: &[Alias] = &[
+    Alias { name: "names", flag: "dns" },
+    Alias { name: "names-only", flag: "dns-only" },
+    Alias { name: "names-upstream", flag: "dns-upstream" },
+    Alias { name: "names-resolv-conf", flag: "dns-resolv-conf" },
+    Alias { name: "datapath-shortcut", flag: "datapath-fast-path" },
+    Alias { name: "datapath-shortcut-outside", flag: "datapath-fast-path-external" },
+    Alias { name: "filter-only", flag: "firewall-only" },
 ];
 
 /// The unsupported flags of flanneld, each with advice on what to use instead. Such a flag is accepted only

@@ -2,7 +2,7 @@
 
 use weft_common::help::{Group, Help};
 
-use super::{ENV_PREFIX, FLAGS};
+use super::{ALIASES, ENV_PREFIX, FLAGS};
 
 const EXAMPLES: &[&str] = &[
     "# With a store on this host, which has the network config",
@@ -16,9 +16,9 @@ const GROUPS: &[Group] = &[
     ("Store", &["etcd-*", "subnet-lease-renew-margin"]),
     ("Kubernetes", &["kube*", "net-config-path", "set-node-network-unavailable"]),
     ("Interface and addresses", &["iface*", "public-*"]),
-    ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "filter-only"]),
+    ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "firewall-only"]),
     ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
-    ("DNS", &["names*", "containers-file"]),
+    ("DNS", &["dns*", "containers-file"]),
     ("Data path", &["datapath*"]),
     ("Health and logging", &["healthz-*", "status-socket", "log-*", "v"]),
 ];
@@ -33,6 +33,7 @@ pub fn usage() -> String {
         env_prefix: ENV_PREFIX,
         examples: EXAMPLES,
         flags: FLAGS,
+        aliases: ALIASES,
         groups: GROUPS,
         without_effect: WITHOUT_EFFECT,
     };

@@ -50,9 +50,9 @@ pub(super) fn options(
         let given = flags.find(|flag| parsed.value(flag.name).is_some_and(|given| given != flag.default));
         return given.map_or(Ok(None), |flag| Err(UsageError::OnlyForKubernetes(flag.name)));
     }
-    if parsed.bool("names") {
+    if parsed.bool("dns") {
         let why = "DNS records are kept in the store, which -kube-subnet-mgr does not use; pods use the Kubernetes cluster DNS";
-        return Err(invalid_value("names", "true", why));
+        return Err(invalid_value("dns", "true", why));
     }
     let prefix = text(parsed, "kube-annotation-prefix");
     let prefix = Prefix::parse(prefix).map_err(|why| invalid_value("kube-annotation-prefix", prefix, why))?;

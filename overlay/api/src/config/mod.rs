@@ -24,7 +24,7 @@ pub use self::datapath::DatapathOptions;
 pub use self::dns::DEFAULT_CONTAINER_LIST;
 pub use self::dns::DnsOptions;
 pub(crate) use self::flag_table::FLAGS;
-use self::flag_table::{UNSUPPORTED, flag, has_no_effect};
+use self::flag_table::{ALIASES, UNSUPPORTED, flag, has_no_effect};
 pub use self::help::usage;
 pub use self::interface::InterfaceChoice;
 pub use self::interface::public_ip_flag;
@@ -46,15 +46,15 @@ pub(crate) const ENV_PREFIX: &str = "FLANNELD";
 /// The flags that run only one part of the daemon. Each is listed with the flags whose environment variables
 /// that mode reads.
 const PARTIAL_MODES: [(&str, &[&str]); 2] = [
-    ("filter-only", &["subnet-file", "saved-subnet-file"]),
+    ("firewall-only", &["subnet-file", "saved-subnet-file"]),
     (
-        "names-only",
+        "dns-only",
         &[
             "subnet-file",
             "saved-subnet-file",
-            "names",
-            "names-upstream",
-            "names-resolv-conf",
+            "dns",
+            "dns-upstream",
+            "dns-resolv-conf",
             "containers-file",
             "log-level",
             "log-format",
@@ -200,15 +200,15 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
         .collect();
     // The systemd units of the partial modes share the daemon's environment variables. An error in a variable
     // that they do not use must not leave the host without firewall rules or DNS.
-    let needs = flags::parse(&known, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
-        PARTIAL_MODES.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
-    });
-    let is_used = |variable: &str| {
-        needs.is_empty()
-            || known.iter().any(|flag| needs.contains(&flag.name) && flag.variable(ENV_PREFIX) == variable)
-    };
+    let needs = flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, &|_| None)
+        .map_or(&[][..], |given| {
+            PARTIAL_MODES.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
+        });
+    let needed_flags = known.iter().filter(|flag| needs.contains(&flag.name));
+    let used: Vec<String> = needed_flags.flat_map(|flag| flag.variables(ENV_PREFIX, ALIASES)).collect();
+    let is_used = |variable: &str| needs.is_empty() || used.iter().any(|name| name == variable);
     let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
-    let parsed = match flags::parse(&known, ENV_PREFIX, args, env) {
+    let parsed = match flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, env) {
         Err(FlagError::Help) => return Ok(Command::Help),
         other => other?,
     };
@@ -221,9 +221,9 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some(word) = parsed.rest().first() {
         return Err(UsageError::Argument(word.clone()));
     }
-    let command = if parsed.bool("filter-only") {
+    let command = if parsed.bool("firewall-only") {
         Command::FirewallOnly
-    } else if parsed.bool("names-only") {
+    } else if parsed.bool("dns-only") {
         Command::DnsOnly
     } else {
         Command::Run
@@ -440,7 +440,7 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 fn settings(parsed: &Parsed) -> String {
     let shown = FLAGS
         .iter()
-        .filter(|flag| !["etcd-password", "filter-only", "names-only", "version"].contains(&flag.name));
+        .filter(|flag| !["etcd-password", "firewall-only", "dns-only", "version"].contains(&flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),

@@ -247,3 +247,31 @@ fn each_network_has_a_saved_subnet_of_its_own_in_a_directory() {
     assert_eq!(saved(&format!("{directory} -subnet-file=/run/flannel/blue.env")), second);
     assert_eq!(saved("-saved-subnet-file=/a/subnet.env")[0], "/a/subnet.env");
 }
+
+#[test]
+fn released_spellings_set_the_renamed_flags() {
+    let defaults = config("", &[]).settings;
+    for (released, current, value) in [
+        ("names", "dns", "true"),
+        ("names-upstream", "dns-upstream", "10.0.0.2"),
+        ("names-resolv-conf", "dns-resolv-conf", "/dev/null"),
+        ("datapath-shortcut", "datapath-fast-path", "false"),
+        ("datapath-shortcut-outside", "datapath-fast-path-external", "true"),
+    ] {
+        let expected = config(&format!("-{current}={value}"), &[]).settings;
+        assert_ne!(expected, defaults, "{current}");
+        for name in [released, current] {
+            let variable = flag(name, Kind::Value, "", "").variable(ENV_PREFIX);
+            assert_eq!(config(&format!("-{name}={value}"), &[]).settings, expected);
+            assert_eq!(config("", &[(&variable, value)]).settings, expected);
+        }
+    }
+}
+
+#[test]
+fn flags_override_variables_and_variables_override_their_aliases() {
+    let env = [("FLANNELD_NAMES", "true"), ("FLANNELD_DNS", "false")];
+    assert!(config("", &env).dns.is_none());
+    assert!(config("-names", &env).dns.is_some());
+    assert!(config("-dns -names=false", &[]).dns.is_none());
+}

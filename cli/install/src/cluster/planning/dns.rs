@@ -16,8 +16,11 @@ use crate::cluster::protocol::{
     wire::Docker,
 };
 
-/// The variable that makes overlayd publish its host's containers and serve DNS.
+/// The variable that makes overlayd publish its host's containers and serve DNS, in the spelling that `cli cluster`
+/// writes. Hosts with release 0.3.0 or earlier know only this one.
 pub const DNS_VARIABLE: &str = "FLANNELD_NAMES";
+/// Both spellings of [`DNS_VARIABLE`], in the order in which overlayd consults them.
+pub const DNS_VARIABLES: [&str; 2] = ["FLANNELD_DNS", DNS_VARIABLE];
 /// The service that lists the host's containers for overlayd.
 pub const CONTAINER_LIST_UNIT: &str = "weft-containers";
 /// The systemd units for DNS and for the network `weft`.
@@ -122,7 +125,8 @@ fn is_supported(inspected: &InspectedHost) -> bool {
 
 /// Returns the value of [`DNS_VARIABLE`] in overlayd's settings, whether this command or the operator set it.
 fn dns_setting(inspected: &InspectedHost) -> Option<bool> {
-    flags::parse_bool(files::variable(inspected.facts.weft.file(files::OVERLAYD_ENV), DNS_VARIABLE)?)
+    let env_file = inspected.facts.weft.file(files::OVERLAYD_ENV);
+    DNS_VARIABLES.iter().find_map(|name| flags::parse_bool(files::variable(env_file, name)?))
 }
 
 fn should_serve_dns(inspected: &InspectedHost) -> bool {
@@ -173,7 +177,7 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     const CONSEQUENCE: &str = "so its containers cannot resolve containers on other hosts";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
-            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_NAMES_UPSTREAM in {}, and run `cli cluster up`",
+            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_DNS_UPSTREAM in {}, and run `cli cluster up`",
             dockerd::option_source(option),
             files::OVERLAYD_ENV
         ));
@@ -349,8 +353,10 @@ mod tests {
     #[test]
     fn host_with_dns_disabled_is_left_unchanged() {
         let mut inspected = host();
-        inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), format!("{DNS_VARIABLE}=false"));
-        assert!(!Work::new(&inspected, Scope::Everywhere).is_due() && warnings(&inspected).is_empty());
+        for env in ["FLANNELD_NAMES=false", "FLANNELD_DNS=false", "FLANNELD_DNS=false\nFLANNELD_NAMES=true"] {
+            inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), env.to_owned());
+            assert!(!Work::new(&inspected, Scope::Everywhere).is_due() && warnings(&inspected).is_empty());
+        }
     }
 
     #[test]
