@@ -62,7 +62,7 @@ pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
         if !fs::read_to_string(file).is_ok_and(|found| found == text) {
             let now = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));
             match &now {
-                None => eprintln!("{} was missing or changed: wrote it again", file.display()),
+                None => eprintln!("{} was missing or modified, and has been restored", file.display()),
                 Some(why) if now != failure => eprintln!("{why}"),
                 Some(_) => {}
             }
@@ -79,15 +79,15 @@ fn render_list(file: &Path, private_list: &Path) -> String {
 /// Creates the root-owned list `file`, the directory for overlayd's list `private_list`, and the plugin
 /// symlinks.
 fn install(user: &User, file: &Path, private_list: &Path) -> Result<()> {
-    let dir = private_list.parent().context("a directory")?;
+    let dir = private_list.parent().context("the path of overlayd's list has no parent directory")?;
     let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
     made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
         .with_context(|| format!("cannot create {} for {}", dir.display(), user.name))?;
     write(file, &render_list(file, private_list))
         .with_context(|| format!("cannot write {}", file.display()))?;
-    let program = env::current_exe().context("this program's path")?;
+    let program = env::current_exe().context("cannot determine the path of this binary")?;
     link_plugin(&PLUGIN_DIRS.map(Path::new), &program)?;
-    let lists = file.parent().context("a directory")?;
+    let lists = file.parent().context("the path of the CNI configuration list has no parent directory")?;
     grant_search_permission(lists, user.gid.as_raw())
         .with_context(|| format!("cannot give {} access to {}", user.name, lists.display()))
 }
@@ -107,6 +107,7 @@ fn private_list_path(base: &Path, file: &Path) -> Result<PathBuf> {
 /// list the directory.
 fn grant_search_permission(dir: &Path, group: u32) -> std::io::Result<()> {
     let mode = fs::metadata(dir)?.mode() & 0o7777;
+    // Leave the directory alone if its group has any permissions, or if other users can already search it.
     if mode & 0o071 != 0 {
         return Ok(());
     }
@@ -175,13 +176,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("net.d/10-weft.conflist");
         write(&file, "old").unwrap();
-        chown(&file, Some(65534), None).expect("to be root");
+        chown(&file, Some(65534), None).expect("this test must run as root");
         write(&file, "new").unwrap();
         assert_eq!(
             (fs::read_to_string(&file).unwrap(), fs::metadata(&file).unwrap().uid()),
             ("new".to_owned(), 0)
         );
 
+        // Each case is the initial mode, followed by the expected mode and group ID.
         for (before, after) in [(0o755, (0o755, 0)), (0o750, (0o750, 0)), (0o700, (0o710, 65534))] {
             fs::set_permissions(dir.path(), Permissions::from_mode(before)).unwrap();
             grant_search_permission(dir.path(), 65534).unwrap();

@@ -290,7 +290,7 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
         let first = rendered(SUBNET_ENV, &[], marked).unwrap();
         assert_eq!(first, format!("DOCKER_OPTS=\"{options}\"\n"));
         let again = rendered(SUBNET_ENV, &[("DOCKER_OPTS", options)], marked).unwrap();
-        assert_eq!(again, first, "a second run adds nothing");
+        assert_eq!(again, first, "a second run must add nothing");
         let own = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--bridge-accept-fwmark=2")], marked).unwrap();
         assert!(!own.contains("0x1000"), "{own}");
         assert_eq!(rendered("", &[], marked).unwrap(), "DOCKER_OPTS=\"\"\n");

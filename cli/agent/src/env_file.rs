@@ -67,9 +67,16 @@ mod tests {
         for bytes in saved {
             assert_eq!(converted(&bytes), Ok(Some(settings.to_owned())));
         }
-        assert_eq!(converted(b"  # Z\xfcrich\nETCD_NAME=a\n"), Ok(None), "a comment in ISO 8859-1");
+        assert_eq!(
+            converted(b"  # Z\xfcrich\nETCD_NAME=a\n"),
+            Ok(None),
+            "a comment in ISO 8859-1 must be left alone"
+        );
         assert_eq!(converted(b"A=a\nETCD_NAME=Z\xfcrich\n"), Err(NotText { line: 2, column: 12 }));
-        assert!(converted(b"A\0=\0a\0").is_err(), "UTF-16 without a mark");
-        assert!(converted(b"\xef\xbb\xbfA=a\n# Z\xfcrich\n").is_err(), "a mark, and another encoding");
+        assert!(converted(b"A\0=\0a\0").is_err(), "UTF-16 without a byte-order mark must be rejected");
+        assert!(
+            converted(b"\xef\xbb\xbfA=a\n# Z\xfcrich\n").is_err(),
+            "invalid UTF-8 after a byte-order mark must be rejected"
+        );
     }
 }

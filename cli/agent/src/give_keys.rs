@@ -33,7 +33,7 @@ The packaged systemd units run this command before their services:
 Keys that the user owns already are not changed. If users other than root can write to a directory above a key, the key is refused, \
 because it could be a link to any file: run chown for it yourself.
 
-Exit codes: 0 the user owns all keys; 1 not all of them; 2 usage")]
+Exit codes: 0 the user owns all keys; 1 the owner of a key could not be changed; 2 usage")]
 pub struct GiveKeysArgs {
     /// The user that the service runs as
     #[arg(value_name = "USER")]
@@ -141,7 +141,7 @@ mod tests {
         }
         // certbot links its keys like this.
         symlink("../ssl/real.pem", at("ssl/link.pem")).unwrap();
-        chown(at("data"), Some(SERVICE), None).expect("to be root");
+        chown(at("data"), Some(SERVICE), None).expect("this test must run as root");
         symlink(at("shadow"), at("data/key.pem")).unwrap();
         symlink(at("data/key.pem"), at("ssl/far.pem")).unwrap();
 

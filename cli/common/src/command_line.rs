@@ -14,11 +14,12 @@ use std::path::Path;
 use clap::{Arg, ArgAction, Command, Parser};
 use weft_common::flags;
 
-/// The command that runs when `cli` is called by another program's name. etcdctl needs no entry: its commands have the same names here.
+/// The command that runs when `cli` is invoked under another program's name. etcdctl needs no entry, because
+/// its commands have the same names in `cli`.
 const LINKS: [(&str, &[&str]); 4] = [
     ("mk-docker-opts.sh", &["cli", "docker-opts"]),
     ("cfssl", &["cli", "pki"]),
-    // Scripts run cfssljson again and expect new files.
+    // Scripts that rerun cfssljson expect it to overwrite existing files.
     ("cfssljson", &["cli", "pki", "json", "--force"]),
     ("cfssl-certinfo", &["cli", "pki", "certinfo"]),
 ];
@@ -49,7 +50,8 @@ pub fn for_clap(args: &[OsString], root: &Command) -> Vec<OsString> {
         Some((_, command)) => command.iter().map(OsString::from).chain(args[1..].iter().cloned()).collect(),
         None => args.to_vec(),
     };
-    // Options before the command, with their values: `first` may stay there, and `moved` must go after the command.
+    // Sort the options that precede the command, with their values: `leading` may stay there, and `moved`
+    // must go after the command.
     let mut first = Vec::new();
     let mut moved = Vec::new();
     let mut at = 1;

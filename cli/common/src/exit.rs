@@ -4,7 +4,8 @@ use std::process::ExitCode;
 
 /// How a command ended.
 ///
-/// The key commands and `member` use etcdctl's codes (its v2 mode), the others 0, 1 and 2.
+/// The key commands (`get`, `set` and so on) and `member` use the codes of etcdctl's v2 mode. The other
+/// commands use 0, 1 and 2, and `cluster` also uses 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// The command succeeded; the cluster is healthy; every host is reachable.

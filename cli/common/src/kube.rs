@@ -26,7 +26,7 @@ pub const CONFIG_MAP: &str = "kube-flannel-cfg";
 pub enum KubeError {
     #[error(transparent)]
     Access(#[from] AccessError),
-    #[error("there is no kubeconfig at {0}: name one with --kubeconfig or KUBECONFIG")]
+    #[error("there is no kubeconfig at {0}: specify one with --kubeconfig or KUBECONFIG")]
     NoKubeconfig(String),
     #[error("--net-config-path {}: {source}", path.display())]
     File { path: PathBuf, source: std::io::Error },
@@ -35,10 +35,10 @@ pub enum KubeError {
     #[error("the Kubernetes API at {server} has not answered within {limit:?}; {fix}")]
     Slow { server: String, limit: Duration, fix: &'static str },
     #[error(
-        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or name overlayd's network config with --net-config-path"
+        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or specify overlayd's network config with --net-config-path"
     )]
     NoConfig,
-    #[error("{0}, or name overlayd's network config with --net-config-path")]
+    #[error("{0}, or specify overlayd's network config with --net-config-path")]
     ConfigRefused(ApiError),
     #[error("the network config net-conf.json is invalid: {0}")]
     Config(String),
@@ -119,6 +119,7 @@ impl Api {
                 {
                     RETRY_DELAY
                 }
+                // No retry: this delay always exceeds the deadline.
                 _ => Duration::MAX,
             };
             if delay >= deadline.saturating_duration_since(Instant::now()) {
@@ -250,7 +251,7 @@ mod tests {
         assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
         assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
-        assert_eq!(send(&server, Method::POST, &[GONE]).await, (false, 1), "it may have been carried out");
+        assert_eq!(send(&server, Method::POST, &[GONE]).await, (false, 1), "a POST must not be retried");
     }
 
     #[tokio::test]

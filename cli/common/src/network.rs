@@ -29,7 +29,7 @@ impl Network {
     /// Connects and finds the network under `prefix`. On a usage error, prints it and returns `None`.
     pub async fn open(args: &StoreArgs, prefix: &str) -> Result<Option<Self>> {
         if args.output == OutputFormat::Extended {
-            wrong_usage("--output extended is for key commands; this one has simple and json");
+            wrong_usage("--output extended is for key commands; this command supports simple and json");
             return Ok(None);
         }
         let limit = connect::total_timeout(args);

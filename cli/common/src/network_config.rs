@@ -105,6 +105,8 @@ fn check_usable(text: &str) -> Result<()> {
     let config = NetworkConfig::parse(text)?;
     let mtu = value(text, "Backend.MTU").and_then(|mtu| mtu.as_u64()).filter(|mtu| *mtu > 0);
     for family in config.networks().map(Subnet::family) {
+        // Containers need an MTU of at least 1280 for IPv6 and 576 for IPv4, and the tunnel adds its
+        // overhead.
         let least = if family == Family::V6 { 1280 } else { 576 }
             + config.backend.mtu_option_overhead(family).unwrap_or(0);
         ensure!(

@@ -192,7 +192,7 @@ pub fn to_line(text: &str) -> String {
 
 /// Returns the last non-empty line of a program's output, sanitized for use in an error message.
 pub fn last_line(text: &str) -> String {
-    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("it does not say why"))
+    to_line(text.lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or("no reason given"))
 }
 
 #[cfg(test)]

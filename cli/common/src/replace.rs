@@ -23,7 +23,7 @@ pub fn replace(path: &Path, text: &str) -> io::Result<()> {
     let link = fs::symlink_metadata(path).ok().filter(fs::Metadata::is_symlink);
     if let Some(link) = link.filter(|link| ![0, geteuid().as_raw()].contains(&link.uid())) {
         return Err(io::Error::other(format!(
-            "is a link made by the user with the id {}: links of other users are not followed",
+            "is a symlink owned by UID {}: symlinks of other users are not followed",
             link.uid()
         )));
     }
@@ -111,13 +111,10 @@ mod tests {
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "no temporary file stays");
-        std::os::unix::fs::lchown(&link, Some(65534), None).expect("to be root");
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "a temporary file was left behind");
+        std::os::unix::fs::lchown(&link, Some(65534), None).expect("this test must run as root");
         let error = replace(&link, "third\n").unwrap_err().to_string();
-        assert_eq!(
-            error,
-            "is a link made by the user with the id 65534: links of other users are not followed"
-        );
+        assert_eq!(error, "is a symlink owned by UID 65534: symlinks of other users are not followed");
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
         let error = replace(&folder.path().join("no/such/dir"), "x").unwrap_err().to_string();
         assert_eq!(error, "No such file or directory (os error 2)");

@@ -15,7 +15,8 @@ pub fn with_runtime<T>(debug: bool, work: impl Future<Output = T>) -> io::Result
     Ok(output.expect("the future has completed"))
 }
 
-/// This function is not generic, so that tokio's scheduler and the logger are compiled once for all commands.
+/// Sets up logging and runs `work`. This function is not generic, so that tokio's scheduler and the logger
+/// are compiled once for all commands.
 fn block_on(debug: bool, work: LocalBoxFuture<'_, ()>) -> io::Result<()> {
     if debug {
         // The store's client logs its requests as curl commands, and nothing else is wanted here.

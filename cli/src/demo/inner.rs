@@ -93,7 +93,7 @@ fn run_cluster(
     send(socket, &FromInner::Measured(measured)).map_err(ClusterFailure::Other)?;
     if keep {
         send(socket, &FromInner::Up { containers }).map_err(ClusterFailure::Other)?;
-        detach.recv().context("the demo's supervisor has ended").map_err(ClusterFailure::Other)?;
+        detach.recv().context("the demo's supervisor has exited").map_err(ClusterFailure::Other)?;
         return stay_up(&mut cluster, socket, &log).map_err(ClusterFailure::Other);
     }
     progress.step("taking everything down", || cluster.stop()).map_err(|_| ClusterFailure::Printed)

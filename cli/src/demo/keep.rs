@@ -82,7 +82,7 @@ pub(super) fn unused_record_path() -> Result<PathBuf> {
 /// Records in `file` that the inner process `pid` stays up and, as root, names its networks for `ip netns`.
 ///
 /// # Errors
-/// When the record or a name cannot be made; neither is left then.
+/// The record or a namespace's mount point cannot be created. Neither is left behind.
 pub(super) fn write_record(
     file: &Path,
     pid: u32,
@@ -92,7 +92,7 @@ pub(super) fn write_record(
     privilege: Privilege,
 ) -> Result<KeptDemo> {
     let user_namespace = privilege == Privilege::UserNamespace;
-    let start_ticks = start_ticks(pid).context("the demo's inner process has ended")?;
+    let start_ticks = start_ticks(pid).context("the demo's inner process has exited")?;
     let names = if user_namespace {
         Vec::new()
     } else {
@@ -210,7 +210,7 @@ pub(super) fn instructions(kept: &KeptDemo) -> String {
 /// Takes down the demo that stays up.
 ///
 /// # Errors
-/// When no demo is up, or something of it cannot be removed.
+/// No demo is running, or a part of it cannot be removed.
 pub(super) fn down() -> Result<ExitCode> {
     let progress = DemoProgress::new(false);
     let kept = read(&record_path())?;

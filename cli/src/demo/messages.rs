@@ -44,7 +44,7 @@ pub(super) enum ToInner {
 /// Encodes a message as one line of JSON.
 ///
 /// # Errors
-/// None of the messages fails to encode.
+/// Serialization fails, which cannot happen for the messages of this module.
 pub(super) fn encode(message: &impl Serialize) -> Result<Vec<u8>> {
     let mut line = serde_json::to_vec(message).context("cannot encode a message of the demo")?;
     line.push(b'\n');
@@ -66,7 +66,7 @@ pub(super) fn decode<T: for<'de> Deserialize<'de>>(line: &str) -> Result<T> {
 /// # Errors
 /// When the other process has ended.
 pub(super) fn send(mut socket: &UnixStream, message: &impl Serialize) -> Result<()> {
-    socket.write_all(&encode(message)?).context("the demo's other process has ended")
+    socket.write_all(&encode(message)?).context("the demo's other process has exited")
 }
 
 #[cfg(test)]

@@ -71,13 +71,14 @@ impl Paths {
         self.certificate("ca")
     }
 
-    /// The certificate of `name`: `server` for the stores, `overlay` for overlayd, `admin` for the operator.
+    /// Returns the path of the certificate `name`: `server` for the stores, `overlay` for overlayd, or
+    /// `admin` for the operator.
     pub(super) fn certificate(&self, name: &str) -> PathBuf {
         let [certificate, _] = pki::cluster::file_names(name);
         self.certificates().join(certificate)
     }
 
-    /// The private key of [`Paths::certificate`].
+    /// Returns the path of the private key for [`Paths::certificate`].
     pub(super) fn key(&self, name: &str) -> PathBuf {
         let [_, key] = pki::cluster::file_names(name);
         self.certificates().join(key)

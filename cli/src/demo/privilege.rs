@@ -26,7 +26,8 @@ pub(super) enum Privilege {
 /// threads.
 ///
 /// # Errors
-/// When neither is allowed; the message names the kernel setting that forbids it.
+/// The kernel allows the PID namespace neither directly nor in a user namespace. The message names the
+/// setting that forbids it.
 pub(super) fn enter() -> Result<Privilege> {
     match unshare(CloneFlags::CLONE_NEWPID) {
         Ok(()) => return Ok(Privilege::Root),

@@ -45,7 +45,7 @@ impl Network {
     pub(super) fn new(config: NetworkConfig) -> Result<Self, Failure> {
         if !is_name(&config.name) {
             let text = format!(
-                "name is {:?}: a network's name has letters and digits, and after the first also _ . -",
+                "name is {:?}: a network name must start with a letter or digit, and may contain only letters, digits and _ . -",
                 config.name
             );
             return Err(Failure::new(INVALID, text));
@@ -113,6 +113,7 @@ impl Network {
         }
     }
 
+    /// Handles `DEL`: disconnects a container, and deletes its saved state.
     pub(super) fn delete(&self, attachment: &Attachment) -> Result<(), Failure> {
         let saved = self.state.delegate(attachment)?;
         let is_known = saved.is_some()
@@ -134,6 +135,7 @@ impl Network {
         self.state.forget(attachment)
     }
 
+    /// Handles `CHECK`: verifies that a container is in the current subnet and still has connectivity.
     pub(super) fn check(&self, attachment: &Attachment) -> Result<(), Failure> {
         let no_check = |who: &str| {
             Failure::new(INCOMPATIBLE, format!("CHECK needs CNI {WITH_CHECK} or later, and {who} is older"))

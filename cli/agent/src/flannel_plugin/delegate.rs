@@ -28,7 +28,8 @@ pub(super) struct NetworkConfig {
     pub(super) prev_result: Option<Value>,
 }
 
-/// An error in building the delegate configuration.
+/// An error in building the delegate configuration. The caller prefixes the message with the path of the
+/// input file.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum DelegateError {
     /// The message matches flannel's plugin.
@@ -37,7 +38,7 @@ pub(super) enum DelegateError {
     #[error("'delegate' dictionary must not have '{0}' field, it'll be set by flannel")]
     Reserved(&'static str),
     #[error(
-        "is missing {0}: overlayd writes it; if mk-docker-opts.sh or cli docker-opts writes to the same file, give its -d another one, \
+        "is missing {0}: overlayd writes it; if mk-docker-opts.sh or cli docker-opts writes to the same file, pass a different file to its -d flag, \
          and restart overlayd"
     )]
     Missing(String),
@@ -62,7 +63,7 @@ impl NetworkConfig {
             return Err(DelegateError::Reserved(reserved));
         }
         delegate.entry("type").or_insert(json!("bridge"));
-        // Where overlayd does not masquerade, the runtime does.
+        // If overlayd does not masquerade, the delegate plugin must.
         delegate.entry("ipMasq").or_insert(json!(!host.ip_masq));
         delegate.entry("mtu").or_insert(json!(host.mtu));
         if delegate["type"] == "bridge" {

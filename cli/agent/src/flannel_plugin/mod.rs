@@ -79,7 +79,7 @@ fn run_command(command: &str, version: &mut String) -> Result<Option<Value>, Fai
     let unreadable = |error| Failure::new(UNREADABLE, format!("failed to load netconf: {error}"));
     let input = input.map_err(unreadable)?;
     if !VERSIONS.contains(&version.as_str()) {
-        let text = format!("cniVersion {version} is none of {}", VERSIONS.join(", "));
+        let text = format!("cniVersion {version} is not supported; use one of {}", VERSIONS.join(", "));
         return Err(Failure::new(INCOMPATIBLE, text));
     }
     let network = Network::new(NetworkConfig::deserialize(&input).map_err(unreadable)?)?;

@@ -120,7 +120,7 @@ impl RunningContainers {
                         restore_container(&docker, before, starts.entry(&before.id).or_default()).await?;
                     may_change |= matches!(state, Outcome::Pending(_));
                     if let Outcome::Pending(why) | Outcome::Failed(why) = state {
-                        lines.push(format!("the container {} is not back: {why}", before.name()));
+                        lines.push(format!("the container {} was not restored: {why}", before.name()));
                     }
                 }
                 // Require two stable polls in a row, because a container may fail just after it starts.
@@ -132,7 +132,10 @@ impl RunningContainers {
             anyhow::Ok(lines)
         };
         compare.await.unwrap_or_else(|error| {
-            vec![format!("it is not known whether the containers are back. Docker: {}", with_causes(&error))]
+            vec![format!(
+                "cannot determine whether the containers were restored. Docker: {}",
+                with_causes(&error)
+            )]
         })
     }
 }
@@ -171,7 +174,7 @@ async fn restore_container(
         let missing = before.networks().find(|network| now.networks().all(|its| its != *network));
         return Ok(missing.map_or(Outcome::Restored, |network| {
             Outcome::Pending(format!(
-                "it lacks the network {network}. Run: docker network connect {network} {name}"
+                "it is not connected to the network {network}. Run: docker network connect {network} {name}"
             ))
         }));
     }

@@ -49,7 +49,8 @@ pub(super) async fn put_data_aside() -> Result<Option<String>> {
     if has_data { put_aside(files::DATA, &files::stamp(OffsetDateTime::now_utc())) } else { Ok(None) }
 }
 
-/// Restores [`files::RESTORE`] into a staging directory, as the data of a single member.
+/// Restores [`files::RESTORE`] into a staging directory, as the data of a single member. The revision is
+/// increased by `bump`.
 pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) -> Result<()> {
     let _ = fs::remove_dir_all(STAGED);
     DirBuilder::new().mode(0o700).create(STAGED).context(STAGED)?;

@@ -116,6 +116,7 @@ async fn query_dns(server: Ipv4Addr) -> Result<()> {
     socket.send(SOA_QUERY).await?;
     let mut answer = [0; 512];
     tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut answer)).await??;
+    // The response code (RCODE) is in the low bits of the fourth byte. The first two bytes are the query ID.
     let code = answer[3] & 0xf;
     ensure!(answer[..2] == SOA_QUERY[..2] && code == 0, "the DNS response has RCODE {code}");
     Ok(())
@@ -151,11 +152,11 @@ pub(super) async fn set_up(facts: Facts) -> Result<()> {
 /// start. Containers that were in the network get addresses from `spare`.
 pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
     for service in SERVICES {
-        // Earlier releases have no such units.
+        // Ignore failure, because the installed release may predate these units.
         try_stdout(&["systemctl", "disable", "--now", service]).await;
     }
     let left = system::active(&SERVICES).await;
-    ensure!(left.is_empty(), "{} does not stop", left.join(" and "));
+    ensure!(left.is_empty(), "failed to stop {}", left.join(" and "));
     try_stdout(&["systemctl", "stop", "weft-drain"]).await;
     network::remove(spare).await?;
     system::remove(settings::FILE)

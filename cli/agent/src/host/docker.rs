@@ -255,9 +255,9 @@ async fn restart() -> Result<()> {
     // If dockerd was never started, its last line is from its previous clean shutdown.
     match system::last_log_line("docker").await {
         Some(line) if !line.contains("level=info") => {
-            bail!("Docker does not start: {}", last_line(&line))
+            bail!("Docker failed to start: {}", last_line(&line))
         }
-        _ => bail!("Docker does not start (journalctl -u docker)"),
+        _ => bail!("Docker failed to start (journalctl -u docker)"),
     }
 }
 
@@ -321,7 +321,7 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
         bail!("{why}. The previous settings were restored, but Docker fails with them too. {error}");
     }
     let containers: String = running.restore().await.iter().flat_map(|line| ["; ", line]).collect();
-    bail!("{why}. Docker runs with its former settings again{containers}")
+    bail!("{why}. Docker is running with its previous settings again{containers}")
 }
 
 /// Removes the `weft` network and its services, and returns Docker to its default addressing. overlayd must

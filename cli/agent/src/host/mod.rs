@@ -120,8 +120,8 @@ async fn serve() -> Result<Exit> {
     Ok(Exit::Success)
 }
 
-/// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. Earlier releases left a world-readable file,
-/// which is replaced once it is free, or after `limit`.
+/// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. A world-readable
+/// lock file, as earlier releases created, is replaced once it is unlocked, or after `timeout`.
 async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
     let mut retries = limit.as_secs();
     loop {

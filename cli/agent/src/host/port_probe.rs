@@ -29,7 +29,7 @@ const TCP_TIMEOUT_MS: u32 = 1400;
 const TCP_TIMEOUT: Duration = Duration::from_millis(TCP_TIMEOUT_MS as u64);
 /// The largest probe. The overlay needs no more than Ethernet's MTU.
 const MAX_PROBE_SIZE: u16 = 1500;
-/// The smallest MTU that IPv4 allows.
+/// The packet size that every IPv4 host must accept.
 const IPV4_MIN_MTU: u16 = 576;
 /// The smallest MTU that IPv6 allows, which most tunnels carry. Probes grow from here in steps of [`STEP`].
 const IPV6_MIN_MTU: u16 = 1280;

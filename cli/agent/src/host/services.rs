@@ -69,7 +69,7 @@ pub(super) async fn restart(service: Service, timeout: Option<Duration>) -> Resu
     systemctl(&["enable", "--quiet", name]).await?;
     let Some(timeout) = timeout else { return systemctl(&["restart", "--no-block", name]).await };
     if let Err(error) = stdout(&["systemctl", "restart", name], timeout).await {
-        bail!("{name} does not start: {}", last_log_line(name).await.unwrap_or_else(|| error.to_string()));
+        bail!("{name} failed to start: {}", last_log_line(name).await.unwrap_or_else(|| error.to_string()));
     }
     Ok(())
 }
@@ -82,7 +82,7 @@ pub(super) async fn stop_member() -> Result<()> {
 
 /// Keeps the member and its backups from starting at the next boot.
 pub(super) async fn disable_member() -> Result<()> {
-    // Earlier releases have no such units.
+    // Ignore failure, because the installed release may predate the backup units.
     try_stdout(&["systemctl", "disable", "--now", BACKUP_TIMER]).await;
     try_stdout(&["systemctl", "stop", "weft-backup"]).await;
     systemctl(&["disable", "--quiet", "store"]).await

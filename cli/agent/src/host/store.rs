@@ -89,8 +89,8 @@ pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
     backup_file::save(&file, &store, store.v2()).await.map(|_| file)
 }
 
-/// Reads the host list, the network configuration and the status of each member. Without a quorum, falls back
-/// to local reads and omits the network configuration.
+/// Reads the roster (the host list), the network configuration and the status of each member. Without a
+/// quorum, falls back to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
     let all = client(endpoints)?;
     let (has_quorum, (store, roster)) = match first_responder(&all, false).await {
@@ -305,6 +305,7 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
     Ok(())
 }
 
+/// Deletes a host's DNS records, subnet leases and reports.
 async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
     let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let list = async |dir: String| {
@@ -330,8 +331,8 @@ async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocati
     Ok(())
 }
 
-/// Returns the keys of a host's leases, followed by the keys of its reports. Reports are also matched by
-/// certificate, because in earlier releases overlayd chose its own address, which only its report shows.
+/// Returns the keys of a host's subnet leases, followed by the keys of its reports. Reports are also matched
+/// by certificate, because in earlier releases overlayd chose its own address, which only its report shows.
 fn keys_of_host<'a>(
     leases: &'a [Node],
     reports: &'a [Node],

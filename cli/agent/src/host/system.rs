@@ -38,6 +38,7 @@ pub(super) async fn active(services: &[&str]) -> Vec<String> {
 /// Returns the name of the process that listens on `port` at one of `addresses`. An empty list matches any
 /// address.
 pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
+    // In /proc/net, state 0A is `TCP_LISTEN`, and 07 is `TCP_CLOSE`, the state of an unconnected UDP socket.
     let (files, number, listening) = match port {
         Port::Tcp(number) => (["tcp", "tcp6"], number, "0A"),
         Port::Udp(number) => (["udp", "udp6"], number, "07"),
@@ -45,6 +46,7 @@ pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
     let sockets =
         files.iter().map(|file| read_trimmed(&format!("/proc/net/{file}"))).collect::<Vec<_>>().join("\n");
     let inode = socket_at(&sockets, addresses, number, listening)?;
+    // A socket that the kernel itself has opened has no inode.
     if inode == "0" {
         return Some("a VXLAN device".to_owned());
     }
@@ -66,6 +68,7 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
     };
     table.lines().find_map(|line| {
         let mut words = line.split_whitespace();
+        // Counting from 0, column 1 is the local address, column 3 is the state, and column 9 is the inode.
         let is_it = words.nth(1)?.strip_suffix(&end).is_some_and(is_among) && words.nth(1)? == listening;
         is_it.then(|| words.nth(5)).flatten()
     })

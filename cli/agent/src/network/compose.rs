@@ -22,6 +22,7 @@ use super::NAME;
 
 /// The default file names, in Compose's order of precedence.
 const FILES: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
+/// The `driver_opts` that can be dropped without exposing the project.
 const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
 const FIX: &str = "let Compose read it: docker compose config | cli network compose --file -";
 
@@ -51,7 +52,7 @@ pub(super) fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
 
 fn default_files() -> Result<Vec<PathBuf>> {
     let main = FILES.into_iter().map(Path::new).find(|file| file.exists());
-    let main = main.context("there is no compose.yaml here: name the project's file with --file")?;
+    let main = main.context("there is no compose.yaml here: specify the project's file with --file")?;
     let other = ["override.yml", "override.yaml"]
         .map(|end| main.with_extension(end))
         .into_iter()
@@ -103,6 +104,7 @@ fn mapping(yaml: &Yaml) -> BTreeMap<String, Yaml> {
     all
 }
 
+/// Formats `text` as a YAML string, with quotes unless it is safe as a plain scalar.
 fn quoted(text: &str) -> String {
     let is_word = text.starts_with(|first: char| first.is_ascii_alphabetic())
         && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
@@ -183,7 +185,7 @@ impl Project {
         } else {
             value("driver")
                 .filter(|it| !["bridge", "overlay"].contains(&it.as_str()))
-                .map(|_| "has another driver")
+                .map(|_| "uses a different driver")
         }
     }
 
@@ -216,7 +218,7 @@ impl Project {
             }
             let mut lines = String::new();
             if service.has_own_dns {
-                notes.push(format!("{display_name} has DNS settings of its own, so it does not find other hosts' containers by name"));
+                notes.push(format!("{display_name} has DNS settings of its own, so it cannot resolve the names of containers on other hosts"));
             } else if !mapped.is_empty() {
                 let _ = writeln!(lines, "    volumes: [\"{RESOLV_CONF}:/etc/resolv.conf:ro\"]");
             }

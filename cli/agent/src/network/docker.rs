@@ -124,7 +124,7 @@ pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
     reconcile(&docker, &wanted, found.as_ref()).await
 }
 
-/// Makes the network match `wanted`, and reconnects its containers. Stopped containers are moved too, because
+/// Makes the network match `desired`, and reconnects its containers. Stopped containers are moved too, because
 /// Docker refers to their network by its ID.
 async fn reconcile(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
     let saved =

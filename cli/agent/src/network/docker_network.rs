@@ -112,7 +112,7 @@ impl DesiredNetwork {
         if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !found.contains(slice)) {
             let found = found.first().map_or("no address".to_owned(), Subnet::to_string);
             bail!(
-                "docker0 has {found} instead of {slice}: run `systemctl restart docker`, and the network {NAME} follows"
+                "docker0 has {found} instead of {slice}: run `systemctl restart docker`, which also updates the network {NAME}"
             );
         }
         let families = layout.families().filter(|family| has(family.slices.docker0));
@@ -224,7 +224,10 @@ mod tests {
     #[test]
     fn desired_network_follows_docker0() {
         let beside = wanted(&network("10.1.9.1/25", "1400")).unwrap();
-        assert!(beside.matches(&network("10.1.9.128/25", "1400")), "without IPv6, and with Docker's own MTU");
+        assert!(
+            beside.matches(&network("10.1.9.128/25", "1400")),
+            "the network must have docker0's MTU and no IPv6"
+        );
         assert!(
             !beside.matches(&network("10.1.9.128/25", "1450"))
                 && !beside.matches(&network("10.1.8.128/25", "1400"))

@@ -122,7 +122,7 @@ fn docker_variables() -> Result<String> {
     let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
     if layout.settings.dns.docker && own.get("dns").is_some() {
         print_stderr(format_args!(
-            "{DAEMON_JSON} has \"dns\", so containers do not find those of other hosts by name: see `cli cluster check`"
+            "{DAEMON_JSON} has \"dns\", so containers cannot resolve the names of containers on other hosts: see `cli cluster check`"
         ));
         layout.settings.dns.docker = false;
     }

@@ -28,9 +28,11 @@ const POLLS_PER_RETRY: u32 = 40;
 #[derive(Debug, PartialEq, Eq)]
 struct ChangeMarkers {
     layout: Layout,
+    /// The /proc directory of dockerd, which changes when Docker restarts.
     process: Option<PathBuf>,
     /// The interface index of each bridge, or `None` if it does not exist.
     bridges: Vec<Option<u32>>,
+    /// The contents of podman's network definition.
     file: Option<Vec<u8>>,
 }
 

@@ -1,7 +1,8 @@
 //! A client for the HTTP API on the Unix socket of Docker or podman. All requests from `cli` to Docker go
 //! through it.
 //!
-//! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] has the types for changing its containers and networks.
+//! [`activation`] keeps a request from starting a stopped Docker, and [`docker`] is the typed client for
+//! Docker's containers and networks.
 
 mod activation;
 pub(crate) mod docker;

@@ -80,7 +80,7 @@ pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
 }
 
 async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
-    let failed = || format!("cannot keep the list of containers in {}", args.list.display());
+    let failed = || format!("cannot write the container list to {}", args.list.display());
     let writer = Writer::new(&args.list).with_context(failed)?;
     let (sender, parts) = watch::channel(RuntimeStates::default());
     let follow = |index: usize, path: &str| {

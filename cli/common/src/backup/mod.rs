@@ -1,4 +1,4 @@
-//! Backups of the store: [`backup_file`] downloads one, and [`rotation`] keeps a folder of scheduled ones.
+//! Backups of the store: [`backup_file`] downloads one, and [`rotation`] keeps a directory of scheduled ones.
 
 pub mod backup_file;
 pub mod rotation;

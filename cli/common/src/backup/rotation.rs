@@ -32,6 +32,7 @@ const KEY: &str = "/weft/backup";
 /// The format of backup file names, with the time in UTC. Files with other names are never deleted.
 const NAME: &[BorrowedFormatItem<'_>] =
     format_description!("store-[year]-[month]-[day]-[hour][minute][second].db");
+/// The name of the temporary file that receives a backup.
 const PART: &str = ".store.db.part";
 /// The minimum disk space to leave free. If the backup is larger, its size is reserved instead, because the
 /// store needs that much to rewrite its files.
@@ -58,6 +59,7 @@ impl BackupRecord {
     /// Reads the newest backup of each host that has saved one.
     pub async fn read_per_host(store: &Client) -> Result<Vec<Self>> {
         let below = member::range(&format!("{KEY}/"), true);
+        // `0` follows `/` in ASCII, so this range covers all keys with the prefix.
         Self::read_all(store, RangeRequest { range_end: format!("{KEY}0").into(), ..below }).await
     }
 
@@ -116,7 +118,7 @@ pub fn newest_intact(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec
     let mut saved = list(folder).unwrap_or_default();
     let has_intact = rank(&mut saved, now);
     let best = saved.pop().with_context(|| format!("it has no backup in {}", folder.display()))?;
-    ensure!(has_intact, "all its backups in {} are damaged: name another host", folder.display());
+    ensure!(has_intact, "all its backups in {} are damaged: specify another host", folder.display());
     saved.retain(|it| it.unix_s > best.unix_s);
     let line = |it: &SavedBackup| {
         let is_ahead = it.unix_s > now.unix_timestamp();
@@ -153,7 +155,7 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
     let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` is running in {}", name()))?;
     // Require a quorum, so that the data of a stale member cannot displace good backups.
     let (store, _) =
-        member::first_responder(all, false).await.context("no majority of the store's members answers")?;
+        member::first_responder(all, false).await.context("the store is unreachable or has no quorum")?;
 
     let now = OffsetDateTime::now_utc();
     let mut saved = list(folder)?;
@@ -175,6 +177,7 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
     };
     // Update the record even without a new backup, because a restore reverts this key.
     let recorded = BackupRecord::read(&store).await?;
+    // Keep a record that is at least as new as this backup, unless it is over an hour in the future.
     let is_newest = recorded
         .is_none_or(|recorded| !(newest.unix_s..=now.unix_timestamp() + 3600).contains(&recorded.saved_s));
     let host = hostname();
@@ -240,6 +243,10 @@ mod tests {
         let gone = [100, 99, 0].map(|more| count_to_delete(&saved, RESERVE + more, 100));
         assert_eq!(gone, [Some(0), Some(1), Some(1)]);
         assert_eq!([100, 101].map(|less| count_to_delete(&saved, RESERVE - less, 100)), [Some(2), None]);
-        assert_eq!(count_to_delete(&[], 3 * RESERVE, 2 * RESERVE), None, "a large store needs its size");
+        assert_eq!(
+            count_to_delete(&[], 3 * RESERVE, 2 * RESERVE),
+            None,
+            "a large backup must leave its own size free"
+        );
     }
 }

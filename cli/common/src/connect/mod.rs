@@ -27,8 +27,8 @@ pub const DEFAULT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The overall timeout. It leaves time to try other members if one hangs in the middle of a command.
 const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How to reach the store. A flag takes precedence over a `WEFT_` variable, and that over etcdctl's `ETCDCTL_`
-/// variable.
+/// The options for connecting to the store. Flags take precedence over `WEFT_` variables, which take
+/// precedence over etcdctl's `ETCDCTL_` variables.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Store options")]
 #[expect(clippy::doc_markdown, reason = "these are help texts, and backticks would be shown")]
@@ -95,7 +95,7 @@ pub fn fix_hint(error: &str) -> &'static str {
         if own_cluster::needs_root() {
             "\nRun this as root: only root can read the endpoints of this host's cluster from /etc/weft"
         } else {
-            "\nIf the store is on other machines, name it with --endpoints or WEFT_ENDPOINTS"
+            "\nIf the store is on other machines, specify it with --endpoints or WEFT_ENDPOINTS"
         }
     } else if error.contains("timed out waiting for the answer") {
         "\n`cli health` shows whether too many members are down"
@@ -106,11 +106,11 @@ pub fn fix_hint(error: &str) -> &'static str {
     } else if error.contains("dial unix ") && error.ends_with("permission denied") {
         "\nRun this as root, or as the store's user"
     } else if error.contains("TLS: wrong CA: ") {
-        "\nName the file of the store's CA with --ca-file or WEFT_CA_FILE"
+        "\nSpecify the store's CA file with --ca-file or WEFT_CA_FILE"
     } else if error.contains("none was given") {
-        "\nName your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
+        "\nSpecify your certificate with --cert-file and --key-file, or WEFT_CERT_FILE and WEFT_KEY_FILE"
     } else if error.contains("HTTP request to an HTTPS server") {
-        "\nWrite https:// in --endpoints or WEFT_ENDPOINTS"
+        "\nUse https:// in --endpoints or WEFT_ENDPOINTS"
     } else {
         ""
     }
@@ -383,7 +383,7 @@ mod tests {
             ClientError::Unavailable { attempts: vec![(format!("http://{endpoint}"), why)] }
         };
         let message = |endpoint| ConnectError::Sync(refused(endpoint)).to_string();
-        assert!(message("127.0.0.1:2379").ends_with("name it with --endpoints or WEFT_ENDPOINTS"));
+        assert!(message("127.0.0.1:2379").ends_with("specify it with --endpoints or WEFT_ENDPOINTS"));
         assert!(message("10.0.0.1:2379").ends_with("`systemctl status store` on its hosts shows why"));
     }
 

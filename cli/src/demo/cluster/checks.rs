@@ -78,6 +78,7 @@ impl DemoCluster {
     /// answers only if the host masquerades the request.
     pub(super) fn ping_outside(&self) -> Result<()> {
         for node in &self.network.hosts {
+            // 56 bytes is the default payload size of `ping`.
             let median = ping_until_complete(&node.container, GATEWAY.address, 56)
                 .with_context(|| format!("{} to {}", node.container.name(), GATEWAY.address))?;
             let ms = median.as_secs_f64() * 1e3;
@@ -107,7 +108,7 @@ impl DemoCluster {
         if output.status.code() != Some(code) {
             let stderr = String::from_utf8_lossy(&output.stderr);
             let printed = format!("{stdout}{stderr}");
-            bail!("`cli {}` ended with {}\n{}", args.join(" "), output.status, printed.trim_end());
+            bail!("`cli {}` failed with {}\n{}", args.join(" "), output.status, printed.trim_end());
         }
         Ok(stdout)
     }

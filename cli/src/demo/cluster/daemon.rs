@@ -42,7 +42,7 @@ impl DemoProgram {
     /// Starts `program` in `namespace`; its output goes to the log called `name`.
     ///
     /// # Errors
-    /// When the log, the notify socket or the process cannot be made.
+    /// When the log, the notify socket or the process cannot be created.
     pub(crate) fn start(
         name: &str,
         namespace: &DemoNamespace,
@@ -148,7 +148,7 @@ pub(crate) fn stop_all(daemons: &mut [DemoProgram], grace: Duration) -> Vec<Stri
                 Ok(()) => pending.push(daemon),
                 Err(err) => problems.push(format!("{err:#}")),
             },
-            Ok(Some(status)) => problems.push(format!("{} had already ended: {status}", daemon.name)),
+            Ok(Some(status)) => problems.push(format!("{} had already exited: {status}", daemon.name)),
             Err(err) => problems.push(format!("{}: {err}", daemon.name)),
         }
     }
@@ -175,7 +175,7 @@ pub(crate) fn stop_all(daemons: &mut [DemoProgram], grace: Duration) -> Vec<Stri
     }
     for daemon in pending {
         problems.push(format!(
-            "{} did not end within {} s of SIGTERM and was killed",
+            "{} did not exit within {} s of SIGTERM and was killed",
             daemon.name,
             grace.as_secs()
         ));

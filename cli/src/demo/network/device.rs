@@ -60,8 +60,8 @@ impl DemoNamespace {
         .with_context(|| format!("{}: cannot add bridge {device}", self.name()))
     }
 
-    /// Connects this namespace's `bridge` to the namespace `other` by a veth pair, and brings both ends up:
-    /// `near` is the end at the bridge, `far` the end in `other`.
+    /// Connects this namespace's `bridge` to the namespace `other` with a veth pair, and brings both ends up.
+    /// `port_name` names the end at the bridge, and `peer_name` the end in `other`.
     ///
     /// # Errors
     /// When the bridge does not exist or the kernel refuses.
@@ -128,8 +128,8 @@ impl DemoNamespace {
     }
 }
 
-/// Builds the netlink request for a veth pair. The kernel creates the far end directly in the other
-/// namespace, so its name cannot collide with a device in this one.
+/// Builds the netlink request for a veth pair. The kernel creates the peer directly in the other namespace,
+/// so its name cannot collide with a device in this one.
 fn veth(near: &str, far: &str, far_namespace: RawFd, mtu: u32) -> LinkMessage {
     let end = |name: &str| {
         let builder = LinkUnspec::new_with_name(name);

@@ -3,8 +3,8 @@
 //!
 //! | module | holds |
 //! |---|---|
-//! | [`hosts`] | names and addresses, as values |
-//! | [`namespace`] | a network namespace, and work inside it |
+//! | [`hosts`] | the hosts' fixed names and addresses |
+//! | [`namespace`] | creating network namespaces, and running code in them |
 //! | [`device`] | bridges, veth pairs, addresses and routes of a namespace |
 //! | [`probe`] | ping and TCP from one namespace to another |
 

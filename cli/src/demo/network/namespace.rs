@@ -94,7 +94,7 @@ impl DemoNamespace {
     /// Starts `command` inside the namespace.
     ///
     /// # Errors
-    /// When the program cannot be started; the message names both.
+    /// The program cannot be started. The message names the program and the namespace.
     pub(crate) fn spawn(&self, command: &mut Command) -> Result<Child> {
         let program = command.get_program().to_string_lossy().into_owned();
         self.run(|| command.spawn())?.with_context(|| format!("{}: cannot start {program}", self.name))

@@ -130,7 +130,7 @@ pub(crate) fn tcp_exchange(
     let served = echo.join().map_err(|_| anyhow::anyhow!("the echo thread for {target} panicked"))?;
     let back = back?;
     served.with_context(|| format!("echo of {len} bytes at {target}"))?;
-    ensure!(back == sent, "{target} sent back other bytes than it received");
+    ensure!(back == sent, "the data that {target} echoed differs from the data that was sent");
     Ok(started.elapsed())
 }
 
@@ -239,14 +239,17 @@ mod tests {
         let echo = |id, seq| Icmpv4Type::EchoReply(IcmpEchoHeader { id, seq });
         let whole = reply(echo(7, 9), &pattern(33));
         assert!(is_reply(&whole, 7, 9, 33));
-        assert!(!is_reply(&reply(echo(8, 9), &pattern(33)), 7, 9, 33), "someone else's id");
-        assert!(!is_reply(&reply(echo(7, 8), &pattern(33)), 7, 9, 33), "an earlier number");
-        assert!(!is_reply(&reply(echo(7, 9), &pattern(32)), 7, 9, 33), "cut short");
-        assert!(!is_reply(&reply(echo(7, 9), &[0; 33]), 7, 9, 33), "other bytes");
+        assert!(!is_reply(&reply(echo(8, 9), &pattern(33)), 7, 9, 33), "a wrong ID was accepted");
+        assert!(
+            !is_reply(&reply(echo(7, 8), &pattern(33)), 7, 9, 33),
+            "a wrong sequence number was accepted"
+        );
+        assert!(!is_reply(&reply(echo(7, 9), &pattern(32)), 7, 9, 33), "a truncated payload was accepted");
+        assert!(!is_reply(&reply(echo(7, 9), &[0; 33]), 7, 9, 33), "a wrong payload was accepted");
         let own = Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 7, seq: 9 });
-        assert!(!is_reply(&reply(own, &pattern(33)), 7, 9, 33), "the request itself, as loopback shows it");
+        assert!(!is_reply(&reply(own, &pattern(33)), 7, 9, 33), "the looped-back request was accepted");
         for len in 0..whole.len() {
-            assert!(!is_reply(&whole[..len], 7, 9, 33), "first {len} bytes");
+            assert!(!is_reply(&whole[..len], 7, 9, 33), "a reply truncated to {len} bytes was accepted");
         }
     }
 

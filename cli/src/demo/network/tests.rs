@@ -32,6 +32,7 @@ fn reach(net: &DemoNamespace, to: Ipv4Addr) {
     eventually(&format!("an echo from {to}"), TIMEOUT, || answers().then_some(()));
 }
 
+/// Returns the namespaces `hub`, `a` and `b`, connected as in the diagram above.
 fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
     let hub = DemoNamespace::new("hub").unwrap();
     let a = DemoNamespace::new("a").unwrap();
@@ -49,6 +50,7 @@ fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
 fn bridged_namespaces_communicate_without_adding_host_devices() {
     let before = host_devices();
     let (hub, a, b) = pair();
+    // The largest payload is the MTU minus the IPv4 and ICMP headers.
     let full = usize::from(1400_u16 - 28);
     reach(&a, B);
     let echoes = a.run(|| ping(B, 3, full, TIMEOUT)).unwrap().unwrap();

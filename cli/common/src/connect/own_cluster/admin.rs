@@ -112,7 +112,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     // A client needs a CA even if it verifies nothing.
     let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
     let (at, der) = first_certificate(endpoints, &any_ca.path).context(
-        "this machine reaches no member of the store at port 2379. Run this command on one of the hosts, or `cli cluster check`, which uses ssh",
+        "this machine cannot reach any member of the store on port 2379. Run this command on one of the hosts, or `cli cluster check`, which uses ssh",
     )?;
     endpoints.swap(0, at);
     let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
@@ -132,7 +132,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
         endpoints[0]
     );
     let leaves = cluster::make_leaves(&spec, &authority, now)?;
-    let admin = leaves.iter().find(|leaf| leaf.name == "admin").context("there is no admin's certificate")?;
+    let admin = leaves.iter().find(|leaf| leaf.name == "admin").context("there is no admin certificate")?;
     Ok(vec![ca, PemFile::in_memory(&admin.cert_pem)?, PemFile::in_memory(&admin.key_pem)?])
 }
 
@@ -167,7 +167,7 @@ fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
     inspect::parse("", file, now).unwrap_or_default().into_iter().filter_map(certificate).collect()
 }
 
-/// Loads the CA in `folder` and its certificate file, if that CA signed the member's certificate.
+/// Loads the CA in `dir` and its certificate file, if that CA signed the member's certificate.
 fn load_issuer(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
     let [path, key] = file_names("ca").map(|name| folder.join(name));
     let key = disk::read(&key).ok()?;

@@ -69,8 +69,8 @@ fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
     names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
 }
 
-/// Returns defaults for the variables that `given` lacks. Returns none if `given` names a store, so that this
-/// cluster's certificate is never presented to another cluster.
+/// Returns defaults for the variables that are unset in `env_var`. Returns none if a variable already
+/// specifies the endpoints, so that this cluster's certificate is never presented to another cluster.
 fn missing_variables(
     given: &dyn Fn(&str) -> Option<String>,
     find: impl FnOnce() -> Option<Vec<String>>,
@@ -99,7 +99,7 @@ mod tests {
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };
         write("overlayd.env", "# The overlay.\nFLANNELD_ETCD_ENDPOINTS=\"https://a:1,https://b:1\"\n");
-        assert!(with("").is_empty(), "installed manually");
+        assert!(with("").is_empty(), "a manually installed host must get no defaults");
         write("hosts", "");
         assert_eq!(with(""), ["ca.pem", "overlay.pem", "https://a:1,https://b:1", "overlay-key.pem"]);
         fs::create_dir(dir.path().join("ssl")).unwrap();
