@@ -332,7 +332,10 @@ mod tests {
         let chunks: Vec<Bytes> = std::iter::from_fn(|| next(&mut served)).collect();
         assert!(chunks.len() > 1 && chunks.iter().map(Bytes::len).sum::<usize>() == length);
         drop(served);
-        assert!(slot.state.activity.lock().eviction_rank().is_none(), "it still has to be sent");
+        assert!(
+            slot.state.activity.lock().eviction_rank().is_none(),
+            "a connection with unsent data must not be evictable"
+        );
         drop(chunks);
         assert!(slot.state.activity.lock().eviction_rank().is_some());
     }

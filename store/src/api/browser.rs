@@ -128,7 +128,10 @@ mod tests {
             BrowserPolicy { origins, ..BrowserPolicy::default() }.disallowed_origin(&parts).is_some()
         };
         assert!(is_foreign(&[], Method::POST, "http://b") && is_foreign(&["http://a"], Method::PUT, "null"));
-        assert!(!is_foreign(&[], Method::GET, "http://b"), "the page cannot read the response");
+        assert!(
+            !is_foreign(&[], Method::GET, "http://b"),
+            "a GET must be allowed, because the page cannot read the response"
+        );
         for (origins, origin) in
             [(&["*"][..], "http://b"), (&["http://b"], "http://b"), (&[], "http://127.0.0.1:2379")]
         {

@@ -97,7 +97,8 @@ impl ClientConnection {
     /// Serves the connection until it ends, and logs the client's errors.
     pub(super) async fn serve(mut self, socket: Socket, tls: Option<ServerTls>) {
         tune_client(&socket, tcp_user_timeout(self.api.admission.stall_timeout));
-        // Boxed separately, or a plain connection's future would be as large as that of a TLS connection.
+        // Each branch is boxed. Otherwise, the future of a plaintext connection would be as large as that of
+        // a TLS connection.
         let ended = match tls {
             None => Box::pin(self.serve_plaintext(socket)).await,
             Some(side) => Box::pin(self.serve_tls(socket, side)).await,
@@ -139,8 +140,8 @@ impl ClientConnection {
         if is_http2 { Box::pin(self.serve_http2(stream)).await } else { self.serve_http1(stream).await }
     }
 
-    /// Does the TLS handshake; `None` if the client fails it. The stream is boxed, because each async function that it passes through
-    /// would reserve space for it.
+    /// Performs the TLS handshake, and returns `None` if it fails. The stream is boxed, because each async
+    /// function that it passes through would otherwise reserve space for it.
     async fn tls_handshake(
         &mut self,
         mut socket: Socket,
@@ -189,7 +190,8 @@ impl ClientConnection {
         }
     }
 
-    /// Serves HTTP/1 requests until one is a watch. Returns the connection and that watch; `None` if the connection has ended.
+    /// Serves HTTP/1 requests until one is a watch. Returns the connection, the watch's response and the
+    /// bytes that hyper has read ahead, or `None` if the connection has ended.
     async fn serve_until_watch<S: AsyncRead + AsyncWrite + Unpin>(
         &mut self,
         stream: RequestLineEscaper<S>,
@@ -270,8 +272,8 @@ impl ClientConnection {
         let from = self.from;
         let certificate = self.certificate.clone();
         move |request| {
-            // Split here and passed on by reference: a value that is passed through async functions takes space in each of their
-            // futures, which are allocated for every request.
+            // The request is split here and passed on by reference. A value that is passed through async
+            // functions takes space in each of their futures, which are allocated for every request.
             let (mut parts, body) = request.into_parts();
             if let Some(certificate) = &certificate {
                 parts.extensions.insert(Arc::clone(certificate));

@@ -66,6 +66,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
     /// Sends a request with these header fields and no body. Returns whether it gets a response rather than a
     /// reset.
     async fn is_answered(&mut self, stream: u8, fields: &[u8]) -> bool {
+        // The flags (5) are `END_STREAM` and `END_HEADERS`.
         let head = [0, 0, u8::try_from(fields.len()).unwrap(), HEADERS, 5, 0, 0, 0, stream];
         self.stream.write_all(&[&head, fields].concat()).await.unwrap();
         self.next_of(&[HEADERS, RST_STREAM]).await.0 == HEADERS
@@ -96,6 +97,7 @@ async fn any_authority_is_accepted() {
     let names =
         ["a:1", "#initially=[https://a:1;b:1]", "a:1,b:1", "a:1%2Cb:1", "http://a:1", "/run/a b", "ü", ""];
     for (name, stream) in names.into_iter().zip((1..).step_by(4)) {
+        // 0x41 is the HPACK prefix of a literal `:authority` that is added to the dynamic table.
         let authority = [&[0x41, u8::try_from(name.len()).unwrap()], name.as_bytes()].concat();
         assert!(client.is_answered(stream, &[GET_VERSION, &authority].concat()).await, "{name}");
         // The next request refers to the newest entry of the HPACK dynamic table.
@@ -126,6 +128,7 @@ async fn too_many_resets_at_once_end_only_that_connection() {
         for (count, stream) in (0..=resets).zip((1_u32..).step_by(2).map(u32::to_be_bytes)) {
             frames.extend([&[0, 0, 12, HEADERS, 5], &stream[..], GET_VERSION].concat());
             if count < resets {
+                // Error code 8 is `CANCEL`.
                 frames.extend([&[0, 0, 4, RST_STREAM, 0], &stream[..], &[0, 0, 0, 8]].concat());
             }
         }

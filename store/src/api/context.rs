@@ -29,13 +29,13 @@ pub struct V3Limits {
     pub max_txn_ops: usize,
     /// The disk usage in bytes above which requests that add data are rejected. `None` means no limit.
     pub quota_bytes: Option<u64>,
-    /// The minimum TTL of a lease, in seconds.
+    /// The minimum TTL of a v3 lease, in seconds.
     pub min_ttl_s: i64,
 }
 
 /// The state that all handlers share.
 #[derive(Clone)]
-#[expect(clippy::struct_excessive_bools, reason = "settings that do not depend on each other")]
+#[expect(clippy::struct_excessive_bools, reason = "these settings are independent of each other")]
 pub struct ApiContext {
     pub handle: MemberHandle,
     /// The other members.

@@ -386,7 +386,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         assert!(
             pin!(auth.acquire_hash_permit(HOST)).as_mut().poll(&mut cx).is_pending(),
-            "its next guess waits"
+            "the same host's next guess must wait"
         );
         assert!(pin!(auth.acquire_hash_permit(Ipv4Addr::LOCALHOST.into())).as_mut().poll(&mut cx).is_ready());
         drop(guessing);

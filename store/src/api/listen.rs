@@ -33,7 +33,7 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// sends it instead of the handshake.
 const OVERLOAD_TLS_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];
 
-/// The interval of [`keep_timer`].
+/// The interval of [`run_idle_timer`].
 const TIMER_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Keeps a timer on the clients' runtime that fires every [`TIMER_INTERVAL`].
@@ -82,7 +82,8 @@ impl ClientPort {
         !matches!(self, ClientPort::Plain(_))
     }
 
-    /// Chooses the context and the TLS settings for a new connection. `None` if it ends before its protocol is known.
+    /// Chooses the context and the TLS settings for a new connection. Returns `None` if the connection ends
+    /// before its protocol is known.
     async fn choose(
         self,
         socket: &Socket,

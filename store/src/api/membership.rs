@@ -14,13 +14,13 @@ use crate::state_machine::{MemberChange, MemberRefusal};
 use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
 
-/// The error for a change that a member of the first release could not apply.
-pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs the first release, which does not support membership changes; upgrade it";
+/// The error for a change that a member with an early, v2-only build of 0.1.0 could not apply.
+pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs an early build of 0.1.0, which does not support membership changes; upgrade it";
 
 /// The reason why a membership change failed.
 #[derive(Debug)]
 pub(super) enum MembershipError {
-    /// A member runs the first release, which would stop when it applies such a change.
+    /// A member runs an early, v2-only build of 0.1.0, which would stop when it applies such a change.
     NotCapable,
     /// The peer URLs are invalid.
     Urls(String),

@@ -26,7 +26,7 @@
 //!
 //! On a worker host, [`proxy`] serves the client port instead, and forwards each connection to a member.
 //!
-//! To add an API, create a folder next to `v2` and `v3`, and add its paths to [`crate::auth::access`] and
+//! To add an API, create a directory next to `v2` and `v3`, and add its paths to [`crate::auth::access`] and
 //! `route`.
 
 pub mod admission;

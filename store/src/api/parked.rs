@@ -157,7 +157,8 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
             Next::Event(event) => {
                 let mut length = String::with_capacity(10);
                 let _ = write!(length, "{:X}\r\n", event.len());
-                // Not copied: a thousand watches may wait for their clients to read the same large event.
+                // The event is not copied, because a thousand watches may wait for their clients to read the
+                // same large event.
                 stream.write_all_buf(&mut length.as_bytes().chain(event).chain(&b"\r\n"[..])).await?;
                 stream.flush().await?;
             }

@@ -58,5 +58,5 @@ pub(super) async fn serve(
 fn list(api: &ApiContext) -> Response<ResponseBody> {
     let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
     let list = Revocations { revoked, demands_certificates: api.requires_certificates };
-    json(StatusCode::OK, serde_json::to_vec(&list).expect("strings can be written"))
+    json(StatusCode::OK, serde_json::to_vec(&list).expect("serializing strings cannot fail"))
 }

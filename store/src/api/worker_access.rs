@@ -1,4 +1,4 @@
-//! Restricts the keys and leases that a worker host (a host that runs no store member) may use with its
+//! Restricts the keys and v3 leases that a worker host (a host that runs no store member) may use with its
 //! worker certificate. With authentication enabled, the host's user needs the permissions too.
 //!
 //! A worker host may read below [`NETWORK`] and `/weft`. It may write only through the v3 API, and only these keys below [`NETWORK`]:
@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
 //! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
-//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the ID `+services` may have no lease |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the ID `+services` may have no v3 lease |
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
@@ -49,7 +49,7 @@ pub enum WorkerRefusal {
     )]
     Write,
     #[error(
-        "a node's certificate may only use the leases that were granted to its host, with ids that the store chose"
+        "a node's certificate may only use the leases that were granted to its host, with IDs that the store chose"
     )]
     Lease,
     #[error(
@@ -92,7 +92,8 @@ impl<'a> WorkerKey<'a> {
         }
         match names[..] {
             ["subnets", _] => Some(WorkerKey::Subnet),
-            // With a suffix after `&`, readers would take the key for the report of another subnet than the one checked here.
+            // With a suffix after `&`, readers would attribute the report to a different subnet from the one
+            // that is checked here.
             ["mesh", "nodes", subnet] | ["mesh", "results", _, subnet] if !subnet.contains('&') => {
                 Some(WorkerKey::Report(subnet))
             }
@@ -132,7 +133,7 @@ pub fn check_v2_read(key: &str) -> Result<(), WorkerRefusal> {
 }
 
 impl WorkerHost<'_> {
-    /// Builds the ID of a new lease for this host from a random number.
+    /// Builds the ID of a new v3 lease for this host from a random number.
     pub fn lease_id(self, random: u32) -> i64 {
         (self.lease_prefix() << 32) | i64::from(random)
     }
@@ -144,7 +145,7 @@ impl WorkerHost<'_> {
         i64::from(u32::from_be_bytes([a, b, c, d]) >> 1).max(1)
     }
 
-    /// Checks that a lease belongs to this host.
+    /// Checks that a v3 lease belongs to this host.
     ///
     /// # Errors
     /// [`WorkerRefusal::Lease`].
@@ -190,7 +191,7 @@ impl WorkerHost<'_> {
                     self.check_address(address)?;
                 }
                 self.check_ipv6(&put.value, keyspace)?;
-                // A subnet without a lease is a reservation, which never expires.
+                // A subnet key without a v3 lease is a reservation, which never expires.
                 if put.lease == 0 {
                     return Ok(());
                 }
@@ -202,7 +203,7 @@ impl WorkerHost<'_> {
             }
             WorkerKey::DnsRecords(subnet) => {
                 self.check_dns_records(subnet, keyspace)?;
-                // The list of a host's services outlives the host, so it has no lease. It contains no
+                // The list of a host's services outlives the host, so it has no v3 lease. It contains no
                 // addresses.
                 if put.lease == 0 && put.key.ends_with(b"/+services") {
                     return Ok(());
@@ -267,6 +268,7 @@ impl WorkerHost<'_> {
                 self.owns(current).then_some(()).ok_or(WorkerRefusal::Write)
             }
             _ => {
+                // No key has revision -1, so the comparison always fails.
                 compare.target_union = Some(TargetUnion::ModRevision(-1));
                 Ok(())
             }

@@ -51,7 +51,7 @@ fn when(name: &str, revision: i64, op: TxnOp) -> TxnRequest {
     }
 }
 
-/// Returns a keyspace in which hosts 1 and 2 each have a lease, and the IDs of these leases.
+/// Returns a keyspace in which hosts 1 and 2 each have a v3 lease, and the IDs of these leases.
 fn keyspace() -> (Keyspace, [i64; 2]) {
     let mut keyspace = Keyspace::default();
     let ids = [1, 2].map(|number| connecting_from(&host(number), number).lease_id(5));

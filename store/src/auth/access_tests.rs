@@ -1,3 +1,4 @@
+//! Tests the access table, and compares it with the manual and with the protobuf descriptors.
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 

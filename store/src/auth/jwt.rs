@@ -123,8 +123,7 @@ impl Tokens {
         let users = Users::default();
         let unusable = |why: &str| JwtConfigError::Private(self.algorithm, why.to_owned());
         let now_s = jsonwebtoken::get_current_timestamp();
-        let token =
-            self.issue(&users, "test", now_s).ok_or_else(|| unusable("nothing can be signed with it"))?;
+        let token = self.issue(&users, "test", now_s).ok_or_else(|| unusable("it cannot sign a token"))?;
         self.check(&users, &token).map_err(|_| unusable("pub-key belongs to another private key"))?;
         Ok(())
     }

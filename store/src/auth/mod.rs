@@ -37,10 +37,10 @@ pub const ROOT: &str = "root";
 /// them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum UserRefusal {
-    /// A client without credentials while authentication is enabled; or an empty user name.
+    /// The user name is empty, or the client sent no credentials although authentication is enabled.
     #[error("etcdserver: user name is empty")]
     NoName,
-    /// A role without a name.
+    /// The role name is empty.
     #[error("etcdserver: role name is empty")]
     NoRoleName,
     /// The user already exists.
@@ -61,7 +61,7 @@ pub enum UserRefusal {
     /// The role does not have the permission.
     #[error("etcdserver: permission is not granted to the role")]
     PermissionNotGranted,
-    /// A grant without a permission.
+    /// A grant request contains no permission.
     #[error("etcdserver: permission not given")]
     NoPermission,
     /// Authentication cannot be enabled without the user [`ROOT`].
@@ -70,7 +70,7 @@ pub enum UserRefusal {
     /// Authentication cannot be enabled until the user [`ROOT`] has the role `root`.
     #[error("etcdserver: root user does not have root role")]
     NoRootRole,
-    /// The change would leave nobody who can manage users; or a permission covers no key.
+    /// The change would leave nobody who can manage users, or a permission covers no key.
     #[error("etcdserver: invalid auth management")]
     Locked,
     /// The user may not do this.
@@ -87,7 +87,7 @@ pub enum UserRefusal {
     NoTokens,
     /// After a restore, the members have not generated a new secret for tokens yet.
     #[error(
-        "etcdserver: no tokens yet: a new token secret is generated as soon as all members run this release; try again"
+        "etcdserver: cannot issue tokens yet: a new token secret is generated as soon as all members run this release; try again"
     )]
     NoSecret,
     /// The token has expired, or was never issued.
@@ -95,6 +95,7 @@ pub enum UserRefusal {
     InvalidToken,
 }
 
+/// A user of the v3 API.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct User {
     /// The hash of the password; empty for a user who authenticates by certificate only.
@@ -105,6 +106,7 @@ pub struct User {
     pub roles: Vec<String>,
 }
 
+/// A role of the v3 API, which is a set of permissions.
 #[derive(Clone, PartialEq, Message)]
 pub struct Role {
     /// The role's permissions, sorted by key.
@@ -118,7 +120,7 @@ pub struct Users {
     /// Whether authentication is enabled.
     #[prost(bool, tag = "1")]
     pub is_enabled: bool,
-    /// Grows with every change of users and roles.
+    /// A counter that increases with every change to users and roles.
     #[prost(uint32, tag = "2")]
     pub revision: u32,
     /// Signs tokens. It is regenerated whenever authentication is enabled, which invalidates older tokens. Backups do not contain it,

@@ -17,7 +17,7 @@ pub const SALT_BYTES: usize = 16;
 /// years.
 ///
 /// # Errors
-/// A password of more than [`MAX_BYTES`].
+/// The password is longer than [`MAX_BYTES`].
 pub fn hash(password: &str, cost: u32) -> anyhow::Result<String> {
     bcrypt::non_truncating_hash(password, cost).map_err(|error| match error {
         bcrypt::BcryptError::Truncation(_) => anyhow!("the password has more than {MAX_BYTES} bytes"),

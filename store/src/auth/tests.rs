@@ -86,8 +86,12 @@ fn invalid_changes_fail_with_etcds_errors() {
     ] {
         assert_eq!(change(&mut users, kind.clone()), Err(refusal), "{kind:?}");
     }
-    assert_eq!(change(&mut users, grant_role("u", "r")), Ok(false), "it has the role");
-    assert_eq!(users, self::users(), "a rejected change modifies nothing");
+    assert_eq!(
+        change(&mut users, grant_role("u", "r")),
+        Ok(false),
+        "granting a role again must change nothing"
+    );
+    assert_eq!(users, self::users(), "a rejected change must modify nothing");
     assert_eq!(change(&mut users, UserChangeKind::DeleteRole("r".to_owned())), Ok(true));
     assert!(users.users["u"].roles.is_empty());
 }
@@ -146,7 +150,7 @@ fn using_a_lease_requires_write_permission_on_its_keys() {
     assert_eq!(
         users.check_op("u", &put(0, true), keyspace.leases()),
         Err(UserRefusal::Denied),
-        "it may not read"
+        "prev_kv must require read permission"
     );
     assert_eq!(users.check_op("u", &V3Op::RevokeLease(7), keyspace.leases()), Err(UserRefusal::Denied));
     assert_eq!(users.check_op(ROOT, &V3Op::RevokeLease(7), keyspace.leases()), Ok(()));
@@ -176,12 +180,12 @@ fn token_is_valid_until_the_password_changes() {
 fn short_secret_is_replaced_only_once() {
     let mut users = users();
     let token = users.token("u", 12).unwrap();
-    assert_eq!(users.token_secret(), TokenSecret::Short, "the previous release generated shorter secrets");
+    assert_eq!(users.token_secret(), TokenSecret::Short, "a 32-byte secret must count as short");
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![1; SECRET_BYTES])), Ok(true));
     assert!(users.token_secret() == TokenSecret::Valid && users.check_token(&token).is_none());
     let token = users.token("u", 12).unwrap();
     assert_eq!(change(&mut users, UserChangeKind::RenewSecret(vec![2; SECRET_BYTES])), Ok(false));
-    assert!(users.check_token(&token).is_some(), "a second renewal by another leader is ignored");
+    assert!(users.check_token(&token).is_some(), "a second renewal by another leader must be ignored");
     change(&mut users, UserChangeKind::Disable(())).unwrap();
     assert!(users.token_secret() == TokenSecret::Valid);
 }

@@ -5,7 +5,7 @@
 //! covers the password hash, so changing the password invalidates the token.
 //!
 //! Backups do not contain the secret, because anyone who has it can act as root. After a restore the leader generates a new one. It
-//! also replaces the shorter secrets of the previous release, some of which were derived from data in a backup.
+//! also replaces the shorter secrets of earlier releases, some of which were derived from data in a backup.
 
 use aws_lc_rs::hmac::{HMAC_SHA256, Key, Tag, sign, verify};
 use base64::Engine as _;
@@ -13,9 +13,9 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
 use super::{UserRefusal, Users};
 
-/// Bytes of the signature.
+/// The length of the signature in bytes.
 const MAC_BYTES: usize = 32;
-/// Bytes of the random secret.
+/// The length of the random secret in bytes.
 pub const SECRET_BYTES: usize = 48;
 
 /// The content of a verified token.
@@ -68,7 +68,7 @@ impl Users {
         Ok(BASE64.encode([mac.as_ref(), &issued_s.to_be_bytes(), name.as_bytes()].concat()))
     }
 
-    /// Verifies a token; `None` if no member has issued it, or it is no longer valid.
+    /// Verifies a token. Returns `None` if no member has issued it, or if it is no longer valid.
     pub fn check_token(&self, token: &str) -> Option<CheckedToken> {
         if self.secret.is_empty() {
             return None;

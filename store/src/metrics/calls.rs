@@ -174,7 +174,7 @@ impl Calls {
         self.started.with_label_values(&[method, service, kind(path, is_stream)]).inc();
     }
 
-    /// Counts the end of a call that started at `begun`. `failure` is its gRPC code; `None` for success.
+    /// Counts the end of a call. `failure` is its gRPC code, or `None` if it succeeded.
     pub fn handled(&self, path: &str, is_stream: bool, begun: Instant, failure: Option<&str>) {
         let took = now().duration_since(begun).as_secs_f64();
         if failure.is_none()

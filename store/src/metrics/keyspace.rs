@@ -88,8 +88,8 @@ impl KeyspaceCounts {
         self.add(&Operations { ranges, ..Operations::default() });
     }
 
-    /// Counts an applied request. `leads` is whether this member is the leader.
-    #[expect(clippy::cast_precision_loss, reason = "no time to live is that long")]
+    /// Counts an applied request. Renewals and expiries are counted only on the leader.
+    #[expect(clippy::cast_precision_loss, reason = "every TTL fits in an f64 exactly")]
     pub(super) fn applied(&self, outcome: &V3Outcome, leads: bool) {
         let changes = outcome.changes.len() as u64;
         match &outcome.result {

@@ -137,7 +137,7 @@ impl Metrics {
         self.checked.with_label_values(&[name, status, kind]).inc();
     }
 
-    /// Counts an applied v3 request. `leads` says whether this member is the leader.
+    /// Counts an applied v3 request.
     pub fn count_applied(&self, outcome: &v3::V3Outcome, leads: bool) {
         self.keyspace.applied(outcome, leads);
     }

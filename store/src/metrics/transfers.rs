@@ -64,7 +64,7 @@ impl SnapshotMetrics {
         begun
     }
 
-    /// Records the end of the transfer that started at `begun`. It counts as failed if it is no longer the
+    /// Records the end of the transfer that began at `started_at`. It counts as failed if it is no longer the
     /// member's current transfer.
     pub fn end_of(&self, member: u64, begun: Instant, has_arrived: bool) {
         let is_last = self.begun.lock().get(&member) == Some(&begun);

@@ -142,7 +142,7 @@ impl DiskWork {
         }
     }
 
-    /// Records that the state was made durable. Saving started at `begun`, and the sync at `syncing`.
+    /// Records how long it took to make the state durable, and how much of that time the sync took.
     pub fn saved(&self, begun: Instant, syncing: Instant) {
         let ended = now();
         self.saves.observe((ended - begun).as_secs_f64());
@@ -200,7 +200,7 @@ pub struct Compaction<'a> {
 }
 
 impl Compaction<'_> {
-    /// Records a step that started at `begun` and removed this many revisions. Other threads have waited for it.
+    /// Records a step that removed this many revisions. Other threads were blocked during the step.
     pub fn step(&mut self, begun: Instant, removed: usize) {
         self.removed += removed as u64;
         self.work.pauses.iter().for_each(|pauses| pauses.observe(milliseconds(begun)));

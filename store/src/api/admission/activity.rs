@@ -267,9 +267,13 @@ mod tests {
             );
         }
         activity.begin_request();
-        assert_eq!(next_timeout(&activity, start), None, "the client is waiting for the server");
+        assert_eq!(
+            next_timeout(&activity, start),
+            None,
+            "no timeout may apply while the client waits for the server"
+        );
         activity.record_received(start + Duration::from_secs(10));
-        assert_eq!(next_timeout(&activity, start), None, "that is the body");
+        assert_eq!(next_timeout(&activity, start), None, "body bytes must not start the head timeout");
         activity.end_request(start + Duration::from_secs(20));
         assert_eq!(
             next_timeout(&activity, start),
@@ -343,7 +347,7 @@ mod tests {
         assert_eq!(
             next_timeout(&activity, start),
             Some((beside, Timeout::Stall)),
-            "each response adds the time for one chunk"
+            "each response must add the time for one chunk"
         );
         for id in small {
             activity.end_response(id);
@@ -383,12 +387,16 @@ mod tests {
         let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         assert_eq!(activity.eviction_rank(), Some((false, start)));
         activity.record_received(start);
-        assert_eq!(activity.eviction_rank(), Some((false, start)), "a partial head is not a request");
+        assert_eq!(
+            activity.eviction_rank(),
+            Some((false, start)),
+            "a partial head must not count as a request"
+        );
         activity.begin_request();
         assert_eq!(activity.eviction_rank(), None);
         let answer = activity.begin_response(start, 1);
         activity.end_request(start + IDLE_TIMEOUT);
-        assert_eq!(activity.eviction_rank(), None, "the response has not been sent");
+        assert_eq!(activity.eviction_rank(), None, "an unsent response must prevent eviction");
         activity.end_response(answer);
         assert_eq!(activity.eviction_rank(), Some((true, start + IDLE_TIMEOUT)));
     }

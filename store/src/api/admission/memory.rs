@@ -73,8 +73,8 @@ impl Reservation {
 }
 
 impl MemoryPool {
-    /// Creates a pool. Each class has a largest size and a total in bytes; the smaller class comes first. A body above the last size is
-    /// admitted only alone.
+    /// Creates a pool. Each class is a pair of maximum body size and total capacity in bytes, and the
+    /// smallest class comes first. Bodies that exceed the last size are admitted one at a time.
     pub(crate) fn new(classes: &[(usize, usize)]) -> Arc<MemoryPool> {
         MemoryPool::counting_from(UNCOUNTED_BYTES + 1, classes)
     }
@@ -125,7 +125,7 @@ impl SizeClass {
 }
 
 impl ClientMemory {
-    /// Enlarges a reservation to at least `bytes`; `false` if there is not enough memory now.
+    /// Grows a reservation to at least `bytes`. Returns `false` if there is not enough memory now.
     pub(crate) fn grow(&self, reservation: &mut Reservation, bytes: usize) -> bool {
         if let Some((number, units)) = self.pool.class(bytes).filter(|_| bytes > reservation.bytes) {
             let class = &self.pool.classes[number];
@@ -271,7 +271,7 @@ mod tests {
         let other = client(&pool, 9);
         let mut small = Reservation::default();
         assert!(other.grow(&mut small, UNCOUNTED_BYTES) && small.is_none());
-        assert!(!other.grow(&mut small, UNCOUNTED_BYTES + 1), "the class is full");
+        assert!(!other.grow(&mut small, UNCOUNTED_BYTES + 1), "a full class must reject a counted body");
         drop(full);
         assert!(other.grow(&mut small, UNCOUNTED_BYTES + 1) && !small.is_none());
     }
@@ -282,7 +282,7 @@ mod tests {
         let greedy = client(&pool, 1);
         let held: Vec<Reservation> = std::iter::from_fn(|| taken(&greedy, 256 * KIB)).collect();
         assert_eq!(held.len(), 1);
-        assert!(taken(&greedy, 32 * KIB).is_some(), "the size classes are independent");
+        assert!(taken(&greedy, 32 * KIB).is_some(), "the size classes must be independent");
         assert!(taken(&client(&pool, 2), 256 * KIB).is_some());
         drop(held);
         assert!(taken(&greedy, 256 * KIB).is_some());
@@ -297,7 +297,10 @@ mod tests {
         assert_eq!(pool.classes[0].addresses.known(), 1);
         let v6 = |text: &str| pool.for_client(SocketAddr::new(text.parse().unwrap(), 1));
         let held = taken(&v6("2001:db8::1"), 20 * KIB).unwrap();
-        assert!(taken(&v6("2001:db8::2"), 20 * KIB).is_none(), "the same network");
+        assert!(
+            taken(&v6("2001:db8::2"), 20 * KIB).is_none(),
+            "addresses in the same network must have a common share"
+        );
         assert!(taken(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
         assert!(taken(&v6("::ffff:192.0.2.7"), 20 * KIB).is_some());
         drop(held);
@@ -311,7 +314,7 @@ mod tests {
         for kib in 1..=300 {
             assert!(client.grow(&mut share, kib * KIB), "{kib}");
         }
-        assert!(client.grow(&mut share, 1 << 30), "the last class admits one body of any size");
+        assert!(client.grow(&mut share, 1 << 30), "the last class must admit one body of any size");
         let left = |pool: &MemoryPool| {
             pool.classes.iter().map(|class| class.units.available_permits()).collect::<Vec<_>>()
         };
@@ -363,7 +366,7 @@ mod tests {
         assert!(fitting.as_mut().poll(&mut cx).is_pending());
         drop(held);
         let body = fitting.await;
-        assert!(!other.grow(&mut Reservation::default(), 20 << 10), "it holds its share");
+        assert!(!other.grow(&mut Reservation::default(), 20 << 10), "the body must keep its reservation");
         drop(body);
         assert!(other.grow(&mut Reservation::default(), 64 << 10));
     }

@@ -57,8 +57,8 @@ const MEMBER_FILES: usize = 32;
 
 const _: () = assert!(WRITE_MEMORY / 8 / UNIT + MAX_RENEWALS < INPUT_QUEUE);
 
-/// Permits for encoding large responses to GET, by size: a list of a thousand keys does not wait for a client that
-/// fetches everything.
+/// The permits for encoding large GET responses, as pairs of maximum size and semaphore. Each size class has
+/// its own permits, so that a list of a thousand keys does not wait for a client that fetches everything.
 #[derive(Debug)]
 pub(super) struct LargeGets(pub(super) Vec<(usize, Arc<Semaphore>)>);
 
@@ -96,10 +96,10 @@ pub struct Admission {
     pub(super) watches: PermitPool,
     /// Memory for pending writes.
     writes: Arc<MemoryPool>,
-    /// One unit for each lease renewal whose client waits.
+    /// Limits the v3 lease renewals whose clients are waiting. Each renewal takes one unit.
     renewals: Arc<MemoryPool>,
-    /// Permits for queued lease renewals. While the disk stalls, a renewal stays queued long after its client
-    /// was answered from an in-memory promise.
+    /// Permits for queued lease renewals. While the disk stalls, a renewal is acknowledged from memory, and
+    /// stays queued long after its client has received the response.
     queued_renewals: Arc<Semaphore>,
     /// Permits for large HTTP/2 flow-control windows.
     pub(super) large_windows: Arc<Semaphore>,
@@ -226,7 +226,7 @@ impl Admission {
         memory: &ClientMemory,
         bytes: usize,
     ) -> Result<Reservation, ApiError> {
-        self.log_limit(from, "a write waits for earlier ones");
+        self.log_limit(from, "a write is waiting for earlier writes");
         let mut leadership = shared.leadership.subscribe();
         tokio::select! {
             biased;
@@ -256,7 +256,7 @@ impl Admission {
     /// The whole size is reserved at once, because requests with partial reservations could deadlock.
     ///
     /// # Errors
-    /// Too many requests of this connection wait.
+    /// Too many requests of this connection are already waiting.
     pub(super) async fn reserve_request(
         &self,
         from: SocketAddr,
@@ -274,7 +274,7 @@ impl Admission {
             self.log_limit(from, BUSY);
             return Err(ApiError::busy(BUSY));
         };
-        self.log_limit(from, "a large request waits for memory");
+        self.log_limit(from, "a large request is waiting for memory");
         *reservation = self.request_memory(from).reserve(bytes).await;
         Ok(true)
     }
@@ -294,7 +294,7 @@ impl Admission {
         self.log_limit_with(from, why, why);
     }
 
-    /// Logs like [`Admission::log_limit`], but rate-limits by `limit`, so that `why` may contain varying
+    /// Logs like [`Admission::log_limit`], but rate-limits by `limit`, so that `reason` may contain varying
     /// details.
     pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, limit) {
@@ -302,8 +302,8 @@ impl Admission {
         }
     }
 
-    /// Logs a client's error. Rate limiting uses only `what`, because a client can influence `why` and could
-    /// fill the log with variations.
+    /// Logs a client's error. Rate limiting uses only `summary`, because a client can influence `reason` and
+    /// could fill the log with variations.
     pub(super) fn log_client_error(&self, from: SocketAddr, what: &'static str, why: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, what) {
             tracing::warn!(%from, error = &*truncate(why), held_back, "{what}");
@@ -444,7 +444,7 @@ mod tests {
             admission.throttle(from, error.limit().unwrap()).is_some()
         };
         assert!(is_logged(1));
-        assert!(!(2..100).any(is_logged), "the same cause");
+        assert!(!(2..100).any(is_logged), "repeats of the same cause must not be logged");
         assert!(admission.throttle(from, "another").is_some());
     }
 }

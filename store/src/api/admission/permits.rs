@@ -73,6 +73,10 @@ mod tests {
         let held = [greedy(), greedy(), greedy()];
         assert_eq!(held.each_ref().map(Vec::len), [1200, RESERVE_THRESHOLD, RESERVE_THRESHOLD]);
         let rest: Vec<_> = std::iter::from_fn(|| pool.take(0)).collect();
-        assert_eq!(rest.len(), 400 - 2 * RESERVE_THRESHOLD, "connections with one each can use all");
+        assert_eq!(
+            rest.len(),
+            400 - 2 * RESERVE_THRESHOLD,
+            "connections with one permit each must get all the rest"
+        );
     }
 }

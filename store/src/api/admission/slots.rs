@@ -188,7 +188,10 @@ mod tests {
         let (slot, evicted) = slots.take(Activity::plain(now())).unwrap();
         assert_eq!(evicted, 1);
         assert_eq!(taken.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
-        assert!(slots.take(Activity::plain(now())).is_none(), "the evicted connection has not closed yet");
+        assert!(
+            slots.take(Activity::plain(now())).is_none(),
+            "no slot may be free before the evicted one closes"
+        );
         drop(slot);
         drop(taken);
         let inner = slots.inner.lock();
@@ -217,7 +220,10 @@ mod tests {
             assert_eq!(evicted, if n == 0 { 10 } else { 0 });
             inside.push(slot);
         }
-        assert!(slots.take(Activity::plain(now())).is_none(), "ten connections are still closing");
+        assert!(
+            slots.take(Activity::plain(now())).is_none(),
+            "no slot may be free while a full batch is closing"
+        );
         assert_eq!(taken.iter().map(is_evicted).filter(|told| *told).count(), 10);
         taken.drain(..10);
         assert!(slots.take(Activity::plain(now())).is_some());

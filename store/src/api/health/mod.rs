@@ -102,7 +102,7 @@ struct MemberHealth<'a> {
     disk_alarm: Option<&'a str>,
     /// The reason why the checkpoint cannot be written, if any.
     fault: Option<&'a str>,
-    /// Whether a quorum has just confirmed a read.
+    /// Whether a quorum has just confirmed a read. It is always true for a serializable check.
     serves: bool,
 }
 
@@ -145,7 +145,7 @@ fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
         .collect();
     let health = if is_healthy { "true" } else { "false" };
     let body = HealthResponse { health, reason: messages.join("; "), alarms };
-    let body = serde_json::to_string(&body).expect("texts are valid JSON");
+    let body = serde_json::to_string(&body).expect("serializing strings cannot fail");
     // Go ends the text of an HTTP error with a newline.
     if is_healthy { (StatusCode::OK, body) } else { (StatusCode::SERVICE_UNAVAILABLE, body + "\n") }
 }
@@ -229,7 +229,7 @@ mod tests {
             (status, kinds(&response)),
             (503, vec![format!("{me:x} NOSPACE"), format!("{me:x} CORRUPT")])
         );
-        assert_eq!(response["alarms"][0]["text"], "no space: 3 MiB", "the current text wins");
+        assert_eq!(response["alarms"][0]["text"], "no space: 3 MiB", "the current text must win");
         // One member's disk alarm does not replace another member's.
         let (_, response) = json(
             &MemberHealth { disk_alarm: Some("no space: 9 MiB"), serves: false, ..healthy(other) },

@@ -121,7 +121,8 @@ impl<'a> HpackString<'a> {
 /// Decodes a Huffman-coded string. Returns `None` if it has characters outside [`HUFFMAN`].
 fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     let mut text = Vec::new();
-    // The bits of the current character, and how far they are beyond the first code of their length.
+    // The number of bits read for the current character, and the offset of their value from the first code of
+    // that length.
     let mut bits = 0;
     let mut offset = 0;
     for bit in coded.iter().flat_map(|byte| (0..8).rev().map(move |shift| (byte >> shift) & 1)) {
@@ -139,7 +140,8 @@ fn decode(coded: &[u8]) -> Option<Vec<u8>> {
     (bits < 8).then_some(text)
 }
 
-/// Reads an integer that begins with the low `bits` of a byte (section 5.1), of at most five bytes, as the library does.
+/// Reads an integer that begins in the low `bits` bits of a byte (section 5.1). Like the library, it accepts
+/// at most five bytes.
 fn integer(block: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let prefix_max = (1 << bits) - 1;
     let mut value = usize::from(*block.get(*at)?) & prefix_max;

@@ -5,8 +5,8 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `requests` | finds the header blocks in what the client sends |
-//! | `hpack` | replaces an `:authority` in them that the library would refuse |
+//! | `requests` | finds the header blocks in the client's frames |
+//! | `hpack` | replaces an `:authority` that the library would refuse |
 //! | `resets` | finds the protocol errors in the frames that the library sends, for the log |
 //! | `tasks` | runs the requests in the connection's task |
 
@@ -29,9 +29,10 @@ use self::resets::ResetScanner;
 /// The size of a frame header (RFC 9113 section 4.1).
 const FRAME_HEAD: usize = 9;
 
+/// The header of an HTTP/2 frame.
 #[derive(Clone, Copy)]
 struct FrameHead {
-    /// Bytes of the payload.
+    /// The length of the payload in bytes.
     length: usize,
     kind: u8,
     flags: u8,

@@ -94,7 +94,7 @@ impl RequestFrames {
 
 /// A `HEADERS` frame with its `CONTINUATION`s (RFC 9113 sections 6.2 and 6.10).
 struct Block<'a> {
-    /// Bytes of all these frames.
+    /// The total size of these frames in bytes.
     frames_bytes: usize,
     priority: &'a [u8],
     fields: Cow<'a, [u8]>,

@@ -23,7 +23,7 @@ const MALFORMED: [Reason; 5] = [
 pub(super) struct ResetScanner {
     /// The first bytes of the current frame, and how many of them there are.
     start: ([u8; LONGEST_START], usize),
-    /// Bytes up to the next frame, once the start of this one is read.
+    /// The number of bytes to skip before the next frame begins.
     skip: usize,
 }
 
@@ -68,6 +68,7 @@ mod tests {
         let data_that_looks_like_one = [&[0, 0, 13, 0, 0, 0, 0, 0, 1][..], &reset(1)].concat();
         let settings = [0, 0, 0, 4, 1, 0, 0, 0, 0];
         let go_away = [0, 0, 10, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 9, b'n', b'o'];
+        // The error codes are 1 (`PROTOCOL_ERROR`), 8 (`CANCEL`) and 9 (`COMPRESSION_ERROR`).
         let sent = [&settings[..], &data_that_looks_like_one, &reset(8), &go_away, &reset(1)].concat();
         for size in 1..=sent.len() {
             let mut resets = ResetScanner::default();

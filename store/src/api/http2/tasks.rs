@@ -16,7 +16,7 @@ use futures_util::task::AtomicWaker;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 
-/// How often the requests and the connection are polled before the task yields to other connections.
+/// How many times the requests and the connection are polled before the task yields to other connections.
 const MAX_POLL_ROUNDS: usize = 8;
 
 /// Set in [`Wakeups::state`] while the task is being polled. The task checks the other bits before it sleeps.
@@ -73,7 +73,7 @@ pub(in crate::api) struct RequestTasks {
 }
 
 impl RequestTasks {
-    /// Creates an empty set that runs the futures which are spawned on `new`.
+    /// Creates an empty set that runs the futures which are spawned on `new_requests`.
     pub(in crate::api) fn new(new: NewRequests) -> RequestTasks {
         let wakeups = Arc::<Wakeups>::default();
         let [requests_waker, connection_waker] =

@@ -23,6 +23,7 @@ use crate::peers::PeerStream;
 use crate::shared::limits::{ACK_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, PIECE_BYTES};
 use crate::tls::{self, ClientTls, HTTP1, HTTP2, PROXIED_HTTP1, PROXIED_HTTP2};
 
+/// The address of a server to which connections are forwarded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ProxyTarget {
     pub(crate) host: String,
@@ -38,7 +39,7 @@ pub(crate) struct Targets {
     /// The TLS settings for HTTP/1 and for HTTP/2.
     tls: Option<[ClientTls; 2]>,
     dial_timeout: Duration,
-    /// How long an unreachable server is tried only after all the others.
+    /// How long a server stays at the end of the dial order after a failed connection attempt.
     failure_backoff: Duration,
     log_throttle: Mutex<LogThrottle<String>>,
 }
@@ -103,12 +104,14 @@ impl Targets {
             return Ok(Box::new(tcp));
         }
         let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidInput, what.to_owned());
-        let [http1, http2] =
-            self.tls.as_ref().ok_or_else(|| invalid("it is https, and there is no CA file to verify it"))?;
+        let [http1, http2] = self
+            .tls
+            .as_ref()
+            .ok_or_else(|| invalid("the server uses https, but there is no CA file to verify it"))?;
         let client_tls = if is_http2 { http2 } else { http1 };
         let certificate = client_tls.config.client_auth_cert_resolver.resolve(&[], &[]);
         let name = tls::server_name(&target.host)
-            .ok_or_else(|| invalid("its host name cannot be in a certificate"))?;
+            .ok_or_else(|| invalid("the server's host name is not a valid TLS server name"))?;
         let stream = client_tls.connect(name, tcp).await?;
         let (_, session) = stream.get_ref().get_ref();
         let own = certificate.as_ref().and_then(|own| own.cert.first()).and_then(tls::common_name);

@@ -24,7 +24,7 @@ const PORT: u16 = 2379;
 /// Where the gateway listens, and to which endpoints it connects its clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gateway {
-    /// Address and port to listen at.
+    /// The address and port to listen on.
     pub listen: String,
     /// The members, as host and port.
     pub endpoints: Vec<String>,
@@ -46,7 +46,7 @@ fn target(endpoint: &str) -> anyhow::Result<ProxyTarget> {
 }
 
 impl Gateway {
-    /// Runs until a signal ends it.
+    /// Runs the gateway until the process receives a signal to stop.
     ///
     /// # Errors
     /// The gateway cannot start. The error names the responsible flag.

@@ -78,7 +78,7 @@ fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
 }
 
 fn save_peer_urls(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
-    let dir = path.parent().context("a directory")?;
+    let dir = path.parent().context("the path has no parent directory")?;
     dirs::make_dirs(dir, "data-dir")?;
     let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
     file::replace(path, &serde_json::to_vec(&known)?, Writers::One, 0o666, |_| Ok(()))?;

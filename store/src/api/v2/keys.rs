@@ -309,6 +309,7 @@ where
             }
             return Ok((read.freeze(), reservation));
         };
+        // Error code 210 is etcd's "Invalid POST form".
         let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
         let bytes = read.len() + data.len();

@@ -1,3 +1,4 @@
+//! Tests how `/v2/keys` reads request bodies and encodes responses within the memory limits.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::VecDeque;

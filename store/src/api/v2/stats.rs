@@ -32,8 +32,8 @@ pub(in crate::api) fn self_stats(api: &ApiContext) -> Response<ResponseBody> {
         }
         Ok(body)
     });
-    // `cli health` also reads the time that saving the Raft log takes. It is sent as a header, so that the
-    // body stays as in etcd.
+    // `cli health` also reads the write latency of the Raft log. It is sent as a header, so that the body
+    // stays the same as etcd's.
     if let Some(time) = shared.log.write_latency(now()) {
         let ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         response.headers_mut().insert("x-save-time-ms", HeaderValue::from(ms));

@@ -59,7 +59,7 @@ pub(in crate::api) async fn serve(
 }
 
 fn json_response(status: StatusCode, value: &impl Serialize) -> Response<ResponseBody> {
-    json(status, serde_json::to_string(value).expect("it has only strings and lists") + "\n")
+    json(status, serde_json::to_string(value).expect("serializing strings and lists cannot fail") + "\n")
 }
 
 fn empty_response() -> Response<ResponseBody> {
@@ -89,7 +89,7 @@ async fn change<T>(
         let (ops, changed) = read_users(api, &make)?;
         match propose_all(api, ops, memory).await {
             Ok(()) => return Ok(changed),
-            // The entry was created, changed or removed meanwhile.
+            // The entry was removed (100), changed (101) or created (105) meanwhile.
             Err(error) if matches!(error.code, 100 | 101 | 105) => {}
             Err(error) => return Err(failed(error.cause)),
         }

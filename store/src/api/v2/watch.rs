@@ -107,7 +107,7 @@ impl V2Watch {
     /// Starts a watch for the client at `from`. If `since` is 0, the watch begins with the next event.
     ///
     /// # Errors
-    /// Code 401 if the history no longer reaches back that far; too many watches.
+    /// The history no longer reaches back that far (error code 401), or there are too many watches.
     pub(crate) fn start(
         api: &ApiContext,
         (from, connection): (SocketAddr, &ConnectionState),
@@ -135,7 +135,7 @@ impl V2Watch {
         let queue = Arc::<EventQueue>::default();
         let mut guard = None;
         if stream || past.prefetched.is_empty() {
-            // Still under the lock on the machine: no event can be missed between the history and the hub.
+            // The state machine is still locked, so no event can be missed between the history and the hub.
             let since = since.max(index + 1);
             let request = WatchRequest { path: path.clone(), recursive, stream, since };
             let sender = EventSender::new(&queue, &admission.unread);
@@ -301,7 +301,10 @@ mod tests {
         };
         assert!(concerns_file(&apply(set("/1/a", false)), "/1/a"));
         let delete = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
-        assert!(concerns_file(&apply(delete), "/1/a"), "it reveals the old value");
+        assert!(
+            concerns_file(&apply(delete), "/1/a"),
+            "deleting a file must count, because it reveals the old value"
+        );
         assert!(!concerns_file(&apply(set("/1/a", true)), "/1/a"));
         assert!(!concerns_file(&apply(set("/1/a/b", false)), "/1/a"));
     }

@@ -212,6 +212,7 @@ pub(super) async fn role_get(
 
 /// Returns the permission of the role `root`, as etcd reports it.
 fn root_permission() -> etcd_proto::authpb::Permission {
+    // A range end of one zero byte means that the range has no upper bound.
     let all = bytes::Bytes::from_static(&[0]);
     let perm_type = etcd_proto::authpb::permission::Type::Readwrite as i32;
     etcd_proto::authpb::Permission { perm_type, key: bytes::Bytes::new(), range_end: all }

@@ -52,7 +52,7 @@ pub(super) struct Caller {
     pub(super) user: String,
     /// The access level that this call requires.
     pub(super) level: AccessLevel,
-    /// The call fails when this member knows no leader.
+    /// Whether the call fails when this member knows of no leader.
     pub(super) needs_leader: bool,
     /// The message type of the response, if that is sent as JSON.
     pub(super) json: Option<MessageDescriptor>,
@@ -107,15 +107,15 @@ impl Caller {
     /// Checks that the cluster supports the v3 keyspace.
     ///
     /// # Errors
-    /// A member may still run the first release, which has no v3 API.
+    /// A member may still run an early build of 0.1.0, which has no v3 API.
     pub(super) fn check_capable(&self) -> Result<(), GrpcStatus> {
         let why = match self.shared().api() {
             ClusterApi::V3 => return Ok(()),
             ClusterApi::V2 => {
-                "v3 API refused: a member runs the first release, which has no v3 API; upgrade that member (the leader's log names it)"
+                "rejected a v3 call: a member runs an early build of 0.1.0 without the v3 API; upgrade that member (the leader's log names it)"
             }
             ClusterApi::Undecided => {
-                "v3 API refused: the members have not agreed on the cluster's version yet"
+                "rejected a v3 call: the members have not agreed on the cluster's version yet"
             }
         };
         self.api.admission.log_client_error(self.from, why, "etcdserver: not capable");
@@ -326,7 +326,7 @@ impl Caller {
     /// Waits until this member has applied every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// No quorum has answered in time.
+    /// A quorum did not respond in time.
     pub(super) async fn linearize(&self) -> Result<(), GrpcStatus> {
         self.check_not_stalled()?;
         Ok(self.api.handle.linearize(None).await?)

@@ -22,7 +22,7 @@ use crate::auth::access::{Rpc, find_rpc};
 use crate::os::clock::now;
 
 const GRPC: &str = "application/grpc";
-/// The header in which etcd's clients say which version they have.
+/// The header in which etcd's clients report their version.
 const CLIENT_VERSION: &str = "client-api-version";
 
 /// Returns whether a request is a gRPC call.

@@ -10,14 +10,14 @@ use crate::api::admission::memory::with_reservation;
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
-/// Runs `make` on a blocking thread to encode a response whose estimated size is `bytes`.
+/// Runs `encode` on a blocking thread to encode a response whose estimated size is `bytes`.
 ///
 /// The real size is known only afterwards. If there is no memory for it, the response is encoded again once
 /// there is. As in the v2 API, a request never waits for memory while it holds an encoding permit. Waiting
 /// has no timeout, and lasts until the client gives up.
 ///
 /// # Errors
-/// `make` failed, or the member is stopping.
+/// `encode` failed, or the member is stopping.
 pub(super) async fn encode_blocking(
     api: &ApiContext,
     from: SocketAddr,

@@ -1,8 +1,8 @@
 //! Implements etcd's gRPC service `Lease`.
 //!
 //! The leader decides when leases expire, and any member grants and renews them through the Raft log. While
-//! disks stall, a renewal is answered from the leader's [promise](crate::consensus::replica::Promise)
-//! instead.
+//! disks stall, the leader extends the lease in memory instead, and the renewal is acknowledged before it is
+//! committed (see [`crate::consensus::replica`]).
 
 use etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
@@ -119,8 +119,8 @@ pub(super) async fn time_to_live(
     caller.check_worker(|worker| if request.keys { worker.check_lease(request.id) } else { Ok(()) })?;
     caller.linearize().await?;
     let shared = caller.shared();
-    // Only the leader has the steady clock by which leases expire. Followers know the leader's wall clock,
-    // which differs from the steady clock by any adjustments since the leader started.
+    // Only the leader has the monotonic clock by which leases expire. Followers know the leader's wall clock,
+    // which differs from the monotonic clock by any adjustments since the leader started.
     let leads = shared.leadership.borrow().0.is_leader;
     let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
     let machine = shared.machine.read();

@@ -34,7 +34,7 @@ pub(super) fn encode_start(message: &impl prost::Message, more: usize) -> Bytes 
     bytes.push(0);
     // Only a range response can reach 4 GiB, and such a response is rejected before it is sent.
     bytes.extend(u32::try_from(length + more).unwrap_or(u32::MAX).to_be_bytes());
-    message.encode(&mut bytes).expect("a vector grows");
+    message.encode(&mut bytes).expect("encoding into a Vec cannot fail");
     bytes.into()
 }
 

@@ -5,7 +5,7 @@
 //! | [`grpc`], [`gateway`] | accept calls as gRPC and as JSON |
 //! | `requests`, [`messages`] | read messages from the body of a request; respond with messages and a status |
 //! | `services` | finds the handler of a call |
-//! | `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | implement one service each |
+//! | `auth`, `kv`, `lease`, `watch`, `lock`, `election`, `cluster`, `maintenance`, `health`, `reflection` | implement one service each |
 //! | `range_stream`, `snapshot` | serve the calls that send a large response in chunks |
 //! | `caller` | provides the context of a call: the client's user, replication, response headers |
 //! | `large` | encodes large responses outside the threads that serve clients |

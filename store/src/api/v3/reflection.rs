@@ -44,7 +44,7 @@ fn answer(request: ServerReflectionRequest) -> ServerReflectionResponse {
     };
     let message = found.unwrap_or_else(|name| {
         let error_code = GrpcCode::NotFound as i32;
-        let error_message = format!("there is no {name:?} here");
+        let error_message = format!("{name:?} was not found");
         MessageResponse::ErrorResponse(ErrorResponse { error_code, error_message })
     });
     ServerReflectionResponse {
@@ -104,7 +104,7 @@ mod tests {
         else {
             panic!("no files")
         };
-        assert!(found.file_descriptor_proto.len() > 1, "and those that it imports");
+        assert!(found.file_descriptor_proto.len() > 1, "the imported files must be included");
         let missing = ask(MessageRequest::FileByFilename("none.proto".to_owned()));
         assert!(matches!(missing, MessageResponse::ErrorResponse(error) if error.error_code == 5));
     }

@@ -171,7 +171,7 @@ impl RequestFrames {
     }
 }
 
-/// Parses the length prefix at the start of `read`. Returns `None` if the prefix is incomplete.
+/// Parses the length prefix at the start of `buffered`. Returns `None` if the prefix is incomplete.
 fn message_length(read: &[u8], max_bytes: usize) -> Result<Option<usize>, GrpcStatus> {
     let Some(&[compressed, a, b, c, d]) = read.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if compressed != 0 {
