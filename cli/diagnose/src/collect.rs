@@ -19,7 +19,7 @@ pub(crate) trait Collector {
 }
 
 /// Passes the keys under `dir` and their changes to `collector`, until it has all responses or its deadline
-/// passes. A listing is always allowed at least `limit`, even beyond the deadline.
+/// passes. A listing is always allowed at least `list_timeout`, even beyond the deadline.
 pub(crate) async fn collect(
     keys: &Keys,
     dir: &str,
@@ -31,6 +31,7 @@ pub(crate) async fn collect(
         let (nodes, index) = match timeout_at(end.max(Instant::now() + limit), keys.list(dir, false)).await {
             Err(_) => break,
             Ok(Ok(listing)) => (listing.node.unwrap_or_default().nodes, listing.etcd_index),
+            // Error 100 is "key not found": no host has reported yet.
             Ok(Err(ClientError::Api { code: 100, index, .. })) => (vec![], index),
             // The store may be electing a leader.
             Ok(Err(error)) if error.is_unavailable() && Instant::now() < end => {

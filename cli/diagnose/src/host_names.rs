@@ -9,8 +9,8 @@ use overlay_types::Subnet;
 /// Display names, keyed by host subnet. A host without a usable name has no entry.
 pub(crate) type HostNames = BTreeMap<Subnet, String>;
 
-/// Returns a name for each lease holder: the name in the cluster's inventory (`listed`), or else the name
-/// that the host has `reported`.
+/// Returns a name for each holder of a subnet lease: the name in the `roster` (the host list in the store),
+/// or else the name that the host has `reported`.
 ///
 /// Operators run commands on the host that the output names. A reported name is therefore accepted only if it
 /// is a valid host name that no other host uses.

@@ -1,4 +1,4 @@
-//! A snapshot of an overlay network's config and leases, read from the store or from Kubernetes.
+//! A snapshot of an overlay network's config and subnet leases, read from the store or from Kubernetes.
 //!
 //! `cli health` and `cli ping-mesh` run the same checks on it, regardless of the source.
 
@@ -26,7 +26,7 @@ use crate::{
     problem::{Code, Problems},
 };
 
-/// The config and leases of one overlay network.
+/// The config and subnet leases of one overlay network.
 #[derive(Debug, Default)]
 pub(crate) struct NetworkState {
     /// The network's key prefix in the store, or `None` in Kubernetes.
@@ -157,7 +157,7 @@ fn describe_refusal(leases: &[Lease], node: &Node) -> Option<(String, String)> {
     let also = if addresses.is_empty() { String::new() } else { format!(" (also {})", several(&addresses)) };
     let why = match neighbour {
         Some(mac) => format!(
-            "another machine in its LAN, with the MAC address {}, has the same address {public_ip}; give one of the two another address",
+            "another machine on its LAN, with the MAC address {}, has the same address {public_ip}; give one of them a different address",
             output::name(&mac)
         ),
         None => format!(

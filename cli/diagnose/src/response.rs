@@ -26,7 +26,7 @@ pub(crate) type RawResponses = BTreeMap<Subnet, RawResponse>;
 /// The reason why there is no usable report or reply from a host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NoResponse {
-    #[error("no report: overlayd is down there or cannot reach the store, or it is a flanneld")]
+    #[error("no report: overlayd is down there or cannot reach the store, or the host runs flanneld")]
     NoReport,
     /// The host's overlayd has exited. The text comes from [`exit_reason`].
     #[error("no report: {0}")]
@@ -37,7 +37,7 @@ pub(crate) enum NoResponse {
     UnreadableReport(String),
     #[error("its report has version {0}, not {VERSION}: use the same release of cli and overlayd")]
     Version(u32),
-    #[error("it has not answered: its overlayd is stopped or busy, or is flanneld or an earlier release")]
+    #[error("it has not answered: its overlayd is stopped, busy or too old, or the host runs flanneld")]
     NoReply,
     #[error("its reply cannot be read")]
     UnreadableReply,
@@ -57,7 +57,7 @@ pub(crate) enum FetchError {
     )]
     NoAnswer,
     #[error(
-        "it runs flanneld, which does not report, or overlayd does not run there, or a firewall refuses TCP port {PORT}"
+        "it runs flanneld, which does not report, or overlayd is not running there, or a firewall refuses TCP port {PORT}"
     )]
     Refused,
     #[error("the API server cannot reach its TCP port {PORT}: {}", quoted(.0))]

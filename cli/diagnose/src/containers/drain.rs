@@ -72,7 +72,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
         bail!("{} publishes no containers, so nothing is drained: see `cli containers`", host.name);
     }
     if args.undo && id.is_some() && host.is_drained() {
-        bail!("all of {0} is drained: run `cli drain --undo {0}`", host.name);
+        bail!("the entire host {0} is drained: run `cli drain --undo {0}`", host.name);
     }
     let present: BTreeSet<&Text> =
         host.list().iter().flat_map(|it| &it.containers).map(|it| &it.id).collect();
@@ -89,7 +89,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
     network
         .with_timeout(changing)
         .await?
-        .with_context(|| format!("cannot write below {}/names", network.prefix))?;
+        .with_context(|| format!("cannot write under {}/names", network.prefix))?;
 
     let is_selected = |entry: &Entry<'_>| {
         entry.host.subnet == host.subnet
@@ -114,7 +114,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
             let why = if args.undo {
                 "they may be stopping"
             } else {
-                "its release may be 0.2.0, which cannot drain"
+                "it may be running 0.2.0, which does not support draining"
             };
             bail!(
                 "{} has not confirmed the change for {} within {CONFIRM_TIMEOUT:?}: {why}. See `cli health`",
@@ -153,6 +153,7 @@ pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Resul
     let is_host = |host: &Host, word: &str| host.name == word || host.address.to_string() == word;
     let (on, container) = wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
     let hosts = inventory.hosts.iter().filter(|host| on.is_none() && is_host(host, wanted));
+    // Each match consists of the host, the container ID, and an unambiguous name for the error message.
     let mut found: Vec<(&Host, Option<Text>, String)> =
         hosts.map(|host| (host, None, host.address.to_string())).collect();
     for entry in inventory.entries().iter().filter(|it| on.is_none_or(|word| is_host(it.host, word))) {
@@ -170,7 +171,7 @@ pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Resul
     }
     let unknown = || {
         format!(
-            "no host and no container in the overlay is called {}: use a name from the first two columns of `cli containers`",
+            "no host or container in the overlay is called {}: use a name from the first two columns of `cli containers`",
             name(wanted)
         )
     };

@@ -99,7 +99,7 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
     }
     let Some(list) = host.list() else {
         return vec![format!(
-            "no list of containers, so they have no names: {UNIT} does not run; run `systemctl enable --now {UNIT}` there"
+            "no list of containers, so they have no names: {UNIT} is not running; run `systemctl enable --now {UNIT}` there"
         )];
     };
     let describe_unreachable = |runtime| {
@@ -108,7 +108,7 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
         } else {
             &format!("{runtime} does not answer")
         };
-        format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there says why")
+        format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there shows the cause")
     };
     let full = (list.left_out > 0).then(|| {
         let missing = count(list.left_out, "container");
@@ -168,7 +168,7 @@ fn fix(container: &Container, has_weft: bool) -> &'static str {
             "Docker's default network does not have this host's subnet; `cli health` shows the fix under `hosts`"
         }
         _ if is_attached_to(container, "weft") => {
-            "the network weft does not have this host's subnet; see `cli network show` there"
+            "the weft network does not have this host's subnet; see `cli network show` there"
         }
         (Runtime::Docker, true) if !has_weft => {
             "give its services `network_mode: bridge` in compose.yaml, and run `docker compose up -d` (`cli help dns`)"
@@ -176,7 +176,7 @@ fn fix(container: &Container, has_weft: bool) -> &'static str {
         (Runtime::Docker, false) if !has_weft => {
             "run `docker network connect bridge NAME`, or start without `--network`"
         }
-        (_, true) => "`cli network compose` prints an override file that brings it in",
+        (_, true) => "`cli network compose` prints an override file that attaches it to the overlay",
         (Runtime::Docker, false) => {
             "start such containers with `--network weft`, or run `docker network connect weft NAME`"
         }

@@ -20,7 +20,7 @@ pub(super) fn select_services(inventory: &Inventory, name: &Name) -> Result<BTre
     let down: BTreeSet<&Name> = inventory.services_down().into_iter().map(|(service, _)| service).collect();
     if let Some(service) = selected.iter().find(|service| !down.contains(service)) {
         bail!(
-            "{service} still runs, so nothing is forgotten: remove its containers first, or name one service that is down"
+            "{service} is still running, so nothing is forgotten: remove its containers first, or specify a single stopped service"
         );
     }
     Ok(selected)

@@ -1,4 +1,4 @@
-//! The container inventory: every host that has a lease, with the containers that it has published in the
+//! The container inventory: every host that has a subnet lease, with the containers that it has published in the
 //! store.
 //!
 //! `cli containers`, `cli drain`, `cli reach` and `cli health` all use it. This module performs no I/O.

@@ -226,7 +226,7 @@ impl ReachSource for Containers {
             };
             let listed: Vec<String> = servers.iter().map(IpAddr::to_string).collect();
             let meaning = if listed.is_empty() {
-                "a service without an address now".to_owned()
+                "a service that currently has no address".to_owned()
             } else {
                 several(listed.iter().map(String::as_str))
             };

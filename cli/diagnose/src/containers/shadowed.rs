@@ -120,7 +120,7 @@ fn shadowed_by_runtime<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) ->
                     )
                 }
                 None => format!(
-                    "{name} can resolve to {wrong} in the network weft: use {name}.{ZONE} for the container of that name"
+                    "{name} can resolve to {wrong} in the weft network: use {name}.{ZONE} for the container of that name"
                 ),
             };
             lines.insert(

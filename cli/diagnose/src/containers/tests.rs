@@ -73,13 +73,13 @@ web2  stray       -             (outside the overlay, in the network mine)
 containers: 4 in the overlay, 4 outside, 5 problems
   [names-no-list] host4: no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, run \
 `cli cluster up`
-  [names-no-list] web3: no list of containers, so they have no names: weft-containers.service does not run; run `systemctl enable --now \
+  [names-no-list] web3: no list of containers, so they have no names: weft-containers.service is not running; run `systemctl enable --now \
 weft-containers.service` there
-  [names-list] web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there says why
+  [names-list] web2: podman does not answer, so containers may be missing: `journalctl -u weft-containers.service` there shows the cause
   [container-outside] web2: stray is outside the overlay, so other hosts cannot reach it: start such containers with `--network weft`, or run `docker \
 network connect weft NAME`
   [container-outside] web1: the Compose project blog is outside the overlay, so other hosts cannot reach it: `cli network compose` prints an override \
-file that brings it in
+file that attaches it to the overlay
   note: web1 and web2 use the name cache: cache.weft.internal resolves to the containers of all of them
   note: web2: the container 0123456789ab is registered under its ID, because its name is not valid in DNS: it is empty, or has an empty part between dots
 ";
@@ -155,7 +155,7 @@ fn short_name_shadowed_by_docker_dns_produces_a_note() {
         super::Findings::from_inventory(&Inventory::new(&[1, 2].map(lease), lists_only(lists), &[])).notes
     };
     let wanted = [
-        "web2: db can resolve to shop-db-1 in the network weft: use db.weft.internal for the container of that name, \
+        "web2: db can resolve to shop-db-1 in the weft network: use db.weft.internal for the container of that name, \
          or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
         "web2: pg can resolve to blog-pg-1 for the project shop: use pg.shop for its own service, \
          or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
@@ -181,7 +181,7 @@ fn only_services_without_an_address_are_listed_below_the_table_and_can_be_forgot
     for (name, wanted) in [
         ("mq.shop", r#"["mq.shop"]"#),
         ("blog", r#"["db.blog","old.blog"]"#),
-        ("shop", "db.shop still runs"),
+        ("shop", "db.shop is still running"),
         ("db", "no service, project or container is called db"),
     ] {
         let chosen = super::forget::select_services(&inventory, &name.parse().unwrap());
@@ -199,8 +199,8 @@ fn drain_selects_a_host_or_one_container() {
         ("shop-db-1", "web1 Some"),
         ("web2/Cache", "web2 Some"),
         ("0123456789ab", "0123456789ab is ambiguous: specify one of web1/cache"),
-        ("web2/shop-db-1", "no host and no container"),
-        ("agent", "no host and no container"),
+        ("web2/shop-db-1", "no host or container"),
+        ("agent", "no host or container"),
     ] {
         let chosen = super::drain::select_target(&inventory, name);
         let outcome =

@@ -19,7 +19,7 @@ use super::number::span;
 pub(super) fn parse_duration(text: &str) -> Result<Duration> {
     let time = text.parse().map(Duration::from_secs).or_else(|_| pki::duration::parse(text));
     let time = time.ok().filter(|time| *time <= MAX_PAUSE);
-    time.with_context(|| format!("must be a time such as 30s or 5m, at most {} s", MAX_PAUSE.as_secs()))
+    time.with_context(|| format!("must be a duration such as 30s or 5m, at most {} s", MAX_PAUSE.as_secs()))
 }
 
 /// Requests the pause from overlayd and prints a confirmation. A duration of zero resumes the fast path.

@@ -76,7 +76,7 @@ pub(super) async fn save(
 ) -> Result<Exit> {
     if options.is_stdout() && io::stdout().is_terminal() {
         return Ok(wrong_usage(
-            "--pcap -: standard output is a terminal; add `| tcpdump -n -r -`, or name a file",
+            "--pcap -: standard output is a terminal; add `| tcpdump -n -r -`, or specify a file",
         ));
     }
     let file = options.file.display().to_string();
@@ -92,7 +92,7 @@ pub(super) async fn save(
     let mut stream = client.capture(options.limits).await?;
     let (scanner, bytes, end) = if options.is_stdout() {
         match copy(&mut stream, &mut interrupted, out).await {
-            // The reader has closed the pipe: it needs no more.
+            // The reader has closed the pipe because it needs no more packets, so this is not an error.
             (.., Err(error)) if error.kind() == ErrorKind::BrokenPipe => return Ok(Exit::Success),
             (scanner, bytes, end) => (scanner, bytes, end?),
         }
@@ -141,7 +141,7 @@ async fn copy(
             None if scanner.complete => break Ok(CaptureEnd::Limit),
             None => {
                 break Ok(CaptureEnd::Failed(
-                    "overlayd ended the capture early: `journalctl -u overlayd` says why".to_owned(),
+                    "overlayd ended the capture early: `journalctl -u overlayd` shows the cause".to_owned(),
                 ));
             }
             Some(Err(error)) => {

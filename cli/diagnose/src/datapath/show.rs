@@ -110,7 +110,7 @@ fn state(engine: Option<&Engine>) -> String {
         Some(Engine { running: true, uptime_ms, .. }) => {
             format!("running for {}", span(uptime_ms.saturating_mul(1_000_000)))
         }
-        Some(_) => "NOT RUNNING: `journalctl -u overlayd` says why".to_owned(),
+        Some(_) => "NOT RUNNING: `journalctl -u overlayd` shows the cause".to_owned(),
     }
 }
 
@@ -288,7 +288,7 @@ fn rows(peers: &[PeerReport]) -> Vec<Vec<String>> {
     rows
 }
 
-/// Prints rows as aligned columns, indented by two.
+/// Prints rows as aligned columns, indented by two spaces.
 fn table(out: &mut dyn Write, rows: &[impl AsRef<[String]>]) -> io::Result<()> {
     for line in output::table(rows) {
         writeln!(out, "  {line}")?;

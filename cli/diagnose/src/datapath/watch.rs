@@ -101,6 +101,7 @@ fn pair(left: &str, right: &str) -> String {
     format!("{left:>13} {right:>12}")
 }
 
+/// The widths of the columns in [`engine_titles`] and [`engine_rates`].
 const WIDTHS: [usize; 8] = [11, 13, 11, 13, 9, 10, 7, 9];
 
 fn engine_titles() -> String {
@@ -181,7 +182,7 @@ mod tests {
                 "           50            0           off          off",
             ]
         );
-        assert_eq!(rates(&after, &before, time), None, "a restart");
+        assert_eq!(rates(&after, &before, time), None, "decreasing counters must be treated as a restart");
         let [before, after] = [before, after].map(|report| Report { engine: Some(engine()), ..report });
         let line = rates(&before, &after, time).unwrap_or_default();
         assert!(line.len() == titles(&after).len() && line.ends_with("99.0%            -"), "{line}");
@@ -194,6 +195,9 @@ mod tests {
         let mut longer = Engine { uptime_ms: before.uptime_ms + 1, ..Engine::default() };
         assert_eq!(engine_rates(&before, &longer), None);
         longer = before.clone();
-        assert!(engine_rates(&before, &longer).is_some(), "no time in between");
+        assert!(
+            engine_rates(&before, &longer).is_some(),
+            "an interval of zero must not be treated as a restart"
+        );
     }
 }

@@ -26,7 +26,7 @@ pub(super) fn evaluate(
     is_expected: bool,
     now: OffsetDateTime,
 ) -> Option<Backups> {
-    const LOG: &str = "`journalctl -u weft-backup` on a member's host says why";
+    const LOG: &str = "`journalctl -u weft-backup` on a member's host shows the cause";
     let age_s = newest.as_ref().map(|it| now.unix_timestamp().saturating_sub(it.saved_s).max(0));
     let mut problems = Problems::default();
     match age_s {
@@ -34,7 +34,7 @@ pub(super) fn evaluate(
         None => problems.add(
             Code::NoBackup,
             ["the store"],
-            format!("run `cli cluster up`, which turns them on; if they are on, {LOG}"),
+            format!("run `cli cluster up` to enable daily backups; if they are already enabled, {LOG}"),
         ),
         Some(age_s) if age_s >= MAX_AGE_H * 3600 => {
             problems.add(

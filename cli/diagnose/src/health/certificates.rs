@@ -87,8 +87,7 @@ pub(super) fn evaluate(
         let what = match certificate.status {
             Status::NotYetValid => {
                 return Some(format!(
-                    "the certificate {subject} of {} is not valid before {not_before}: the clock of this machine is wrong, or that of \
-                     the machine where it was issued; run `timedatectl set-ntp true` on both",
+                    "the certificate {subject} of {} is not valid before {not_before}: the clock is wrong on this machine or on the machine that issued it; run `timedatectl set-ntp true` on both",
                     several(users)
                 ));
             }

@@ -61,7 +61,10 @@ fn valid_certificates_print_only_a_summary() {
     let uses =
         [used("member m1", &made["server"]), used("member m2", &made["server"]), used("cli", &made["admin"])];
     assert_eq!(render(&uses, &[], 70), "certificates: 2 in use, the first expires in 30 days, no problems\n");
-    assert!(evaluate(&[], &[used("ca.pem", &made["ca"])], &[], false, BEGIN).is_none(), "nobody uses it");
+    assert!(
+        evaluate(&[], &[used("ca.pem", &made["ca"])], &[], false, BEGIN).is_none(),
+        "an unused CA must not be reported"
+    );
 }
 
 #[test]
@@ -82,7 +85,7 @@ fn expiring_certificate_is_reported_with_users_and_renewal_command() {
     let text = render(&members[..1], &[], -1);
     assert!(
         text.contains(
-            "of member m1 is not valid before 2026-01-01T12:00:00Z: the clock of this machine is wrong"
+            "of member m1 is not valid before 2026-01-01T12:00:00Z: the clock is wrong on this machine"
         ),
         "{text}"
     );
@@ -95,7 +98,10 @@ fn expiring_ca_is_replaced_first() {
     let members = [used("member m1", &made["server"])];
     let ca_file = [used("ca.pem", &made["ca"]), used("ca.pem", &other["ca"])];
     let text = render(&members, &ca_file, 90);
-    assert!(text.starts_with("certificates: 2 in use, "), "the other CA signed nothing: {text}");
+    assert!(
+        text.starts_with("certificates: 2 in use, "),
+        "a CA that signed nothing must not be counted: {text}"
+    );
     assert!(text.contains("CN=Weft CA of ca.pem expires in 10 days"), "{text}");
     assert_eq!(
         text.matches("`cli pki init --hosts 10.0.0.1,10.0.0.2 --out DIR --force`").count(),
@@ -137,7 +143,7 @@ fn custom_certificate_gets_a_gencert_command() {
     let text = render(&uses, &[], 71);
     assert!(
         text.contains("`cli pki init --hosts 10.0.0.1,10.0.0.2 --out . --reuse-ca"),
-        "no other names: {text}"
+        "the command must list only the members' addresses: {text}"
     );
     let text = render(&uses[..1], &[used("ca.pem", &other["ca"])], 30);
     assert!(text.contains("get a new one from its CA, CN=Weft CA, and replace the file with it"), "{text}");

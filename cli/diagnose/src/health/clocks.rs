@@ -61,6 +61,7 @@ pub(super) fn evaluate(compared: Vec<ClockOffset>) -> Option<Clocks> {
     (!problems.is_empty()).then_some(Clocks { compared, problems })
 }
 
+/// Returns the formatted size of a clock offset, and its direction ("behind" or "ahead of").
 fn difference(ahead_s: i64) -> (String, &'static str) {
     let by = pki::duration::format(Duration::from_secs(ahead_s.unsigned_abs()));
     (by, if ahead_s < 0 { "behind" } else { "ahead of" })

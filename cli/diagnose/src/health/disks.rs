@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use crate::problem::{Code, Problems};
 
-/// The write latency from which a disk is reported as slow. SSDs take less than 1 ms to persist a write, and
+/// The write latency at or above which a disk is reported as slow. SSDs take less than 1 ms to persist a write, and
 /// hard disks about 10 ms.
 const SLOW_MS: u64 = 30;
 
@@ -34,7 +34,7 @@ pub(super) fn evaluate(measured: Vec<DiskLatency>) -> Option<Disks> {
     let effect = if slow > measured.len().saturating_sub(1) / 2 {
         "so every write takes at least as long"
     } else {
-        "which delays no write while the other disks are faster"
+        "which does not delay writes while the other disks are faster"
     };
     let mut problems = Problems::default();
     for DiskLatency { of, save_time_ms } in measured.iter().filter(is_slow) {
@@ -66,11 +66,14 @@ mod tests {
         assert!(problems(&[]).is_empty() && problems(&[0, 29, 12]).is_empty());
         let one = problems(&[0, 63, 1]);
         assert!(
-            matches!(&one[..], [line] if line.starts_with("the disk of member m2 takes 63 ms to save a write, which delays no write")),
+            matches!(&one[..], [line] if line.starts_with("the disk of member m2 takes 63 ms to save a write, which does not delay writes")),
             "{one:?}"
         );
         let most = problems(&[60, 63, 1]);
         assert!(most.len() == 2 && most[0].contains("so every write takes at least as long"), "{most:?}");
-        assert!(problems(&[60])[0].contains("so every write"), "alone");
+        assert!(
+            problems(&[60])[0].contains("so every write"),
+            "the slow disk of a single member must delay every write"
+        );
     }
 }

@@ -2,7 +2,7 @@
 //! observed.
 //!
 //! A path is counted if the sender has completed a WireGuard handshake with the receiver, and the sender's
-//! firewall rules keep container traffic from bypassing the tunnel. The network config alone is no evidence.
+//! firewall rules keep container traffic from bypassing the tunnel. The network config alone is not evidence.
 //!
 //! A path between hosts with different preshared keys (PSKs) is not counted. Its last session outlives the
 //! key change by minutes, and the device reports that handshake indefinitely.
@@ -34,9 +34,9 @@ pub(super) struct EncryptedPaths {
 
 impl EncryptedPaths {
     /// Counts the encrypted paths. `hosts` contains the name of each host that has reported, and its state
-    /// for each IP family. `leases` is the total number of hosts.
+    /// for each IP family. `host_count` is the total number of hosts.
     ///
-    /// Returns `None` if no host encrypts and the network config does not require it (`is_wanted`).
+    /// Returns `None` if no host encrypts and the network config does not require it (`is_required`).
     pub(super) fn evaluate(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
         if !is_wanted && hosts.iter().all(|(_, families)| families.is_empty()) {
             return None;
@@ -70,7 +70,7 @@ impl EncryptedPaths {
         let Self { paths_seen, paths_total, oldest_handshake_s, problems } = self;
         let stale = if *paths_seen > 0 && *oldest_handshake_s > KEY_LIFETIME_S {
             format!(
-                ", but on some, which are idle or broken, up to {} minutes ago",
+                ", but some are idle or broken, with the last handshake up to {} minutes ago",
                 oldest_handshake_s.div_ceil(60)
             )
         } else {
@@ -99,7 +99,7 @@ fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String
     let mut groups: Vec<_> = by_psk.into_values().collect();
     groups.sort_by_key(|names| (names.len(), names.first().copied()));
     let text = format!(
-        "the PSK differs from that of {}, and tunnels between them end within 3 minutes: restart overlayd on each host that has not been \
+        "the PSK differs from that of {}, and tunnels between them stop working within 3 minutes: restart overlayd on each host that has not been \
          restarted since the network config changed",
         several(groups.pop().unwrap_or_default()),
     );
@@ -114,6 +114,7 @@ mod tests {
     fn path_needs_handshake_and_firewall_rules_in_both_families() {
         let state =
             |peers, filter| Encryption { peers, is_tunnel_only: Some(filter), ..Encryption::default() };
+        // Returns the number of encrypted paths, whether all are encrypted, and the number of problems.
         let seen = |second: &[Encryption]| {
             let first = [state(1, true)];
             let paths = EncryptedPaths::evaluate(&[("a", &first[..]), ("b", second)], 2, true);
@@ -122,7 +123,11 @@ mod tests {
         assert_eq!(seen(&[state(1, true)]), Some((2, true, 0)));
         assert_eq!(seen(&[state(9, true), state(0, true)]), Some((1, false, 0)));
         assert_eq!(seen(&[state(1, false)]), Some((1, false, 1)));
-        assert_eq!(seen(&[]), Some((1, false, 0)), "another backend, or an earlier release");
+        assert_eq!(
+            seen(&[]),
+            Some((1, false, 0)),
+            "a host that reports no encryption state must not be counted"
+        );
         assert_eq!(EncryptedPaths::evaluate(&[("a", &[][..])], 2, false), None);
         assert!(EncryptedPaths::evaluate(&[], 2, true).is_some_and(|paths| paths.paths_seen == 0));
     }
@@ -131,7 +136,10 @@ mod tests {
     fn expired_handshakes_are_reported_with_their_age() -> io::Result<()> {
         for (oldest_handshake_s, expected) in [
             (180, "2 of 2 paths; not"),
-            (3_601, "2 of 2 paths, but on some, which are idle or broken, up to 61 minutes ago; not"),
+            (
+                3_601,
+                "2 of 2 paths, but some are idle or broken, with the last handshake up to 61 minutes ago; not",
+            ),
         ] {
             let new = Encryption { peers: 1, is_tunnel_only: Some(true), ..Encryption::default() };
             let old = Encryption { oldest_handshake_s, ..new };
@@ -164,6 +172,10 @@ mod tests {
             evaluate([Some(1), Some(2), Some(1)]),
             Some((2, "b: the PSK differs from that of a and c".to_owned()))
         );
-        assert_eq!(evaluate([Some(1), None, Some(1)]), Some((6, String::new())), "an earlier release");
+        assert_eq!(
+            evaluate([Some(1), None, Some(1)]),
+            Some((6, String::new())),
+            "a host that reports no fingerprint must not count as a mismatch"
+        );
     }
 }

@@ -30,13 +30,13 @@ pub(super) fn evaluate(
     let has_protected = hosts.iter().filter_map(|it| it.1).any(|it| it.protected > 0);
     let fault = |state: Option<IsolationStatus>| {
         match (mode, state) {
-        (IsolationMode::Isolation, None) => Some((Code::Isolation, format!("its containers are open although the network has Isolate: {CAUSE}"))),
+        (IsolationMode::Isolation, None) => Some((Code::Isolation, format!("its containers are unprotected although the network config sets Isolate: {CAUSE}"))),
         (IsolationMode::Labels, None) if has_protected => {
-            Some((Code::PoliciesNotEnforced, format!("the label weft.allow has no effect there, and cannot admit its containers: {CAUSE}")))
+            Some((Code::PoliciesNotEnforced, format!("the weft.allow label has no effect there, and labels on other hosts cannot allow its containers: {CAUSE}")))
         }
         (IsolationMode::Policies(1..), None) if is_any_enforcing => Some((
             Code::Isolation,
-            "NetworkPolicies do not protect its pods, because its overlayd runs without -network-policy, unlike others".to_owned(),
+            "NetworkPolicies do not protect its pods, because its overlayd runs without -network-policy, unlike on other Nodes".to_owned(),
         )),
         (IsolationMode::Policies(number @ 1..), None) => Some((
             Code::PoliciesNotEnforced,

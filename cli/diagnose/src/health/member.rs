@@ -11,15 +11,15 @@ use tokio::time::{Instant, sleep};
 use super::{certificates::CertificateUse, clocks};
 
 /// The reason for skipping a plaintext URL when the given endpoints use TLS.
-pub(super) const SKIPPED_PLAINTEXT: &str = "not asked, because it is not https like the --endpoints";
+pub(super) const SKIPPED_PLAINTEXT: &str = "skipped, because it does not use https, unlike --endpoints";
 /// The reason for skipping an advertised Unix socket.
 pub(super) const SKIPPED_SOCKET: &str =
-    "not asked, because it is a Unix socket: on the member's host, name it with --endpoints";
+    "skipped, because it is a Unix socket: on the member's host, pass it to --endpoints";
 
 /// The reason for skipping a Unix socket that belongs to another member. This happens when all hosts use the
 /// same socket path.
 pub(super) const SKIPPED_OTHER_SOCKET: &str =
-    "not asked, because another member has this Unix socket here: run this command on the member's host";
+    "skipped, because this Unix socket belongs to another member here: run this command on the member's host";
 
 /// Returns whether `why` is one of the reasons for skipping a URL.
 pub(super) fn is_skip_reason(why: &str) -> bool {
@@ -109,7 +109,7 @@ impl MemberCheck {
     }
 }
 
-/// Returns the endpoint among `given` at which this member responds, if Unix sockets are involved.
+/// Returns the entry of `endpoints` at which this member responds, if Unix sockets are involved.
 ///
 /// The advertised URLs are unreliable in that case. A member that serves on a socket may advertise a URL
 /// where nothing listens, and an advertised socket may be on another host.
@@ -202,7 +202,7 @@ pub(super) fn reason(error: ClientError) -> String {
             attempts.into_iter().map(|(_, why)| why).collect::<Vec<_>>().join("; ")
         }
         ClientError::Config { field: "tls.ca", .. } => {
-            "the CA that signed the server's certificate is not known: name its file with --ca-file"
+            "the CA that signed the server's certificate is not known: pass its file with --ca-file"
                 .to_owned()
         }
         other => other.to_string(),

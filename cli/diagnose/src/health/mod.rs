@@ -4,7 +4,7 @@
 //! The member list comes from the given endpoints. All members are queried concurrently for `/health`, trying
 //! each member's advertised client URLs in order. [`report`] interprets and prints the responses.
 //!
-//! Further sections follow. [`overlay`] checks the network config and leases. [`query`] collects reports from
+//! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects reports from
 //! the hosts with leases, which [`nodes`] and [`encryption`] evaluate. The remaining sections come from
 //! [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
 
@@ -195,7 +195,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that
-/// `cli cluster` manages, which is the case if `listed` is not empty.
+/// `cli cluster` manages, which is the case if `roster` (the host list in the store) is not empty.
 async fn read_backups(
     store: &store_client::v3::Client,
     listed: &[cli_common::hosts::Host],

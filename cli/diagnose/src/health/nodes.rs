@@ -39,7 +39,7 @@ use crate::{
     response::exit_reason,
 };
 
-/// The number of seconds by which a lease renewal may be overdue before it is reported.
+/// The number of seconds by which the renewal of a subnet lease may be overdue before it is reported.
 const RENEWAL_GRACE_S: u64 = 120;
 
 /// The host section of the health report.
@@ -80,8 +80,8 @@ pub(super) struct Hosts<'a> {
 }
 
 impl<'a> Hosts<'a> {
-    /// Resolves the hosts' display names. `listed` is the cluster's inventory. `known` contains the names
-    /// from the source of the leases, which take precedence.
+    /// Resolves the hosts' display names. `roster` is the host list in the store. `known` contains the names
+    /// from the source of the leases, such as Kubernetes Node names, which take precedence.
     pub(super) fn new(leases: &'a [Lease], answers: HostReports, listed: &[Host], known: &HostNames) -> Self {
         let mut names = host_names::resolve(leases, listed, |lease| {
             let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
@@ -172,7 +172,7 @@ impl<'a> Hosts<'a> {
         let why = |lease| match self.answers.previous_report(lease).map(exit_reason) {
             Some(Some(end)) => (end, Code::OverlaydStopped),
             Some(None) => (format!("{LIKELY_CAUSES}, or needs longer than --total-timeout"), Code::NoReport),
-            None => (format!("{LIKELY_CAUSES}, or is a flanneld or an earlier release"), Code::NoReport),
+            None => (format!("{LIKELY_CAUSES}, or is flanneld or an earlier release"), Code::NoReport),
         };
         let is_unresponsive =
             |it: &&Lease| !fresh.contains_key(&it.subnet) && !failures.contains_key(&it.subnet);
@@ -214,11 +214,11 @@ impl<'a> Hosts<'a> {
     }
 }
 
-/// Returns the host section for the case that the request through the store failed.
+/// Returns the host section to print when the request through the store has failed.
 pub(super) fn query_failed(prefix: &str, why: &ClientError) -> HostSection {
     let key = request_key(prefix);
     let mut nodes = HostSection::default();
-    nodes.problems.add(Code::Unread, [&key], format!("cannot ask the hosts through the key {key}: {why}"));
+    nodes.problems.add(Code::Unread, [&key], format!("cannot query the hosts through the key {key}: {why}"));
     nodes
 }
 

@@ -117,7 +117,7 @@ fn hosts_without_report_share_a_line_with_lease_expiry() {
     assert_eq!(
         render_fresh(&[lease(1, 80_000), lease(2, 5000)], vec![report(1)]),
         "hosts: 1 of 2 report, 1 problem\n  \
-         [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is a flanneld or an earlier \
+         [no-report] no report from 10.0.0.2 (172.17.2.0/24): overlayd has stopped there, cannot reach the store, or is flanneld or an earlier \
          release; run `systemctl status overlayd` there; its lease expires in 83 min\n"
     );
     let many: Vec<Lease> = (1..=200).map(|n| lease(n, 80_000)).collect();

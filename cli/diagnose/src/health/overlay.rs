@@ -1,5 +1,5 @@
-//! The overlay section of `cli health`: checks the network config and the leases, whether they come from the
-//! store or from Kubernetes.
+//! The overlay section of `cli health`: checks the network config and the subnet leases, whether they come
+//! from the store or from Kubernetes.
 //!
 //! Hosts ignore invalid leases and the overlay keeps working, so only this report reveals them.
 

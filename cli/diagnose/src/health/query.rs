@@ -45,7 +45,7 @@ impl HostReports {
 }
 
 /// Requests a report from the holders of `leases`, and waits for their responses. A host whose overlayd
-/// should be running may take up to `limit`.
+/// should be running may take up to `report_timeout`.
 ///
 /// # Errors
 /// Fails if the request cannot be written to the store, or the reports cannot be read.

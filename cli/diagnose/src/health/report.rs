@@ -174,6 +174,8 @@ pub(super) fn is_any_healthy(checks: &[MemberCheck]) -> bool {
 /// The affected member has the current text, while the others repeat the text from when the alarm was raised.
 /// Their text is used only if the affected member does not respond.
 fn alarms(checks: &[MemberCheck]) -> Vec<String> {
+    // Maps `(member, alarm name, text of an unnamed alarm)` to
+    // `(whether the affected member reported it, text)`.
     let mut reported: BTreeMap<(&str, &str, &str), (bool, &str)> = BTreeMap::new();
     for check in checks {
         for Alarm { member, alarm, text } in &check.alarms {
@@ -276,7 +278,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             0 => writeln!(out)?,
             left => writeln!(
                 out,
-                ", and {left} could not be asked from here; a healthy one has reached a majority"
+                ", and {left} could not be queried from here; a healthy member has reached a majority"
             )?,
         }
     }
@@ -339,7 +341,7 @@ fn member_json(check: &MemberCheck) -> MemberJson<'_> {
     let (status, answered, reason) = match &check.status {
         MemberHealth::Healthy(url) => ("healthy", Some(url.as_str()), None),
         MemberHealth::Unhealthy(url) if check.reason.is_empty() => {
-            ("unhealthy", Some(url.as_str()), Some("the member says so".to_owned()))
+            ("unhealthy", Some(url.as_str()), Some("the member reports itself unhealthy".to_owned()))
         }
         MemberHealth::Unhealthy(url) => ("unhealthy", Some(url.as_str()), Some(check.reason.clone())),
         MemberHealth::Unreachable if check.member.client_urls.is_empty() => {
@@ -449,14 +451,21 @@ cluster is healthy
             let last = text(&checks).lines().last().unwrap().to_owned();
             assert_eq!(last, if verdict { "cluster is healthy" } else { "cluster is unhealthy" });
         }
-        assert_eq!(text(&[healthy(), healthy()]).lines().count(), 3, "no count where nothing is wrong");
+        assert_eq!(
+            text(&[healthy(), healthy()]).lines().count(),
+            3,
+            "the count must be omitted if all members are healthy"
+        );
     }
 
     #[test]
     fn healthy_member_behind_a_shared_url_makes_the_cluster_healthy() {
         let answered_by = |id: &str| MemberCheck { healthy_instead: Some(id.to_owned()), ..refused() };
         assert!(is_healthy(&[answered_by("5d9ad8582841ecf5"), unstarted()]));
-        assert!(!is_healthy(&[answered_by("aaaa"), unstarted()]), "a member of another cluster");
+        assert!(
+            !is_healthy(&[answered_by("aaaa"), unstarted()]),
+            "a member of another cluster must not count"
+        );
     }
 
     fn alarm(member: &str, alarm: &str, text: &str) -> Alarm {
@@ -473,7 +482,10 @@ cluster is healthy
         };
         let own = render(&unhealthy().member.id);
         assert!(own.contains("[alarm] free space") && !own.contains("majority"), "{own}");
-        assert!(render("9").contains("[member-unhealthy]"), "another member's alarm is not the cause");
+        assert!(
+            render("9").contains("[member-unhealthy]"),
+            "another member's alarm must not hide the problem"
+        );
     }
 
     #[test]
@@ -512,7 +524,7 @@ cluster is healthy
         for checks in [[other(), own.clone()], [own, other()]] {
             assert_eq!(alarms(&checks), [format!("ALARM NOSPACE of member {id}: {}", now.text)]);
         }
-        assert_eq!(alarms(&[other()]).len(), 1, "the member is down, and the others report its alarm");
+        assert_eq!(alarms(&[other()]).len(), 1, "the alarm of a member that is down must be reported");
         // etcd reports one string, which cannot be split into members and alarms.
         let reason = MemberCheck { alarms: vec![alarm("", "", "RAFT NO LEADER; x")], ..unhealthy() };
         assert_eq!(alarms(&[reason.clone(), reason]), ["RAFT NO LEADER; x"]);

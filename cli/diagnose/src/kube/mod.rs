@@ -1,9 +1,9 @@
 //! Kubernetes support for `cli health`, `cli ping-mesh` and `cli reach`, for clusters whose subnets come from
 //! Kubernetes. The commands connect only to the API server.
 //!
-//! | file | job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | this one | defines the options, and reads the Nodes and the network config |
+//! | this module | defines the options, and reads the Nodes and the network config |
 //! | [`nodes`] | determines which Nodes are in the network, and why the others are not |
 //! | [`query`] | queries each Node's overlayd, as [`overlay_kube::mailbox`] describes |
 //! | [`pods`] | finds out why pods get no network |
@@ -45,10 +45,10 @@ pub(crate) struct KubeArgs {
     /// Kubeconfig context to use [default: the current context]
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// File with the network config [default: net-conf.json in the config map kube-flannel-cfg]
+    /// File with the network config [default: net-conf.json in the kube-flannel-cfg ConfigMap]
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     net_config_path: Option<PathBuf>,
-    /// Prefix of the Node annotations, as given to overlayd [default: flannel.alpha.coreos.com]
+    /// Prefix of the Node annotations, as passed to overlayd [default: flannel.alpha.coreos.com]
     #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     kube_annotation_prefix: Option<Prefix>,
 }
@@ -93,7 +93,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Connects to the API server, and reads the network config and the Nodes. `limit` is the timeout of each
+    /// Connects to the API server, and reads the network config and the Nodes. `timeout` applies to each
     /// request.
     pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
         let if_slow = "raise --total-timeout to wait longer";

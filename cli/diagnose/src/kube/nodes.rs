@@ -1,6 +1,6 @@
 //! Determines which Kubernetes Nodes are in the overlay network, and why the others are not.
 //!
-//! A Node's lease is derived from its podCIDR and its annotations. This module performs no I/O.
+//! A Node's subnet lease is derived from its podCIDR and its annotations. This module performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -68,8 +68,7 @@ impl ListedNode {
             .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
         let unavailable = (network["status"] == "True").then(|| {
             format!(
-                "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): stop that, as with \
-                 --configure-cloud-routes=false of the controller manager, and restart overlayd there",
+                "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): prevent that, for example with the controller manager's --configure-cloud-routes=false, and restart overlayd there",
                 quoted(text(&network["reason"]))
             )
         });
@@ -187,13 +186,13 @@ mod tests {
         });
         let object =
             json!({"metadata": {"name": name, "annotations": annotations}, "spec": {"podCIDR": cidr}});
-        ListedNode::read(&object).expect("a Node")
+        ListedNode::read(&object).expect("the Node must parse")
     }
 
     #[test]
     fn each_node_outside_the_network_has_its_reason() {
         let text = r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "host-gw"}}"#;
-        let (config, _) = overlay_kube::network_config(text).expect("a config");
+        let (config, _) = overlay_kube::network_config(text).expect("the config must parse");
         let nodes = [
             node("a", "10.244.0.0/24", Some("host-gw")),
             node("twin", "10.244.0.0/24", Some("host-gw")),

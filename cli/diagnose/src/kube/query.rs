@@ -73,6 +73,7 @@ impl PendingRequest<'_> {
     /// every Node.
     async fn fetch(&self, subnet: Subnet, name: &str) -> Result<(Subnet, RawResponse), KubeError> {
         let path = format!("/api/v1/nodes/{}:{PORT}/proxy/{}", escape(name), self.id);
+        // Stop polling two seconds before the request expires.
         let expiry = self.since + Duration::from_secs(mesh::TTL_S - 2);
         let mut end = expiry.min(Instant::now() + self.api.limit);
         let mut why = if Instant::now() < expiry { FetchError::NoAnswer } else { FetchError::NotQueried };

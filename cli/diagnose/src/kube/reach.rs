@@ -144,7 +144,7 @@ impl ReachSource for Cluster {
         let client = self.pod(from).await?;
         ensure!(
             client["spec"]["hostNetwork"] != true,
-            "{from} is in its host's network, so it counts as its Node: no policy selects it"
+            "{from} uses the host network, so it counts as its Node: no policy selects it"
         );
         let (meaning, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
         let case = |(server, port, pod): Server| {

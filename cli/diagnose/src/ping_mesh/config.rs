@@ -30,7 +30,7 @@ impl StoredConfig {
         Some(Self { parsed: NetworkConfig::parse(text).ok()?, text: text.to_owned(), edit_command })
     }
 
-    /// Returns advice for a path MTU that is too small. `longest` contains the size of the largest container
+    /// Returns advice for a path MTU that is too small. `largest` contains the size of the largest container
     /// packet that arrives, for each affected IP family.
     pub(super) fn mtu_advice(&self, longest: &[(Family, u16)]) -> Option<String> {
         let backend = &self.parsed.backend;

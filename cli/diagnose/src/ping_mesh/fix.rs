@@ -80,6 +80,8 @@ pub(crate) struct Requirements {
     networks: Vec<Subnet>,
     encapsulations: Vec<Encapsulation>,
     pub(crate) is_encrypted: bool,
+    /// Whether the tunnel uses the same ports in both directions, so that a stateful firewall sees a single
+    /// flow.
     pub(crate) is_one_flow: bool,
     pub(super) keepalive_interval: Option<Duration>,
     /// Whether the subnets are Kubernetes podCIDRs, in which case some fixes differ.
@@ -180,8 +182,7 @@ fn allowed_command<'a>(text: &'a str, needs: &Requirements) -> Option<&'a str> {
         .then_some(text)
 }
 
-/// Returns whether all of `text` matches the pattern `form`. `allows` validates the value of each
-/// placeholder.
+/// Returns whether all of `text` matches `pattern`. `allows` validates the value of each placeholder.
 fn matches_pattern(form: &str, text: &str, allows: &impl Fn(&str, &str) -> bool) -> bool {
     let Some((literal, form)) = form.find(['(', '<']).map(|at| form.split_at(at)) else {
         return form == text;

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Additional advice for Kubernetes, because the generic fixes refer to the systemd service.
-const RESTART: &str = "where overlayd runs as a DaemonSet, this restarts it: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
+const RESTART: &str = "if overlayd runs as a DaemonSet, restart it with: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
 
 /// Makes the Nodes probe each other, and returns the results.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
@@ -32,7 +32,7 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
     let all = cluster.nodes.len();
     ensure!(
         inside > 1,
-        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` says why a Node is not"
+        "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` shows why a Node is missing"
     );
     let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
@@ -64,7 +64,7 @@ fn suspect_address_overrides(mesh: &Mesh, overwrites: &BTreeMap<IpAddr, String>)
             });
         is_lost.then(|| {
             (name.clone(), format!(
-                "no probe reaches {name} at {address}, which its annotation {key} gives: check first that a router translates that address to \
+                "no probe reaches {name} at {address}, which its annotation {key} specifies: check first that a router translates that address to \
                  this Node, and otherwise correct or remove the annotation"
             ))
         })

@@ -31,9 +31,9 @@ use crate::{
 };
 
 /// The reason shown when a host's overlayd is too old for container traffic to be probed.
-pub(super) const EARLIER_RELEASE: &str = "overlayd there is of an earlier release";
+pub(super) const EARLIER_RELEASE: &str = "overlayd there is from an earlier release";
 
-/// A host in the mesh, which is the holder of a lease.
+/// A host in the mesh, which is the holder of a subnet lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MeshHost {
     /// The subnet that identifies the host in requests and reports. In a dual-stack network this is the IPv4
@@ -348,8 +348,8 @@ impl Mesh {
         self.nodes.iter().any(|node| node.public_ip == address || node.hostname.as_deref() == Some(name))
     }
 
-    /// Marks the hosts of the inventory (`listed`) that have no lease as missing. A reason that a host has
-    /// reported itself is kept.
+    /// Marks the hosts in `roster` (the host list in the store) that have no lease as missing. A reason that
+    /// a host has reported itself is kept.
     pub(super) fn add_absent(&mut self, listed: &[Host]) {
         for Host { name, address, .. } in listed {
             if self.has_node((*address).into(), name) {
@@ -357,7 +357,7 @@ impl Mesh {
             }
             self.missing.entry(address.to_string()).or_insert_with(|| {
                 format!(
-                    "{name} at {address} has no lease, so no container there is reached: run `cli cluster up`, which starts overlayd there, or \
+                    "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster up`, which starts overlayd there, or \
                      `cli cluster remove {name}` if the host was removed permanently"
                 )
             });
@@ -440,7 +440,7 @@ fn node(
     let report = reports.get(&id).map_or(Err(&NoResponse::NoReport), Result::as_ref);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
     let name = match (holders.get(&lease.value.public_ip), report) {
-        // People may not find it by an address that it has no more.
+        // Include the host name, because the operator cannot find the host by an address that it has lost.
         (_, Ok(report)) if lease.value.has_no_address() => {
             format!("{} ({public_ip})", output::name(&report.hostname))
         }

@@ -59,7 +59,7 @@ fn encryption_is_reported_only_for_paths_where_it_was_observed() {
         (
             wireguard(0, None),
             false,
-            "at 192.168.31.2: overlayd there is of an earlier release\nnot tested whether",
+            "at 192.168.31.2: overlayd there is from an earlier release\nnot tested whether",
         ),
     ] {
         let notes = notes(second, is_encrypted);
@@ -73,9 +73,18 @@ fn path_that_allows_only_replies_is_broken() {
     assert_eq!((closed.is_complete(), closed.reached()), (false, (1, 2)));
     assert!(closed.problems()[0].contains("UDP port 51820 of 192.168.31.2 accepts only replies"));
     let is_complete = |second, is_open| encrypted_pair(second, is_open, true).is_complete();
-    assert!(is_complete(wireguard(25, Some(true)), Some(false)), "keepalives hold it open");
-    assert!(is_complete(wireguard(0, None), Some(false)), "an earlier release does not answer");
-    assert!(is_complete(wireguard(0, Some(true)), None), "it has got the request late");
+    assert!(
+        is_complete(wireguard(25, Some(true)), Some(false)),
+        "a closed port must be accepted with keepalives"
+    );
+    assert!(
+        is_complete(wireguard(0, None), Some(false)),
+        "an older release without the port test must not fail it"
+    );
+    assert!(
+        is_complete(wireguard(0, Some(true)), None),
+        "a port test without a result must not fail the path"
+    );
 }
 
 #[test]
@@ -110,7 +119,10 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
         assert!(unseen.ends_with("2 of 2 paths, but 1 not tested when idle\n"), "{unseen}");
         assert!(closed.contains(fix) && closed.ends_with("broken: 2 hosts, 1 of 2 paths\n"), "{closed}");
     }
-    assert!(mesh(&wireguard, Some(true), Some(false)).is_complete(), "the port has been opened since");
+    assert!(
+        mesh(&wireguard, Some(true), Some(false)).is_complete(),
+        "an open port must override an older keepalive failure"
+    );
 }
 
 #[test]
@@ -148,7 +160,7 @@ fn keepalive_advice_for_closed_port_depends_on_current_interval() {
 fn a_stopped_overlayd_is_not_blamed_for_its_release() {
     let reports = [reported(1, 2, wireguard(0, Some(true)), PathDetails::default())];
     let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
-    assert!(mesh.notes().concat().contains("CAP_NET_RAW"), "it may be flanneld");
+    assert!(mesh.notes().concat().contains("CAP_NET_RAW"), "a host that may run flanneld must get the note");
     mesh.nodes[1].hostname = Some("web2".to_owned());
     assert!(!mesh.notes().concat().contains("CAP_NET_RAW"));
 }
@@ -308,7 +320,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
     // Host 6 was stopped and removed on purpose, and host 7 has the name of a host that responds.
     let renamed = NodeReport { hostname: "host1".to_owned(), ..failed(7) };
     mesh.add_last_reports(&[last(2, STOPPED), last(3, "x"), other, failed(5), last(6, STOPPED), renamed]);
-    let rest = "no report: overlayd is down there or cannot reach the store, or it is a flanneld";
+    let rest = "no report: overlayd is down there or cannot reach the store, or the host runs flanneld";
     assert_eq!(
         mesh.problems(),
         [
@@ -400,7 +412,7 @@ fn mixed_releases_do_not_report_containers_as_unreachable() {
     assert!(updating.is_complete(), "{:?}", updating.problems());
     assert_eq!(
         updating.notes(),
-        ["container traffic was not probed at 192.168.31.1: overlayd there is of an earlier release"]
+        ["container traffic was not probed at 192.168.31.1: overlayd there is from an earlier release"]
     );
     for vni in [None, Some(1)] {
         assert!(!mesh(vni, vni).is_complete(), "hosts of the same release must respond to each other");

@@ -69,7 +69,7 @@ impl MeshHost {
         let has = if addresses.is_empty() { "no address".to_owned() } else { join_truncated(addresses) };
         let fix = match Runtime::from_bridge(bridge) {
             Runtime::Docker => format!(
-                "let docker take its options from subnet.env, and run on {}: systemctl restart docker",
+                "configure Docker to take its options from subnet.env, and run on {}: systemctl restart docker",
                 self.name
             ),
             other => other.new_subnet_advice().to_owned(),
@@ -77,7 +77,7 @@ impl MeshHost {
         let bridge = output::name(bridge);
         let wanted = self.subnet.first_host();
         Some(format!(
-            "{bridge} has {has} and not {wanted}, so no container there is reached; to fix that, {fix}"
+            "{bridge} has {has} and not {wanted}, so its containers are unreachable; to fix that, {fix}"
         ))
     }
 
@@ -131,7 +131,7 @@ impl MeshHost {
             Unprobed::Failed { error } if error == EARLIER_RELEASE => error.clone(),
             Unprobed::Failed { error } => quoted(error),
             Unprobed::Unknown => {
-                "overlayd there is of a later release and gives a reason that is not known here".to_owned()
+                "overlayd there is from a later release, and reports a reason that this cli does not know".to_owned()
             }
         })
     }
@@ -175,13 +175,12 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
                 if to.has_definite_fault() { "" } else { &fix }
             )
         }
-        PathFault::OtherLan => format!("{} is not in the LAN of {}, and the backend has no tunnel", to.name, from.name),
+        PathFault::OtherLan => format!("{} is not on the same LAN as {}, and the backend has no tunnel", to.name, from.name),
         PathFault::NoRoute { is_back, is_in_lan } => no_route(direction(is_back), is_in_lan),
         PathFault::Cloud { is_back } => {
             let [sender, receiver] = direction(is_back);
             format!(
-                "the cloud does not carry packets from {} to {}; `cli health` says if a route is missing. Otherwise let the cloud's \
-                 firewall admit the overlay network, and with aws-vpc name the route tables of all hosts in Backend.RouteTableID",
+                "the cloud does not carry packets from {} to {}; `cli health` shows whether a route is missing. Otherwise allow the overlay network in the cloud's firewall, and with aws-vpc list the route tables of all hosts in Backend.RouteTableID",
                 sender.name, receiver.subnet
             )
         }
@@ -230,7 +229,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
     }
 }
 
-/// Returns advice for the case that the operator's routes do not deliver packets from `sender` to the subnet
+/// Returns the advice to print when the operator's routes do not deliver packets from `sender` to the subnet
 /// of `receiver`.
 fn no_route([sender, receiver]: [&MeshHost; 2], is_in_lan: bool) -> String {
     let host = &sender.name;

@@ -74,7 +74,7 @@ Examples:
   cli ping-mesh --kube
 
 Each row is a host that sends probes, each column one that answers; a cell holds the median round trip and \
-the loss. The hosts' overlayd send the probes: `no report` means that a host runs none, or flanneld. They also \
+the loss. Each host's overlayd sends the probes: `no report` means that a host runs flanneld, or no overlayd. The hosts also \
 send packets as a container on each host would, both small and full-size, and some over the fast path. Each \
 fault is listed with the command that fixes it. A path fails only after two failed attempts in which both hosts took part; \
 otherwise it is `not tested`. `cli help problems` explains the codes.
@@ -84,7 +84,7 @@ pub struct PingMeshArgs {
     /// Key prefix of the overlay network in the store
     #[arg(long, value_name = "KEY", default_value = "/coreos.com/network")]
     prefix: String,
-    /// Number of probes from each host to each other
+    /// Number of probes from each host to every other host
     #[arg(long, value_name = "N", default_value_t = 3)]
     count: u32,
     /// Milliseconds between two probes to the same host

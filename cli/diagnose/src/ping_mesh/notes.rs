@@ -19,7 +19,7 @@ impl Mesh {
             .concat()
     }
 
-    /// Formats the names of the hosts that satisfy `which`, or returns `None` if there are none.
+    /// Formats the names of the hosts that satisfy `predicate`, or returns `None` if there are none.
     fn names(&self, which: impl Fn(&MeshHost) -> bool) -> Option<String> {
         let names = join_truncated(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
         (!names.is_empty()).then_some(names)
@@ -38,18 +38,20 @@ impl Mesh {
             Some(oldest) => format!(
                 "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {ENCRYPTION_CAVEAT}"
             ),
-            None => "encryption was seen on no path".to_owned(),
+            None => "encryption was not seen on any path".to_owned(),
         }];
         if let Some(names) = self.names(|node| node.host.is_some() && keys(node).is_none()) {
             let fix = if self.needs.is_encrypted {
-                ", although the network config asks for it: restart overlayd there"
+                ", although the network config requires it: restart overlayd there"
             } else {
                 ""
             };
             lines.push(format!("no packets are encrypted at {names}{fix}"));
         }
-        let unfiltered =
-            [(Some(false), "`cli health` says why"), (None, "overlayd there is of an earlier release")];
+        let unfiltered = [
+            (Some(false), "`cli health` shows the cause"),
+            (None, "overlayd there is from an earlier release"),
+        ];
         for (filter, why) in unfiltered {
             let names = self.names(|node| keys(node).is_some_and(|keys| keys.is_tunnel_only == filter));
             lines.extend(

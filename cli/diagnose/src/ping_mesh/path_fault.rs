@@ -117,7 +117,7 @@ impl<'a> PathSide<'a> {
         Some(Self { host: host?, details: probe?.details.unwrap_or_default() })
     }
 
-    /// Returns the fault for the case that none of this host's packets reach the other end.
+    /// Returns the fault to report when none of this host's packets reach the other end.
     fn total_loss_fault(&self, is_back: bool) -> PathFault {
         let is_in_lan = self.details.is_in_lan == Some(true);
         let no_ping = self.details.answers_ping == Some(false);
@@ -253,7 +253,11 @@ mod tests {
         let all = Some((1450, 3));
         let none = Some((0, 0));
         assert_eq!(found(3, None, [(3, all), (3, all)]), None);
-        assert_eq!(found(0, Some(true), [(0, all), (0, all)]), None, "only overlayd's own port is shut");
+        assert_eq!(
+            found(0, Some(true), [(0, all), (0, all)]),
+            None,
+            "a path must pass if only overlayd's own port is closed"
+        );
         let length = PathFault::PathMtu { longest: 1350, mtu: 1450 };
         assert_eq!(found(3, None, [(3, Some((1350, 3))), (3, all)]), Some(length));
         let closed = |is_back, no_ping| {
@@ -263,7 +267,11 @@ mod tests {
         assert_eq!(found(0, Some(true), [(3, none), (0, none)]), port(false));
         assert_eq!(found(0, Some(true), [(0, none), (3, none)]), port(true));
         assert_eq!(found(0, Some(true), [(0, none), (0, none)]), port(false));
-        assert_eq!(found(0, Some(false), [(0, none), (0, none)]), closed(false, true), "it has reported");
+        assert_eq!(
+            found(0, Some(false), [(0, none), (0, none)]),
+            closed(false, true),
+            "a host that has reported must not count as down"
+        );
         assert_eq!(found(0, Some(false), [(3, none), (0, none)]), closed(false, true));
         assert_eq!(found(0, Some(false), [(0, none), (3, none)]), closed(true, true));
         assert_eq!(found(0, Some(true), [(3, none), (3, none)]), Some(PathFault::Tunnel));
@@ -309,7 +317,11 @@ mod tests {
             is_back: false,
             no_ping: false,
         };
-        assert_eq!(found(HostState { vni: None, ..host(None) }), Some(closed), "an earlier release");
+        assert_eq!(
+            found(HostState { vni: None, ..host(None) }),
+            Some(closed),
+            "an unreported VNI must not count as a mismatch"
+        );
     }
 
     #[test]
@@ -365,7 +377,11 @@ mod tests {
             PathSide { host: &good, details: PathDetails { containers: crossing, ..PathDetails::default() } };
         let to = PathSide { host: &deaf, details: PathDetails::default() };
         assert_eq!(first_fault(&probe(2, 3, 0), from, Some(to)), Some(PathFault::Tunnel));
-        assert_eq!(first_fault(&probe(2, 3, 3), from, None), None, "an earlier release");
+        assert_eq!(
+            first_fault(&probe(2, 3, 3), from, None),
+            None,
+            "a receiver that reports no state must not cause a fault"
+        );
         assert_eq!(first_fault(&probe(2, 3, 0), from, None), Some(PathFault::Tunnel));
     }
 }

@@ -36,7 +36,7 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
         }
         return writeln!(
             out,
-            "there is no mesh: {found} under {prefix}/subnets; on a host without one, the log of overlayd says why"
+            "there is no mesh: {found} under {prefix}/subnets; on a host without one, overlayd's log shows the cause"
         );
     }
     let shown = hosts_to_show(mesh);
@@ -274,8 +274,8 @@ from \\ to      192.168.31.63  192.168.31.65      192.168.31.66
 192.168.31.63              -       0.365 ms  0.366 ms 33% lost
 192.168.31.65       0.363 ms              -        unreachable
 192.168.31.66      no report      no report                  -
-container traffic was not probed at 192.168.31.63, 192.168.31.65: overlayd there is of an earlier release
-[no-report] 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or it is a flanneld
+container traffic was not probed at 192.168.31.63, 192.168.31.65: overlayd there is from an earlier release
+[no-report] 192.168.31.66 (172.17.66.0/24): no report: overlayd is down there or cannot reach the store, or the host runs flanneld
 [path-loss] 192.168.31.63 -> 192.168.31.66: 1 of 3 probes lost, or its kernel rate-limits the replies
 [path-tunnel] 192.168.31.65 -> 192.168.31.66: unreachable: none of 3 probes answered
 mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
@@ -303,12 +303,12 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
         );
         assert_eq!(
             render(&Mesh::new(&[], &Reports::new())),
-            "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, the log of overlayd says why\n"
+            "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, overlayd's log shows the cause\n"
         );
         assert_eq!(
             render(&Mesh::new(&[lease(1)], &Reports::new())),
             "there is no mesh: only one lease (192.168.31.1, 172.17.1.0/24) under /coreos.com/network/subnets; on a host \
-             without one, the log of overlayd says why\n"
+             without one, overlayd's log shows the cause\n"
         );
     }
 
@@ -323,7 +323,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
             "\
 no host has a problem; -o json has all 100 hosts
 container traffic was not probed at 192.168.31.1, 192.168.31.2, 192.168.31.3, 192.168.31.4, 192.168.31.5 and 95 more: \
-overlayd there is of an earlier release
+overlayd there is from an earlier release
 mesh is complete: 100 hosts, 9900 of 9900 paths
 "
         );
@@ -367,7 +367,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
         let mut out = Vec::new();
         json(&mut out, &Mesh::new(&[lease(1), lease(2)], &reports)).unwrap();
         let value: serde_json::Value = serde_json::from_slice(&out).unwrap();
-        assert_eq!(value["complete"], true, "the second one may be a flannel");
+        assert_eq!(value["complete"], true, "a reachable host without a report must be tolerated");
         assert_eq!(value["nodes"][1]["reported"], false);
         assert_eq!(value["paths"].as_array().unwrap().len(), 2);
         let path = &value["paths"][0];

@@ -42,7 +42,7 @@ Examples:
   cli reach --kube shop/web-0 db:5432
   cli reach --if-isolated
 
-It sends no packet: the hosts read their rules back from the kernel. `cli ping-mesh` tests the paths, and \
+The command sends no packets: the hosts read their rules back from the kernel. `cli ping-mesh` tests the paths, and \
 `cli help isolation` explains the rules.
 
 Exit codes: 0 allowed to all addresses of TO; 1 refused, or not known; 2 usage")]
@@ -202,7 +202,7 @@ fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
         }
     }
     if reasons.is_empty() {
-        reasons.push("the hosts enforce no label or policy for either".to_owned());
+        reasons.push("the hosts enforce no label or policy for either endpoint".to_owned());
     }
     let status = match (is_refused, is_known) {
         (true, _) => Status::Refused,

@@ -54,6 +54,6 @@ pub(crate) trait ReachSource {
     /// Returns a description of what `to` resolves to, and the connections that `from` would make to it.
     async fn connections(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Connection>)>;
 
-    /// Sends `inquiry` to `hosts` and returns their replies.
+    /// Sends `request` to `hosts` and returns their replies.
     async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies>;
 }

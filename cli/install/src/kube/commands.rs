@@ -174,7 +174,7 @@ impl Session<'_> {
         let is_chosen = |given: &String| choice.is_some_and(|choice| choice.to_string() == *given);
         ensure!(
             args.datapath.iter().all(is_chosen),
-            "the DaemonSet's own flag -datapath overrides --datapath: remove that"
+            "the DaemonSet's own -datapath flag overrides --datapath: remove that flag"
         );
         if choice.or(network.and_then(|it| it.datapath)) == Some(DatapathChoice::Rust) {
             wanted.allow_fast_path(installed.daemon);
@@ -202,7 +202,7 @@ impl Session<'_> {
             wanted.set_variable(installed.daemon, NETWORK_POLICY, &is_on.to_string());
             ensure!(
                 installed.enforces_policies(wanted) == is_on,
-                "the DaemonSet's own flag -network-policy overrides this: remove that"
+                "the DaemonSet's own -network-policy flag overrides this option: remove that flag"
             );
         }
         self.print_policies(is_on).await;
@@ -213,7 +213,7 @@ impl Session<'_> {
     async fn print_policies(&self, is_enforced: bool) {
         let name = |policy: &Value| Some(full_name(policy));
         let effect = if is_enforced {
-            "overlayd will be told to enforce them"
+            "overlayd will be configured to enforce them"
         } else {
             "overlayd enforces them only with --network-policy"
         };
@@ -453,12 +453,11 @@ impl Session<'_> {
                 // Do not suggest flannel's current images as values: they would stay pinned when a chart
                 // upgrade needs newer ones.
                 return self.screen.print(&format!(
-                    "If you have given Weft's image to Helm, take it out of what `helm get values {release} -n {namespace} -o yaml` prints, \
-                     and give that to `helm upgrade --reset-values -f`."
+                    "If you have set Weft's image in the Helm values, remove it from the output of `helm get values {release} -n {namespace} -o yaml`, and pass the result to `helm upgrade --reset-values -f`."
                 ));
             }
             self.screen.print(&format!(
-                "Helm does not know of this, and its next upgrade would undo it. Tell it, with your chart and its version:\n  \
+                "The next Helm upgrade would undo this change. Update the release, using your chart and its version:\n  \
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
@@ -494,7 +493,7 @@ impl Session<'_> {
         ));
         if let Some(first) = self.args.node.as_ref().filter(|node| !baseline.works(node)) {
             bail!(
-                "--node {first}: a new pod fails there now, so it cannot show whether the switch works. Name another Node, or none.\n  {faults}"
+                "--node {first}: a new pod fails there now, so it cannot show whether the switch works. Choose another Node, or omit --node.\n  {faults}"
             );
         }
         if !faults.is_empty() {
@@ -543,7 +542,7 @@ impl Session<'_> {
                 .await?;
             let kubeadm = self.api.find("/api/v1/namespaces/kube-system/configmaps/kubeadm-config").await?;
             manifest::pod_range(&pods, &kubeadm.unwrap_or_default(), nodes)
-                .context("the control plane does not show the pods' range: give --cluster-cidr of kube-controller-manager as --network")?
+                .context("cannot determine the pod CIDR from the control plane: pass kube-controller-manager's --cluster-cidr as --network")?
         } else {
             (args.network.clone(), "--network")
         };
@@ -556,7 +555,7 @@ impl Session<'_> {
         )?;
         let ranges: Vec<String> = networks.iter().map(ToString::to_string).collect();
         self.print(&format!(
-            "no pod network\n  the pods' range is {}, as {source} says",
+            "no pod network\n  the pod CIDR is {}, according to {source}",
             ranges.join(" and ")
         ));
         self.print_policies(args.network_policy).await;
@@ -571,12 +570,12 @@ impl Session<'_> {
         }
         let up: Vec<&str> = nodes.iter().filter(|it| it.is_up && it.is_linux).map(|it| &*it.name).collect();
         if self.args.no_wait || up.is_empty() {
-            self.screen.print("The objects are written. `cli health --kube` says whether they work.");
+            self.screen.print("The objects are written. `cli health --kube` shows whether they work.");
             return Ok(());
         }
         let rollout = self.rollout(set.clone(), 0, true);
         let mut probes = Probes::new(self.api, &set, 0, rollout.limit);
-        let stays = "the objects stay, but the network does not work";
+        let stays = "the objects remain installed, but the network does not work";
         let check = async {
             let faults = rollout.ensure_revision(&up, &rollout.revision().await?, MAX_CONCURRENCY).await?;
             ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
@@ -585,7 +584,7 @@ impl Session<'_> {
             let faults = probed.faults(|_| true);
             ensure!(
                 faults.is_empty(),
-                "{stays}. `cli ping-mesh --kube` says more.\n  {}",
+                "{stays}. `cli ping-mesh --kube` shows details.\n  {}",
                 faults.join("\n  ")
             );
             self.screen.step(&format!("a new pod on each reaches {}", probed.describe_reached(&up)));

@@ -38,7 +38,7 @@ const CONTROLLERS: [(&str, &str); 7] = [
 
 /// The properties of a Node that the installer needs.
 #[derive(Debug, Clone, Default)]
-#[expect(clippy::struct_excessive_bools, reason = "independent facts")]
+#[expect(clippy::struct_excessive_bools, reason = "the fields are independent properties of a Node")]
 pub(super) struct KubeNode {
     pub(super) name: String,
     /// Whether the Node's kubelet reports its status. A Node without a pod network is up, although it is not
@@ -142,14 +142,14 @@ pub(super) fn daemon_set<'a>(
         _ => {
             let all: Vec<String> = ours.iter().map(|set| full_name(set)).collect();
             bail!(
-                "several DaemonSets run flannel: {}. Switch one after the other, with --daemonset",
+                "several DaemonSets run flannel: {}. Switch them one at a time with --daemonset",
                 all.join(", ")
             );
         }
     }
     if let Some((set, network)) = sets.iter().find_map(other) {
         bail!(
-            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its manual says, run this command \
+            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its documentation describes, run this command \
              again, and then restart all pods",
             full_name(set)
         );
@@ -193,6 +193,7 @@ pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
     }
     let mut line: Vec<String> = Vec::new();
     for word in command.into_iter().skip(1).chain(string_list(&container["args"])) {
+        // Drop each argument that contains a `$(VARIABLE)`. If it is the value of a flag, drop the flag too.
         match (word.contains("$("), word.starts_with('-')) {
             (false, _) => line.push(word),
             (true, false) => drop(line.pop()),

@@ -52,8 +52,7 @@ pub(super) fn objects(
         config["EnableIPv6"] = true.into();
         config["IPv6Network"] = json!(network);
     }
-    network_config(&config.to_string())
-        .map_err(|error| anyhow!("the pods' range cannot be used: {error}"))?;
+    network_config(&config.to_string()).map_err(|error| anyhow!("the pod CIDR cannot be used: {error}"))?;
     let mut objects = manifest(enforces_policies);
     for object in &mut objects {
         if let Some(file) = object.pointer_mut("/data/net-conf.json") {
@@ -104,7 +103,7 @@ pub(super) fn check_pod_cidrs(networks: &[Subnet], nodes: &[KubeNode]) -> Result
         if let Some(KubeNode { name, pod_cidrs, .. }) = nodes().find(|it| !it.pod_cidrs.iter().any(is_inside))
         {
             bail!(
-                "the Node {name} has {}, and nothing inside {network}: give the right range with --network",
+                "the Node {name} has {}, and nothing inside {network}: pass the correct range with --network",
                 pod_cidrs.join(",")
             );
         }

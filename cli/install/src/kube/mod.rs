@@ -1,9 +1,9 @@
 //! `cli kube`: installs overlayd as the pod network of a Kubernetes cluster, or restores flannel. It connects
 //! only to the API server.
 //!
-//! | file | job |
+//! | Module | Responsibility |
 //! |---|---|
-//! | this one | the command line |
+//! | this module | defines the command line |
 //! | [`commands`] | `install` and `uninstall`: inspect the cluster, show the plan, confirm, and apply it |
 //! | [`detect`] | detects what is installed, and who manages it |
 //! | [`edit`] | changes flannel's pod template, and reverts the changes |

@@ -34,6 +34,7 @@ const PEERS: usize = 3;
 pub(super) const MAX_ADDRESSES: usize = 2 * PEERS;
 /// The base exit code of a failed probe. One lower bit is set for each address that was not reached.
 const FAILURE_EXIT_BASE: u8 = 1 << MAX_ADDRESSES;
+/// The TCP port of the echo server.
 const PORT: u16 = 8474;
 /// The payload size, which is large enough to produce full-size packets in both directions.
 const PAYLOAD_BYTES: usize = 32 << 10;
@@ -138,7 +139,7 @@ pub(super) struct Probes<'a> {
 }
 
 impl<'a> Probes<'a> {
-    /// Prepares a pod template with the image of the container at index `daemon` in `set`. `limit` is the
+    /// Prepares a pod template with the image of the container at index `daemon` in `set`. `pod_timeout` is the
     /// startup timeout of each pod.
     pub(super) fn new(api: &'a Api, set: &Value, daemon: usize, limit: Duration) -> Self {
         let spec = &set["spec"]["template"]["spec"];

@@ -91,7 +91,7 @@ impl<'a> Baseline<'a> {
         }
     }
 
-    /// Returns a line for each failed Node whose outcome satisfies `wanted`, up to [`MAX_REPORTED_FAULTS`].
+    /// Returns a line for each failed Node whose outcome satisfies `predicate`, up to [`MAX_REPORTED_FAULTS`].
     pub(super) fn faults(&self, wanted: impl Fn(&Outcome) -> bool) -> Vec<String> {
         let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
         let mut lines: Vec<String> =
@@ -192,10 +192,10 @@ impl Rollout<'_> {
     /// Fetches the DaemonSet, and fails if another client has deleted it or changed its spec.
     async fn fetch_unchanged(&self) -> Result<Value> {
         let last = self.set.borrow().clone();
-        let now = self.api.find(&path(&last)).await?.context("somebody has deleted the DaemonSet")?;
+        let now = self.api.find(&path(&last)).await?.context("the DaemonSet was deleted")?;
         ensure!(
             now["spec"] == last["spec"],
-            "somebody else has changed the DaemonSet meanwhile. If that is a controller, set the image there"
+            "another client has changed the DaemonSet in the meantime. If that is a controller, set the image there"
         );
         Ok(now)
     }
@@ -344,11 +344,11 @@ impl Rollout<'_> {
         self.write(before, None).await?;
         if !faults.is_empty() {
             bail!(
-                "the DaemonSet is as it was, but its earlier daemon has not come back everywhere:\n  {}",
+                "the DaemonSet is as it was, but the previous daemon has not restarted on every Node:\n  {}",
                 faults.join("\n  ")
             );
         }
-        self.screen.step(&format!("the earlier daemon runs again on {}", count(due.len(), "Node")));
+        self.screen.step(&format!("the previous daemon is running again on {}", count(due.len(), "Node")));
         let probed: Vec<&str> =
             due.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
         let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
@@ -359,7 +359,7 @@ impl Rollout<'_> {
             collect_faults(&probed, MAX_CONCURRENCY, async |node| baseline.regression(node).await).await?;
         ensure!(
             faults.is_empty(),
-            "the DaemonSet is as it was, but pod connectivity is not fully restored. `cli ping-mesh --kube` says more.\n  {}",
+            "the DaemonSet is as it was, but pod connectivity is not fully restored. `cli ping-mesh --kube` shows details.\n  {}",
             faults.join("\n  ")
         );
         let reached = baseline.describe_reached(&probed);

@@ -23,13 +23,16 @@ fn flanneld(args: &[&str]) -> Value {
 }
 
 proptest! {
-    /// This holds for any sequence of `install` runs, with any changes by the user in between.
+    /// `uninstall` restores flannel after any sequence of `install` runs, and keeps the user's changes from
+    /// in between.
     #[test]
     fn uninstall_leaves_flannel_with_the_users_changes(steps in prop::collection::vec(0u8..6, 0..10)) {
         let mut stored = set("a", &json!([{"name": "policies"}, flanneld(&[])]));
         let mut expected = stored["spec"]["template"].clone();
         for (number, step) in [0].into_iter().chain(steps).enumerate() {
             let mut state = State::from_daemon_set(&stored);
+            // Steps 0 to 4 are edits by `install`, and step 5 is an edit by the user. Container 1 is the
+            // daemon.
             match step {
                 0 => state.set_image(1, &format!("registry/own:{number}")),
                 1 => state.set_variable(1, super::edit::DATAPATH, "rust"),
