@@ -137,7 +137,7 @@ Examples:
   cli cluster restore web1:store-2026-12-19-031500.db      another one in /var/backups/weft, or any path there
 
 All members are stopped, and their data is moved aside, not deleted. The list of hosts and the revoked certificates stay as they are now, as \
-far as the remaining members and hosts know them. Hosts with a store member are removed from the cluster if they are lost. If the restore is interrupted, run it again.
+far as the remaining members and hosts know them. Lost hosts that ran a store member are removed from the cluster. If the restore is interrupted, run it again.
 
 Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
     Restore {

@@ -31,7 +31,7 @@ use super::{planning::credentials, protocol::files};
 
 /// The last line of a certificate.
 const END: &str = "-----END CERTIFICATE-----\n";
-/// The file in a CA's directory with the address of the cluster's first host.
+/// The name of the file, in a CA's directory, that records the address of the cluster's first host.
 const FIRST_HOST: &str = "first-host";
 
 /// The directory that holds this user's CAs, one per subdirectory. `None` if the user has no home directory.
@@ -44,12 +44,12 @@ impl CaFolders {
 
     fn root(&self) -> Result<&Path> {
         self.0.as_deref().context(
-            "HOME is not set, so it is not clear where the CA's key is kept: name a directory with --ca",
+            "HOME is not set, so the directory for the CA's key is unknown: pass a directory with --ca",
         )
     }
 
-    /// Returns the directory with the private key of the first CA in the PEM bundle `trusted`. `given` is the
-    /// value of `--ca`.
+    /// Returns the directory with the private key of the first CA in the PEM bundle `trusted`. `ca_dir` is
+    /// the value of `--ca`.
     pub(crate) fn find_key_folder(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
         if let Some(given) = given {
             let key = &ca_paths(given)[1];
@@ -64,8 +64,7 @@ impl CaFolders {
         let root = self.root()?;
         hosts::ca_folders(root).find(|folder| has_key_of(folder, trusted)).with_context(|| {
             format!(
-                "the key of the cluster's CA is not on this machine. Copy ca-key.pem, from the machine where the first `cli cluster up` ran, into \
-                 a directory below {}, or name its directory with --ca",
+                "the key of the cluster's CA is not on this machine. Copy ca-key.pem from the machine that created the cluster into a subdirectory of {}, or pass its directory with --ca",
                 root.display()
             )
         })
@@ -76,7 +75,7 @@ impl CaFolders {
         Authority::open(self.find_key_folder(trusted, given)?, trusted)
     }
 
-    /// Opens the CA in the `given` directory, or creates a new CA if no directory is given.
+    /// Opens the CA in `ca_dir`, or creates a new CA if `ca_dir` is `None`.
     pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
         let Some(given) = given else { return self.create(first) };
         let there = ca_paths(given).iter().any(|file| file.exists());
@@ -87,10 +86,14 @@ impl CaFolders {
     /// Creates a CA in a new directory, named after the cluster's first host. An existing CA is never reused: it may be another cluster's,
     /// or its key may be stolen.
     pub(crate) fn create(&self, first: &Host) -> Result<Authority> {
-        let folder = self.numbered(&first.name)?.find(|folder| !folder.exists()).context("a free name")?;
+        let folder = self
+            .numbered(&first.name)?
+            .find(|folder| !folder.exists())
+            .context("cannot find an unused name for the CA's directory")?;
         disk::create_dir(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
-        // The name includes the second, because two CAs that are trusted together need different names.
+        // The name includes the time to the second, because CAs in the same trust bundle need different
+        // names.
         let date = now().date();
         let (hour, minute, second) = now().time().as_hms();
         let name = format!("Weft CA of {date} {hour:02}:{minute:02}:{second:02}");
@@ -109,7 +112,7 @@ impl CaFolders {
         let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
         Ok(newest.filter(|folder| {
             let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
-            // Earlier releases kept copies of the certificates.
+            // Earlier releases wrote no `first-host` file, but kept copies of the issued certificates.
             let copies =
                 credentials::certificates(&read(folder.join("issued").join(&first.name).join("server.pem")));
             read(folder.join(FIRST_HOST)).trim() == first.address.to_string()
@@ -136,7 +139,7 @@ pub(crate) struct Authority {
 }
 
 impl Authority {
-    /// Opens the first CA in `trusted`, whose key is in `folder`.
+    /// Opens the first CA in `trusted`, whose key is in `dir`.
     pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
         let key = &ca_paths(&folder)[1];
         let secret = disk::read(key)?;
@@ -180,7 +183,7 @@ impl Authority {
         ca_paths(&self.folder)[1].clone()
     }
 
-    /// Whether an earlier release signed with this CA. Such certificates have no host id.
+    /// Returns whether this CA was used by an earlier release that issued certificates without a host id.
     pub(crate) fn is_of_earlier_release(&self) -> bool {
         self.folder.join("issued").exists()
     }
@@ -196,7 +199,7 @@ impl Authority {
         self.sign_with(host, request, |spec| cluster::leaf_of_host(name, spec, identity))
     }
 
-    /// Issues a certificate as earlier releases did.
+    /// Issues a certificate without a host id, as earlier releases did.
     #[cfg(test)]
     pub(crate) fn sign_without_id(&self, name: &str, host: &Host, request: &str) -> Result<String> {
         self.sign_with(host, request, |spec| cluster::leaf(name, spec))
@@ -215,7 +218,7 @@ impl Authority {
     }
 }
 
-/// Returns the paths of the CA's certificate and key in `folder`.
+/// Returns the paths of the CA's certificate and key in `dir`.
 fn ca_paths(folder: &Path) -> [PathBuf; 2] {
     file_names("ca").map(|file| folder.join(file))
 }

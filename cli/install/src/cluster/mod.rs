@@ -1,12 +1,12 @@
 //! `cli cluster`: installs a cluster on bare hosts over SSH, and maintains it.
 //!
-//! | folder | job | uses |
+//! | Module | Responsibility | Depends on |
 //! |---|---|---|
-//! | [`commands`] | each command: inspect, plan, confirm, apply, verify | all below |
-//! | [`apply`] | the steps that change hosts and store | `planning`, [`remote`] |
-//! | [`transport`] | reaches the hosts by `ssh` | `planning`, [`remote`] |
-//! | [`planning`] | finds problems and computes the remaining work, without I/O | `protocol` |
-//! | [`protocol`] | requests, responses, and the files of a host | |
+//! | [`commands`] | Runs each command: inspect, plan, confirm, apply, verify | All modules below |
+//! | [`apply`] | Changes the hosts and the store | `planning`, [`remote`] |
+//! | [`transport`] | Connects to the hosts with `ssh` | `planning`, [`remote`] |
+//! | [`planning`] | Finds problems and computes the remaining work, without I/O | `protocol` |
+//! | [`protocol`] | Defines the requests, the responses, and the files on a host | |
 //!
 //! Commands reach the hosts and the store only through the trait [`remote::Remote`]. [`transport`] implements it, and so does a seeded
 //! model in the tests. On each host, `cli_agent::host` runs as root and answers the requests.

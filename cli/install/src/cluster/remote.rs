@@ -58,7 +58,7 @@ pub(crate) enum Operation<'a> {
         token: &'a str,
         bump: i64,
     },
-    /// Moves the staging directory into the place of the member's data.
+    /// Renames the staging directory to the member's data directory.
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
     PutAllAside,
@@ -110,7 +110,7 @@ pub(crate) trait Remote {
     /// key if it does not exist.
     async fn signing_request(&self, machine: &InspectedHost, key: &str) -> Result<String>;
 
-    /// Reads the store at these client URLs, with the `admin.pem` of a host.
+    /// Reads the store at these client URLs, using the `admin.pem` of the host `through`.
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState>;
 
     /// Applies `change` to the store. Returns `false` if the change's precondition does not hold. After an

@@ -64,7 +64,7 @@ impl Screen {
         self.report.is_some()
     }
 
-    /// Prints `text`, or for JSON output lets `keep` add it to the report.
+    /// Prints `text`, or, for JSON output, calls `record` to add it to the report.
     fn emit(&self, text: &str, keep: impl FnOnce(&mut Report)) {
         if let Some(report) = &self.report {
             return keep(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
@@ -147,7 +147,7 @@ impl Screen {
         self.print_findings(first.into_iter().chain(then));
     }
 
-    /// Prints findings, a line for each.
+    /// Prints the findings, one per line.
     pub(crate) fn print_findings<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
         for finding in found {
             let text = format!("  {}: {}", finding.host, finding.text);

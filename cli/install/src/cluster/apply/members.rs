@@ -24,7 +24,7 @@ use crate::cluster::{
 const START_TIMEOUT_S: u64 = 60;
 
 /// Returns the contents of `store.env` for a member that has not started yet. `cluster` is its
-/// `ETCD_INITIAL_CLUSTER`.
+/// `ETCD_INITIAL_CLUSTER`, and `is_new_cluster` is false if it joins an existing cluster.
 pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
     name: &str,
@@ -99,7 +99,7 @@ impl<R: Remote> Cluster<'_, R> {
             Ok(())
         };
         self.for_each_target(|target| target.work.start_store, start).await?;
-        self.wait_for_store().await.context("the store does not start")
+        self.wait_for_store().await.context("the store did not start")
     }
 
     /// Starts the stopped members, and then adds the new members one at a time.

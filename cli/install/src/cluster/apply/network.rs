@@ -156,7 +156,7 @@ impl<R: Remote> Cluster<'_, R> {
     async fn mesh(&self) -> Result<MeshReport> {
         let output = self.ping_mesh(true).await?;
         serde_json::from_str(&output.stdout)
-            .map_err(|_| anyhow!("the paths cannot be tested: {}", last_line(&output.stderr)))
+            .map_err(|_| anyhow!("cannot test connectivity: {}", last_line(&output.stderr)))
     }
 
     /// Tests connectivity, and returns the reasons why paths that worked `before` now fail. The result is

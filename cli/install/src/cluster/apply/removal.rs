@@ -23,7 +23,7 @@ use crate::cluster::{
 const PROPAGATION_TIMEOUT_S: u64 = 5;
 
 impl<R: Remote> Cluster<'_, R> {
-    /// Removes the members, files, certificates and leases of the departing hosts. Returns the hosts for
+    /// Removes the members, files, certificates and subnet leases of the departing hosts. Returns the hosts for
     /// which this succeeded.
     pub(crate) async fn remove_leavers(&mut self) -> Result<Vec<LeavingHost>> {
         let mut leavers = self.roster.leaving.clone();
@@ -88,7 +88,7 @@ impl<R: Remote> Cluster<'_, R> {
         Ok(())
     }
 
-    /// Moves aside the files that joining hosts still have from an earlier cluster.
+    /// Moves aside the files that joining hosts still have from a cluster that they used to belong to.
     pub(crate) async fn move_stale_files_aside(&mut self, has_store: bool) -> Result<()> {
         for target in self.targets.iter().filter(|target| target.work.move_aside).cloned().collect::<Vec<_>>()
         {

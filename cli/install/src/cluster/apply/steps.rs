@@ -78,7 +78,7 @@ impl Target {
         self.apply(remote, Operation::PutAllAside).await?;
         let machine = self.inspect_again(remote).await?;
         for service in ["store", "overlayd"] {
-            ensure!(!machine.runs(service), "{service} still runs");
+            ensure!(!machine.runs(service), "{service} is still running");
         }
         ensure!(!machine.has_data() && machine.file(files::HOSTS).is_none(), "its files are still in place");
         Ok(())
@@ -127,7 +127,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
     /// succeeded.
     ///
     /// # Errors
-    /// All hosts have failed.
+    /// Fails if no target remains because all hosts have failed.
     pub(crate) async fn for_each_target(
         &mut self,
         has_work: impl Fn(&Target) -> bool,
@@ -331,7 +331,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
             .map(drop)
     }
 
-    /// Starts overlayd where it does not run, or where its settings or its key have changed.
+    /// Starts or restarts overlayd on the hosts where it is not running, or where its settings or key have
+    /// changed.
     pub(crate) async fn start_overlay(&mut self) -> Result<()> {
         let remote = self.remote;
         let is_due = |target: &Target| target.work.restarts_overlayd();

@@ -44,7 +44,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     cluster.has_failed = session.has_problems(&mut found);
     session.screen.print_check_results(layout.survey.machines.len(), &found);
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
-        // Test only the present hosts, without those that `up` would add.
+        // Test only the current hosts, without those that `up` would add.
         cluster.roster = layout.survey.current_roster();
         cluster.show_health().await?;
         cluster.test_paths().await?;

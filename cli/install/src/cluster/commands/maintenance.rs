@@ -140,9 +140,9 @@ async fn rolling_upgrade<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Targ
             !remote.has_different_binaries(&machine),
             "its binaries differ from those that were installed"
         );
-        ensure!(machine.runs("overlayd"), "overlayd does not run: journalctl -u overlayd");
+        ensure!(machine.runs("overlayd"), "overlayd is not running: journalctl -u overlayd");
         let outdated = machine.facts.weft.outdated.join(" ");
-        ensure!(outdated.is_empty(), "the old binary still runs: systemctl restart {outdated}");
+        ensure!(outdated.is_empty(), "the old binary is still running: systemctl restart {outdated}");
         Ok(())
     };
     let count = cluster.for_each_target(|target| order.iter().any(|old| old.id == target.id), verify).await?;

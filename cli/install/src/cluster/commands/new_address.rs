@@ -82,7 +82,7 @@ pub(super) async fn find<R: Remote>(
     Ok(Some((target, new)))
 }
 
-/// Moves the host's certificates, member, leases and settings to its new address. Returns the exit code if
+/// Moves the host's certificates, member, subnet leases and settings to its new address. Returns the exit code if
 /// the command stops here.
 pub(super) async fn migrate<R: Remote>(
     session: &Session<'_, R>,

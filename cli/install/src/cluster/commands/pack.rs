@@ -36,7 +36,7 @@ use crate::cluster::{
     },
 };
 
-/// How long a host waits for the others.
+/// How long an installer waits for the other hosts to be installed.
 const OTHER_HOSTS_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// The shell script at the start of an installer. It is followed by the `cli` binary, and then by the
 /// requests.
@@ -94,6 +94,7 @@ fn write_header(host: &Host, binaries: &Release, path: &Path) -> Result<File> {
     let _ = fs::remove_file(path);
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let cli = fs::read(binaries.cli().0)?;
+    // Pad the three numbers to a fixed width, so that the header's length does not depend on them.
     let number = |value: usize| format!("{value:<12}");
     let begin = SCRIPT_HEADER.len() - "BEGINLENGTHOFFSET".len() + 3 * number(0).len();
     let head = SCRIPT_HEADER

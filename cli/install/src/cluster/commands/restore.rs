@@ -161,10 +161,10 @@ fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
 fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     let mut found = Vec::new();
     if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
-        // The host ids of the initial members derive from their addresses, so an earlier cluster may have
-        // revoked the same ids.
+        // The host ids of the initial members derive from their addresses, so a backup from a previous
+        // cluster at the same addresses may have revoked the same ids.
         let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
-                    (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and add the others then";
+                    (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and then add the others";
         found.push(Finding::problem("store", "all hosts", text));
     }
     if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
@@ -248,7 +248,7 @@ impl Plan<'_> {
             .context("the restore is not finished. Run the same command again when this is fixed")?;
         let is_verified = !cluster.has_failed;
 
-        // The backup may lack a host's lease. Restarting overlayd makes it acquire the lease again.
+        // The backup may lack a host's subnet lease. Restarting overlayd makes it acquire the lease again.
         cluster.targets.clone_from(&self.layout.targets);
         let restart =
             async |target: &mut Target| target.apply(remote, Operation::Restart(Service::Overlayd)).await;
@@ -327,7 +327,7 @@ impl Plan<'_> {
             "the store did not accept the list of hosts"
         );
         cluster.roster = roster;
-        // Delete the leases of departed hosts: newer hosts may have their subnets by now.
+        // Delete the subnet leases of departed hosts: newer hosts may have their subnets by now.
         let mut finished = cluster.remove_leavers().await?;
         // A removal that was finished after the backup needs nothing more, so `up` must not repeat it.
         finished.retain(|leaver| self.journal.has_removed(&leaver.entry));

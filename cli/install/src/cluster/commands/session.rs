@@ -80,7 +80,7 @@ impl<'a, R> Session<'a, R> {
         }
         // A read-only `weft.hosts` worked with earlier releases, so this is not an error.
         if let Err(error) = self.set_fingerprints(&known) {
-            self.screen.print(&format!("Note: the cluster's fingerprints are not saved: {error:#}"));
+            self.screen.print(&format!("Note: the cluster's fingerprints could not be saved: {error:#}"));
         }
     }
 
@@ -102,7 +102,7 @@ impl<'a, R> Session<'a, R> {
         found.iter().any(|finding| finding.is_problem)
     }
 
-    /// Ends the command before its plan is carried out. Prints "Nothing was changed", followed by `rest`.
+    /// Ends the command before its plan is applied. Prints "Nothing was changed", followed by `suffix`.
     pub(crate) fn abort(&self, rest: &str) -> Exit {
         let (nothing, exit) =
             if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
@@ -124,7 +124,7 @@ impl<'a, R> Session<'a, R> {
     ) -> Result<Option<Exit>> {
         self.screen.print_plan(plan);
         if consent.yes && stops_containers && !consent.restart_docker {
-            let why = ": with --yes, containers are stopped only if --restart-docker is given, too.";
+            let why = ": with --yes, containers are stopped only if you also pass --restart-docker.";
             return Ok(Some(self.abort(why)));
         }
         Ok(match if consent.yes { Some(true) } else { self.screen.confirm()? } {

@@ -181,7 +181,7 @@ async fn plan<R: Remote>(
     }
     let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
     let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
-    // No `--ignore` helps here: without the store nothing can be changed safely.
+    // `--ignore` cannot override this check, because nothing can be changed safely without the store.
     let is_stuck = !is_ending
         && match layout.status {
             Status::Stopped => !can_restart,

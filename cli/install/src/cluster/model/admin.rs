@@ -58,14 +58,14 @@ impl Admin {
 
     pub(super) fn inventory(&self) -> Vec<Host> {
         hosts::parse(&fs::read_to_string(self.0.path().join("weft.hosts")).unwrap_or_default())
-            .expect("a list that can be read")
+            .expect("the inventory must be valid")
     }
 
     pub(super) fn set_inventory(&self, list: &[Host]) {
         fs::write(self.0.path().join("weft.hosts"), hosts::print(list)).unwrap();
     }
 
-    /// Copies the keys of the CAs that the other admin has made, and nothing else.
+    /// Copies the keys of the CAs that the other admin has created, and nothing else.
     pub(super) fn copy_keys_of(&self, other: &Self) {
         for folder in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
             let name = folder.file_name().into_string().unwrap();
@@ -162,7 +162,8 @@ async fn yield_once() {
 }
 
 impl SimulatedRemote {
-    /// Yields once, and then runs `act` on a computer. Fails if this command is no longer logged in there.
+    /// Yields once, and then calls `act` with the index of `machine` in the world. Fails if this command is
+    /// no longer logged in there.
     async fn on<T>(
         &self,
         machine: &InspectedHost,
@@ -175,7 +176,7 @@ impl SimulatedRemote {
         act(world, at)
     }
 
-    /// Runs `act` like [`Self::on`], but counts it as a change, and may drop its response while faults are
+    /// Runs `act` like [`Self::run_on`], but counts it as a change, and may drop its response while faults are
     /// enabled.
     async fn change<T>(
         &self,

@@ -52,9 +52,9 @@ fn change_that_breaks_connectivity_is_rolled_back_even_after_an_interruption() {
 #[test]
 fn one_inconclusive_probe_does_not_change_the_outcome() {
     let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
-    // The empty output stands for a store timeout, where `ping-mesh` prints only an error.
     let differs =
         r#"{"paths": [], "problems": ["web1 -> web3: not tested: two tries had different results"]}"#;
+    // The empty output stands for a store timeout, where `ping-mesh` prints only an error.
     for printed in [busy, differs, ""] {
         for (undisturbed, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
             let mut sim = cluster("@1 @2 @3");
@@ -94,7 +94,7 @@ fn omitted_flags_keep_the_current_settings() {
     // Somebody overwrites the config.
     sim.world().store.network =
         Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
-    sim.expect(0, "up", Success, "web1: its overlayd runs with another network config");
+    sim.expect(0, "up", Success, "web1: its overlayd runs with a different network config");
     sim.expect(0, "up --mtu 1400", Unchanged, "add --encrypt or --no-encrypt");
     sim.expect(0, "up --no-encrypt --no-metrics", Success, "no longer encrypted");
     sim.expect(0, "up --no-encrypt --no-metrics", Success, "nothing to do");

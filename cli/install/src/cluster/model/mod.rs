@@ -1,10 +1,10 @@
 //! Simulation tests that run the real `cli cluster` commands against simulated hosts and a simulated store.
 //!
-//! | invariant | checked in |
+//! | Invariant | Checked in |
 //! |---|---|
-//! | no member's data is moved aside, no second store is bootstrapped, no host is installed that is not in the roster, every host list can be parsed | [`world`] |
-//! | statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
-//! | when the faults end, `up` ends with a working cluster | [`Simulation::assert_works`] |
+//! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`] |
+//! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
+//! | Once fault injection stops, `up` produces a working cluster | [`Simulation::assert_works`] |
 //!
 //! [`seeded`] generates random histories, and [`regressions`] replays those that happened on real hosts. [`recovery`] tests backups, and
 //! commands that stop the store. [`changes`] tests changes of a running cluster's settings.
@@ -75,7 +75,7 @@ impl Simulation {
     }
 
     /// Starts a command as one of the admins. In `command_line`, `@3` stands for the SSH destination of the
-    /// third computer.
+    /// third host.
     fn start(&mut self, admin: usize, command_line: &str) -> Command {
         self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
         self.commands += 1;
@@ -135,8 +135,14 @@ impl Simulation {
             return;
         };
         for member in world.store.members.clone() {
-            let at = world.index_of(world.running(&member).expect("a member that was seen").address);
-            assert!(!certificates.iter().any(|it| world.accepts(at, it)), "{} accepts it", member.name);
+            let at = world.index_of(
+                world.running(&member).expect("a member that confirmed a revocation must be running").address,
+            );
+            assert!(
+                !certificates.iter().any(|it| world.accepts(at, it)),
+                "{} accepts a revoked certificate",
+                member.name
+            );
         }
     }
 
@@ -155,7 +161,7 @@ impl Simulation {
     #[track_caller]
     fn expect(&mut self, admin: usize, command_line: &str, exit: Exit, expected: &str) {
         let (ended, output) = self.run(admin, command_line);
-        assert!(ended == exit && output.contains(expected), "not {exit:?} with `{expected}`");
+        assert!(ended == exit && output.contains(expected), "expected {exit:?} and the output `{expected}`");
     }
 
     fn reinstall(&mut self, at: usize) {
@@ -165,8 +171,8 @@ impl Simulation {
         computer.login = None;
     }
 
-    /// Creates a cluster on the first `count` computers as the earlier release did: without a list of hosts
-    /// (roster) in the store, and without host ids in certificates.
+    /// Creates a cluster on the first `count` hosts as release 0.1.0 did: without a list of hosts (roster) in
+    /// the store, and without host ids in certificates.
     fn make_earlier_cluster(&mut self, count: usize) {
         let host = |computer: &world::Computer| Host {
             name: computer.name.clone(),
@@ -201,7 +207,7 @@ impl Simulation {
         self.start_earlier_cluster(&list);
     }
 
-    /// Starts the earlier release's services on the hosts in `list`, whose files must already be in place.
+    /// Starts the services of release 0.1.0 on the hosts in `list`, whose files must already be in place.
     fn start_earlier_cluster(&mut self, list: &[Host]) {
         let mut world = self.world();
         for (at, host) in list.iter().enumerate() {

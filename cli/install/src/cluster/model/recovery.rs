@@ -101,7 +101,7 @@ fn assert_refused(sim: &Simulation, certificate: &str) {
     for member in world.store.members.clone() {
         if let Some(address) = world.running(&member).filter(|it| it.is_public()).map(|it| it.address) {
             let at = world.index_of(address);
-            assert!(!world.accepts(at, certificate), "{address} accepts it");
+            assert!(!world.accepts(at, certificate), "{address} accepts a revoked certificate");
         }
     }
 }
@@ -124,7 +124,7 @@ fn restore_recovers_keys_but_not_removed_hosts() {
     sim.world().computers[2].has_ssh = true;
     let (exit, output) = sim.run(0, &restore);
     assert!(exit == Success && !output.contains("--new-ca"));
-    assert!(!output.contains("web4"), "its removal is not repeated");
+    assert!(!output.contains("web4"), "the removal of web4 must not be repeated");
     assert_restored(&sim, &removed, &["web1", "web2", "web3", "web5"]);
 }
 
@@ -239,7 +239,7 @@ fn inventory_is_refused_for_another_cluster_on_the_same_hosts() {
     share_inventory(&sim);
     tear_down_cluster(&mut sim);
     sim.expect(0, "up @1 @2", Success, "create a new cluster");
-    let refusal = "was written for another cluster than the one on web1, web2";
+    let refusal = "was written for a different cluster from the one on web1, web2";
     let backup = format!("backup {new}");
     let restore = format!("restore {old} --ignore backup");
     for words in

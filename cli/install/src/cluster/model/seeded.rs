@@ -13,6 +13,7 @@ use super::{Simulation, admin::Command, world::Computer};
 use crate::cluster::protocol::files;
 
 const COMPUTERS: u8 = 6;
+/// The number of commands in one random history.
 const COMMANDS: usize = 10;
 
 fn seeds() -> Range<u64> {
@@ -135,7 +136,8 @@ impl Simulation {
         self.log.push(format!("# @{} {what}", at + 1));
     }
 
-    /// Whether this computer's disk may be wiped. No command can recover a store that has lost most of its disks.
+    /// Returns whether this machine's disk may be wiped. No command can recover a store that has lost most of
+    /// its disks.
     fn may_lose_disk(&self, at: usize) -> bool {
         let world = self.world();
         if world.computers.iter().any(|computer| !computer.file(files::JOURNAL).is_empty()) {
@@ -231,7 +233,7 @@ impl Simulation {
         }
         // The other admin may have changed both the CA and all members.
         let check = format!("check{}", self.contact(admin));
-        if self.run(admin, &check).1.contains("was written for another cluster") {
+        if self.run(admin, &check).1.contains("was written for a different cluster") {
             self.admins[admin].set_inventory(&[]);
         }
         if let Some(restore) = self.restore.clone() {
@@ -254,7 +256,7 @@ impl Simulation {
         if self.restore.is_some() {
             self.world().retake_leases();
         }
-        if self.restore.is_some() && self.run(admin, "check").1.contains("another network config") {
+        if self.restore.is_some() && self.run(admin, "check").1.contains("a different network config") {
             // A host that was off during the restore reads its config at its next start.
             self.expect(admin, "up --encrypt", Exit::Success, "");
         }

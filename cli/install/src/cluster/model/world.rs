@@ -1,4 +1,4 @@
-//! The simulated computers and store for the tests of `cli cluster`. The simulation panics when a command
+//! The simulated machines and store for the tests of `cli cluster`. The simulation panics when a command
 //! violates a safety invariant, for example by moving a live member's data aside or bootstrapping a second
 //! store.
 
@@ -38,18 +38,18 @@ pub(super) enum Release {
     Current,
 }
 
-/// Everything that reinstalling the computer wipes.
+/// Everything that reinstalling the machine wipes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Disk {
     pub(super) binaries: Option<Release>,
     pub(super) files: BTreeMap<String, String>,
-    /// A signing request for each key.
+    /// A signing request for each private key, by the key's path.
     pub(super) keys: BTreeMap<String, String>,
     /// The id of the member whose data is on this disk.
     pub(super) data: Option<u64>,
     /// A restored backup that is not in use yet.
     pub(super) staged: Option<Store>,
-    /// The revocations that this computer's member has applied.
+    /// The revocations that this machine's member has applied.
     pub(super) revoked: BTreeSet<Revocation>,
     /// The release of the running store process, or `None` if it is stopped.
     pub(super) store: Option<Release>,
@@ -63,6 +63,7 @@ pub(super) struct Disk {
     pub(super) backup: Option<usize>,
 }
 
+/// A simulated machine, which may or may not be a host of the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Computer {
     pub(super) name: String,
@@ -70,9 +71,9 @@ pub(super) struct Computer {
     pub(super) disk: Disk,
     pub(super) is_on: bool,
     pub(super) has_ssh: bool,
-    /// Whether the network drops encrypted packets to this computer.
+    /// Whether the network drops encrypted packets to this machine.
     pub(super) drops_encrypted: bool,
-    /// The command that is logged in, and holds the lock.
+    /// The id of the command that is logged in and holds the machine's lock.
     pub(super) login: Option<usize>,
 }
 
@@ -85,7 +86,7 @@ impl Computer {
         self.file(&files::certificate(name)[0])
     }
 
-    /// Returns whether this computer's member listens on an address other than loopback.
+    /// Returns whether this machine's member listens on an address other than loopback.
     pub(super) fn is_public(&self) -> bool {
         let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
         urls != Some(hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
@@ -120,6 +121,7 @@ pub(super) struct SimulatedMember {
     pub(super) has_had_data: bool,
 }
 
+/// The replicated state of the simulated store.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Store {
     /// The `ETCD_INITIAL_CLUSTER` with which the store was bootstrapped.
@@ -134,11 +136,13 @@ pub(super) struct Store {
     pub(super) network: Option<String>,
     pub(super) network_before: Option<String>,
     pub(super) revoked: BTreeSet<Revocation>,
+    /// The addresses of the hosts that hold a subnet lease.
     pub(super) leases: BTreeSet<Ipv4Addr>,
     /// A value that represents the user data in the store.
     pub(super) value: u32,
 }
 
+/// The complete state of a simulation: all machines, the store, and the fault settings.
 pub(super) struct World {
     pub(super) rng: StdRng,
     pub(super) computers: Vec<Computer>,
@@ -152,9 +156,9 @@ pub(super) struct World {
     pub(super) probe_overrides: VecDeque<Option<String>>,
     /// Whether the test is tearing down the cluster, which permits moving the data of live members aside.
     pub(super) is_tearing_down: bool,
-    /// Every issued certificate with the index of its computer, except those that have moved to `removals`.
+    /// Every issued certificate with the index of its machine, except those that have moved to `removals`.
     pub(super) issued: Vec<(usize, String)>,
-    /// For each removed host, the certificates that its computer had been issued when the removal began.
+    /// For each removed host, the certificates that its machine had been issued when the removal began.
     pub(super) removals: BTreeMap<HostId, Vec<String>>,
     /// A cache of signature checks, keyed by CA bundle and certificate.
     signatures: BTreeMap<(String, String), bool>,
@@ -204,7 +208,7 @@ impl World {
         self.computers.iter().position(|computer| computer.address == address).unwrap()
     }
 
-    /// Returns the computer on which this member runs, or `None` if it is down.
+    /// Returns the machine on which this member runs, or `None` if it is down.
     pub(super) fn running(&self, member: &SimulatedMember) -> Option<&Computer> {
         let is_it = |computer: &&Computer| {
             computer.disk.data == Some(member.id) && files::peer_url(computer.address) == member.url
@@ -266,7 +270,7 @@ impl World {
         })
     }
 
-    /// Returns whether the running member on the computer with index `member` accepts this certificate.
+    /// Returns whether the running member on the machine with index `member` accepts this certificate.
     pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
         let Computer { disk, .. } = &self.computers[member];
         let is_revoked = |identity: CertificateIdentity| {
@@ -277,7 +281,7 @@ impl World {
         !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
     }
 
-    /// Fails unless a member at one of `endpoints` accepts the certificate `name` of the computer `from`.
+    /// Fails unless a member at one of `endpoints` accepts the certificate `name` of the machine `from`.
     fn connect(&mut self, from: usize, name: &str, endpoints: &[String]) -> Result<()> {
         let certificate = self.computers[from].certificate(name).to_owned();
         let running = self.store.members.iter().filter_map(|member| self.running(member));
@@ -355,7 +359,7 @@ impl World {
 
     pub(super) fn write(&mut self, at: usize, path: &str, contents: &str) {
         if path == files::HOSTS {
-            hosts::parse(contents).expect("a list that can be read");
+            hosts::parse(contents).expect("every host list that is written must be valid");
         }
         if files::CERTIFICATES.iter().any(|name| files::certificate(name)[0] == path) {
             self.issued.push((at, contents.to_owned()));
@@ -378,7 +382,7 @@ impl World {
                 self.backups.push(self.store.clone());
             }
             Operation::Install => {
-                assert!(is_listed, "{address} is not in the cluster, and gets the binaries");
+                assert!(is_listed, "the binaries were installed on {address}, which is not in the cluster");
                 self.computers[at].disk.binaries = Some(Release::Current);
             }
             Operation::Write { path, contents, .. } => self.write(at, path, contents),
@@ -402,7 +406,7 @@ impl World {
                 if let Some(new) = work.settings {
                     assert!(
                         self.computers[at].disk.dns.is_served,
-                        "containers at {address} would ask a server that is not there"
+                        "containers at {address} would use a DNS server that is not running"
                     );
                     self.write(at, settings::FILE, &new.render());
                 }
@@ -422,7 +426,7 @@ impl World {
                     .any(|it| it.disk.staged.is_some() && !it.file(files::JOURNAL).is_empty());
                 assert!(
                     is_end || is_restore || !self.is_member(&self.computers[at]),
-                    "the data of the member at {address} is moved aside"
+                    "the data of the current member at {address} must not be moved aside"
                 );
                 let disk = &mut self.computers[at].disk;
                 disk.data = None;
@@ -440,8 +444,11 @@ impl World {
         // Check only hosts that this command is logged in to. A member that was lost when the plan was made
         // may be running again.
         let mut running = self.store.members.iter().filter_map(|member| self.running(member));
-        assert!(running.all(|computer| computer.login != self.computers[at].login), "an old member runs");
-        assert_eq!(self.computers[at].disk.data, None, "data is overwritten");
+        assert!(
+            running.all(|computer| computer.login != self.computers[at].login),
+            "all old members must be stopped before the backup is used"
+        );
+        assert_eq!(self.computers[at].disk.data, None, "the backup must not overwrite existing data");
         let backup = self.computers[at].disk.staged.take().unwrap();
         self.store = Store { members: Vec::new(), ..backup };
         self.add_member(&files::peer_url(self.computers[at].address), true);
@@ -515,7 +522,7 @@ impl World {
         Ok(())
     }
 
-    /// Returns the paths between the hosts with a lease, as `cli ping-mesh` prints them.
+    /// Returns the paths between the hosts with a subnet lease, as `cli ping-mesh` prints them.
     pub(super) fn paths(&self) -> Vec<Value> {
         let hosts = || {
             self.store
@@ -536,7 +543,7 @@ impl World {
         hosts().flat_map(|from| hosts().map(move |to| (from, to))).map(path).collect()
     }
 
-    /// Simulates overlayd exiting because a restored store lacks its lease, and systemd restarting it.
+    /// Simulates overlayd exiting because a restored store lacks its subnet lease, and systemd restarting it.
     pub(super) fn retake_leases(&mut self) {
         for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
             let at = self.index_of(address);
@@ -638,7 +645,7 @@ impl World {
                     let own = identity(computer.certificate("server")).unwrap();
                     assert!(
                         !own.revocations().any(|one| revocations.contains(&one)),
-                        "the member {} is shut out",
+                        "the certificate of the current member {} must not be revoked",
                         computer.name
                     );
                 }
@@ -653,7 +660,7 @@ impl World {
     }
 
     fn write_roster(&mut self, json: &str) {
-        let roster = Roster::parse(json).expect("a roster that can be read");
+        let roster = Roster::parse(json).expect("every roster that is written must be valid");
         for before in self.roster().unwrap_or_default().hosts {
             let is_kept = roster
                 .hosts

@@ -1,13 +1,13 @@
 //! Chooses the underlay address at which the other hosts reach each host. This module performs no I/O.
 //!
-//! | a host that | gets |
+//! | If the host | Its address is |
 //! |---|---|
 //! | is already in the list of hosts | the address that it has there |
-//! | is added to hosts which share a network, and is in that too | its address in that network |
+//! | is in the network that the existing hosts share | its address in that network |
 //! | has one of its own addresses as its SSH destination | that address |
 //! | has an SSH address that is not its own, and is unreachable at its own addresses (1:1 NAT) | the address of its default route's interface, with the SSH address as its public address |
 //! | shares a network with all others | its address in that network |
-//! | has one address | that one |
+//! | has only one address | that address |
 
 use std::net::Ipv4Addr;
 
@@ -63,6 +63,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
         )
     });
     let cluster_network = listed_networks.reduce(|one, other| one.filter(|_| one == other)).flatten();
+    // For each host: its candidate addresses, and its public address if it is behind NAT.
     let narrowed: Vec<(Vec<&Address>, Option<Ipv4Addr>)> = inspected
         .iter()
         .map(|inspected| match listed_as(inspected) {
@@ -180,7 +181,7 @@ mod tests {
         assert_eq!(
             chosen("a 10.0.0.7", &both("a", "192.168.31.8")),
             "10.0.0.7 10.0.0.8",
-            "the cluster has a network"
+            "the cluster's network must take precedence over the SSH address"
         );
         assert!(chosen("a 10.0.0.9", &both("a", "b")).starts_with("its address is 10.0.0.9 in the list"));
     }

@@ -53,7 +53,7 @@ pub(crate) struct Change {
     /// Whether all hosts must restart overlayd at once, because hosts with the new config cannot reach those
     /// with the old one.
     pub(crate) restarts_all_at_once: bool,
-    /// Whether containers get another MTU, or other addresses.
+    /// Whether the change affects the MTU or the addresses of containers.
     pub(crate) affects_containers: bool,
     pub(crate) added_ipv6: Option<Subnet>,
     pub(super) ends_encryption: bool,

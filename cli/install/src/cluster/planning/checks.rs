@@ -19,7 +19,8 @@ const CLOCK_SKEW_ERROR_MS: i64 = 240_000;
 const CLOCK_SKEW_WARNING_MS: i64 = 10_000;
 /// The `sudo` delay above which a host gets a warning, because every command has to wait for it.
 const SLOW_SUDO: Duration = Duration::from_secs(5);
-/// Candidates for the containers' /16 network. The first that no host uses is chosen.
+/// Candidates for the containers' /16 network, as their first two octets. The first network that no host uses
+/// is chosen.
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// Checks that a host still has its recorded address.
@@ -263,7 +264,7 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 
-/// Checks that binaries of version `own` may be installed: on all hosts for an upgrade, and otherwise on the
+/// Checks that binaries of version `own_version` may be installed: on all hosts for an upgrade, and otherwise on the
 /// new ones. A new member needs the same release as the others, and no host is downgraded.
 pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
     let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
@@ -394,7 +395,11 @@ mod tests {
         for minutes in [&[-60][..], &[-60, -60], &[-60, -60, -60]] {
             assert_eq!(found(minutes), [("this machine".to_owned(), true)]);
         }
-        assert_eq!(found(&[60, 60]), [("this machine".to_owned(), false)], "its certificates are valid");
+        assert_eq!(
+            found(&[60, 60]),
+            [("this machine".to_owned(), false)],
+            "a slow local clock must be only a warning, because its certificates are still valid"
+        );
         for minutes in [&[0, 10][..], &[0, -10], &[0, 10, 0]] {
             assert_eq!(found(minutes), [("web2".to_owned(), true)]);
         }

@@ -59,7 +59,7 @@ fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
                 ));
             } else if has_same_name {
                 problem(format!(
-                    "{} has the name {}, too. Give this one another: hostnamectl set-hostname NAME",
+                    "{} has the name {}, too. Rename this host: hostnamectl set-hostname NAME",
                     other.ssh, facts.name
                 ));
             }
@@ -100,7 +100,7 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
 /// Reports that the cluster once had a store, but no host has its data now.
 pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
     let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With --ignore store, the cluster gets an \
-                empty store, which does not know what was revoked: run `cli cluster renew --new-ca` then";
+                empty store, which does not know what was revoked: run `cli cluster renew --new-ca` afterwards";
     let is_lost = layout.status == Status::Missing && layout.has_worked() && !layout.roster.hosts.is_empty();
     is_lost.then(|| Finding::problem("store", "all hosts", text))
 }

@@ -36,7 +36,8 @@ impl TrustedCas {
         first.is_some_and(|first| self.certificates.iter().any(|ca| first.signed_by(ca)))
     }
 
-    /// Whether a machine belongs to the cluster of these CAs: judged by its certificate, or by its `ca.pem` if it has none yet.
+    /// Returns whether a machine belongs to the cluster of these CAs, based on its certificate, or on its
+    /// `ca.pem` if it has no certificate yet.
     pub(crate) fn covers(&self, machine: &InspectedHost) -> bool {
         let own = files::CERTIFICATES.iter().find_map(|name| machine.file(&files::certificate(name)[0]));
         own.or(machine.file(files::CA)).is_some_and(|pem| self.has_signed(pem))
@@ -92,7 +93,7 @@ impl Credentials {
         self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
     }
 
-    /// Returns whether a trusted certificate has no host id, which means that an earlier release issued it.
+    /// Returns whether a trusted certificate has no host id, which means that release 0.1.0 issued it.
     pub(crate) fn lacks_id(&self) -> bool {
         self.trusted().any(|one| one.identity.host.is_none())
     }

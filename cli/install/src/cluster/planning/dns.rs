@@ -274,7 +274,7 @@ mod tests {
         protocol::wire::{Container, DockerOption},
     };
 
-    /// Builds a host of an older cluster just after `cli cluster upgrade`, with one running container.
+    /// Builds a host that has just been upgraded from a release without DNS, with one running container.
     fn host() -> InspectedHost {
         let mut inspected = InspectedHost::default();
         let contents = [
@@ -323,7 +323,7 @@ mod tests {
         assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
         assert!(
             docker::Work::new(&inspected, None).restart,
-            "the command was interrupted before the restart"
+            "Docker must still be restarted if the command was interrupted before the restart"
         );
         let dockerd = inspected.facts.docker.as_mut().unwrap();
         dockerd.bridge_len = Some(25);
@@ -388,7 +388,10 @@ mod tests {
         assert_eq!(settings(&inspected), "WEFT_NETWORK=docker,podman WEFT_NAMES=docker,podman");
         inspected.facts.docker = None;
         assert_eq!(settings(&inspected), "WEFT_NETWORK=podman WEFT_NAMES=podman");
-        assert!(!Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(), "no runtime");
+        assert!(
+            !Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(),
+            "a host without a container runtime must get no DNS setup"
+        );
         inspected.facts.has_other_runtime = true;
         assert_eq!((settings(&inspected).as_str(), warnings(&inspected).len()), ("", 1));
     }

@@ -41,6 +41,7 @@ impl Work {
         let (configure, in_force) = match Setup::determine(docker, subnet_env) {
             Setup::DropIns(second) => {
                 let in_force = settings.or(inspected.network_settings());
+                // A drop-in that lacks only `$DOCKER_DNS` is sufficient while the host has no DNS settings.
                 let is_enough =
                     in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
                 (!is_linked || second != docker.command_drop_in && !is_enough, in_force)
@@ -52,8 +53,8 @@ impl Work {
         let is_outdated = configure
             || !dockerd::has_subnet(docker, subnet_env)
             || in_force.is_some_and(|settings| !dockerd::matches_settings(docker, settings, subnet_env));
-        // On a host left over from an earlier cluster, Docker may be waiting for the old subnet. It is
-        // started once the old files are moved aside.
+        // On a host that still has files from a cluster that it used to belong to, Docker may be waiting for
+        // the old subnet. It is started once the old files are moved aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || inspected.has_stale_files;
         let mut work = Self { configure: configure || settings.is_some(), settings, ..Self::default() };
         if restart {
@@ -142,6 +143,7 @@ mod tests {
 
     #[test]
     fn docker_is_restarted_until_it_runs_with_the_subnet_and_its_own_settings() {
+        // Applies `change` to a correctly configured Docker, and returns `(configure, restart)`.
         let work = |change: &dyn Fn(&mut Docker)| {
             let mut docker = Docker {
                 is_running: true,
@@ -162,7 +164,11 @@ mod tests {
         assert_eq!(work(&|_| ()), (false, false));
         assert_eq!(work(&|docker| docker.bridge = None), (false, true));
         assert_eq!(work(&|docker| (docker.is_running, docker.has_failed) = (false, true)), (false, true));
-        assert_eq!(work(&|docker| docker.is_running = false), (false, false), "somebody has stopped it");
+        assert_eq!(
+            work(&|docker| docker.is_running = false),
+            (false, false),
+            "a deliberately stopped Docker must stay stopped"
+        );
         assert_eq!(work(&|docker| docker.options.push(option("mtu"))), (true, true));
         assert_eq!(
             work(&|docker| (docker.bridge, docker.options) = (None, vec![option("bip")])),

@@ -1,9 +1,10 @@
 //! Decides how to configure a host's dockerd for the overlay subnet with systemd drop-ins, without changing
 //! the operator's own Docker settings. This module performs no I/O.
 //!
-//! The drop-in `packaging/docker.conf` replaces the unit's command line with that of the usual packages. That could lose an option, or
-//! repeat one of `daemon.json`, which keeps dockerd from starting. In these cases a second drop-in has the unit's own command line, plus
-//! the missing options.
+//! The drop-in `packaging/docker.conf` replaces the unit's command line with the one that the standard Docker
+//! packages use. That could lose an option, or duplicate an option from `daemon.json`, which prevents dockerd
+//! from starting. In these cases, a second drop-in contains the unit's own command line plus the missing
+//! options.
 
 use std::net::Ipv4Addr;
 
@@ -20,10 +21,10 @@ pub const DROP_IN: &str = "/etc/systemd/system/docker.service.d/weft.conf";
 /// The second drop-in. systemd reads drop-ins in the order of their names, and the last command line wins.
 pub const COMMAND_DROP_IN: &str = "/etc/systemd/system/docker.service.d/zz-weft.conf";
 
-/// The part of the second drop-in that earlier releases did not write.
+/// The part of the second drop-in that passes the DNS options. Release 0.1.0 did not write it.
 pub(crate) const DNS: &str = " $DOCKER_DNS";
 
-/// Options that give containers other addresses than those of the host's subnet.
+/// Options that would give containers addresses outside the host's subnet.
 const ADDRESS_OPTIONS: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
 /// Options that Weft sets on a dual-stack host.
 const IPV6_OPTIONS: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
@@ -55,7 +56,7 @@ impl Setup {
     /// Determines the setup for this Docker installation. `subnet_env` is the text of `subnet.env`, which is
     /// empty until the host has a subnet.
     pub fn determine(docker: &Docker, subnet_env: &str) -> Self {
-        const MANUAL_FIX: &str = "Give dockerd the options of `cli docker-opts` yourself";
+        const MANUAL_FIX: &str = "Pass the options from `cli docker-opts` to dockerd yourself";
         if let Some(unit) = &docker.other_unit {
             return Self::Impossible(format!(
                 "Docker is started by {unit}, which is left alone. {MANUAL_FIX}"
@@ -75,7 +76,7 @@ impl Setup {
         let Some(program) = words.next() else { return Self::DropIns(String::new()) };
         if !program.rsplit('/').next().is_some_and(|name| name.starts_with("dockerd")) {
             return Self::Impossible(format!(
-                "Docker's unit starts another program than dockerd. {MANUAL_FIX}"
+                "Docker's unit starts a program other than dockerd. {MANUAL_FIX}"
             ));
         }
         let usual = ["-H", "fd://", "--containerd=/run/containerd/containerd.sock", "$DOCKER_OPTS"];
@@ -140,7 +141,7 @@ pub(crate) fn has_stale_mtu(docker: &Docker, subnet_env: &str) -> bool {
     docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
 }
 
-/// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `is_linked` is
+/// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `has_drop_in` is
 /// whether the first drop-in is installed.
 pub(crate) fn blocker(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
     let Setup::Impossible(why) = Setup::determine(docker, subnet_env) else { return None };
@@ -157,7 +158,7 @@ pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     if docker.has_failed {
         found.push(format!("Docker is down, because it has failed: journalctl -u {unit}"));
     } else if !docker.is_running {
-        found.push(format!("Docker does not run: systemctl status {unit}"));
+        found.push(format!("Docker is not running: systemctl status {unit}"));
     }
     let overlay_mtu = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(DEFAULT_MTU);
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
@@ -247,6 +248,6 @@ mod tests {
     fn stopped_or_failed_docker_is_reported() {
         let failed = Docker { has_failed: true, ..Docker::default() };
         assert!(warnings(&failed, SUBNET)[0].starts_with("Docker is down"));
-        assert!(warnings(&Docker::default(), SUBNET)[0].starts_with("Docker does not run"));
+        assert!(warnings(&Docker::default(), SUBNET)[0].starts_with("Docker is not running"));
     }
 }

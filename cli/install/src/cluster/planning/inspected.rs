@@ -23,7 +23,7 @@ pub struct InspectedHost {
     pub clock_skew_ms: i64,
     /// How long it took to become root there.
     pub time_to_root: Duration,
-    /// Whether the machine has leftover files from an earlier cluster membership.
+    /// Whether the machine has leftover files from a cluster that it used to belong to.
     pub has_stale_files: bool,
     /// The firewall in which this command will open the cluster's ports, if any.
     pub firewall_to_open: Option<Firewall>,
@@ -34,7 +34,8 @@ pub struct InspectedHost {
 }
 
 impl InspectedHost {
-    /// Whether the binaries must be installed: some are missing, or they are left from an earlier cluster and no package owns them.
+    /// Returns whether the binaries must be installed: either some are missing, or they are left over from a
+    /// previous installation and no package owns them.
     pub(crate) fn needs_binaries(&self) -> bool {
         let Installed { version, files, package, .. } = &self.facts.weft;
         version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
@@ -70,13 +71,14 @@ impl InspectedHost {
         self.facts.weft.running.iter().any(|running| running == service)
     }
 
-    /// Whether it has a member's data. A custom `ETCD_DATA_DIR` is not inspected, and counts as data.
+    /// Returns whether the machine has a store member's data. A custom `ETCD_DATA_DIR` is not inspected, and
+    /// is assumed to contain data.
     pub(crate) fn has_data(&self) -> bool {
         let folder = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
         self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
     }
 
-    /// Treats the machine as new, although it has files of an earlier cluster.
+    /// Treats the machine as new, although it has files from a cluster that it used to belong to.
     pub(crate) fn forget_cluster(&mut self) {
         self.has_stale_files = true;
         self.facts.ports_in_use.clear();

@@ -17,6 +17,7 @@ use super::{
 };
 use crate::cluster::protocol::{files, store_wire::Enforcement};
 
+/// The cluster state that is carried over into the restored store.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Journal {
     pub(crate) roster: Roster,
@@ -211,8 +212,12 @@ mod tests {
             format!("{staying} without {leaving}")
         };
         assert_eq!(merged(false, 6), "ab without c");
-        assert_eq!(merged(false, 0), "ab without c", "from the hosts' files");
-        assert_eq!(merged(true, 4), "ab without c", "a new cluster has low revisions");
+        assert_eq!(merged(false, 0), "ab without c", "a roster derived from the hosts' files must win");
+        assert_eq!(
+            merged(true, 4),
+            "ab without c",
+            "a complete journal must win even with the low revisions of a new cluster"
+        );
         assert_eq!(merged(false, 4), "ac without ");
     }
 }

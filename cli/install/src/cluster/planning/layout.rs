@@ -47,7 +47,8 @@ pub(crate) struct DesiredChange<'a> {
     pub(crate) may_open: bool,
     /// The requested network settings. Only `up` sets them.
     pub(crate) network: Option<&'a NetworkOptions>,
-    /// Whether the command will stop the store. If so, the layout is made as for [`Status::Stopped`].
+    /// Whether the command will stop the store. If so, the layout is computed as if the status were
+    /// [`Status::Stopped`].
     pub(crate) stops_store: bool,
 }
 
@@ -156,7 +157,7 @@ impl Layout {
         self.survey.roster.as_ref() == Some(&self.roster)
     }
 
-    /// Whether the store has ever worked.
+    /// Returns whether the store has ever had a quorum.
     pub(crate) fn has_worked(&self) -> bool {
         self.survey.roster.is_some() || !self.survey.host_lists().is_empty()
     }
@@ -345,7 +346,7 @@ impl Layout {
         self.targets.push(Target { renamed_from, is_reinstalled, ..target(entry, machine) });
     }
 
-    /// Treats a machine as new, although it has files of an earlier cluster.
+    /// Treats a machine as new, although it has files from a cluster that it used to belong to.
     fn forget(&mut self, machine: &mut Machine, relation: Relation) {
         if relation == Relation::Foreign {
             let text = "it is in another cluster: remove it there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
@@ -441,7 +442,8 @@ impl Layout {
                 self.targets.push(target(&entry, machine));
                 return self.roster.hosts.push(entry);
             }
-            // With an id it is in another cluster that shares the CA. Without one, an earlier release may have removed it.
+            // If the machine has a host id, it is in another cluster that shares the CA. Otherwise, release
+            // 0.1.0 may have removed it.
             relation = if id.is_some() { Relation::Foreign } else { Relation::Removed };
         }
         let is_leaving =

@@ -112,7 +112,7 @@ impl Work {
             wanted
         };
         let mut store = options.metrics.map(|is_on| store_metrics(host, machine, is_on)).unwrap_or_default();
-        // Members of an earlier release, which has no backup timer, get compaction only after their upgrade.
+        // Releases before 0.3.0 have no backup timer. Their members get compaction only after an upgrade.
         store.extend(
             compaction(weft.file(files::STORE_ENV))
                 .filter(|_| options.compaction && weft.backup_timer.is_some()),

@@ -5,12 +5,12 @@
 //! whatever an SSH login reaches. An *initial member* is a member with which the store is bootstrapped. A
 //! *worker host* is a host without a store member.
 //!
-//! | question | modules |
+//! | Task | Modules |
 //! |---|---|
-//! | which machine is which host | [`inspected`], [`recognize`], [`credentials`] |
-//! | what the cluster is to become | [`layout`], [`address`], [`change`], [`network`], [`journal`] |
-//! | what prevents it | [`checks`], [`cluster_checks`], [`ports`], [`dockerd`], [`finding`] |
-//! | what is left to do on a host | [`plan`], [`target`], [`docker`], [`dns`], [`tunnel`], [`maintenance`] |
+//! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
+//! | Computing the desired state of the cluster | [`layout`], [`address`], [`change`], [`network`], [`journal`] |
+//! | Preflight checks | [`checks`], [`cluster_checks`], [`ports`], [`dockerd`], [`finding`] |
+//! | Computing the remaining work on each host | [`plan`], [`target`], [`docker`], [`dns`], [`tunnel`], [`maintenance`] |
 
 pub(super) mod address;
 pub(super) mod change;

@@ -116,6 +116,7 @@ fn change(layout: &mut Layout, wanted: &NetworkOptions, stored: &str) -> Result<
 /// Reports the hosts that lack the WireGuard or IPv6 support that the `new` config needs. Skips hosts that
 /// already run an `old` config with the same requirement.
 fn check_requirements(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
+    // Returns whether a config needs `[WireGuard, an IPv6 underlay]`.
     let needs = |text: &str| {
         let config = NetworkConfig::parse(text).ok();
         let only_ipv6 =
@@ -174,7 +175,7 @@ pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
             "a network change is not finished: run `cli cluster up`",
         )];
     }
-    let text = "its overlayd runs with another network config than the store has: `cli overlay config` shows that, and a restart applies it";
+    let text = "its overlayd runs with a different network config from the one in the store: `cli overlay config` shows the stored config, and a restart applies it";
     let differs = |machine| in_use(machine).is_some_and(|its| Some(its) != layout.store.network.as_deref());
     let hosts = layout.machines().into_iter().filter(|(_, machine)| differs(*machine));
     hosts.map(|(host, _)| Finding::warning("network", &host.name, text)).collect()
@@ -195,6 +196,7 @@ struct ProbedPath {
     fault: Option<String>,
 }
 
+/// The overall result of a connectivity test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Works,

@@ -287,7 +287,8 @@ fn lacks_cni(machine: &InspectedHost) -> bool {
         && chosen.is_none_or(|chosen| chosen == path && machine.file(path).is_none())
 }
 
-/// Returns the newest CRL that an earlier release wrote. A CRL only grows, so the longest is the newest.
+/// Returns the newest certificate revocation list (CRL) on these machines. Only release 0.1.0 generated CRLs.
+/// A CRL only grows, so the longest is the newest.
 pub(crate) fn newest_crl<'a>(machines: impl Iterator<Item = &'a InspectedHost>) -> Option<&'a str> {
     machines.filter_map(|machine| machine.file(files::CRL)).max_by_key(|list| list.len())
 }

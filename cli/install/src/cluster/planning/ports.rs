@@ -161,7 +161,7 @@ pub(crate) fn describe_rules(firewall: Firewall, openings: &[AllowRule]) -> Stri
         Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
         Firewall::Firewalld => (
             "firewalld",
-            (ports.len() < openings.len()).then_some("put the containers' addresses into the zone trusted"),
+            (ports.len() < openings.len()).then_some("put the containers' addresses into the trusted zone"),
         ),
     };
     let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for all sources", list(&ports)));
@@ -184,6 +184,7 @@ mod tests {
         let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
         let mut inspected = InspectedHost::default();
         inspected.facts.firewall = Some(Firewall::Ufw);
+        // Each case is the sender, the port, whether the probe arrives, and the path MTU if it is reduced.
         let sent = [
             ("web2", Port::Udp(8472), false, None),
             ("web3", Port::Udp(8472), false, None),

@@ -185,7 +185,8 @@ impl Survey {
         self.roster.clone().unwrap_or_else(|| self.roster_from_files())
     }
 
-    /// Derives the roster from files. Needed if an earlier release made the cluster, or if the store has never worked or does not answer.
+    /// Derives the roster from the hosts' files. This is necessary if release 0.1.0 created the cluster, or
+    /// if the store has never had a quorum or is unreachable.
     fn roster_from_files(&self) -> Roster {
         let lists = self.host_lists();
         let is_member = |host: &Host| {
@@ -215,7 +216,7 @@ impl Survey {
             }
         }
         let ours = || self.machines.iter().filter(|machine| machine.belongs_to_cluster);
-        // Only earlier releases write a list of revoked certificates.
+        // Only release 0.1.0 generated a certificate revocation list (CRL).
         let is_from_earlier_release =
             ours().any(|one| one.credentials.lacks_id() || one.inspected.file(files::CRL).is_some());
         let has_only_founders = |entries: &[Entry]| {

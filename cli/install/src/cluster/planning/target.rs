@@ -15,9 +15,9 @@ pub(crate) struct Target {
     /// The inspected state of the machine. The steps update it when they write a file.
     pub(crate) machine: InspectedHost,
     pub(crate) credentials: Credentials,
-    /// The host's name in the roster before this command.
+    /// The host's previous name in the roster, if this command renames it.
     pub(crate) renamed_from: Option<String>,
-    /// The machine has this host's address, but no longer its keys.
+    /// Whether the machine has this host's address, but no longer has its keys.
     pub(crate) is_reinstalled: bool,
     /// Whether the operator has named this host in `--no-store`.
     pub(crate) gives_up_member: bool,
@@ -47,11 +47,11 @@ impl Target {
 pub(crate) struct Work {
     /// Add these rules to the host's firewall.
     pub(crate) firewall_rules: Vec<AllowRule>,
-    /// Move aside the files from an earlier cluster.
+    /// Move aside the files from a cluster that the host used to belong to.
     pub(crate) move_aside: bool,
     /// Install the binaries, units and users.
     pub(crate) install: bool,
-    /// Issue the certificates of these names.
+    /// Issue the certificates with these names.
     pub(crate) certificates: Vec<&'static str>,
     /// Generate a new key with a worker certificate, which has only the permissions that overlayd needs.
     pub(crate) restrict: bool,
@@ -65,7 +65,7 @@ pub(crate) struct Work {
     pub(crate) start_store: bool,
     /// Rewrite overlayd's settings.
     pub(crate) settings: bool,
-    /// Update the host's copy of the list of hosts, or of an earlier release's CRL.
+    /// Update the host's copy of the list of hosts, or of the certificate revocation list from release 0.1.0.
     pub(crate) update_host_list: bool,
     pub(crate) start_overlayd: bool,
     pub(crate) docker: docker::Work,

@@ -13,7 +13,7 @@ const MAX_NAME: usize = 64;
 const MAX_WORD: usize = 255;
 /// The end of the year 9999.
 const MAX_UNIX_MS: i64 = 253_402_300_799_000;
-/// The smallest MTU that IPv4 allows.
+/// The lowest MTU that is accepted, which is the datagram size that every IPv4 host must support.
 const MIN_MTU: u16 = 576;
 
 fn is_plain(c: char) -> bool {

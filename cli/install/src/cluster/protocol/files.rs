@@ -23,23 +23,24 @@ use crate::cluster::protocol::settings;
 pub const CLI: &str = "/usr/bin/weft-cli";
 /// The binaries in the order of installation. `cli` comes last, because it reports the version of all three.
 pub const BINARIES: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
-/// The store's data.
+/// The store's data directory.
 pub const DATA: &str = "/var/lib/weft/store";
 
 /// The host's copy of the list of hosts. It exists only on hosts that `cli cluster` manages.
 pub(crate) const HOSTS: &str = hosts::FILE;
 /// The journal of an unfinished restore.
 pub(crate) const JOURNAL: &str = "/etc/weft/restore.json";
-/// Where a backup is kept while it is restored.
+/// The path to which a backup is uploaded for a restore.
 pub const RESTORE: &str = "/var/lib/weft/restore.db";
 pub const STORE_ENV: &str = "/etc/weft/store.env";
 pub const OVERLAYD_ENV: &str = "/etc/weft/overlayd.env";
 pub const CLI_ENV: &str = "/etc/profile.d/weft-cli.sh";
 pub const CA: &str = "/etc/weft/ssl/ca.pem";
-/// The certificates that an earlier release has revoked.
+/// The certificate revocation list that release 0.1.0 wrote. Later releases keep revocations in the store.
 pub const CRL: &str = "/etc/weft/ssl/crl.pem";
 pub const SUBNET_ENV: &str = "/run/flannel/subnet.env";
-/// overlayd's variable for the CNI list, and its value. containerd and podman get the host's subnet from that file.
+/// The name and value of the overlayd variable that sets the path of the CNI configuration list. containerd
+/// and podman get the host's subnet from that file.
 pub const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
 

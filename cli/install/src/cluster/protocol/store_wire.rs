@@ -96,7 +96,7 @@ pub enum StoreChange {
     Revoke {
         revocations: Vec<Revocation>,
     },
-    /// Deletes the leases and reports of the overlayd that has this address, or had one of these certificates.
+    /// Deletes the subnet leases and status reports of the overlayd that has this address, or had one of these certificates.
     DeleteLeases {
         address: IpAddr,
         certificates: Vec<Revocation>,
@@ -114,6 +114,7 @@ impl StoreState {
         self.members.iter().any(|member| member.refuses(revocation))
     }
 
+    /// Returns whether any member runs a release that does not support revocations.
     pub(crate) fn has_old_member(&self) -> bool {
         self.members.iter().any(|member| member.enforces == Enforcement::TooOld)
     }

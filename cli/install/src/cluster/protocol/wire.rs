@@ -49,13 +49,14 @@ pub enum Diagnosis {
     StoreLog,
 }
 
-/// A request to a host. The type of its response is in parentheses.
+/// A request to a host. Each variant's comment ends with its response in parentheses, where "nothing" means
+/// an empty response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Request {
     /// Collects the facts that the checks and the plan need (`Facts`).
     Inspect,
-    /// Replaces a file by the `size` bytes that follow (nothing).
+    /// Replaces a file with the `size` bytes that follow (nothing).
     Write { path: PathBuf, mode: u32, size: u64 },
     /// Deletes a file, if it is there (nothing).
     Delete { path: String },
@@ -88,7 +89,7 @@ pub enum Request {
     ClosePorts,
     /// Prints a line on the host's terminal. Used by the installers that `pack` writes (nothing).
     Tell { text: String },
-    /// Makes the member reject the certificates that an earlier release revoked on this host. Used by `pack`
+    /// Makes the member reject the certificates that release 0.1.0 revoked on this host. Used by `pack`
     /// (nothing).
     KeepRevocations,
     /// Waits until the store has a quorum. Used by `pack` (nothing).
@@ -183,6 +184,7 @@ pub struct ProbeTarget {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reachability {
     pub target: ProbeTarget,
+    /// Whether the probe reached the port.
     pub arrives: bool,
     /// For UDP: the path MTU, if it is below the MTU of the interface.
     #[serde(default, deserialize_with = "checked::mtu")]
@@ -193,7 +195,7 @@ pub struct Reachability {
 
 /// The facts about a host that checks and plans depend on.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent facts")]
 pub struct Facts {
     #[serde(deserialize_with = "checked::host_name")]
     pub name: String,
@@ -228,20 +230,21 @@ pub struct Facts {
     /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub mislabeled: Vec<String>,
-    /// Free bytes below /var/lib.
+    /// The free disk space in /var/lib, in bytes.
     pub free: u64,
-    /// The time of a write with fsync, in microseconds.
+    /// The latency of a write with fsync, in microseconds.
     pub save_us: u64,
     /// The addresses of the host, with their interfaces and networks.
     pub addresses: Vec<Address>,
     /// The address of the default route's interface.
     pub default_address: Option<Ipv4Addr>,
-    /// The interfaces that have an IPv6 address beside the link-local one.
+    /// The interfaces that have an IPv6 address other than the link-local one.
     #[serde(default, deserialize_with = "checked::words")]
     pub ipv6_interfaces: Vec<String>,
     #[serde(default)]
     pub tunnel: Tunnel,
-    /// The networks that the host has addresses in or routes to, each with a description. Without the default route.
+    /// The networks that the host has addresses in or routes to, each with a description. The default route
+    /// is omitted.
     #[serde(deserialize_with = "checked::described")]
     pub networks: Vec<(Subnet, String)>,
     /// The ports that Weft needs and that are in use, each with its program.
@@ -310,7 +313,7 @@ pub struct PartialFailures(#[serde(deserialize_with = "checked::lines")] pub Vec
 pub struct Tunnel {
     /// The source address of the kernel's VXLAN device.
     pub source: Option<Ipv4Addr>,
-    /// The public address in the host's lease.
+    /// The public address in the host's subnet lease.
     pub advertised: Option<Ipv4Addr>,
 }
 
@@ -343,7 +346,7 @@ pub enum AllowRule {
 /// Docker on a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own")]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent facts")]
 pub struct Docker {
     pub is_running: bool,
     /// Whether Docker has exited with an error, even if systemd is restarting it.
@@ -427,7 +430,8 @@ pub struct Installed {
     /// The output of `weft-cli --version` without the commit, if all binaries are installed.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub version: Option<String>,
-    /// The contents of settings, certificates and the cluster's other files, by path. Never a private key.
+    /// The contents of settings, certificates and the cluster's other files, by path. Private keys are never
+    /// included.
     pub files: BTreeMap<String, String>,
     /// SHA-256 of each binary, in hexadecimal.
     pub sums: Vec<String>,
@@ -445,7 +449,7 @@ pub struct Installed {
     /// The running services whose binary has been replaced since they started.
     #[serde(deserialize_with = "checked::words")]
     pub outdated: Vec<String>,
-    /// Some of the settings that the running services were started with.
+    /// The values of the variables in `files::WATCHED` with which the running services were started.
     pub in_force: BTreeMap<String, String>,
     /// The output of `systemctl is-enabled` for the backup timer, or `None` if the release has no such timer.
     #[serde(default, deserialize_with = "checked::optional_word")]

@@ -31,7 +31,7 @@ impl Binaries {
     pub(crate) fn find(folders: &[PathBuf]) -> Result<Self> {
         if folders.is_empty() {
             let cli = env::current_exe()?;
-            let folder = cli.parent().context("the directory of this binary")?.to_owned();
+            let folder = cli.parent().context("cannot determine the directory of this binary")?.to_owned();
             return Ok(Self(vec![Release::new(&folder, cli)?]));
         }
         let release = |folder: &PathBuf| {
@@ -71,6 +71,7 @@ impl Release {
             })?;
         }
         let head = std::fs::read(&paths[2])?;
+        // The values are `EM_X86_64` and `EM_AARCH64`, in little-endian order.
         let machine = match head.get(ELF_MACHINE) {
             Some([62, 0]) => "x86_64",
             Some([183, 0]) => "aarch64",

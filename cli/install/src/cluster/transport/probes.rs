@@ -47,6 +47,7 @@ pub(crate) async fn test_ports(
         let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
             let is_near = nth < UDP_PROBE_PEERS.min(all.len() - 1);
             let needed = move |port: &&Port| match port {
+                // Only members connect to the store's peer port.
                 Port::Tcp(2380) => is_member,
                 Port::Tcp(_) => true,
                 Port::Udp(_) => is_near,

@@ -122,6 +122,7 @@ impl Session {
 impl Ssh {
     pub(crate) fn new() -> io::Result<Self> {
         let runtime = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
+        // 12 bytes are reserved for the subdirectory, `/weft-XXXXXX`.
         let dir = [runtime, Some(env::temp_dir())]
             .into_iter()
             .flatten()
