@@ -18,8 +18,8 @@ use crate::storage::raft_log::LogStore;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::segments::{ArchiveTail, DiskArchive, OpenedArchive};
 
-/// Loads the v3 keyspace into `machine` and catches it up to the machine's applied index. `fit` describes how
-/// the log relates to the applied state. Nothing is changed on disk.
+/// Loads the v3 keyspace into `machine` and catches it up to the machine's applied index. `alignment`
+/// describes how the log relates to the applied state. Nothing is changed on disk.
 pub(crate) fn open(
     keyspace_dirs: &KeyspaceDirs,
     log: &impl LogStore,

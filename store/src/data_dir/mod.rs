@@ -1,4 +1,4 @@
-//! The data directory: opens and checks it, or creates it at the first start.
+//! Opens and validates a member's data directory, or creates it at the first start.
 //!
 //! [`keyspace`] opens the v3 keyspace, which may lag behind the raft log. [`restore`] creates the directory of a new member from a
 //! [`source`], and [`offline`] reads a directory without starting its member.
@@ -49,7 +49,7 @@ pub(crate) struct OpenedDataDir {
     /// Whether the Raft log is empty, because this member is either new or has lost its log and its vote. The
     /// log stays empty until the other members have confirmed which case applies.
     pub(crate) fresh: bool,
-    /// Whether this start has created the state.
+    /// Whether the checkpoint was created during this startup.
     pub(crate) is_new: bool,
     /// The monitor of the directory's free disk space.
     pub(crate) space: Arc<Mutex<DiskSpaceMonitor>>,
@@ -170,7 +170,7 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
     })
 }
 
-/// The log position of a new cluster's member before it has run.
+/// Returns the initial log position of a member of a new cluster.
 pub(crate) fn first_position(machine: &Machine) -> Position {
     Position { index: machine.membership.ids().len() as u64, term: 1 }
 }
@@ -180,12 +180,13 @@ pub(crate) fn needs_to_join(config: &Config) -> bool {
     config.existing && !has_member(config)
 }
 
-/// Whether the data directory holds a member's state.
+/// Returns whether the data directory holds a member's state.
 pub(crate) fn has_member(config: &Config) -> bool {
     SledState::exists_in(&config.data_dir.join("member").join("state"))
 }
 
-/// The initial state of a member that has joined a cluster: only the membership. The leader sends the rest.
+/// Builds the initial state of a member that has joined a cluster. It contains only the membership, and the
+/// leader sends the rest.
 fn joining_state(joined: JoinedCluster) -> (MemberIdentity, Machine) {
     let JoinedCluster { cluster, me, members } = joined;
     let membership = Membership::for_joining_member(cluster, members);
@@ -291,7 +292,10 @@ mod tests {
         assert!(refused.ends_with("not to the restored backup: move it away"), "{refused}");
         fs::remove_dir_all(member_dir.join("log")).unwrap();
         Marker::restored(&member_dir).remove().unwrap();
-        assert!(open(&config, None).is_err(), "its state is not that of a backup");
+        assert!(
+            open(&config, None).is_err(),
+            "a member that has applied entries must not start without its log"
+        );
     }
 
     #[test]
@@ -330,7 +334,7 @@ mod tests {
                 "{refused}"
             );
             assert!(refused.contains("there is a raft log") && refused.contains("image-2"), "{refused}");
-            assert_eq!(names(&state), left, "a refused start has removed something");
+            assert_eq!(names(&state), left, "a failed start removed a file");
         }
     }
 

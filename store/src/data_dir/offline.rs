@@ -28,7 +28,8 @@ const MAX_ATTEMPTS: usize = 10;
 pub struct OfflineData {
     /// The applied state, with the rest of the log applied too.
     pub machine: Machine,
-    /// The directory of the log, if the log is missing. The last changes may be lost then.
+    /// The expected directory of the Raft log, if the log is missing. In that case, the latest changes may be
+    /// lost.
     pub lost_log: Option<PathBuf>,
 }
 
@@ -71,7 +72,7 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
     let mut attempts = 1;
     loop {
         match etcd_dir::read(data_dir) {
-            // A running member may have removed a file meanwhile, or not have finished one.
+            // A running etcd may have removed a file in the meantime, or may still be writing one.
             Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
             done => return Ok((done?.tree, None)),
         }
@@ -99,7 +100,7 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
     };
     copy_of(&member_dir.join("state"), &state)?;
     // Copy the log after the checkpoint, because the log must not be the older of the two. Skip it after a
-    // restore, when it can only belong to an earlier member.
+    // restore, because any log then belongs to the member that used the directory before.
     if log_dir.is_dir() && !Marker::restored(member_dir).is_set() {
         copy_of(log_dir, &log)?;
     } else {

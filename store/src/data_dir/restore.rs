@@ -60,7 +60,8 @@ pub fn restore(config: &Config, file: &Path, verify: bool, skipped_revisions: i6
     })
 }
 
-/// The name of etcd's `member` directory during its conversion. A start that finds it resumes the conversion.
+/// The name of etcd's `member` directory during its conversion. If it exists at startup, the conversion
+/// resumes.
 const CONVERTING_DIR: &str = "member.etcd-restoring";
 /// The name under which etcd's `member` directory is kept after the conversion.
 const CONVERTED_DIR: &str = "member.etcd";
@@ -114,7 +115,7 @@ fn bootstrap_restored(
     mut members: Vec<RestoredMember>,
 ) -> anyhow::Result<(MemberIdentity, Machine)> {
     let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
-    // Runbooks for single-member clusters restore without flags, so use this member's own name and URLs.
+    // A single-member cluster is usually restored without flags, so use this member's own name and URLs.
     if let [only] = &mut members[..] {
         only.name.clone_from(&config.name);
         only.peer_urls.clone_from(&own);
@@ -123,7 +124,7 @@ fn bootstrap_restored(
     let Some(me) = by_url.or_else(|| members.iter().position(|member| member.name == config.name)) else {
         let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         bail!(
-            "--name: {} was restored for the members {names:?}; give one of these names",
+            "--name: {} was restored for the members {names:?}; pass one of these names",
             config.data_dir.display()
         );
     };
@@ -154,8 +155,11 @@ fn create_member_dir(
     dirs::sync_dir(dir, "data-dir")
 }
 
-/// Returns the path to write to, below the data directory. A member usually runs as its own user, who owns that directory and could put
-/// symbolic links into it. So root writes nothing there: the process permanently switches to that user.
+/// If the process runs as root, permanently switches to the user who owns the data directory. Returns the
+/// path by which the directory must then be accessed.
+///
+/// A member usually runs as its own user, who could plant symbolic links in the directory, so root must not
+/// write there.
 fn enter_as_owner(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let owner = fs::metadata(data_dir)?;
     if !unistd::geteuid().is_root() || owner.uid() == 0 {
@@ -200,11 +204,13 @@ pub fn status(file: &Path, verify: bool, key: &str) -> anyhow::Result<BackupSumm
             }
             Ok(())
         })?;
+        // In etcd's API, the range from "\0" to "\0" covers all keys.
         let all = Bytes::from_static(b"\0");
         let all =
             RangeRequest { key: all.clone(), range_end: all, count_only: true, ..RangeRequest::default() };
         let revoked = tree.as_ref().map(revocations::in_tree).unwrap_or_default();
         let v2 = tree.map(|tree| {
+            // The v2 tree stores the clients' keys under `/1`.
             let keys = tree.stored_nodes().iter().filter(|(path, _)| path.starts_with("/1/")).count();
             (keys, tree.index())
         });

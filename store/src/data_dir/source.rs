@@ -27,7 +27,8 @@ use crate::storage::snapshot::RecordSink;
 
 /// The size of each read while a checksum is verified.
 const BLOCK: usize = 1 << 20;
-/// The size of a file with a checksum is a multiple of this, plus the checksum.
+/// The size of a database is a multiple of this. Any remainder in a file's size is therefore a trailing
+/// checksum.
 pub(crate) const SECTOR: u64 = 512;
 
 /// The data that a member is restored from.

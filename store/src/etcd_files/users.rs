@@ -38,7 +38,7 @@ struct StoredRole {
 pub struct InvalidElement;
 
 impl Users {
-    /// Passes to `visit` the elements of the bucket `auth`.
+    /// Calls `visit` with each element of the `auth` bucket.
     ///
     /// # Errors
     /// Returns the first error of `visit`.
@@ -50,7 +50,7 @@ impl Users {
         visit(REVISION, &u64::from(self.revision).to_be_bytes())
     }
 
-    /// Passes to `visit` the elements of the bucket `authUsers`.
+    /// Calls `visit` with each element of the `authUsers` bucket.
     ///
     /// # Errors
     /// Returns the first error of `visit`.
@@ -67,7 +67,7 @@ impl Users {
         Ok(())
     }
 
-    /// Passes to `visit` the elements of the bucket `authRoles`.
+    /// Calls `visit` with each element of the `authRoles` bucket.
     ///
     /// # Errors
     /// Returns the first error of `visit`.
@@ -79,7 +79,7 @@ impl Users {
         Ok(())
     }
 
-    /// Decodes and stores an element of the bucket `auth`.
+    /// Decodes and stores an element of the `auth` bucket.
     ///
     /// # Errors
     /// [`InvalidElement`].
@@ -95,14 +95,15 @@ impl Users {
         Ok(())
     }
 
-    /// Decodes and stores an element of the bucket `authUsers`.
+    /// Decodes and stores an element of the `authUsers` bucket.
     ///
     /// # Errors
     /// [`InvalidElement`].
     pub fn read_user(&mut self, value: &[u8]) -> Result<(), InvalidElement> {
         let stored = StoredUser::decode(value).map_err(|_| InvalidElement)?;
         let StoredUser { name, mut password, mut roles, options } = stored;
-        // etcd 3.4 may have stored a password anyway, which it never accepts.
+        // etcd 3.4 may have stored a password even for a `no_password` user, but it never accepts that
+        // password.
         if options.is_some_and(|options| options.no_password) {
             password.clear();
         } else if password.is_empty() {
@@ -114,7 +115,7 @@ impl Users {
         Ok(())
     }
 
-    /// Decodes and stores an element of the bucket `authRoles`.
+    /// Decodes and stores an element of the `authRoles` bucket.
     ///
     /// # Errors
     /// [`InvalidElement`].

@@ -10,8 +10,8 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | [`start`] | starts everything in order, and stops it |
-//! | [`threads`] | run Raft, apply committed entries, and write checkpoints |
+//! | [`start`] | starts the member's components in order, and shuts them down |
+//! | [`threads`] | runs Raft, applies committed entries, and writes checkpoints |
 //! | `background` | runs the leader's background jobs: compaction of the v3 history, and mirroring of the overlay's keys |
 
 mod background;

@@ -3,12 +3,12 @@
 //!
 //! A backup is a [bbolt](crate::etcd_files::bolt) database, followed by its SHA-256 (32 bytes).
 //!
-//! | bucket | holds |
+//! | Bucket | Contents |
 //! |---|---|
-//! | `key` | `main:u64 "_" sub:u64`, followed by `t` for a tombstone: the key with its value, since the last compaction |
-//! | `lease` | `id:u64`: the lease |
+//! | `key` | `main:u64 "_" sub:u64`, followed by `t` for a tombstone: each revision of a key that has not been compacted, with its value |
+//! | `lease` | `id:u64`: the v3 lease |
 //! | `auth`, `authRoles`, `authUsers` | roles, and users with the hashes of their passwords |
-//! | `meta` | how far the raft log was applied, and the last compaction |
+//! | `meta` | the index and term of the last applied Raft entry, and the revision of the last compaction |
 //! | `weft` | `number:u32`: chunks of a [`Snapshot`] without the v3 keyspace; etcd ignores it |
 //!
 //! The other buckets are empty and exist only because etcd expects them: a backup contains neither the
@@ -41,7 +41,9 @@ const CHUNK_BYTES: usize = 1 << 20;
 const REVISION_BYTES: usize = 17;
 const SECOND_NS: i64 = 1_000_000_000;
 
+/// The key in the `meta` bucket that holds the revision of the last finished compaction.
 const FINISHED: &str = "finishedCompactRev";
+/// The key in the `meta` bucket that holds the revision of the last scheduled compaction.
 const SCHEDULED: &str = "scheduledCompactRev";
 
 /// A lease in etcd's database.
@@ -66,7 +68,7 @@ enum BucketKind {
     V2,
 }
 
-/// All buckets, in the order of their names.
+/// All buckets, sorted by name.
 const BUCKETS: [(&str, BucketKind); 11] = [
     ("alarm", BucketKind::Empty),
     ("auth", BucketKind::AuthSettings),
@@ -81,6 +83,7 @@ const BUCKETS: [(&str, BucketKind); 11] = [
     ("weft", BucketKind::V2),
 ];
 
+/// Generates the elements of one bucket from a snapshot.
 struct BucketContent<'a> {
     snapshot: &'a Snapshot,
     kind: BucketKind,
@@ -221,7 +224,7 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-/// Writes a backup. `size` is called with the size of the database before its first byte is written.
+/// Writes a backup. Calls `report_size` with the size of the database before writing its first byte.
 ///
 /// # Errors
 /// Fails if writing to `to` or reading the v3 keyspace fails.
@@ -259,7 +262,7 @@ pub fn applied(database: &Bolt) -> Result<u64, BoltError> {
 pub struct Fingerprint {
     /// The CRC-32C over all buckets: each bucket's name, followed by its keys and values.
     pub hash: u32,
-    /// The last revision that has a key.
+    /// The highest revision in the `key` bucket.
     pub revision: i64,
     /// The number of elements in all buckets. Each revision of a key counts as one.
     pub keys: u64,
@@ -287,7 +290,7 @@ pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
     Ok(found)
 }
 
-/// The content of a backup, or of a snapshot of etcd.
+/// The contents of a backup or of an etcd snapshot.
 #[derive(Debug)]
 pub struct Restored {
     /// The v2 keyspace, or `None` for a snapshot that etcd wrote.
@@ -316,6 +319,7 @@ pub enum BackupError {
 /// host rewrites its own keys.
 fn holds_container_addresses(key: &[u8]) -> bool {
     let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
+    // A key with a `+`, such as `+services`, holds no container addresses.
     below.is_some_and(|key| !key.contains(&b'+'))
 }
 

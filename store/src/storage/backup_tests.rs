@@ -1,3 +1,5 @@
+//! Tests that backups preserve both keyspaces, the v3 leases and the users.
+
 use std::sync::Arc;
 
 use etcd_proto::etcdserverpb::{AuthUserGrantRoleRequest, CompactionRequest, DeleteRangeRequest, PutRequest};
@@ -157,7 +159,7 @@ fn users_are_restored_and_authentication_stays_enabled() {
     let machine = machine([put("a", "1", 0)].into_iter().chain(changes.map(change)));
     let before = machine.keyspace.users();
     assert_eq!((before.is_enabled, before.revision), (true, 5));
-    assert_eq!(machine.keyspace.revision(), 2, "as in etcd");
+    assert_eq!(machine.keyspace.revision(), 2, "as in etcd, changes to users must not increase the revision");
     let Restored { keyspace, .. } = round_trip(&machine);
     let users = keyspace.users();
     assert_eq!((&users.users, &users.roles), (&before.users, &before.roles));
@@ -166,7 +168,7 @@ fn users_are_restored_and_authentication_stays_enabled() {
     assert_eq!(users.token_secret(), crate::auth::token::TokenSecret::Missing);
     assert_eq!(users.token("u", 1), Err(UserRefusal::NoSecret));
     assert!(users.check_token(&before.token("u", 1).unwrap()).is_none());
-    // The snapshot that other members receive includes the users implicitly.
+    // A snapshot for another member includes the users, because they are stored as a v3 record.
     assert_eq!(machine.keyspace.freeze(0).thaw().unwrap().users(), before);
 }
 

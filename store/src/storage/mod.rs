@@ -1,6 +1,6 @@
 //! The formats in which a member stores and exports its data. `docs/dev/disk.md` describes the files.
 //!
-//! | module | holds | is written |
+//! | Module | Contents | When it is written |
 //! |---|---|---|
 //! | [`raft_log`] | Raft's entries and hard state | before a write is acknowledged |
 //! | [`checkpoint`] | the v2 keyspace, the members and the alarms at an applied index | in the background |

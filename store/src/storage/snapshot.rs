@@ -4,11 +4,11 @@
 //! ```text
 //! snapshot = version:u8 record..    record = length:u32 body[length]    (postcard; lengths in network order)
 //! records:   one Head, the events, the nodes (directories before their children); version 4 continues with the v3 keyspace:
-//!            its summary with the leases, its records in the order of revisions (in the form of `keyspace::v3::stored`), an empty record
+//!            its summary with the leases, its records in revision order (encoded by `keyspace::v3::stored`), an empty record
 //! ```
 //!
-//! If the v3 keyspace was never written to, the snapshot uses version 3, which members of the first release
-//! can also read.
+//! If the v3 keyspace was never written to, the snapshot uses version 3, so that builds which predate the v3
+//! keyspace can also read it.
 //!
 //! A [`Snapshot`] shares its data with the live state machine (copy-on-write). The cost of taking one
 //! therefore does not depend on the size of the keyspace, and encoding it needs no copy in memory. Decoding
@@ -33,8 +33,8 @@ use crate::state_machine::{Alarms, Machine, Position};
 const VERSION_V2: u8 = 3;
 /// The version of a snapshot with a v3 keyspace.
 const VERSION: u8 = 4;
-/// The largest record. An event holds a node before and after the change, so it may hold two values of at
-/// most 10 MiB each.
+/// The maximum size of a record. An event holds a node before and after the change, so it may hold two values
+/// of at most 10 MiB each.
 const MAX_RECORD_BYTES: usize = 64 << 20;
 
 /// An immutable view of the state machine at one log position.
@@ -55,8 +55,11 @@ struct Head {
     alarms: Alarms,
     applied: Position,
     digest: Digest,
+    /// The index of the v2 tree.
     index: u64,
+    /// The number of event records that follow.
     events: u64,
+    /// The number of node records that follow the events.
     nodes: u64,
 }
 
@@ -64,7 +67,9 @@ struct Head {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The snapshot has an unsupported format version.
-    #[error("snapshot of version {0}, this program reads versions {VERSION_V2} and {VERSION}")]
+    #[error(
+        "the snapshot has format version {0}, but this binary supports only versions {VERSION_V2} and {VERSION}"
+    )]
     Version(u8),
     /// A record cannot be decoded.
     #[error("damaged snapshot: the record at byte {offset} is unreadable")]
@@ -110,7 +115,8 @@ impl Machine {
         self.frozen(!self.keyspace.records().has_archive())
     }
 
-    /// Takes a snapshot of the whole state, for another member. See [`crate::keyspace::v3::Keyspace::freeze`] for what it costs.
+    /// Takes a snapshot of the whole state, for another member or for a backup. See
+    /// [`crate::keyspace::v3::Keyspace::freeze`] for the cost.
     pub fn freeze_whole(&self) -> Snapshot {
         self.frozen(true)
     }
@@ -164,7 +170,7 @@ impl Snapshot {
         &self.alarms
     }
 
-    /// The digest of the state: [`Machine::digest`].
+    /// Returns the digest of the state. See [`Machine::digest`].
     pub fn digest(&self) -> Digest {
         self.digest
     }
@@ -173,15 +179,15 @@ impl Snapshot {
         &self.tree
     }
 
-    /// The v3 keyspace, if the snapshot has one.
+    /// Returns the v3 keyspace, if the snapshot includes it.
     pub fn keyspace(&self) -> Option<&FrozenKeyspace> {
         self.keyspace.as_ref()
     }
 
-    /// Encodes the snapshot. Needs only the memory for the largest record.
+    /// Encodes the snapshot. Only one record is buffered in memory at a time.
     ///
     /// # Errors
-    /// Errors of `to` and of the v3 keyspace's archive.
+    /// Fails if writing to `to` or reading the v3 keyspace from disk fails.
     pub fn write_to(&self, to: &mut impl Write) -> io::Result<()> {
         self.write(self.keyspace.as_ref(), to)
     }
@@ -189,7 +195,7 @@ impl Snapshot {
     /// Encodes the snapshot without the v3 keyspace.
     ///
     /// # Errors
-    /// Errors of `to`.
+    /// Fails if writing to `to` fails.
     pub fn write_v2_to(&self, to: &mut impl Write) -> io::Result<()> {
         self.write(None, to)
     }
@@ -270,7 +276,7 @@ pub fn read(from: impl Read, sink: &mut RecordSink<'_>) -> Result<Machine, Snaps
     let events = (0..head.events).map(|_| records.next()).collect::<Result<Vec<Event>, _>>()?;
     let nodes = (0..head.nodes).map_while(|_| records.next_or_stop::<(String, StoredNode)>());
     let tree = Tree::from_stored(head.index, nodes, events);
-    // A read error is reported first, because it is the reason for a broken tree.
+    // Report a read error first, because it would be the cause of any error in `tree`.
     records.error.take().map_or(Ok(()), Err)?;
     let keyspace = if version[0] == VERSION { Some(read_keyspace(&mut records, sink)?) } else { None };
     records.expect_eof()?;
@@ -305,11 +311,12 @@ fn read_keyspace(
     }
 }
 
-/// Reads records one after the other.
+/// A sequential reader for the length-prefixed records of a snapshot.
 struct SnapshotRecords<R> {
     from: R,
     offset: u64,
     buffer: Vec<u8>,
+    /// The error that made `next_or_stop` return `None`.
     error: Option<SnapshotError>,
 }
 
@@ -332,7 +339,7 @@ impl<R: Read> SnapshotRecords<R> {
         }
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
-        // The buffer grows with the bytes that arrive, so a wrong length does not allocate memory.
+        // The buffer grows only as bytes arrive, so a corrupt length cannot cause a large allocation.
         let got = (&mut self.from).take(length as u64).read_to_end(&mut buffer);
         let got = got.map_err(|error| self.read_error(&error))?;
         self.offset += got as u64;

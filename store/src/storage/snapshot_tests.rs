@@ -1,3 +1,4 @@
+//! Tests that snapshots round-trip, and that corrupt or truncated snapshots are rejected.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use proptest::prelude::*;
@@ -62,6 +63,7 @@ fn invalid_snapshot_is_rejected_with_the_offset() {
     let offset = bytes.len() as u64;
     assert_eq!(Machine::from_snapshot(&trailing).unwrap_err(), SnapshotError::Trailing { offset });
     let mut long = bytes;
+    // Byte 1 is the most significant byte of the first record's length.
     long[1] = 0xff;
     assert_eq!(Machine::from_snapshot(&long).unwrap_err(), SnapshotError::Damaged { offset: 1 });
 }

@@ -39,8 +39,8 @@ pub struct Bolt {
     root: u64,
 }
 
-/// The number of pages that a traversal may still read. It ends cycles of page references in a corrupt
-/// database.
+/// The number of pages that a traversal may still read. The limit prevents an endless loop if the page
+/// references of a corrupt database form a cycle.
 struct PageBudget(u64);
 
 /// A page with its elements.
@@ -70,6 +70,7 @@ struct BoltMeta {
 }
 
 impl BoltMeta {
+    /// Parses and verifies a meta page. The parent module documents the layout behind the offsets.
     fn read(page: &[u8]) -> Option<BoltMeta> {
         let meta = page.get(HEADER_BYTES..)?;
         let is_valid = u32_at(meta, 0)? == MAGIC
@@ -112,7 +113,7 @@ impl Bolt {
         if pages.checked_mul(page_size.into()).is_none_or(|bytes| bytes > length) {
             return Err(BoltError::Io(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("it has {length} bytes, and should have {pages} pages of {page_size}"),
+                format!("it has {length} bytes, but should have {pages} pages of {page_size} bytes each"),
             )));
         }
         Ok(Bolt { file, page_size: page_size as usize, pages, root })
@@ -123,7 +124,7 @@ impl Bolt {
         self.pages * self.page_size as u64
     }
 
-    /// The names of all buckets, in order.
+    /// Returns the names of all buckets, in sorted order.
     ///
     /// # Errors
     /// [`BoltError`].
@@ -207,6 +208,8 @@ impl Bolt {
         let flags = bytes_at(&page.bytes, 8).map(u16::from_le_bytes).ok_or_else(damaged)?;
         let count = bytes_at(&page.bytes, 10).map(u16::from_le_bytes).ok_or_else(damaged)?;
         for element in (0..usize::from(count)).map(|element| HEADER_BYTES + HEADER_BYTES * element) {
+            // A leaf element's header consists of four 32-bit words: flags, key offset, key size and value
+            // size.
             let word = |word: usize| u32_at(&page.bytes, element + 4 * word).map(|word| word as usize);
             if flags & LEAF != 0 {
                 let leaf = || {

@@ -1,3 +1,4 @@
+//! Tests that bbolt databases round-trip, and that corrupt ones never cause a panic.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;

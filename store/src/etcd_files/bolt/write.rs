@@ -12,7 +12,7 @@ use super::{
 const PAGE: usize = 4096;
 /// The maximum number of elements in a page, whose `count` field has 16 bits.
 const MAX_ELEMENTS: usize = 0xffff;
-/// The first page that is not a meta or the list of free pages.
+/// The first data page. Pages 0 and 1 are the meta pages, and page 2 is the freelist.
 const FIRST_PAGE: u64 = 3;
 
 /// A callback that receives the key and the value of a bucket element.
@@ -41,6 +41,7 @@ type PageLevel = Vec<(Vec<u8>, u64)>;
 
 /// The page layout of a database, computed before the first byte is written.
 pub struct Layout<'a> {
+    /// The name, the contents and the planned leaf pages of each bucket.
     buckets: Vec<(&'a str, &'a dyn Bucket, Vec<LeafPage>)>,
     pages: u64,
 }
@@ -117,7 +118,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The number of pages that `bytes` need.
+/// Returns the number of pages that are needed to hold `bytes` bytes.
 fn pages(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE).max(1) as u64
 }
@@ -142,7 +143,8 @@ fn leaves(bucket: &dyn Bucket) -> io::Result<Vec<LeafPage>> {
     Ok(leaves)
 }
 
-/// Places the leaves from page `next` on. Returns their positions, and the first page after them.
+/// Assigns page numbers to the leaves, starting at `next`. Returns the leaf level and the next unused page
+/// number.
 fn assign_pages(leaves: &[LeafPage], mut next: u64) -> (PageLevel, u64) {
     let mut level = PageLevel::new();
     for leaf in leaves {
@@ -257,7 +259,7 @@ impl PageBuilder {
         bytes.extend_from_slice(&self.flags.to_le_bytes());
         bytes.extend_from_slice(&u16::try_from(self.elements.len()).map_err(io::Error::other)?.to_le_bytes());
         bytes.extend_from_slice(&u32::try_from(pages - 1).map_err(io::Error::other)?.to_le_bytes());
-        // Where the next key is, from the start of the first element.
+        // The offset of the next key, relative to the first element header.
         let mut offset = HEADER_BYTES * self.elements.len();
         for (number, (key, element)) in self.elements.iter().enumerate() {
             let from_here = u32::try_from(offset - HEADER_BYTES * number).map_err(io::Error::other)?;
@@ -285,12 +287,13 @@ impl PageBuilder {
     }
 }
 
+/// Builds a meta page. `transaction` is 0 or 1, and also serves as the page's ID.
 fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE] {
     let mut body = Vec::with_capacity(META_BYTES + 8);
-    for number in [MAGIC, VERSION, u32::try_from(PAGE).expect("it is small"), 0] {
+    for number in [MAGIC, VERSION, u32::try_from(PAGE).expect("the page size fits in a u32"), 0] {
         body.extend_from_slice(&number.to_le_bytes());
     }
-    // The root bucket has no sequence, and no pages are free.
+    // The 0 is the root bucket's sequence, and the 2 is the page number of the empty freelist.
     for number in [root, 0, 2, pages, transaction] {
         body.extend_from_slice(&number.to_le_bytes());
     }

@@ -25,7 +25,7 @@ struct EtcdNode {
     modified_index: u64,
     expire_time: String,
     value: String,
-    /// `null` for a file.
+    /// The children of a directory, or `null` for a key with a value.
     children: Option<BTreeMap<String, EtcdNode>>,
 }
 

@@ -10,6 +10,7 @@ use crate::keyspace::v2::{Tree, TreeOp};
 
 const MEMBERS: &str = "/0/members";
 const ATTRIBUTES: &str = "raftAttributes";
+// The values of `raftpb.ConfChangeType` that remove and update a member. The others add one.
 const REMOVE: i32 = 1;
 const UPDATE: i32 = 2;
 
@@ -34,7 +35,7 @@ struct EtcdMember {
     #[serde(rename = "peerURLs")]
     peer_urls: Option<Vec<String>>,
     is_learner: bool,
-    /// The change promotes an existing learner.
+    /// Whether the change promotes an existing learner.
     #[serde(skip_serializing)]
     is_promote: bool,
 }
@@ -50,7 +51,7 @@ impl EtcdMember {
     }
 }
 
-/// The members with their ids.
+/// Returns the members in `tree`, each with its hexadecimal ID.
 fn members(tree: &Tree) -> Vec<(String, EtcdMember)> {
     let Ok(members) = tree.get(MEMBERS, true) else { return Vec::new() };
     let mut found = Vec::new();

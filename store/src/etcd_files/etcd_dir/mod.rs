@@ -1,8 +1,8 @@
 //! Reads the keys from the data directory of a stopped etcd 2 or etcd 3 server, for a migration to Weft.
 //!
-//! | file | holds |
+//! | File | Contents |
 //! |---|---|
-//! | `member/snap/TERM-INDEX.snap` | the keys at an index of the raft log, as [JSON](keys) |
+//! | `member/snap/TERM-INDEX.snap` | the v2 keys at one Raft index, as [JSON](keys) |
 //! | `member/wal/NUMBER-INDEX.wal` | the [raft log](wal) since that index, whose [requests](requests) are replayed |
 //! | `member/snap/db` | the v3 keys, which [`backup`](crate::storage::backup) reads; the log may have [later changes](v3) |
 
@@ -80,7 +80,8 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
     move |error| EtcdDirError::File(path.to_owned(), error.to_string())
 }
 
-/// The files in a directory whose names end with `end`, sorted. Empty if the directory does not exist.
+/// Returns the sorted paths of the files in `dir` that have the given extension. A missing directory counts
+/// as empty.
 fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -113,7 +114,7 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
     damaged.map_or_else(|| Ok((Tree::new(), 0)), Err)
 }
 
-/// The files that a running etcd locks: its database, or the last file of its log in version 2.
+/// Returns the files that a running etcd may lock: its database and, for etcd 2, its last WAL file.
 ///
 /// # Errors
 /// [`EtcdDirError::File`].
@@ -123,13 +124,13 @@ pub fn locked_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdDirError> {
     Ok(last.into_iter().chain(database(&member)).collect())
 }
 
-/// Whether a directory was written by etcd, and not by this store.
+/// Returns whether a directory was written by etcd rather than by Weft.
 pub fn is_etcd_dir(dir: &Path) -> bool {
     let member = member_dir(dir);
     !member.join("state").exists() && ["wal", "snap"].iter().any(|name| member.join(name).exists())
 }
 
-/// The `member` directory in a data directory. `dir` may also be that directory itself.
+/// Returns the `member` directory of a data directory. `dir` may also be the `member` directory itself.
 pub fn member_dir(dir: &Path) -> PathBuf {
     Some(dir.join("member")).filter(|member| member.is_dir()).unwrap_or_else(|| dir.to_owned())
 }
@@ -163,6 +164,7 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
         return None;
     }
     let added = |entry: &WalEntry| {
+        // Entry kind 1 is `EntryConfChange`, and change kind 0 is `ConfChangeAddNode`.
         let change =
             members::ConfChange::decode(&*entry.data).ok().filter(|it| entry.kind == 1 && it.kind == 0)?;
         serde_json::from_slice(&change.member).ok()

@@ -7,7 +7,7 @@ use super::v3::{EtcdHeader, EtcdV3Op, EtcdV3Request};
 use super::wal::WalEntry;
 use crate::keyspace::v2::{Tree, TreeOp};
 
-/// The limit on keys per expiry. etcd deletes all expired keys in one step.
+/// The limit to pass to `Tree::expire`. etcd deletes all expired keys in one step, so there is no limit.
 const ALL: usize = usize::MAX;
 
 /// A request of the v2 API (`etcdserverpb.Request`). Paths and values are bytes, because clients may send

@@ -1,3 +1,4 @@
+//! Tests the parsing of etcd's WAL and snapshot files, and the replay of v2 requests and membership changes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::wal::{CRC, ENTRY, WalRecord};
@@ -90,7 +91,7 @@ fn damaged_and_missing_files_are_named() {
 fn invalid_utf8_is_replaced_as_in_etcd() {
     let data = b"\x08\x01\x12\x03PUT\x1a\x04/1/a\x22\x02b\xff";
     let EntryContent::V2(steps) = requests::read(&WalEntry { kind: 0, index: 1, data: data.to_vec() }) else {
-        panic!("it is a request of the v2 API")
+        panic!("expected a v2 request")
     };
     assert!(
         matches!(&steps[..], [requests::TreeChange::Change(TreeOp::Set { value, .. })] if value == "b\u{fffd}")
@@ -107,6 +108,7 @@ fn rejected_membership_changes_do_not_advance_the_index() {
     let c = r#"{"id":3,"peerURLs":["http://c"],"isLearner":true}"#;
     let promoted = r#"{"id":3,"peerURLs":null,"isPromote":true}"#;
     let mut tree = Tree::new();
+    // Each case has the kind of change, the member's ID and JSON, and the expected increase of the v2 index.
     for (kind, node, member, events) in [
         (add, 1, a, 1),
         (add, 2, a, 0),
@@ -130,12 +132,13 @@ fn rejected_membership_changes_do_not_advance_the_index() {
 
 #[test]
 fn unwrapped_etcd_2_entries_are_decoded() {
-    // `Request { ID: 1, Method: "PUT", Path: "/1/a", Val: "b", Dir: false }`; the second case most resembles the wrapper.
+    // The bytes encode `Request { ID: 1, Method: method, Path: "/1/a", Val: "b", Dir: false
+    // }`, which must not be mistaken for an `InternalRaftRequest`.
     let read = |method: &[u8]| {
         let data = [b"\x08\x01\x12", method, b"\x1a\x04/1/a\x22\x01b\x28\x00"].concat();
         match requests::read(&WalEntry { kind: 0, index: 1, data }) {
             EntryContent::V2(steps) => steps,
-            _ => panic!("it is a request of the v2 API"),
+            _ => panic!("expected a v2 request"),
         }
     };
     let path = "/1/a".to_owned();

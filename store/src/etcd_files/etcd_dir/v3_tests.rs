@@ -1,3 +1,5 @@
+//! Tests that the replay of etcd's v3 requests accepts and rejects the same requests as etcd did.
+
 use etcd_proto::authpb::permission::Type;
 use etcd_proto::authpb::{Permission, UserAddOptions};
 
@@ -25,7 +27,7 @@ fn read(data: &[u8]) -> Option<EtcdV3Request> {
     match requests::read(&WalEntry { kind: 0, index: 7, data: data.to_vec() }) {
         Read::V3(logged) => Some(logged),
         Read::Nothing => None,
-        Read::V2(_) => panic!("it is a request of the v3 API"),
+        Read::V2(_) => panic!("expected a v3 request"),
     }
 }
 
@@ -98,7 +100,10 @@ fn requests_are_authorized_against_the_users_at_apply_time() {
     assert!(keyspace.users().is_enabled);
     replay.apply(EtcdV3Request::by_user(add("v", "z"), "root", 1), &mut keyspace).unwrap();
     replay.apply(EtcdV3Request::by_user(put("a"), "u", 7), &mut keyspace).unwrap();
-    assert!(keyspace.is_empty(), "the auth revision is stale, because a user was added");
+    assert!(
+        keyspace.is_empty(),
+        "the put must be rejected, because adding a user made its auth revision stale"
+    );
     replay.apply(EtcdV3Request::by_user(EtcdV3Op::DisableAuth(()), "root", 8), &mut keyspace).unwrap();
     replay.apply(EtcdV3Request::anonymous(put("b")), &mut keyspace).unwrap();
     assert_eq!((keyspace.len(), replay.auth_revision), (1, 9));

@@ -19,6 +19,7 @@ pub(super) struct WalRecord {
     pub(super) data: Vec<u8>,
 }
 
+// The values of `WalRecord::kind` for a Raft entry and for a checksum record.
 pub(super) const ENTRY: i64 = 2;
 pub(super) const CRC: i64 = 4;
 
@@ -76,7 +77,7 @@ impl WalContent {
             if record.kind == ENTRY {
                 let entry =
                     WalEntry::decode(&*record.data).map_err(|_| "it has an entry that cannot be read")?;
-                // Another leader's entry replaces those from its index on.
+                // An entry from a later leader replaces all entries with the same or a higher index.
                 let kept = self.entries.partition_point(|known| known.index < entry.index);
                 self.entries.truncate(kept);
                 self.entries.push(entry);

@@ -165,14 +165,15 @@ impl Mirror {
         match write {
             MirrorWrite::V2(op, ttl_ns) => match self.handle.propose(Command::V2(op), ttl_ns, None).await {
                 Ok(_) => Ok(true),
-                // Not found, compare failed, already exists.
+                // These are the v2 error codes for key not found (100), compare failed (101) and key already
+                // exists (105).
                 Err(error) if matches!(error.code, 100 | 101 | 105) => Ok(false),
                 Err(error) => bail!("{}: {}", error.message(), error.cause),
             },
             MirrorWrite::V3(op) => {
                 match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
                     Ok(V3Response::Txn(answer)) => Ok(answer.succeeded),
-                    // A rejection means that a lease has ended or that its ID is already in use.
+                    // A rejection means that a v3 lease no longer exists, or that its ID is already in use.
                     answer => Ok(answer.is_ok()),
                 }
             }

@@ -1,5 +1,6 @@
-//! The leader's background jobs: it [compacts](retention) the history of the v3 keyspace, and [mirrors](mirror) the overlay's keys
-//! between the two keyspaces. They propose commands as clients do.
+//! The leader's background jobs. One [compacts](retention) the history of the v3 keyspace, and the other
+//! [mirrors](mirror) the overlay's keys between the v2 and v3 keyspaces. Both propose commands in the same
+//! way as clients.
 
 pub(super) mod mirror;
 pub(super) mod retention;

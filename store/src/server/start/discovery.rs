@@ -128,8 +128,8 @@ async fn by_directory(
                 let new = PutOptions { value, prev_exist: Some(false), ..PutOptions::default() };
                 match directory.put(&own.key, new).await {
                     Ok(_) => has_written = true,
-                    // The key exists, from an earlier attempt or from another member with the same URLs. The
-                    // next listing shows which.
+                    // Error 105 means that the key exists, from an earlier attempt or from another member
+                    // with the same URLs. The next listing shows which.
                     Err(error) if error.api_code() == Some(105) => has_written = true,
                     Err(error) => wait_before_retry(url, &error).await,
                 }
@@ -153,8 +153,8 @@ fn first_registered(mut nodes: Vec<Node>, size: usize) -> Vec<Node> {
     nodes
 }
 
-/// The client for a URL such as `https://discovery.example.com/TOKEN` or `http://etcd:2379/v2/keys/discovery/TOKEN`, and the
-/// directory's key.
+/// Returns a client and the directory's key for a discovery URL, such as
+/// `https://discovery.example.com/TOKEN` or `http://etcd:2379/v2/keys/discovery/TOKEN`.
 fn open(url: &str) -> anyhow::Result<(Client, String)> {
     let (scheme, host, path) = url::parts(url).with_context(|| format!("{url:?} is not a URL"))?;
     let path = path.trim_matches('/');

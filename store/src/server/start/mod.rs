@@ -1,6 +1,7 @@
-//! Starts a member: [`run`] has the steps in order.
+//! Starts a member. [`run`] performs the startup steps in order.
 //!
-//! [`discovery`] and [`registry`] find the members of a new cluster, if no flag names them.
+//! [`discovery`] and [`registry`] find the members of a new cluster if `--initial-cluster` does not list
+//! them.
 
 mod discovery;
 mod registered;

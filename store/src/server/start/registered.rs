@@ -14,7 +14,7 @@ pub(super) type InitialMembers = std::collections::BTreeMap<String, Vec<Url>>;
 pub(in crate::server) enum Discovered {
     /// This member belongs to the cluster.
     Member,
-    /// The cluster has all its members without this one.
+    /// The cluster is already full, and this member is not part of it.
     Full,
 }
 
@@ -39,7 +39,7 @@ pub(super) enum NextStep {
 }
 
 impl Registration {
-    /// The registration that this member writes into `directory`.
+    /// Builds the registration that this member writes into `directory`.
     pub(super) fn own(config: &Config, directory: &str, token: &str) -> Registration {
         let urls: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
         let pairs: Vec<String> = urls.iter().map(|url| format!("{}={url}", config.name)).collect();

@@ -253,7 +253,7 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
     }
     if (config.proxy.is_on || config.discovery.is_some()) && proxy::has_run(config) {
         tracing::info!(
-            "this was a proxy before: using the members in {0}, not those in the flags. To use the flags, remove {0}",
+            "this data directory was last used by a proxy: using the members in {0}, not those in the flags. To use the flags, remove {0}",
             config.data_dir.join("proxy").display()
         );
         return proxy::run(config).await;
@@ -339,7 +339,7 @@ fn new_api(
     }
 }
 
-/// Whether every connection from another host needs a certificate of a trusted CA.
+/// Returns whether every connection from another host must present a certificate from a trusted CA.
 fn requires_certificates(config: &Config) -> bool {
     let is_local =
         |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
@@ -355,7 +355,7 @@ fn requires_certificates(config: &Config) -> bool {
 /// can use the directory.
 fn discard_initial_state(state: &SledState) {
     if let Err(error) = state.discard_initial() {
-        tracing::warn!("a successor of this member needs an empty --data-dir: {error}");
+        tracing::warn!("a member that replaces this one will need an empty --data-dir: {error}");
     }
 }
 
@@ -379,7 +379,7 @@ fn warn_about_tls_files(config: &Config) {
     }
 }
 
-/// Returns the minimum lease TTL in seconds. As in etcd, a lease must outlive an election.
+/// Returns the minimum TTL of a v3 lease in seconds. As in etcd, a lease must outlive an election.
 fn min_ttl_s(election: Duration) -> i64 {
     i64::try_from((3 * election / 2).as_millis().div_ceil(1000)).unwrap_or(i64::MAX)
 }
@@ -519,6 +519,7 @@ fn is_https(url: &Url) -> bool {
     url.scheme() == crate::config::Scheme::Https
 }
 
+/// Starts a named thread that reports its error or panic to `failure_sender`.
 fn spawn(
     name: &'static str,
     failed: &mpsc::UnboundedSender<(&'static str, anyhow::Error)>,
@@ -573,7 +574,7 @@ async fn serve_when_published(
     };
     for (listener, urls) in listeners {
         for url in &urls {
-            // The permissions of its file protect a Unix socket.
+            // A Unix socket is protected by its file permissions.
             if is_https(url) || url.socket().is_some() {
                 tracing::info!(%url, "serving clients");
             } else {

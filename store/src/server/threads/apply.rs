@@ -1,4 +1,5 @@
-//! The apply thread: applies committed entries in order, sends events to watchers and results to waiting requests.
+//! The apply thread. It applies committed entries in order, sends the events to watchers, and returns the
+//! results to the waiting requests.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -22,7 +23,7 @@ pub const TASK_QUEUE: usize = 64;
 /// A fatal error of the apply thread.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyThreadError {
-    /// An entry that this program cannot read.
+    /// A committed entry cannot be decoded or applied.
     #[error(transparent)]
     Entry(#[from] EntryError),
     /// The checkpoint thread has stopped.
@@ -90,7 +91,8 @@ impl Applier {
                     answers.push((applied.id.number, applied.into_response()));
                 }
             }
-            // Published before the index, so that a thread which sees an entry as applied also sees its membership change.
+            // Publish the members before the applied index, so that a thread which sees an entry as applied
+            // also sees its membership change.
             if members_changed {
                 self.shared.publish_members(&machine);
             }
@@ -124,7 +126,7 @@ impl Applier {
         Ok(())
     }
 
-    /// Wakes the raft thread if it waits for entries to be applied.
+    /// Wakes the raft thread if it is waiting for entries to be applied.
     fn wake_raft(&self) {
         if self.shared.reads_wait.load(Ordering::SeqCst) {
             let _ = self.inputs.try_send(Input::Wake);
@@ -144,7 +146,7 @@ impl Applier {
         let restored = {
             let mut arrived = self.shared.received_states.lock();
             let at = arrived.iter().position(|state| state.machine.applied.index == index);
-            arrived.swap_remove(at.expect("the raft thread has put it there"))
+            arrived.swap_remove(at.expect("the raft thread stores a snapshot before it requests the install"))
         };
         tracing::info!(index, "installing a snapshot from the leader");
         self.applying.record_checkpoint_sync(index);

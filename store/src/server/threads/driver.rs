@@ -45,7 +45,7 @@ pub struct Driver<L: LogStore> {
     shared: Arc<SharedState>,
     members: MemberLinks,
     stopping: bool,
-    /// The next round is due even without input.
+    /// Whether the next round must run immediately, without waiting for input.
     is_due: bool,
     /// The memory permits of the peers' messages in this round.
     permits: Vec<OwnedSemaphorePermit>,
@@ -75,7 +75,7 @@ impl DriverContext<'_> {
     }
 }
 
-/// The apply thread has ended.
+/// The error for a task that cannot be sent, because the apply thread has exited.
 struct ApplyThreadGone;
 
 fn time() -> Now {
@@ -220,7 +220,7 @@ impl<L: LogStore> Driver<L> {
         let time = time();
         let context = DriverContext { peers: &self.peers, shared: &self.shared };
         let result = self.replica.round(time, &context)?;
-        // Sent first, so that the peers work in parallel with the rest of this round.
+        // Send the messages first, so that the peers work in parallel with the rest of this round.
         self.send(result.messages);
         self.shared.leader_ahead_ns.store(self.replica.leader_ahead_ns(), Ordering::Relaxed);
         self.shared.metrics.committed.store(self.replica.committed(), Ordering::Relaxed);
@@ -238,6 +238,7 @@ impl<L: LogStore> Driver<L> {
         for number in result.refused {
             self.respond(number, Err(ProposalQueueFull));
         }
+        // Acknowledge the v3 lease renewals that the leader granted from memory, before they were applied.
         for Promise { number, ttl_s } in result.promises {
             self.respond(number, Ok(CommandResponse::V3(Ok(V3Response::Renewed(ttl_s)))));
         }
@@ -324,13 +325,14 @@ impl<L: LogStore> Driver<L> {
             self.replica.provide_snapshot(position, Vec::new());
         }
         self.peers.forget_snapshot_except(self.replica.snapshot_index());
-        // Set before the index is read, so that the apply thread sees the flag if it publishes a later index.
+        // Set the flag before reading the applied index, so that the apply thread sees it if it publishes a
+        // later index.
         self.shared.reads_wait.store(self.replica.waits_for_apply(), Ordering::SeqCst);
         self.update_applied();
     }
 
-    /// Tells the replica the applied index, and serves the reads that have waited for it. The log can be compacted only up to that
-    /// index.
+    /// Passes the applied index to the replica, and serves the reads that were waiting for it. The log can be
+    /// compacted only up to that index.
     fn update_applied(&mut self) {
         let applied = self.shared.applied.load(Ordering::SeqCst);
         for group in self.replica.record_applied(applied) {
@@ -395,7 +397,7 @@ mod tests {
         assert_eq!(
             (context.next_expiry(), context.api()),
             (None, ClusterApi::Undecided),
-            "the values are those that were last published"
+            "unpublished changes must not be visible"
         );
         shared.publish_state(&machine);
         assert_eq!((context.next_expiry(), context.api()), (Some(7), ClusterApi::V2));

@@ -4,9 +4,9 @@
 //! |---|---|
 //! | raft, log | [`driver`]: the loop around [`crate::consensus::replica::Replica`], which sends messages and writes the log. The two threads of the [`raft_pair`] swap these roles |
 //! | apply | [`apply`]: applies committed entries, and notifies watchers and waiting clients |
-//! | checkpoint (named `checkpoint`) | [`checkpoint`]: writes the applied state to disk |
+//! | checkpoint | [`checkpoint`]: writes the applied state to disk |
 //! | watch | [`watching`]: sends changes to the watches of the v3 API |
-//! | space | [`crate::shared::disk_space`]: measures free disk space, raises the alarm, keeps the reserve file |
+//! | space | [`crate::shared::disk_space`]: measures free disk space, raises the `NOSPACE` alarm, and manages the reserve file |
 
 pub mod apply;
 pub mod checkpoint;

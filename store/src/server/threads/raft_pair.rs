@@ -42,7 +42,7 @@ impl RaftPair {
     /// Creates the shared state. The first thread to run takes the driver.
     ///
     /// # Errors
-    /// The timer cannot be created.
+    /// Fails if the timer cannot be created.
     pub(in crate::server) fn new(
         driver: Driver<QueuedLog>,
         inputs: SyncSender<Input>,

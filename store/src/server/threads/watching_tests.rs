@@ -93,7 +93,7 @@ async fn slow_client_receives_all_events_with_bounded_buffering() {
     assert!(fixture.inbox.totals().bytes.load(Ordering::Relaxed) <= STREAM_NOTIFICATION_BYTES + (64 << 10));
     assert_eq!(received_revisions(&late, last).await, (2..=last).collect::<Vec<_>>());
     drop((late, early));
-    eventually("the notices that nobody reads to be dropped", TIMEOUT, || {
+    eventually("the unread notifications to be dropped", TIMEOUT, || {
         (fixture.inbox.totals().bytes.load(Ordering::Relaxed) == 0 && !fixture.inbox.is_watched())
             .then_some(())
     });

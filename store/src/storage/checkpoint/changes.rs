@@ -1,10 +1,11 @@
 //! The changes file: an append-only file with the deltas since the last full checkpoint was written.
 //!
 //! ```text
-//! record = length:u32 checksum[16] body[length]    (big-endian; the body is a `Record` in postcard)
+//! record = length:u32 checksum[16] body[length]    (big-endian; the body is a `ChangeRecord` in postcard)
 //! ```
 //!
-//! The body is written first and its length and checksum last, so that no complete body is ever in memory.
+//! The body is written first and its length and checksum last, so the writer never has to buffer a whole
+//! body.
 //!
 //! Reading stops at the first incomplete record, because any subset of the unsynced data may survive a power
 //! loss. The result is always a state that once existed, and it is no older than the last sync unless synced
@@ -32,7 +33,7 @@ pub(super) struct ChangesFile {
     path: PathBuf,
     file: File,
     length: u64,
-    /// Whether records can be added: no failed write has left an incomplete record that could not be removed.
+    /// Whether records can be appended. This becomes `false` if an incomplete record cannot be removed.
     appendable: bool,
     /// Incomplete or corrupt data after the last complete record. The next append removes it.
     tail: Option<ChangesTail>,
@@ -94,12 +95,12 @@ impl ChangesFile {
         Ok(read(&bytes).0)
     }
 
-    /// The length of the complete records in bytes.
+    /// Returns the total length of the complete records in bytes.
     pub(super) fn length(&self) -> u64 {
         self.length
     }
 
-    /// Whether records can be added.
+    /// Returns whether records can be appended.
     pub(super) fn is_appendable(&self) -> bool {
         self.appendable
     }
@@ -107,8 +108,8 @@ impl ChangesFile {
     /// Appends a record with a body of at most `budget` bytes. It is durable only after [`ChangesFile::sync`].
     ///
     /// # Errors
-    /// [`StateError::File`], also if the body is larger. The file is unchanged if [`ChangesFile::is_appendable`] still
-    /// holds.
+    /// [`StateError::File`] if the write fails or the body exceeds `budget`. The file is unchanged if
+    /// [`ChangesFile::is_appendable`] still returns `true`.
     pub(super) fn push(&mut self, delta: &Delta, budget: u64) -> Result<(), StateError> {
         if let Err(error) = self.discard_tail() {
             self.appendable = false;
@@ -117,7 +118,7 @@ impl ChangesFile {
         match self.append(&delta.into(), budget) {
             Ok(length) => self.length += length,
             Err(error) => {
-                // If the incomplete record cannot be removed now, the next start does it.
+                // If the incomplete record cannot be removed now, it is discarded after the next restart.
                 self.appendable = self.truncate_to_length().is_ok();
                 return Err(file_error(&self.path)(error));
             }

@@ -15,7 +15,7 @@ pub(super) fn add_checksum(bytes: &[u8]) -> Vec<u8> {
     [&checksum(bytes), bytes].concat()
 }
 
-/// Verifies and removes the checksum; `None` if the bytes have changed.
+/// Verifies the checksum and returns the bytes that follow it, or `None` if it does not match.
 pub(super) fn verify_checksum(checksummed: &[u8]) -> Option<&[u8]> {
     let (sum, bytes) = checksummed.split_first_chunk::<CHECKSUM_BYTES>()?;
     (checksum(bytes) == *sum).then_some(bytes)

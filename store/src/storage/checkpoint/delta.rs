@@ -8,8 +8,8 @@ use crate::keyspace::v2::frozen::StoredRef;
 use crate::state_machine::Machine;
 use crate::storage::snapshot::Snapshot;
 
-/// The changes between two positions, with the whole state at the second one. The state is shared with the
-/// machine, so nothing is copied.
+/// The changes between two log positions, with the whole state at the later one. The state is shared with the
+/// state machine, so nothing is copied.
 #[derive(Debug)]
 pub struct Delta {
     snapshot: Snapshot,
@@ -36,28 +36,28 @@ impl Delta {
         self
     }
 
-    /// The changed paths, for [`Delta::with_earlier_paths`].
+    /// Returns the changed paths, which can be passed to [`Delta::with_earlier_paths`].
     pub fn into_paths(self) -> Vec<Arc<str>> {
         self.paths
     }
 
-    /// The state at the second position.
+    /// Returns the state after the changes.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// The changed nodes in order of their paths; `None` for those that were removed.
+    /// Returns the changed nodes, sorted by path. A removed node is `None`.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = (&str, Option<StoredRef<'_>>)> {
         self.paths.iter().map(|path| (&**path, self.snapshot.tree().get(path)))
     }
 
-    /// The new events, oldest first.
+    /// Returns the new events, oldest first.
     pub fn events(&self) -> &[Arc<Event>] {
         let events = self.snapshot.tree().events();
         &events[events.partition_point(|event| event.index() <= self.since)..]
     }
 
-    /// Index of the oldest event to keep; 0 if there is none.
+    /// Returns the index of the oldest event to keep, or 0 if there are no events.
     pub fn first_event(&self) -> u64 {
         self.snapshot.tree().events().first().map_or(0, |event| event.index())
     }

@@ -29,7 +29,9 @@ impl ErrorContext {
     }
 
     pub(super) fn version(&self, found: u8) -> StateError {
-        self.damaged(format!("version {found}, this program reads {VERSION}"))
+        self.damaged(format!(
+            "it has format version {found}, but this binary supports only version {VERSION}"
+        ))
     }
 
     /// Runs `work` and turns a panic into an error: sled 0.34 panics on files that it does not expect, which

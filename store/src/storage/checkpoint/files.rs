@@ -27,7 +27,7 @@ const CURRENT_NEW: &str = "current.new";
 const SPACE_PROBE: &str = "room";
 const CHECKPOINT_PREFIX: &str = "image-";
 const CHANGES_PREFIX: &str = "changes-";
-/// The files of sled 0.34 in its directory, except snapshots of its index.
+/// The files that sled 0.34 creates in its directory, apart from the snapshots of its index.
 const SLED_FILES: [&str; 3] = ["db", "conf", "blobs"];
 
 /// The directory of a sled database.
@@ -36,9 +36,9 @@ pub(super) struct SledDir {
 }
 
 impl SledDir {
-    /// Prepares `dir` before sled opens it. Removes an unfinished snapshot of the index that a crash has
-    /// left: sled would mistake it for the newest one and report it as corrupt at every start. Syncs what a
-    /// killed process wrote, because sled builds on it.
+    /// Prepares `dir` before sled opens it. Removes any unfinished index snapshot left by a crash, which sled
+    /// would mistake for the newest one and report as corrupt at every start. Then syncs the files, because
+    /// sled will rely on data that a killed process may not have synced.
     ///
     /// # Errors
     /// [`StateError::File`].
@@ -56,7 +56,7 @@ impl SledDir {
         Ok(files)
     }
 
-    /// Makes everything durable that sled has written.
+    /// Syncs all files that sled has written.
     ///
     /// # Errors
     /// [`StateError::File`].
@@ -222,12 +222,12 @@ fn reserved_file(dir: &Path) -> PathBuf {
     dir.join(SPACE_PROBE)
 }
 
-/// Frees space that a killed process has left reserved.
+/// Removes the temporary file of `check_space`, which a killed process may have left behind.
 pub(super) fn remove_reserved(dir: &Path) {
     remove(&reserved_file(dir));
 }
 
-/// Removes all files of checkpoint `number`, as far as possible.
+/// Removes all files of checkpoint `number`. Failures are only logged.
 pub(super) fn remove_checkpoint(dir: &Path, number: u64) {
     remove(&checkpoint_dir(dir, number));
     remove(&changes_file(dir, number));
@@ -297,7 +297,7 @@ fn entries(dir: &Path) -> Result<Vec<PathBuf>, StateError> {
     entries.map(|entry| entry.map(|entry| entry.path()).map_err(file_error(dir))).collect()
 }
 
-/// Turns an I/O error at `path` into a [`StateError`].
+/// Returns a function that converts an I/O error at `path` into a [`StateError`].
 pub(super) fn file_error(path: &Path) -> impl Fn(std::io::Error) -> StateError + use<> {
     let path = path.display().to_string();
     move |source| StateError::File { path: path.clone(), source }

@@ -22,7 +22,7 @@ use crate::state_machine::Machine;
 use crate::storage::raft_log::disk;
 use crate::storage::snapshot::Snapshot;
 
-/// The version of the checkpoint that all releases write. No release wrote versions 1 and 2.
+/// The checkpoint format version that all releases write. No release wrote version 1 or 2.
 const VERSION: u8 = 3;
 /// The database key of the metadata, which is everything except nodes and events. It is the same in all
 /// versions.
@@ -46,7 +46,7 @@ pub enum StateError {
         #[source]
         source: std::io::Error,
     },
-    /// The disk has too little space for the write and the reserve for the raft log. Nothing was changed.
+    /// The disk has too little space for the write plus the Raft log's reserve. Nothing was changed.
     #[error(
         "applied state in {dir}: no space: {free_mib} MiB are free, {needed_mib} are needed",
         free_mib = free >> 20,
@@ -81,7 +81,7 @@ pub enum StateError {
 }
 
 impl StateError {
-    /// Whether the error only means that the disk is full.
+    /// Returns whether the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
         match self {
             StateError::NoSpace { .. } => true,
@@ -101,13 +101,13 @@ pub struct MemberIdentity {
 
 /// The checkpoint of one member's applied state.
 pub trait StateStore {
-    /// Reads the owner of the checkpoint and the state in it; `None` if no checkpoint was ever written.
+    /// Reads the member's identity and its state. Returns `None` if no checkpoint was ever written.
     ///
     /// # Errors
     /// [`StateError`] if it cannot be read.
     fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError>;
 
-    /// Replaces the checkpoint by `state`, durably and atomically.
+    /// Replaces the checkpoint with `state`, durably and atomically.
     ///
     /// # Errors
     /// [`StateError`]; the previous checkpoint is unchanged.
@@ -116,18 +116,18 @@ pub trait StateStore {
     /// Writes a delta atomically. It is durable only after [`StateStore::sync`].
     ///
     /// # Errors
-    /// [`StateError`]; the previous state is unchanged. If [`StateStore::accepts_deltas`] still holds, the
-    /// same changes can be written together with later ones.
+    /// [`StateError`]; the previous state is unchanged. If [`StateStore::accepts_deltas`] still returns
+    /// `true`, the caller can retry the changes as part of a later delta.
     fn write(&mut self, delta: &Delta) -> Result<(), StateError>;
 
-    /// Whether deltas can be written. If not, the checkpoint must be replaced first.
+    /// Returns whether deltas can be written. If not, the checkpoint must be replaced first.
     fn accepts_deltas(&self) -> bool;
 
-    /// The size of the checkpoint on disk, and the free space there.
+    /// Returns the size of the checkpoint and the free space on its file system.
     fn usage(&self) -> CheckpointSpace;
 
-    /// Whether the checkpoint should be replaced by the current state, because the deltas have grown large or disk
-    /// space is short.
+    /// Returns whether the checkpoint should be rewritten from the current state, because the deltas have
+    /// grown large or disk space is low.
     fn needs_rewrite(&self) -> bool {
         self.usage().is_rewrite_due()
     }

@@ -20,7 +20,7 @@ const KEYS: u64 = 2500;
 const BLOCK: usize = 4096;
 const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 2 };
 
-/// The contents of the files below a directory, by their relative paths.
+/// The contents of all files in a directory tree, keyed by relative path.
 type FileContents = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Selects which unsynced writes survive a simulated power loss.
@@ -38,7 +38,7 @@ fn content(dir: &Path) -> FileContents {
     fn walk(dir: &Path, base: &Path, into: &mut FileContents) {
         let mut paths: Vec<PathBuf> =
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-        // sled's log comes last, so that everything it refers to is there.
+        // Read sled's log (`db`) last, so that the result includes every file that it refers to.
         paths.sort_by_key(|path| path.ends_with("db"));
         for path in paths {
             if path.is_dir() {
@@ -66,7 +66,7 @@ impl Rng {
 }
 
 /// Returns one possible disk state after a power loss, given the files as synced (`durable`) and as written
-/// (`now`).
+/// (`written`).
 fn simulate_power_loss(
     durable: &FileContents,
     now: &FileContents,
@@ -107,7 +107,7 @@ fn simulate_power_loss(
     left
 }
 
-/// Opens and loads the checkpoint in `content`.
+/// Simulates a restart from the files in `content`. Returns the loaded state as an encoded snapshot.
 fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
     let dir = tempfile::tempdir().unwrap();
     for (path, bytes) in content {
@@ -116,7 +116,7 @@ fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
         std::fs::write(path, bytes).unwrap();
     }
     let found = SledState::open(dir.path()).and_then(|state| state.load());
-    found.map(|found| found.expect("a checkpoint").1.snapshot())
+    found.map(|found| found.expect("the checkpoint must exist").1.snapshot())
 }
 
 fn fresh() -> Machine {
@@ -126,6 +126,7 @@ fn fresh() -> Machine {
 
 /// Applies operation number `n`, which sets a key. Most values are small, and a few are large.
 fn apply(machine: &mut Machine, n: u64) {
+    // A multiplicative hash of `n` selects the key and the size of the value.
     let mixed = n.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 32;
     let path = format!("/1/d{}/k{}", mixed % 7, mixed % KEYS);
     let length = if mixed.is_multiple_of(97) { 10_000 } else { 100 };
@@ -173,7 +174,7 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
     assert!(seen.len() > 2, "too few distinct outcomes: {seen:?}");
 }
 
-/// While a new checkpoint replaces the old one, a power loss leaves the old one until `current` names the new one,
+/// During a rewrite, a power loss leaves the old checkpoint in effect until `current` names the new one,
 /// which is complete by then.
 #[test]
 fn power_loss_leaves_the_old_or_the_new_checkpoint() {

@@ -14,8 +14,8 @@ const LENGTH_BYTES: usize = 4;
 /// Size of a record's header: length and checksum.
 pub(super) const HEADER_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
 
-/// Decodes the record at the beginning of `bytes`. Returns it with the bytes after it; `None` if it is
-/// incomplete or damaged.
+/// Decodes the record at the start of `bytes`. Returns the record and the remaining bytes, or `None` if the
+/// record is incomplete or corrupt.
 pub(super) fn decode_first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
@@ -44,7 +44,7 @@ pub(super) struct ChangeRecord {
     pub(super) first_event: u64,
 }
 
-/// A change as it is written: like [`ChangeRecord`], but with references into the delta.
+/// The borrowed form of [`ChangeRecord`], which serializes a delta without copying it.
 #[derive(Serialize)]
 pub(super) struct RecordRef<'a> {
     applied: Position,

@@ -37,8 +37,8 @@ const CACHE_BYTES: u64 = 2 << 20;
 const BATCH_OPERATIONS: usize = 512;
 /// A batch with this many bytes of keys and values is full, however few operations it has.
 const BATCH_BYTES: usize = 1 << 20;
-/// The number of operations for each call of the garbage collector. One call frees up to 512 objects
-/// (crossbeam-epoch: 8 bags of 64), and an operation leaves about 2.
+/// The number of operations per call of the garbage collector. One call frees up to 512 objects
+/// (crossbeam-epoch: 8 bags of 64), and each operation leaves about 2 objects to free.
 const OPERATIONS_PER_ROUND: usize = 64;
 /// The number of attempts to open a database that was just closed and is still locked. The attempts are
 /// [`LOCK_RETRY_DELAY`] apart.
@@ -48,10 +48,12 @@ const LOCK_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// closed (see [`with_database`]) and keeps its memory and a file descriptor until the process exits.
 const MAX_LEAKED: usize = 8;
 
+/// The part of the state that is stored under `KEY_META`: everything except nodes and events.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct CheckpointMeta {
     identity: MemberIdentity,
     applied: Position,
+    /// The index of the v2 tree.
     index: u64,
     membership: Membership,
     alarms: Alarms,
@@ -76,7 +78,8 @@ struct Checkpoint {
     changes: ChangesFile,
     /// The size of the database in bytes.
     size: u64,
-    /// A sync has failed, or it is unknown which checkpoint is the current one. A new checkpoint must be written.
+    /// Set when a sync has failed, or when it is unknown which checkpoint is current. A new checkpoint must
+    /// then be written.
     failed: bool,
 }
 
@@ -100,7 +103,7 @@ impl SledState {
         match files::current(dir)? {
             Some(number) => state.checkpoint = Some(Checkpoint::open(dir, number)?),
             None if has_prerelease_checkpoint(dir) => {
-                let what = "its format predates the first release: start the member once with that release, which converts it";
+                let what = "its format predates the first release (an early build of 0.1.0): start the member once with that release, which converts it";
                 return Err(ErrorContext::new(dir).damaged(what));
             }
             None => {}
@@ -108,8 +111,8 @@ impl SledState {
         Ok(state)
     }
 
-    /// Call this once the loaded state was found to match the raft log. Removes files that are not part of
-    /// the checkpoint, and logs incomplete changes, which the next write removes.
+    /// Removes files that are not part of the checkpoint, and logs any incomplete changes, which the next
+    /// write removes. Call this only after verifying that the loaded state matches the Raft log.
     pub fn accept(&self) {
         let Some(checkpoint) = &self.checkpoint else { return };
         files::remove_others(&self.dir, checkpoint.number);
@@ -458,7 +461,7 @@ fn event_key(index: u64) -> Vec<u8> {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("stored values have no length that postcard cannot write")
+    postcard::to_stdvec(value).expect("postcard can encode all stored types")
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ fn set(path: String, value: String) -> TreeOp {
     TreeOp::Set { path, dir: false, value, expires_ns: None, refresh: false }
 }
 
-/// The checkpoint on disk and the one in memory both match the machine over many random changes and restarts.
+/// Both the on-disk and the in-memory checkpoint match the state machine across many changes and restarts.
 #[test]
 fn checkpoint_with_deltas_matches_the_state_machine_after_restarts() {
     let dir = tempfile::tempdir().unwrap();
@@ -88,7 +88,7 @@ fn change(live: &mut Machine, times: usize) -> Delta {
     Delta::take(live, since)
 }
 
-/// All events of the history are stored, however many come between two writes.
+/// The whole event history is stored, however many events occur between two writes.
 #[test]
 fn the_history_is_stored() {
     let dir = tempfile::tempdir().unwrap();
@@ -99,7 +99,7 @@ fn the_history_is_stored() {
     for times in [1, 999, 0, 1, 30, 970, 1000, 1001, 1, 5000, 3, 500, 1500] {
         state.write(&change(&mut live, times)).unwrap();
         let (_, loaded) = state.load().unwrap().unwrap();
-        assert_eq!(loaded.snapshot(), live.snapshot(), "{times} more");
+        assert_eq!(loaded.snapshot(), live.snapshot(), "after {times} more changes");
     }
 }
 
@@ -119,7 +119,7 @@ fn checkpoints_of_other_versions_are_rejected() {
     })
     .unwrap();
     let refused = state.load().unwrap_err().to_string();
-    assert!(refused.contains("version 4, this program reads 3"), "{refused}");
+    assert!(refused.contains("version 4, but this binary supports only version 3"), "{refused}");
 }
 
 /// If a member is killed while sled opens the database, sled's unfinished index snapshot must not be mistaken
@@ -172,7 +172,7 @@ fn a_failure_to_write_current_changes_nothing() {
     state.write(&change(&mut live, 10)).unwrap();
     assert_eq!(state.load().unwrap().unwrap().1.snapshot(), live.snapshot());
     std::fs::remove_dir(&blocker).unwrap();
-    // The process was killed while it checked for space, which stays reserved.
+    // Simulate a process that was killed during `check_space` and left its temporary file, `room`, behind.
     std::fs::write(dir.path().join("room"), b"taken").unwrap();
     state.free_bytes = |dir| Some(if dir.join("room").exists() { 0 } else { u64::MAX });
     state.replace(IDENTITY, &live.freeze()).unwrap();
@@ -199,7 +199,7 @@ fn large_changes_file_triggers_a_rewrite() {
             renewed += 1;
         }
     }
-    assert!((8 << 20..9 << 20).contains(&longest) && renewed > 1, "{longest} bytes, {renewed} times");
+    assert!((8 << 20..9 << 20).contains(&longest) && renewed > 1, "{longest} bytes, {renewed} rewrites");
     assert_eq!(state.load().unwrap().unwrap().1.snapshot(), live.snapshot());
     assert!(!dir.path().join("image-1").exists());
     drop(state);
@@ -220,8 +220,8 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Writes values of 20 KB until the disk is full. Returns the error, the paths that were not written, and the
-/// state before.
+/// Writes 20 KB values until the disk is full. Returns the error, the paths that were not written, and a
+/// snapshot of the last state that was written.
 fn write_until_full(state: &mut SledState, live: &mut Machine) -> (String, Vec<Arc<str>>, Vec<u8>) {
     let mut written = live.snapshot();
     loop {
@@ -262,10 +262,10 @@ fn a_full_disk_keeps_the_stored_state_and_writing_resumes_with_free_space() {
         let (_, stored) = state.load().unwrap().unwrap();
         assert!(
             stored.snapshot() == written && stored.tree.index() > since,
-            "the state before the failed write"
+            "the checkpoint must hold the state from before the failed write"
         );
         let error = state.replace(IDENTITY, &live.freeze()).unwrap_err();
-        assert!(error.is_full(), "there is no space for another checkpoint either: {error}");
+        assert!(error.is_full(), "a rewrite must also fail for lack of space: {error}");
         assert!(state.load().unwrap().unwrap().1.snapshot() == written);
         std::fs::remove_file(ballast).unwrap();
         assert!(state.accepts_deltas());
@@ -301,8 +301,7 @@ fn checkpoint_leaves_space_for_the_log() {
     });
 }
 
-/// If a new checkpoint does not fit, nothing of the attempt is left on disk or in the process, however often it is
-/// repeated.
+/// If a new checkpoint does not fit, even repeated attempts leave no files or file descriptors behind.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn failed_rewrites_leak_no_files_or_descriptors() {
@@ -344,7 +343,7 @@ fn checkpoint_size_estimate_is_a_close_upper_bound() {
         let estimate = space::checkpoint_bytes_of(&live.freeze());
         assert!(
             (taken..taken * 3).contains(&estimate),
-            "{keys} of {bytes}: {taken} bytes, estimate {estimate}"
+            "{keys} values of {bytes} bytes: {taken} bytes on disk, estimated {estimate}"
         );
     }
 }
@@ -387,6 +386,7 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
         copy(dir.path(), &copied);
         let file = copied.join(&files[round % files.len()]);
         let mut bytes = std::fs::read(&file).unwrap();
+        // One step of a linear congruential generator.
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         let bit = usize::try_from(random >> 16).unwrap() % (bytes.len() * 8);
         bytes[bit / 8] ^= 1 << (bit % 8);
@@ -405,8 +405,8 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
         let what = format!("bit {bit} of {}", file.display());
         match loaded.unwrap_or_else(|error| panic!("{what}: {error}")) {
             Ok(found) => {
-                let found = found.unwrap_or_else(|| panic!("{what}: nothing is found"));
-                assert!(valid_states.contains(&found), "{what}: a wrong state");
+                let found = found.unwrap_or_else(|| panic!("{what}: no checkpoint was found"));
+                assert!(valid_states.contains(&found), "{what}: loaded a state that never existed");
                 kept += 1;
             }
             Err(error) => {
@@ -415,7 +415,10 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
             }
         }
     }
-    assert!(kept > 0 && refused > 0, "{kept} starts with a state, {refused} refused");
+    assert!(
+        kept > 0 && refused > 0,
+        "both outcomes must occur, but {kept} starts succeeded and {refused} failed"
+    );
 }
 
 /// The number of bits flipped in one run of the test.

@@ -12,7 +12,7 @@ use crate::storage::snapshot::Snapshot;
 /// The disk space in bytes that the checkpoint never uses. It is reserved for the Raft log, without which the
 /// member cannot make progress.
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
-/// With less free disk space than this, in bytes, a member raises the alarm `NOSPACE`.
+/// The free disk space, in bytes, below which a member raises the `NOSPACE` alarm.
 pub const LOW_SPACE: u64 = 32 << 20;
 
 /// The estimated size of a new checkpoint, as a percentage of a snapshot of the same state. With values of 1
@@ -59,14 +59,16 @@ impl CheckpointSpace {
     }
 }
 
-/// An upper bound for the size of a new checkpoint, from the size of a state's snapshot and its number of nodes.
+/// Returns an upper bound for the size of a new checkpoint, given the size of the state's snapshot and its
+/// number of nodes.
 pub fn checkpoint_bytes(snapshot_bytes: u64, nodes: u64) -> u64 {
     (snapshot_bytes / 100 * CHECKPOINT_SIZE_PERCENT)
         .saturating_add(nodes.saturating_mul(NODE_BYTES))
         .saturating_add(EMPTY_BYTES)
 }
 
-/// The largest size of a new checkpoint of `state` in bytes. Encodes the whole state to measure it.
+/// Returns an upper bound for the size of a new checkpoint of `state`, in bytes. Encodes the whole state to
+/// measure it.
 pub fn checkpoint_bytes_of(state: &Snapshot) -> u64 {
     let mut count = ByteCounter(0);
     state.write_to(&mut count).expect("counting does not fail");
@@ -86,10 +88,14 @@ impl Write for ByteCounter {
     }
 }
 
-/// Bytes that this process can use in the file system of `dir`; `None` if that cannot be determined.
+/// Returns the number of bytes available to this process on the file system of `dir`, or `None` if that
+/// cannot be determined.
 pub fn free_bytes(dir: &Path) -> Option<u64> {
     let stat = statvfs(dir).ok()?;
-    #[allow(clippy::useless_conversion, reason = "narrower on some platforms")]
+    #[allow(
+        clippy::useless_conversion,
+        reason = "the statvfs fields are narrower than u64 on some platforms"
+    )]
     Some(u64::from(stat.blocks_available()).saturating_mul(stat.fragment_size().into()))
 }
 
@@ -130,7 +136,7 @@ mod tests {
     /// for the rewrite.
     #[test]
     fn rewrite_is_due_earlier_when_space_is_tight() {
-        assert!(!is_due(160, 40, 240), "not for a few changes");
+        assert!(!is_due(160, 40, 240), "a small changes file must not trigger a rewrite");
         assert!(is_due(160, 41, 240));
         assert!(!is_due(160, 41, 9000));
         assert!(!is_due(1, 8, 40) && is_due(1, 9, 40));

@@ -4,7 +4,7 @@
 //! Records are not synced individually, so a power loss may leave any subset of those written since the last
 //! sync, even a complete record after an incomplete one. The classification is therefore used only in
 //! messages. Whether data is lost depends on the Raft log, which holds the unsynced changes: see
-//! [`crate::consensus::raft_node::fit`].
+//! [`crate::consensus::raft_node::check_log`].
 
 use std::fmt;
 
@@ -27,8 +27,8 @@ pub(super) struct ChangesTail {
 }
 
 impl ChangesTail {
-    /// Examines `bytes` from `offset` on, where no complete record begins. `applied` is the position after
-    /// the last record before it. `None` if nothing follows.
+    /// Examines the data in `bytes` from `offset`, which is the end of the last complete record. `applied` is
+    /// that record's log position. Returns `None` if no data follows.
     pub(super) fn find(bytes: &[u8], offset: usize, applied: Position) -> Option<ChangesTail> {
         let rest = bytes.get(offset..).filter(|rest| !rest.is_empty())?;
         let follows = |at: &usize| {
@@ -36,6 +36,7 @@ impl ChangesTail {
                 .and_then(decode_first)
                 .is_some_and(|(record, _)| record.applied.index >= applied.index)
         };
+        // First try the offset that the damaged record's length field points to, and then search.
         let stated = body_length(rest).map(|length| HEADER_BYTES + length).filter(follows);
         let next = stated.or_else(|| search(rest, applied).find(follows)).map(|at| offset + at);
         Some(ChangesTail { offset, bytes: rest.len(), next })
@@ -92,7 +93,7 @@ mod tests {
     use crate::state_machine::membership::{Member, Membership};
     use crate::storage::checkpoint::Delta;
 
-    /// Appends a record; returns where it ends.
+    /// Appends a record and returns the offset at which it ends.
     fn push(changes: &mut ChangesFile, machine: &mut Machine, value_bytes: usize) -> usize {
         let since = machine.tree.index();
         let path = "/1/k".to_owned();

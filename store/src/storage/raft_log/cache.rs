@@ -43,12 +43,12 @@ impl Cache {
         }
     }
 
-    /// Index of the oldest cached entry.
+    /// Returns the index of the oldest cached entry.
     pub(super) fn first(&self) -> Option<u64> {
         self.entries.front().map(|entry| entry.index)
     }
 
-    /// The entries from `index` on; none if that entry is not cached.
+    /// Iterates over the entries starting at `index`. The iterator is empty if that entry is not cached.
     pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let skipped = self.first().and_then(|first| usize::try_from(index.checked_sub(first)?).ok());
         let at = skipped.map_or(self.entries.len(), |skipped| skipped.min(self.entries.len()));

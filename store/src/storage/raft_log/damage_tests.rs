@@ -65,16 +65,17 @@ fn build_log(killed: bool) -> (tempfile::TempDir, LogModel) {
         drop(log);
         return (dir, model);
     }
-    unreachable!("some seed gives such a log")
+    unreachable!("the loop continues until a seed produces a suitable log")
 }
 
-/// Whether `found` is `whole` without the last append.
+/// Returns whether `recovered` has the same entries as `original`, except that some may be missing at the
+/// end.
 fn lacks_only_the_end(found: &LogModel, whole: &LogModel) -> bool {
     found.truncated == whole.truncated && whole.entries.starts_with(&found.entries)
 }
 
-/// Flips one bit at a time, in bytes at a fixed distance, opens the log, and calls `check` with the file and
-/// the position.
+/// Flips one bit in every `stride`-th byte, one at a time. After each flip, opens the log and calls `check`
+/// with the result, the file and the byte offset.
 fn flip_bytes(dir: &Path, every: usize, mut check: impl FnMut(Result<EngineLog, LogError>, &Path, usize)) {
     let mut copied = copy(dir);
     for file in log_files(dir) {
@@ -101,7 +102,7 @@ fn assert_error_locates_damage(error: &LogError, file: &Path, at: usize) {
         panic!("byte {at} of {}: {error}", file.display())
     };
     assert_eq!(Path::new(path), file);
-    assert!(*offset <= at as u64, "byte {at} is damaged, and {offset} is named");
+    assert!(*offset <= at as u64, "byte {at} is damaged, but the error reports the later offset {offset}");
 }
 
 /// A process that was killed between a write and its sync leaves a complete record that a power loss could

@@ -45,7 +45,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the errors of fsync(2).
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Fills `buffer` from `offset` on; fewer bytes only at the end of the file.
+    /// Reads into `buffer` at `offset` and returns the number of bytes read. A short read happens only at the
+    /// end of the file.
     ///
     /// # Errors
     /// Returns the errors of pread(2).
@@ -63,8 +64,8 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the errors of ftruncate(2).
     fn set_len(&self, file: &Self::File, len: u64) -> io::Result<()>;
 
-    /// Reserves disk space for `len` bytes at `offset`, which read as zeros, and extends the file to their
-    /// end.
+    /// Reserves disk space for `len` bytes at `offset`, and extends the file if necessary. The new bytes read
+    /// as zeros.
     ///
     /// # Errors
     /// Returns the errors of fallocate(2).
@@ -76,7 +77,7 @@ pub trait Disk: Send + Sync + 'static {
     /// Returns the errors of fdatasync(2). After an error, anything written since the last successful sync may be lost.
     fn sync(&self, file: &Self::File) -> io::Result<()>;
 
-    /// The length in bytes.
+    /// Returns the length of the file in bytes.
     ///
     /// # Errors
     /// Returns the errors of fstat(2).
@@ -151,7 +152,7 @@ impl Disk for OsDisk {
     }
 }
 
-/// Whether an error means that the disk or the quota is full.
+/// Returns whether an error means that the disk is full or the quota is exceeded.
 pub fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }

@@ -1,9 +1,9 @@
 //! The on-disk Raft log, stored in raft-engine. Its writes are synchronous. [`super::queued`] wraps it, so
 //! that Raft can continue while entries are being written.
 //!
-//! A raft group of the engine is one *generation* of the log. A snapshot starts the next generation and deletes the
-//! last one in the same atomic batch, so nothing of an old log can show up in a new one. Beside the entries a
-//! generation holds four values:
+//! Each *generation* of the log is stored as a separate Raft group in the engine. Installing a snapshot
+//! starts the next generation and deletes the previous one in the same atomic batch, so no data from an old
+//! log can appear in a new one. Besides its entries, a generation holds four values:
 //!
 //! | key | value |
 //! |---|---|
@@ -38,7 +38,7 @@ use crate::state_machine::Position;
 pub(crate) static WRITE_TIMES: LazyLock<Histogram> = LazyLock::new(|| {
     let options = HistogramOpts::new(
         "etcd_disk_wal_write_duration_seconds",
-        "Time of writes to the raft log, without their syncs.",
+        "Duration of writes to the raft log, excluding the sync.",
     );
     let buckets = prometheus::exponential_buckets(0.001, 2.0, 14);
     buckets
@@ -111,19 +111,19 @@ pub struct EngineLog<D: Disk = OsDisk> {
     dir: String,
     generation: u64,
     hard_state: HardState,
-    /// The hard state has changed and is not in the engine yet.
+    /// Whether the hard state has changed since it was last written to the engine.
     hard_state_dirty: bool,
-    /// The last record contains data that must not be lost, so [`EngineLog::close`] must write another one
-    /// after it.
+    /// Whether the last record contains data that must not be lost. If so, [`EngineLog::close`] writes
+    /// another record after it.
     needs_end_record: bool,
     truncated: Position,
     last: u64,
     installing: Option<Position>,
-    /// Reappeared data that the engine found at the start. The next record drops it again.
+    /// Dropped data that reappeared when the log was opened. The next record drops it again.
     stale: StaleData,
 }
 
-/// Reads the entries that are on disk, also while another thread writes.
+/// Reads the entries that are on disk, even while another thread is writing.
 pub(super) struct LogReader<D: Disk> {
     engine: Arc<Engine<LogFiles<D>>>,
     dir: String,
@@ -132,14 +132,14 @@ pub(super) struct LogReader<D: Disk> {
 }
 
 impl<D: Disk> LogReader<D> {
-    /// The term of an entry, if it is there.
+    /// Returns the term of the entry at `index`, if it exists.
     pub(super) fn term(&self, index: u64) -> Result<Option<u64>, LogError> {
         let entry =
             self.engine.get_entry::<RaftEntries>(self.generation, index).map_err(engine_error(&self.dir))?;
         Ok(entry.map(|entry| entry.term))
     }
 
-    /// The entries `from..to`: as many as fit into `max_bytes`, but at least one.
+    /// Returns as many of the entries `from..to` as fit into `max_bytes`, but at least one.
     pub(super) fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::new();
         let limit = usize::try_from(max_bytes).unwrap_or(usize::MAX);
@@ -165,7 +165,7 @@ impl EngineLog {
         EngineLog::open_on(OsDisk, dir, Sizes::default())
     }
 
-    /// Whether there is a log in `dir`. Opens and changes nothing.
+    /// Returns whether `dir` contains a log, without opening or changing it.
     pub fn exists_in(dir: &Path) -> bool {
         let is_log = |entry: fs::DirEntry| entry.file_name().to_string_lossy().ends_with(APPEND);
         fs::read_dir(dir).is_ok_and(|entries| entries.flatten().any(is_log))
@@ -184,13 +184,13 @@ impl<D: Disk> EngineLog<D> {
         let report = scan::check(&files)?;
         let config = Config {
             dir: name.clone(),
-            // `scan` has already removed what a crash may leave.
+            // `scan` has already removed any torn record, so the engine can treat every error as fatal.
             recovery_mode: RecoveryMode::AbsoluteConsistency,
             recovery_threads: 1,
             batch_compression_threshold: ReadableSize(0),
             target_file_size: ReadableSize(sizes.file),
             purge_threshold: ReadableSize(sizes.purge),
-            // `files` reuses old files itself.
+            // `LogFiles` recycles old files itself.
             enable_log_recycle: false,
             ..Config::default()
         };
@@ -264,8 +264,8 @@ impl<D: Disk> EngineLog<D> {
         self.on_disk_full = when_full;
     }
 
-    /// The error for a log that is damaged although all its records are complete. It names the end of the
-    /// log.
+    /// Returns the error for a log that is damaged although all its records are complete. The error points to
+    /// the end of the log.
     pub fn damaged(&self, what: impl Into<String>) -> LogError {
         let (path, offset) = match &self.report.end {
             Some((path, offset)) => (path.display().to_string(), Some(*offset)),
@@ -405,8 +405,8 @@ impl<D: Disk> LogStore for EngineLog<D> {
 
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError> {
         let generation = self.generation;
-        // The mark is overwritten with an empty value and not deleted, because a deletion can be lost while
-        // the old value reappears (see the module's documentation).
+        // The install marker is overwritten with an empty value rather than deleted, because a deletion can
+        // be lost and the old value would then reappear (see the module's documentation).
         let value = position.map(encode_position).as_ref().map_or(&[][..], |bytes| bytes).to_vec();
         let hard_state = Some(self.hard_state.clone()).filter(|_| self.hard_state_dirty);
         self.write(|batch| {
@@ -440,7 +440,7 @@ impl<D: Disk> LogStore for EngineLog<D> {
         self.hard_state = hard_state;
         self.truncated = position;
         self.last = position.index;
-        // The mark was deleted with the old generation.
+        // The install marker was deleted with the old generation.
         self.installing = None;
         Ok(())
     }

@@ -15,7 +15,7 @@ fn indexes(entries: &[Entry]) -> Vec<(u64, u64)> {
 
 type LogCall = Box<dyn Fn(&mut dyn LogStore)>;
 
-/// Checks that both logs return the same for every call, before and after a restart.
+/// Asserts that both logs return the same result for every query.
 fn assert_alike(engine: &EngineLog, mem: &MemLog) {
     assert_eq!(engine.truncated(), mem.truncated());
     assert_eq!(engine.last_index(), mem.last_index());
@@ -73,7 +73,7 @@ fn entries_that_were_replaced_do_not_come_back() {
     let sizes = Sizes { file: 4 << 10, purge: 16 << 10 };
     let open = || EngineLog::open_on(OsDisk, dir.path(), sizes).unwrap();
     let mut log = open();
-    // Repeated entries at one index, so that new files are started and each contains few live entries.
+    // Overwrites one index repeatedly, which creates new files that each contain few live entries.
     let fill = |log: &mut EngineLog, index| {
         for term in 10..40 {
             let data = vec![7; 1000].into();
@@ -106,7 +106,8 @@ fn entries_that_were_replaced_do_not_come_back() {
     assert_eq!(indexes(&log.entries(13, 14, u64::MAX).unwrap()), [(13, 42)]);
 }
 
-/// A record in blocks that were written before is synced without waiting for the file system's journal.
+/// The zeros let a record overwrite blocks that were already written, so its sync does not wait for the file
+/// system's journal.
 #[test]
 fn space_is_reserved_and_filled_with_zeros() {
     let disk = TestDisk::default();
@@ -116,5 +117,9 @@ fn space_is_reserved_and_filled_with_zeros() {
     let (len, unwritten) = disk.unwritten("0000000000000001.raftlog");
     assert!(len >= 1 << 20 && unwritten < len / 20, "{unwritten} of {len} bytes");
     log.append(entries(4..=1000, 2), None, true).unwrap();
-    assert_eq!(disk.unwritten("0000000000000001.raftlog"), (len, unwritten), "one record fits");
+    assert_eq!(
+        disk.unwritten("the record must fit into the reserved space"),
+        (len, unwritten),
+        "one record fits"
+    );
 }

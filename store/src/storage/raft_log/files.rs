@@ -41,8 +41,8 @@ pub(super) struct LogFiles<D>(Arc<FilesState<D>>);
 struct FilesState<D> {
     disk: D,
     dir: PathBuf,
-    /// The number and path of each spare file. Its old records are signed with that number, so it must only
-    /// be reused for a higher one.
+    /// The spare files, keyed by their former file number. The checksums of a spare's old records include
+    /// that number, so the spare may only be reused under a higher one.
     spares: Mutex<BTreeMap<u64, PathBuf>>,
     failure: Mutex<Option<SyncFailure>>,
 }
@@ -88,12 +88,12 @@ impl<D: Disk> LogFiles<D> {
         &self.0.dir
     }
 
-    /// The first failed sync, if there was one.
+    /// Returns the first sync failure, if any.
     pub(super) fn failure(&self) -> Option<SyncFailure> {
         self.0.failure.lock().clone()
     }
 
-    /// Removes the spare files. Returns whether there was one.
+    /// Removes the spare files. Returns whether any were removed.
     pub(super) fn drop_spares(&self) -> bool {
         let spares = std::mem::take(&mut *self.0.spares.lock());
         let mut any = false;
@@ -271,8 +271,7 @@ impl<D: Disk> WriteExt for FileCursor<D> {
         Ok(())
     }
 
-    /// Reserves space ahead of need. An error because the disk is full is ignored, as the write itself will
-    /// report it.
+    /// Preallocates space. An out-of-space error is ignored, because the write itself will report it.
     ///
     /// Large reservations are also filled with zeros. Otherwise the first record in each block would make the
     /// file system mark the block as written, and the record's sync would have to wait for that metadata

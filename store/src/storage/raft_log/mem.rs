@@ -26,7 +26,7 @@ struct LogContent {
 }
 
 impl MemLog {
-    /// An empty log that begins after `position`.
+    /// Creates an empty log that begins after `position`.
     pub fn new(position: Position) -> MemLog {
         let hard_state = HardState { term: position.term, commit: position.index, ..HardState::default() };
         let content = LogContent { hard_state, truncated: position, ..LogContent::default() };
@@ -105,6 +105,7 @@ impl LogStore for MemLog {
         }
         if sync {
             self.appends_started += 1;
+            // This syncs the append unless the disk is stalled.
             self.stall(self.stalls);
         }
         Ok(())

@@ -83,13 +83,13 @@ fn format_offset(offset: Option<u64>) -> String {
 /// later: see [`LogStore::appends_started`]. Entries up to [`LogStore::truncated`] have been dropped, but the
 /// term of the last dropped entry is kept.
 pub trait LogStore {
-    /// The number of appends started, for a log that writes asynchronously. Everything appended so far is durable once
-    /// [`LogStore::appends_synced`] reaches this number.
+    /// Returns the number of appends started, if the log writes asynchronously. Everything appended so far is
+    /// durable once [`LogStore::appends_synced`] reaches this number.
     fn appends_started(&self) -> u64 {
         0
     }
 
-    /// The number of appends that are durable.
+    /// Returns the number of appends that are durable.
     ///
     /// # Errors
     /// [`LogError`] if an append has failed; the member must stop.
@@ -97,19 +97,19 @@ pub trait LogStore {
         Ok(0)
     }
 
-    /// The current hard state.
+    /// Returns the current hard state.
     fn hard_state(&self) -> HardState;
 
-    /// The position of the last dropped entry, just before the first one that is kept.
+    /// Returns the position of the last dropped entry, which immediately precedes the first entry in the log.
     fn truncated(&self) -> Position;
 
-    /// Index of the last entry, or the truncated one if there is none.
+    /// Returns the index of the last entry, or that of [`LogStore::truncated`] if the log has no entries.
     fn last_index(&self) -> u64;
 
-    /// The term of an entry in the log, or of the last dropped one.
+    /// Returns the term of an entry in the log or of the last dropped entry, and `None` for any other index.
     ///
     /// # Errors
-    /// [`LogError`]; `Ok(None)` if the index is not kept.
+    /// [`LogError`].
     fn term(&self, index: u64) -> Result<Option<u64>, LogError> {
         let truncated = self.truncated();
         if index == truncated.index {
@@ -121,14 +121,14 @@ pub trait LogStore {
         self.entry_term(index)
     }
 
-    /// The term of an entry that is in the log.
+    /// Returns the term of an entry that is in the log.
     ///
     /// # Errors
     /// [`LogError`].
     fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError>;
 
-    /// The entries `from..to`, all of which must be in the log: as many as fit into `max_bytes`, but at least
-    /// one.
+    /// Returns as many of the entries `from..to` as fit into `max_bytes`, but at least one. The whole range
+    /// must be in the log.
     ///
     /// # Errors
     /// [`LogError`].
@@ -146,7 +146,7 @@ pub trait LogStore {
         sync: bool,
     ) -> Result<(), LogError>;
 
-    /// The position set by [`LogStore::mark_install`], until [`LogStore::reset`] or `mark_install(None)`.
+    /// Returns the position in the install marker, if one is set. See [`LogStore::mark_install`].
     fn installing(&self) -> Option<Position>;
 
     /// Durably records that a snapshot at `position` is about to replace the applied state. `None` clears
@@ -166,8 +166,9 @@ pub trait LogStore {
     /// [`LogError`].
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError>;
 
-    /// Like [`LogStore::reset`], for a snapshot from the leader that is still being written to disk. An asynchronous log first sets the
-    /// mark ([`LogStore::mark_install`]), and resets itself once the snapshot is on disk.
+    /// Resets the log like [`LogStore::reset`], for a snapshot from the leader that is still being written to
+    /// disk. An asynchronous log first writes the install marker ([`LogStore::mark_install`]), and resets
+    /// itself once the snapshot is on disk.
     ///
     /// # Errors
     /// [`LogError`].
@@ -181,6 +182,6 @@ pub trait LogStore {
     /// [`LogError`].
     fn compact(&mut self, index: u64) -> Result<(), LogError>;
 
-    /// Frees disk space that is only reserved, because the disk is nearly full.
+    /// Frees reserved but unused disk space. It is called when the disk is nearly full.
     fn shrink(&mut self) {}
 }

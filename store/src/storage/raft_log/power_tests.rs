@@ -28,6 +28,7 @@ pub(super) struct LogModel {
 /// A call to the log.
 #[derive(Debug, Clone)]
 pub(super) enum LogOperation {
+    /// The entries, the hard state, and whether to sync.
     Append(Vec<Entry>, Option<HardState>, bool),
     Reset(Position),
     Mark(Option<Position>),
@@ -88,8 +89,9 @@ pub(super) fn execute<D: super::disk::Disk>(
     }
 }
 
-/// A sequence of calls such as raft makes: appends, some of which overwrite entries after a change of leader,
-/// hard states with and without a sync, compactions, and some snapshots, of which a few are abandoned.
+/// Generates a realistic sequence of Raft log operations. It contains appends (some of which overwrite
+/// entries after a leader change), hard states with and without a sync, compactions, and snapshot installs (a
+/// few of which are abandoned).
 pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
     let mut rng = SeededRng(seed);
     let mut model = LogModel::default();
@@ -136,7 +138,7 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
 
 /// The contents that the log may have after a power loss.
 struct ExpectedLog {
-    /// The number of disk calls made when the log's call returned.
+    /// The number of disk calls that had been made when the log operation returned.
     disk_calls: usize,
     /// The content of the log at that time.
     now: LogModel,
@@ -161,7 +163,7 @@ fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> 
         if number % 40 == 39 {
             drop(log);
             log = open();
-            assert_eq!(LogModel::from_log(&log), now, "after it was closed and opened");
+            assert_eq!(LogModel::from_log(&log), now, "the log changed when it was reopened");
         }
         steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
     }
@@ -224,7 +226,7 @@ fn a_power_loss_at_any_disk_call_loses_no_acknowledged_write() {
 
 /// The environment variable `WEFT_POWER_SEEDS` sets the number of workloads.
 #[test]
-#[expect(clippy::print_stdout, reason = "a failure shows at which seed it was")]
+#[expect(clippy::print_stdout, reason = "the output of a failed test must show the seed")]
 fn a_power_loss_in_random_workloads_loses_no_acknowledged_write() {
     let seeds = std::env::var("WEFT_POWER_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
     for seed in 10..10 + seeds {
@@ -274,7 +276,7 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
                 assert!(matches!(first, Err(LogError::NoSpace { .. })), "{first:?}");
                 refused += 1;
                 assert_eq!(LogModel::from_log(&log), model, "a refused write has changed something");
-                assert!(execute(&mut log, call).is_err(), "there is still no space");
+                assert!(execute(&mut log, call).is_err(), "the retry must fail while the disk is still full");
                 disk.set_free_bytes(None);
                 execute(&mut log, call).unwrap();
             }
@@ -284,7 +286,7 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
         }
         assert!(refused > 0, "with space for {free_bytes} bytes at a time every write succeeded");
         let files = std::fs::read_dir(dir.path()).unwrap().count();
-        assert!(files < 30, "{files} files: refused writes have left some");
+        assert!(files < 30, "{files} files: failed writes left files behind");
         drop(log);
         assert_eq!(LogModel::from_log(&EngineLog::open_on(OsDisk, dir.path(), SIZES).unwrap()), model);
     }

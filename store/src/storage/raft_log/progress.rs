@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(
             progress.write_latency(at(700)),
             Some(Duration::from_millis(700)),
-            "the write is still in progress"
+            "a slow write in progress must count"
         );
         for number in 0..LATENCY_WINDOW as u64 {
             progress.record_write_start(begin);

@@ -1,4 +1,5 @@
-//! An asynchronous raft log: appended entries can be read at once, from memory, and a [`LogWriter`] writes them later.
+//! An asynchronous Raft log. Appended entries can be read from memory immediately, and a [`LogWriter`] writes
+//! them to disk later.
 //!
 //! Appends that arrive while the disk is busy are written and synced together (group commit).
 //! [`LogStore::appends_synced`] reports the progress. `server::threads::raft_pair` decides which thread
@@ -27,7 +28,8 @@ const MAX_BATCH_BYTES: usize = 64 << 20;
 pub struct QueuedLog<D: Disk = OsDisk> {
     reader: LogReader<D>,
     hard_state: HardState,
-    /// The hard state has changed and is not queued yet; it can wait for the next append.
+    /// Whether the hard state has a change that is not queued yet. The change is written with the next
+    /// append.
     hard_state_dirty: bool,
     truncated: Position,
     last: u64,
@@ -54,6 +56,7 @@ enum LogWrite {
 
 /// A request to replace the log with an empty one that begins after `position`.
 struct Reset {
+    /// The sequence number that `AppendProgress` assigned to this reset.
     number: u64,
     position: Position,
     hard_state: Option<HardState>,
@@ -63,6 +66,7 @@ struct Reset {
 
 /// Entries and a hard state, to be synced.
 struct Append {
+    /// The sequence number that `AppendProgress` assigned to this append.
     number: u64,
     entries: Vec<Entry>,
     hard_state: Option<HardState>,
@@ -120,7 +124,7 @@ impl<D: Disk> QueuedLog<D> {
         }
     }
 
-    /// The writer. A thread holds its lock while it writes.
+    /// Returns the shared writer. A thread holds its lock while it writes.
     pub fn writer(&self) -> Arc<Mutex<LogWriter<D>>> {
         Arc::clone(&self.writer)
     }
@@ -151,7 +155,7 @@ impl<D: Disk> QueuedLog<D> {
         self.enqueue(LogWrite::Reset(Reset { number, position, hard_state, is_install }));
     }
 
-    /// The hard state, if it has changed and is not queued yet.
+    /// Returns the hard state if it has a change that is not queued yet, and clears the dirty flag.
     fn take_dirty_hard_state(&mut self) -> Option<HardState> {
         std::mem::take(&mut self.hard_state_dirty).then(|| self.hard_state.clone())
     }

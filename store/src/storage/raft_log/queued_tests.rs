@@ -1,3 +1,4 @@
+//! Tests the asynchronous Raft log: reads of queued entries, sync notifications and snapshot installs.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::super::mem::MemLog;
@@ -66,6 +67,7 @@ fn queued_entries_are_readable_before_they_reach_the_disk() {
         let compacts = random_below(20) == 0;
         let resets = random_below(60) == 0;
         let restarts = random_below(40) == 0;
+        // 0 performs no queued write, 1 performs the next one, and 2 performs all of them.
         let writes = random_below(6).saturating_sub(3);
         for log in [&mut log as &mut dyn LogStore, &mut model] {
             log.append(entries(from..from + count, term), Some(&hard_state), is_synced).unwrap();
@@ -106,7 +108,11 @@ fn waiters_see_completed_and_failed_syncs() {
     log.append(entries(9..10, 2), None, true).unwrap();
     assert!(writer.lock().write_next() && !progress.wait());
     assert!(matches!(log.appends_synced(), Err(LogError::Sync { .. })));
-    assert_eq!(log.entries(4, 10, u64::MAX).unwrap().len(), 6, "it can still be read");
+    assert_eq!(
+        log.entries(4, 10, u64::MAX).unwrap().len(),
+        6,
+        "the log must stay readable after a failed sync"
+    );
 }
 
 /// The log is reset only once the checkpoint contains the snapshot. Appends from before the snapshot do not
@@ -126,7 +132,11 @@ fn appends_after_a_snapshot_wait_for_the_checkpoint() {
     let writer = log.writer();
     let writing = std::thread::spawn(move || while writer.lock().write_next() {});
     assert!(progress.wait_for_mark(snapshot.index) && progress.wait());
-    assert_eq!(log.appends_synced().unwrap(), 2, "the initial reset, and the entries before the snapshot");
+    assert_eq!(
+        log.appends_synced().unwrap(),
+        2,
+        "only the initial reset and the append before the snapshot must be synced"
+    );
     progress.record_checkpoint_at(snapshot.index);
     writing.join().unwrap();
     assert_eq!(log.appends_synced().unwrap(), log.appends_started());

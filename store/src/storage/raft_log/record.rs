@@ -1,22 +1,22 @@
 //! Parses raft-engine's file format (version 0.4), as far as is needed to distinguish a torn tail from
 //! corruption. This module performs no I/O.
 //!
-//! A file begins with a magic text, the version (8 bytes) and, from version 2 on, the alignment (8 bytes, always 0
-//! here). Records follow without a gap; numbers are big-endian unless said otherwise:
+//! A file begins with a magic string, the version (8 bytes) and, since version 2, the alignment (8 bytes,
+//! always 0 here). Records follow without gaps. Numbers are big-endian unless stated otherwise:
 //!
 //! ```text
-//! | length << 8 | compression : 8 | where the footer begins : 8 | entries | CRC-32 of them | footer | CRC-32 of it |
+//! record = length:u56 compression:u8 footer_offset:u64 entries entries_crc:u32 footer footer_crc:u32
 //! ```
 //!
-//! The entries and their checksum may be missing. Both checksums are little-endian. From version 2 on the
-//! footer's is combined (exclusive or) with the low half of the file's number, as a signature. A record from
-//! an earlier use of the file is signed with another number, so it is not mistaken for one of this file.
+//! The entries and their checksum are optional. Both checksums are little-endian CRC-32 values. Since version
+//! 2, the footer's checksum is combined by XOR with a *signature*, the low 32 bits of the file's number. Old
+//! records in a recycled file have a different signature, so they are not mistaken for current ones.
 
 /// Length of a record's header.
 const RECORD_HEADER: usize = 16;
 const CHECKSUM: usize = 4;
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
-/// Length of a file's header in version 2, the longest.
+/// The length of a file's header in version 2. The header of version 1 is shorter.
 pub(super) const FILE_HEADER: usize = MAGIC.len() + 16;
 /// The search for records after a damaged one reads at most this many bytes for each byte of the file. Only a
 /// crafted file has enough plausible record headers to reach the limit.
@@ -46,7 +46,7 @@ pub(super) enum Remainder {
     Recycled,
     /// An incomplete or damaged record.
     Partial,
-    /// A complete record of this file, at this position, after damaged bytes.
+    /// Damaged bytes, followed by a complete record of this file at the given offset.
     Record(usize),
 }
 
@@ -81,13 +81,13 @@ pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
     FileContent { records, end, parse_error: None, remainder: Remainder::Nothing }
 }
 
-/// The signature in the records of file `number`.
+/// Returns the signature of the records in file `number`, which is the low 32 bits of that number.
 fn low_half(number: u64) -> u32 {
     let [.., a, b, c, d] = number.to_be_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
 
-/// The length of the file's header, and whether its records are signed.
+/// Parses the file's header. Returns its length, and whether the file's records are signed.
 fn file_header(bytes: &[u8]) -> Result<(usize, bool), &'static str> {
     let rest = bytes.strip_prefix(MAGIC).ok_or("it does not start with the header of a raft log file")?;
     match (number_at(rest, 0), number_at(rest, 8)) {
@@ -128,8 +128,8 @@ fn frame(bytes: &[u8]) -> Option<(usize, usize)> {
     sane.then_some((footer, len))
 }
 
-/// The CRC-32 of the block, combined (exclusive or) with the one stored in its last four bytes. The result is
-/// the signature, or 0 for an unsigned block, if the block is undamaged.
+/// Returns the XOR of the block's computed CRC-32 and the one stored in its last four bytes. For an intact
+/// block, the result is the signature, or 0 if the block is unsigned.
 fn checksum(block: &[u8]) -> u32 {
     let (data, stored) = block.split_at(block.len() - CHECKSUM);
     let stored = stored.iter().rev().fold(0, |sum, &byte| sum << 8 | u32::from(byte));
@@ -140,7 +140,7 @@ fn number_at(bytes: &[u8], at: usize) -> Option<u64> {
     Some(u64::from_be_bytes(*bytes.get(at..)?.first_chunk()?))
 }
 
-/// Examines `bytes` from `end` on, where no complete record of this file begins.
+/// Classifies the data from offset `end`, where the file's last complete record ends.
 fn remainder(bytes: &[u8], end: usize, signature: u32) -> Remainder {
     let rest = &bytes[end..];
     if rest.is_empty() {
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn the_search_is_limited() {
         let mut bytes = file(2);
-        // The beginning of a long record at every sixteenth byte.
+        // Every sixteenth byte looks like the start of a 512 KiB record.
         let long = (1 << 19_u64) << 8_u64;
         for _ in 0..1 << 16 {
             bytes.extend(u64::to_be_bytes(long));

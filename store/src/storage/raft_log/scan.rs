@@ -1,10 +1,12 @@
-//! Repairs the log's files after a crash, before raft-engine reads them, and refuses damaged ones.
+//! Checks the Raft log's files before raft-engine reads them. It repairs the effects of a crash, and rejects
+//! corrupt files.
 //!
-//! Each record is synced before the next one is written, and each file before the next one is begun (`files`). A power
-//! loss can therefore only cut short the last record of the last file, which was not acknowledged: that is a *torn
-//! tail*, and it is removed. Any other record whose checksum does not match was once complete and may have been
-//! acknowledged: that is damage, and opening fails. raft-engine alone would drop everything after a damaged record of
-//! its last file, and would check entries only when they are read.
+//! Each record is synced before the next one is written, and each file before the next one is created (see
+//! `files`). A power loss can therefore truncate only the last record of the last file, which was never
+//! acknowledged. Such a *torn tail* is removed. Any other record with a bad checksum was once complete and
+//! may have been acknowledged, so it counts as damage and the log fails to open. On its own, raft-engine
+//! would drop everything after a damaged record in its last file, and would verify entries only when they are
+//! read.
 //!
 //! Damage to the last record looks like a torn tail and is reported as one. A member that shuts down cleanly therefore
 //! writes a last record that nothing depends on.
@@ -16,13 +18,13 @@ use super::disk::Disk;
 use super::files::{APPEND, LogFiles, REWRITE, file_number};
 use super::record::{FILE_HEADER, FileContent, Remainder, read};
 
-/// A tail that was removed.
+/// Describes data that the scan removed from the end of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Repair {
     pub path: PathBuf,
-    /// The length of the file now; `None` if the file was removed.
+    /// The new length of the file, or `None` if the file was removed.
     pub end: Option<u64>,
-    /// How many bytes were removed from its end.
+    /// The number of bytes that were removed.
     pub dropped: u64,
     /// Whether the removed bytes may have contained part of a record.
     pub torn: bool,
@@ -101,7 +103,7 @@ impl LogFile {
         Ok(LogFile { len: bytes.len() as u64, content: read(&bytes, number), path })
     }
 
-    /// Whether the file has no record, and nothing that may have been one.
+    /// Returns whether the file contains neither a record nor possible remains of one.
     fn is_empty(&self) -> bool {
         self.content.records == 0
             && !matches!(self.content.remainder, Remainder::Record(_) | Remainder::Partial)

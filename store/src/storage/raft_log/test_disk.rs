@@ -11,11 +11,11 @@ use parking_lot::Mutex;
 
 use super::disk::{Disk, OsDisk};
 
-/// A temporary directory, in memory if possible, where syncs are cheap.
+/// Creates a temporary directory, on tmpfs if possible, because syncs are cheap there.
 pub(crate) fn temp_dir() -> tempfile::TempDir {
     let memory = Path::new("/dev/shm");
     let parent = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-    tempfile::tempdir_in(parent).expect("a directory")
+    tempfile::tempdir_in(parent).expect("cannot create a temporary directory")
 }
 
 /// The size of a sector, which a disk writes atomically: a power loss leaves each sector old or new.
@@ -33,13 +33,14 @@ enum DiskOp {
     Sync { file: usize },
 }
 
-/// Real files with a record of all changes. Clones refer to the same disk.
+/// A `Disk` that uses real files and records every change. Clones refer to the same disk.
 #[derive(Clone, Default)]
 pub(crate) struct TestDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Default)]
 struct DiskState {
     ops: Vec<DiskOp>,
+    /// Maps each file name to the file's number, which acts as an inode number.
     names: BTreeMap<String, usize>,
     files: usize,
     free_bytes: Option<u64>,
@@ -52,24 +53,24 @@ pub(crate) struct TestFile {
 }
 
 impl TestDisk {
-    /// The number of calls so far.
+    /// Returns the number of calls recorded so far.
     pub(crate) fn calls(&self) -> usize {
         self.0.lock().ops.len()
     }
 
-    /// The length of a file, and how many of its bytes were never written.
+    /// Returns the length of a file, and the number of its bytes that were never written.
     pub(crate) fn unwritten(&self, name: &str) -> (usize, usize) {
         let state = self.0.lock();
         let mut written = Vec::new();
         for op in &state.ops {
             match op {
                 DiskOp::Write { file, offset, bytes } if state.names.get(name) == Some(file) => {
-                    let start = usize::try_from(*offset).expect("a test's file");
+                    let start = usize::try_from(*offset).expect("test files are small");
                     written.resize(written.len().max(start + bytes.len()), false);
                     written[start..start + bytes.len()].fill(true);
                 }
                 DiskOp::SetLen { file, len } if state.names.get(name) == Some(file) => {
-                    written.resize(usize::try_from(*len).expect("a test's file"), false);
+                    written.resize(usize::try_from(*len).expect("test files are small"), false);
                 }
                 _ => {}
             }
@@ -77,7 +78,7 @@ impl TestDisk {
         (written.len(), written.iter().filter(|&&written| !written).count())
     }
 
-    /// Whether a file was synced before anything was written to it.
+    /// Returns whether a file was synced before anything was written to it.
     pub(crate) fn was_synced_first(&self, name: &str) -> bool {
         let state = self.0.lock();
         let number = state.names.get(name).copied();
@@ -134,7 +135,7 @@ impl TestDisk {
             file.apply_unsynced(survives);
         }
         for (name, file) in names {
-            std::fs::write(dir.join(name), &files[file].bytes).expect("the layout is written");
+            std::fs::write(dir.join(name), &files[file].bytes).expect("cannot write the simulated file");
         }
     }
 
@@ -174,10 +175,10 @@ impl SimulatedFile {
                 DiskOp::SetLen { len, .. } => {
                     lengths_survive &= survives();
                     if lengths_survive {
-                        self.bytes.resize(usize::try_from(len).expect("a test's file"), 0);
+                        self.bytes.resize(usize::try_from(len).expect("test files are small"), 0);
                     }
                 }
-                _ => unreachable!("only content is kept here"),
+                _ => unreachable!("only writes and length changes are queued for a file"),
             }
         }
     }
@@ -186,9 +187,10 @@ impl SimulatedFile {
         let mut rest = bytes;
         let mut at = offset;
         while !rest.is_empty() {
-            let fits = usize::try_from(SECTOR - at % SECTOR).expect("small").min(rest.len());
+            let fits =
+                usize::try_from(SECTOR - at % SECTOR).expect("the sector size fits in usize").min(rest.len());
             if survives() {
-                let start = usize::try_from(at).expect("a test's file");
+                let start = usize::try_from(at).expect("test files are small");
                 if self.bytes.len() < start + fits {
                     self.bytes.resize(start + fits, 0);
                 }
@@ -206,18 +208,18 @@ fn apply_name(names: &mut BTreeMap<String, usize>, op: &DiskOp) {
             names.insert(name.clone(), *file);
         }
         DiskOp::Rename { from, to } => {
-            let file = names.remove(from).expect("it was there when it was renamed");
+            let file = names.remove(from).expect("a renamed file must exist");
             names.insert(to.clone(), file);
         }
         DiskOp::Unlink { name } => {
             names.remove(name);
         }
-        _ => unreachable!("only names are kept here"),
+        _ => unreachable!("only directory operations are passed to this function"),
     }
 }
 
 fn name(path: &Path) -> String {
-    path.file_name().expect("a file").to_string_lossy().into_owned()
+    path.file_name().expect("the path must have a file name").to_string_lossy().into_owned()
 }
 
 fn full() -> io::Error {
@@ -266,7 +268,7 @@ impl Disk for TestDisk {
             let mut state = self.0.lock();
             let fits = state.free_bytes.map_or(bytes.len() as u64, |room| room.min(bytes.len() as u64));
             state.free_bytes = state.free_bytes.map(|room| room - fits);
-            usize::try_from(fits).expect("no more than was asked")
+            usize::try_from(fits).expect("the count is at most the length of the buffer")
         };
         OsDisk.write_at(&file.file, &bytes[..fits], offset)?;
         self.record(DiskOp::Write { file: file.number, offset, bytes: bytes[..fits].to_vec() });

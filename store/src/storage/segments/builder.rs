@@ -52,7 +52,8 @@ impl ArchiveBuilder {
         self.archive.write(&ArchiveBatch { summary, added, removed: &[], leases })
     }
 
-    /// Completes the archive and makes it durable. `keyspace` was built from the records, and has the entries up to raft index `index`.
+    /// Completes the archive and makes it durable. `keyspace` must have been built from the added records,
+    /// and reflects the Raft entries up to `index`.
     ///
     /// # Errors
     /// [`Error`]; the snapshot has to be read again.

@@ -65,8 +65,8 @@ impl KeyspaceDirs {
         Ok(found)
     }
 
-    /// Opens the keyspace that belongs to an applied state at raft index `applied`; `None` if none was ever written. Changes
-    /// nothing.
+    /// Opens the keyspace that belongs to a checkpoint at Raft index `applied`, without changing any file.
+    /// Returns `None` if no keyspace was ever written.
     ///
     /// # Errors
     /// [`Error`] if a keyspace was written but is now missing or unusable.

@@ -10,8 +10,8 @@
 //! |---|---|
 //! | 1 record | [`stored::encode`] |
 //! | 2 removed | `main:u64 sub:u32`, repeated: records that were removed, in this segment or an older one |
-//! | 3 leases | the leases that were granted or renewed, or have ended; postcard |
-//! | 4 commit | [`KeyspaceSummary`]; postcard. Then `checkpoint:i64` of the leases, if they have one |
+//! | 3 leases | the v3 leases that were granted, renewed or removed, in postcard |
+//! | 4 commit | [`KeyspaceSummary`] in postcard, followed by the lease checkpoint (`i64`) if there is one |
 //!
 //! A commit makes the frames before it valid, atomically.
 
@@ -47,17 +47,17 @@ pub(super) struct ArchiveFrame<'a> {
 }
 
 impl ArchiveFrame<'_> {
-    /// The revisions of [`FrameKind::Removed`].
+    /// Decodes the revisions in a [`FrameKind::Removed`] frame. Each takes 12 bytes.
     pub(super) fn revisions(&self) -> impl Iterator<Item = Revision> {
         self.body.as_chunks::<12>().0.iter().filter_map(|one| stored::revision(one))
     }
 
-    /// The content of [`FrameKind::Leases`].
+    /// Decodes the body of a [`FrameKind::Leases`] frame.
     pub(super) fn leases(&self) -> Option<LeaseChanges> {
         postcard::from_bytes(self.body).ok()
     }
 
-    /// The content of [`FrameKind::Commit`].
+    /// Decodes the body of a [`FrameKind::Commit`] frame.
     pub(super) fn summary(&self) -> Option<KeyspaceSummary> {
         let (summary, rest) = postcard::take_from_bytes(self.body).ok()?;
         Some(KeyspaceSummary {
@@ -67,7 +67,7 @@ impl ArchiveFrame<'_> {
     }
 }
 
-/// A buffer of encoded frames that wait to be written.
+/// A buffer of encoded frames that are waiting to be written.
 #[derive(Default)]
 pub(super) struct FrameBuffer(pub(super) Vec<u8>);
 
@@ -77,7 +77,8 @@ impl FrameBuffer {
         self.0.extend_from_slice(&[0; CHECKSUM_END]);
         self.0.push(kind as u8);
         body(&mut self.0);
-        let length = u32::try_from(self.0.len() - start - HEADER_BYTES).expect("requests are much smaller");
+        let length =
+            u32::try_from(self.0.len() - start - HEADER_BYTES).expect("a frame is far smaller than 4 GiB");
         let sum = crc32fast::hash(&self.0[start + CHECKSUM_END..]);
         self.0[start..start + 4].copy_from_slice(&length.to_be_bytes());
         self.0[start + 4..start + CHECKSUM_END].copy_from_slice(&sum.to_be_bytes());
@@ -121,22 +122,22 @@ impl FrameBuffer {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("numbers can be written")
+    postcard::to_stdvec(value).expect("postcard can encode integers")
 }
 
 /// Reads the frames of a segment file, with configurable read-ahead.
 pub(super) struct FrameReader<'a, D: Disk> {
     disk: &'a D,
     file: &'a D::File,
-    /// Bytes of the file that may be read.
+    /// The length of the readable part of the file, in bytes.
     length: u64,
     /// The read-ahead size in bytes.
     ahead: usize,
     /// The read buffer. It never shrinks, so that it need not be zeroed again for each read.
     block: Vec<u8>,
-    /// Bytes of `block` that were read.
+    /// The number of valid bytes in `block`.
     filled: usize,
-    /// Where `block` begins in the file.
+    /// The file offset at which `block` begins.
     start: u64,
 }
 
@@ -168,7 +169,7 @@ impl<'a, D: Disk> FrameReader<'a, D> {
         }))
     }
 
-    /// Sets how many bytes are read at a time from here on.
+    /// Sets the read-ahead size for subsequent reads.
     pub(super) fn read_ahead(&mut self, bytes: usize) {
         self.ahead = bytes;
     }
@@ -198,7 +199,7 @@ impl<'a, D: Disk> FrameReader<'a, D> {
                 return Ok(None);
             }
         }
-        let from = usize::try_from(offset - self.start).expect("it is within the block");
+        let from = usize::try_from(offset - self.start).expect("the offset is within the buffer");
         Ok(Some(&self.block[from..from + count]))
     }
 }

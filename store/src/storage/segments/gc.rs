@@ -15,11 +15,11 @@ use crate::storage::checkpoint::space::LOG_RESERVE_BYTES;
 use crate::storage::raft_log::disk::Disk;
 
 impl<D: Disk> DiskArchive<D> {
-    /// Rewrites one run of segments that is at least half garbage or consists of many small segments. Returns
-    /// whether there was such a run. This blocks writers, but not readers.
+    /// Rewrites one range of consecutive segments that is at least half garbage or consists of many small
+    /// segments. Returns whether there was such a range. This blocks writers, but not readers.
     ///
     /// # Errors
-    /// [`Error`]; nothing is changed then.
+    /// [`Error`]; no records are lost.
     pub fn collect_garbage(&self) -> Result<bool, Error> {
         let mut writer = self.writer.lock();
         let sizes: Vec<(u64, u64)> =
@@ -28,7 +28,8 @@ impl<D: Disk> DiskArchive<D> {
         let available =
             (self.free_bytes)(&self.dir).map_or(u64::MAX, |free| free.saturating_sub(LOG_RESERVE_BYTES));
         let Some(run) = select_for_merge(&sizes, self.segment_bytes, available) else { return Ok(false) };
-        // The rewrite drops the run's lease frames, so the copy in the last segment must be durable first.
+        // The rewrite drops the lease frames of these segments, so the copy in the last segment must be
+        // durable first.
         self.sync_last(&mut writer)?;
         self.rewrite(&mut writer, run).map(|()| true)
     }
@@ -55,7 +56,7 @@ impl<D: Disk> DiskArchive<D> {
         }
     }
 
-    /// Copies the live records of the segments in `run` into one file. On success, that file is durable and
+    /// Copies the live records of the segments in `range` into one file. On success, that file is durable and
     /// has replaced them.
     pub(super) fn rewrite(&self, writer: &mut WriterState, run: Range<usize>) -> Result<(), Error> {
         let mut segments = Segments::<D>::clone(&self.published.read());
@@ -95,7 +96,7 @@ impl<D: Disk> DiskArchive<D> {
         Ok(())
     }
 
-    /// Copies the live records of `run` to a new segment, along with the removal entries for records that
+    /// Copies the live records of `range` to a new segment, along with the removal entries for records that
     /// older segments still contain.
     fn copy(
         &self,

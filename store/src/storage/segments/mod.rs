@@ -6,8 +6,8 @@
 //! member/keyspace/0-0/5-5.keys     the last segment, which receives the appends
 //! ```
 //!
-//! Revisions only grow, so appending keeps the records sorted. Memory holds only the location of each record, 16 bytes each. [`frame`]
-//! has the format.
+//! Revisions only increase, so appending keeps the records sorted. Only the location of each record (16
+//! bytes) is kept in memory. [`frame`] describes the file format.
 //!
 //! The Raft log is the source of truth. A batch is written atomically every few seconds or megabytes. It is
 //! durable only after [`DiskArchive::sync`], which runs before the log is compacted. At startup, a member
@@ -75,7 +75,7 @@ pub enum Error {
         #[source]
         source: io::Error,
     },
-    /// The disk has too little space for the write and the reserve for the raft log. Nothing was changed.
+    /// The disk has too little space for the write plus the Raft log's reserve. Nothing was changed.
     #[error("v3 keyspace in {dir}: no space: {free} bytes are free, {needed} are needed")]
     NoSpace {
         dir: String,
@@ -89,7 +89,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Returns whether the error only means that the disk is full.
+    /// Returns whether the error was caused by a full disk.
     pub fn is_full(&self) -> bool {
         match self {
             Error::NoSpace { .. } => true,
@@ -152,7 +152,7 @@ pub struct DiskArchive<D: Disk = OsDisk> {
     is_temporary: AtomicBool,
 }
 
-/// Whether the last segment is durable; all others are.
+/// The sync state of the last segment. All earlier segments are always durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Durability {
     #[default]
@@ -171,7 +171,7 @@ struct WriterState {
     state: Durability,
     /// Whether a file has been created since the last sync.
     needs_dir_sync: bool,
-    /// The last segment may end with the remains of a failed write.
+    /// Whether the last segment may end with the remains of a failed write.
     has_tail: bool,
     /// Files to remove once everything is durable.
     leftovers: Vec<PathBuf>,
@@ -201,7 +201,7 @@ impl<D: Disk> DiskArchive<D> {
         &self.dir
     }
 
-    /// The summary of the last batch written; `None` before the first.
+    /// Returns the summary of the last batch, or `None` if no batch has been written.
     pub fn summary(&self) -> Option<KeyspaceSummary> {
         self.published.read().last().map(|last| last.summary)
     }
@@ -249,7 +249,8 @@ impl<D: Disk> DiskArchive<D> {
         })?;
         last.extend(written, length, *batch.summary);
         for at in removed {
-            let holder = segment_containing(&segments, at).expect("it was found");
+            let holder = segment_containing(&segments, at)
+                .expect("`removed` lists only revisions that are in a segment");
             segments[holder].remove(at);
         }
         apply_lease_changes(&mut writer.leases, batch.leases);
@@ -260,7 +261,7 @@ impl<D: Disk> DiskArchive<D> {
     /// Makes all written batches durable.
     ///
     /// # Errors
-    /// [`Error`]; the next call rewrites what may be lost.
+    /// [`Error`]; the next call rewrites the last segment, whose unsynced data may have been lost.
     pub fn sync(&self) -> Result<(), Error> {
         self.sync_last(&mut self.writer.lock())
     }
@@ -310,6 +311,7 @@ impl<D: Disk> DiskArchive<D> {
 
     fn check_space(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
+        // The estimate allows 96 bytes of overhead per record. A removed revision is encoded in 12 bytes.
         let record = |record: &Arc<KeyRecord>| (record.kv.key.len() + record.kv.value.len() + 96) as u64;
         let bytes = batch.added.values().map(record).sum::<u64>() + 12 * batch.removed.len() as u64;
         // Small batches get more leeway, because deletes and compactions free space.
@@ -378,7 +380,7 @@ struct SegmentWriter<'a, D: Disk> {
     file: &'a D::File,
     path: &'a Path,
     frames: FrameBuffer,
-    /// Where `frames` begins in the file.
+    /// The file offset at which `frames` will be written.
     offset: u64,
     written: SegmentContent,
 }
@@ -401,7 +403,7 @@ impl<'a, D: Disk> SegmentWriter<'a, D> {
 
     fn record(&mut self, at: Revision, push: impl FnOnce(&mut FrameBuffer)) -> Result<(), Error> {
         let before = self.position();
-        // Batches are limited to far less than 4 GiB, so the offset fits: see `replica::apply`.
+        // `consensus::replica::apply` limits batches to far less than 4 GiB, so the offset fits in a `u32`.
         let offset =
             u32::try_from(before).map_err(|_| file_error(self.path)(io::ErrorKind::FileTooLarge.into()))?;
         push(&mut self.frames);

@@ -41,7 +41,7 @@ pub struct ArchiveTail {
     pub path: PathBuf,
     /// The offset at which the last complete batch ends.
     pub offset: u64,
-    /// How many bytes follow.
+    /// The number of bytes after `offset`.
     pub bytes: u64,
 }
 
@@ -55,7 +55,7 @@ struct ScannedSegment<F> {
 }
 
 impl<D: Disk> DiskArchive<D> {
-    /// Opens the keyspace in `dir`; `None` if no batch was ever finished there.
+    /// Opens the keyspace in `dir`. Returns `None` if no batch was ever committed there.
     ///
     /// # Errors
     /// [`Error`] if a file is damaged or missing.
@@ -126,7 +126,7 @@ impl<D: Disk> DiskArchive<D> {
         Ok(Some(OpenedArchive { archive, keyspace, summary, tail }))
     }
 
-    /// Reads a segment up to its last commit; `None` if it has none.
+    /// Reads a segment up to its last commit. Returns `None` if it has no commit.
     fn scan_segment(
         &self,
         numbers: (u64, u64),
@@ -197,7 +197,7 @@ fn list(dir: &Path) -> Result<(Vec<NumberedFile>, Vec<PathBuf>), Error> {
             None => {}
         }
     }
-    // Of segments with the same first number, the one that covers most comes first.
+    // Among segments with the same first number, sort the one with the widest range first.
     files.sort_by_key(|((first, last), _)| (*first, std::cmp::Reverse(*last)));
     let mut kept: Vec<NumberedFile> = Vec::new();
     for (numbers, path) in files {

@@ -15,7 +15,7 @@ use crate::testing::random::SeededRng;
 struct ArchiveRun {
     /// The content of each batch, by its raft index.
     written: BTreeMap<u64, KeyspaceContent>,
-    /// The number of disk calls after each sync, with the raft index of the last batch then.
+    /// One item per sync: the number of disk calls made so far, and the Raft index of the last synced batch.
     durable: Vec<(usize, u64)>,
 }
 
@@ -50,11 +50,14 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     disk.simulate_power_loss(calls, dir.path(), survives);
     let durable = run.durable.iter().rev().find(|(after, _)| *after <= calls).map(|(_, index)| *index);
     let Some(left) = recovered_content(dir.path()) else {
-        assert_eq!(durable, None, "after {calls} calls: nothing is left");
+        assert_eq!(durable, None, "after {calls} calls: synced data was lost");
         return;
     };
     let index = left.2.index;
-    assert!(durable.is_none_or(|durable| index >= durable), "after {calls} calls: {index}, not {durable:?}");
+    assert!(
+        durable.is_none_or(|durable| index >= durable),
+        "after {calls} calls: recovered index {index} is older than the synced index {durable:?}"
+    );
     assert!(
         run.written[&index] == left,
         "after {calls} calls: the state differs from the one written at {index}"
@@ -68,7 +71,7 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     fixture.archive.collect_garbage().unwrap();
     assert!(
         recovered_content(dir.path()).unwrap() == fixture.content(),
-        "after {calls} calls: writing after the recovery"
+        "after {calls} calls: a write after the recovery must survive a restart"
     );
 }
 

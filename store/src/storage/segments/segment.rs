@@ -9,7 +9,7 @@ use super::locations::{Locations, RecordLocation};
 use crate::keyspace::v3::records::Revision;
 use crate::keyspace::v3::stored::KeyspaceSummary;
 
-/// A file of records, in the order of their revisions. `F` is the open file.
+/// A file of records, sorted by revision. `F` is the type of the file handle.
 pub(super) struct Segment<F> {
     /// The first and last number of the segments that were merged into this one. They are equal for an
     /// unmerged segment.
@@ -25,7 +25,7 @@ pub(super) struct Segment<F> {
     removed: Arc<Vec<u64>>,
     /// The total size of the records that are not removed.
     pub(super) live_bytes: u64,
-    /// The offsets of the lists of removed records.
+    /// The file offsets of the frames that list removed records.
     pub(super) removals: Arc<Vec<u64>>,
 }
 
@@ -113,7 +113,7 @@ impl<F> Segment<F> {
         end.saturating_sub(self.entries[number].offset.into())
     }
 
-    /// The offset and approximate length of a record that is not removed.
+    /// Returns the offset and approximate length of a live record.
     pub(super) fn locate(&self, at: Revision) -> Option<(u64, u64)> {
         let number = self.find(at).filter(|number| !self.is_removed(*number))?;
         Some((self.entries[number].offset.into(), self.extent(number)))
@@ -139,7 +139,7 @@ pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Op
     segments[number].find(at).map(|_| number)
 }
 
-/// Selects consecutive segments to merge into one of at most `max_bytes`. A run qualifies if the merge frees
+/// Selects consecutive segments to merge into one of at most `max_bytes`. A range qualifies if the merge frees
 /// at least as much as it writes, or if it has many small segments. The last segment is never selected,
 /// because it still receives appends.
 ///
@@ -178,8 +178,9 @@ mod tests {
 
     #[test]
     fn half_garbage_or_many_small_segments_are_selected() {
+        // Each pair is a segment's total size and its live bytes.
         assert_eq!(select_for_merge(&[], 64), None);
-        assert_eq!(select_for_merge(&[(64, 0)], 64), None, "the last is still written to");
+        assert_eq!(select_for_merge(&[(64, 0)], 64), None, "the last segment must never be selected");
         assert_eq!(select_for_merge(&[(64, 40), (64, 60), (64, 64)], 64), None);
         assert_eq!(select_for_merge(&[(64, 60), (64, 32), (64, 64)], 64), Some(1..2));
         assert_eq!(select_for_merge(&[(64, 20), (64, 30), (64, 30), (64, 64)], 64), Some(0..2));
@@ -188,7 +189,7 @@ mod tests {
         assert_eq!(
             select_for_merge(&[(1, 0), (64, 60), (64, 64)], 64),
             None,
-            "the merge would free too little"
+            "a merge that frees too little must not be selected"
         );
         let full = [(64, 30), (64, 0), (64, 64)];
         assert_eq!(

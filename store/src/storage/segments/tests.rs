@@ -143,7 +143,7 @@ fn written_records_survive_garbage_collection_and_reopening() {
             fixture.write().unwrap();
             assert!(fixture.content() == before, "round {round}");
             cleaned += u32::from(fixture.archive.collect_garbage().unwrap());
-            assert!(fixture.content() == before, "round {round}, cleaned {cleaned}");
+            assert!(fixture.content() == before, "round {round}, after {cleaned} garbage collections");
         }
         if round == 1500 {
             kept = Some((fixture.keyspace.freeze(0), content(&fixture.keyspace, 0)));
@@ -313,6 +313,7 @@ fn lease_checkpoint_survives_a_restart_and_older_releases_ignore_it() {
 #[test]
 fn nearby_records_are_fetched_with_one_read() {
     let bytes = |places: &[(u64, u64)]| coalesced_read_bytes(places[0].0, places.iter().copied());
+    // Each pair is a record's offset and its extent.
     assert_eq!(bytes(&[(8, 100), (108, 100), (1000, 8), (9000, 100)]), 1000);
     assert_eq!(bytes(&[(8, 200 << 10), (8 + (200 << 10), 200 << 10)]), 200 << 10);
     assert_eq!(bytes(&[(8, 1 << 20)]), READ_AHEAD_BYTES);

@@ -12,12 +12,12 @@ pub(super) const MAX_DELAY: Duration = Duration::from_secs(60);
 pub(super) struct Backoff(Option<(Instant, Duration)>);
 
 impl Backoff {
-    /// Whether an attempt is due.
+    /// Returns whether the next attempt is due.
     pub(super) fn has_elapsed(&self, now: Instant) -> bool {
         self.0.is_none_or(|(until, _)| now >= until)
     }
 
-    /// Whether the last attempt has failed.
+    /// Returns whether the last attempt failed.
     pub(super) fn has_failed(&self) -> bool {
         self.0.is_some()
     }
@@ -37,6 +37,7 @@ impl Backoff {
     /// Makes the next attempt due at once, and resets the back-off.
     pub(super) fn retry_now(&mut self, now: Instant) {
         if self.0.is_some() {
+            // The next failure doubles this delay to `MIN_DELAY`.
             self.0 = Some((now, MIN_DELAY / 2));
         }
     }

@@ -22,7 +22,7 @@ const PRUNE_BATCH_KEYS: usize = 1000;
 pub struct KeyspaceWriter {
     dirs: KeyspaceDirs,
     archive: Arc<DiskArchive>,
-    /// Leases that have changed and are not written yet.
+    /// The v3 leases whose changes have not been written yet.
     leases: LeaseChanges,
     /// The Raft index up to which the keyspace is durable and no longer needs the log.
     durable: u64,
@@ -65,7 +65,8 @@ impl KeyspaceWriter {
         let changes = loop {
             let mut machine = shared.machine.write();
             let begun = now();
-            // Prunes to the end: a batch that records a compaction must list all that it has removed.
+            // Prune until nothing is left, because a batch that records a compaction must list every record
+            // that the compaction removed.
             if let Some(removed) = machine.keyspace.prune(PRUNE_BATCH_KEYS) {
                 if let Some(compaction) = &mut compaction {
                     compaction.step(begun, removed);

@@ -169,7 +169,7 @@ fn entry(machine: &Machine, command: Command) -> Entry {
     Entry { index: machine.applied.index + 1, term: machine.applied.term, data, ..Entry::default() }
 }
 
-/// A machine that is never stopped, and applies the same entries.
+/// Returns the reference state machine, which applies the same entries as the member but is never restarted.
 fn model(dir: &Path) -> Machine {
     let member = TestMember::start(dir).unwrap();
     Machine::from_snapshot(&member.state()).unwrap()
@@ -230,7 +230,10 @@ fn member_killed_at_any_point_recovers_its_full_state() {
         let dirs = std::fs::read_dir(dir.path().join("member/keyspace")).map_or(0, Iterator::count);
         assert!(dirs <= 1, "round {round}: {dirs} keyspaces are left");
     }
-    assert!(behind > 3 && ahead > 3 && installed > 2, "{behind} {ahead} {installed}");
+    assert!(
+        behind > 3 && ahead > 3 && installed > 2,
+        "too few cases: keyspace behind {behind}, keyspace ahead {ahead}, snapshots installed {installed}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -275,7 +278,11 @@ fn a_member_without_v3_keys_writes_nothing_for_them() {
     let reports: Vec<Input> = member.raft_inputs.try_iter().collect();
     assert!(matches!(reports[..], [Input::Durable(index)] if index == model.applied.index));
     assert!(!dir.path().join("member/keyspace").exists());
-    assert_eq!(member.state()[0], 3, "the first release reads its snapshots");
+    assert_eq!(
+        member.state()[0],
+        3,
+        "the snapshot must use format version 3, which builds without a v3 keyspace can read"
+    );
 }
 
 /// An old copy of the keyspace must be rejected if the log no longer has the entries that it is missing.

@@ -14,7 +14,7 @@
 //! This thread also writes the v3 keyspace, which has its own files ([`keyspace`]). The log keeps an entry
 //! until both are durable.
 //!
-//! When disk space is low (see [`space`](crate::shared::disk_space)), or a rewrite will soon not fit, this
+//! When disk space is low (see [`disk_space`](crate::shared::disk_space)), or a rewrite will soon not fit, this
 //! thread syncs every change immediately and asks the raft thread to compact the log as far as possible.
 
 mod backoff;
@@ -97,7 +97,7 @@ pub struct CheckpointWriter<S> {
     reported: u64,
     /// Whether a requested sync has not succeeded yet and must be retried.
     sync_pending: bool,
-    /// The paths changed since `written` that were taken from the tree but not written.
+    /// The paths changed since `written_tree_index` that were taken from the tree but not written.
     unwritten: UnwrittenPaths,
     /// The back-off after a failed write of changes.
     delta_backoff: Backoff,
@@ -107,7 +107,7 @@ pub struct CheckpointWriter<S> {
     disk_pressure: DiskPressure,
     /// Whether the last rewrite failed for a reason other than a full disk. Deltas are still written.
     rewrite_fault: bool,
-    /// The v3 keyspace on disk; `None` leaves it in memory.
+    /// The writer for the v3 keyspace. If it is `None`, the keyspace stays in memory.
     keyspace: Option<KeyspaceWriter>,
 }
 
@@ -174,7 +174,8 @@ impl<S: StateStore> CheckpointWriter<S> {
     /// Runs until the apply thread has ended, and then writes the remaining changes.
     ///
     /// # Errors
-    /// [`CheckpointError`] if a snapshot from the leader cannot be written, other than for lack of space; the member must stop.
+    /// [`CheckpointError`] if a snapshot from the leader cannot be written for any reason other than a full
+    /// disk. The member must then stop.
     pub fn run(mut self) -> Result<(), CheckpointError> {
         let _release = ReleaseLog(Arc::clone(&self.shared.log));
         loop {
@@ -322,7 +323,8 @@ impl<S: StateStore> CheckpointWriter<S> {
         self.disk_pressure != DiskPressure::Normal
     }
 
-    /// Writes the changes and makes them durable. If one part cannot be written, the rest is still made durable.
+    /// Writes and syncs the changes of the checkpoint and the v3 keyspace. If one of them fails, the other is
+    /// still synced.
     fn sync(&mut self) {
         let begun = now();
         let _written = self.shared.metrics.disk.state_writes.clone().start_timer();
@@ -353,7 +355,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         }
     }
 
-    /// The raft index up to which everything is durable.
+    /// Returns the Raft index up to which both the checkpoint and the v3 keyspace are durable.
     fn durable(&self) -> u64 {
         self.keyspace.as_ref().map_or(self.durable, |keyspace| keyspace.durable().min(self.durable))
     }
@@ -365,7 +367,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         self.write_delta(false);
     }
 
-    /// Whether so much of the v3 keyspace could not be written that applying must wait.
+    /// Returns whether so much v3 data is unwritten that the apply thread must wait.
     fn is_backlog_full(&self) -> bool {
         self.shared.machine.read().keyspace.records().unwritten_bytes() > MAX_UNWRITTEN_BYTES
     }
@@ -398,8 +400,8 @@ impl<S: StateStore> CheckpointWriter<S> {
         self.state.accepts_deltas() && !self.unwritten.has_overflowed()
     }
 
-    /// Appends a delta, and returns whether the checkpoint has caught up with the state. Progress from
-    /// entries without effect, such as a new leader's empty entry, is written only if `always` is set.
+    /// Appends a delta, and returns whether the checkpoint has caught up with the state. If the v2 tree is
+    /// unchanged, for example after a new leader's empty entry, a delta is written only if `force` is set.
     fn write_delta(&mut self, always: bool) -> bool {
         let is_due = self.accepts_deltas() && self.delta_backoff.has_elapsed(now());
         let delta = {

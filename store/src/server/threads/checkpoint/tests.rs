@@ -34,7 +34,7 @@ fn machine(keys: u64) -> Machine {
     machine
 }
 
-/// Remembers the state that each step would leave after a crash.
+/// An in-memory store that records, after each write, a snapshot of the state that a crash could leave.
 struct RecordingStore(MemState, Arc<parking_lot::Mutex<Vec<Vec<u8>>>>);
 
 impl RecordingStore {
@@ -83,7 +83,7 @@ struct Faults {
     rewrite_is_due: AtomicBool,
 }
 
-/// An in-memory store with injectable faults. The flag is set from a failed sync until the next rewrite.
+/// An in-memory store with injectable faults. A failed sync sets the `bool`, and the next rewrite clears it.
 struct FaultyStore(MemState, Arc<Faults>, bool);
 
 fn fail_if(fault: &AtomicBool, kind: ErrorKind) -> Result<(), StateError> {
@@ -216,7 +216,11 @@ fn full_disk_loses_nothing_and_writing_resumes_with_free_space() {
     fixture.set_fault(|faults| &faults.no_space_for_delta, true);
     fixture.set("/1/lost");
     fixture.writer.sync();
-    assert_eq!(fixture.reports(), [("durable", before)], "the data that was already written is still synced");
+    assert_eq!(
+        fixture.reports(),
+        [("durable", before)],
+        "the data that was already written must still be synced"
+    );
     assert!(fixture.has_fault());
     let begun = now();
     for n in 0..10 {
@@ -226,18 +230,18 @@ fn full_disk_loses_nothing_and_writing_resumes_with_free_space() {
     assert_eq!(
         fixture.shared.machine.read().tree.dirty_len(),
         0,
-        "the dirty paths were moved out of the tree"
+        "the dirty paths must be moved out of the tree"
     );
     assert!(fixture.reports().is_empty() && !fixture.writer.delta_backoff.has_elapsed(begun + MIN_DELAY / 2));
     // Start a back-off so long that only `tick` ends it.
     fixture.writer.delta_backoff.record_failure(now() + LONG);
     fixture.set_fault(|faults| &faults.no_space_for_delta, false);
     fixture.writer.run_maintenance();
-    assert!(fixture.has_fault(), "the back-off has not elapsed");
+    assert!(fixture.has_fault(), "the fault must remain until the back-off has elapsed");
     fixture.tick();
     assert!(fixture.is_caught_up() && !fixture.has_fault());
     let index = fixture.shared.applied.load(Ordering::SeqCst);
-    assert_eq!(fixture.reports(), [("durable", index)], "the sync is retried without a new request");
+    assert_eq!(fixture.reports(), [("durable", index)], "the sync must be retried without a new request");
     fixture.tick();
     assert!(fixture.reports().is_empty());
 }
@@ -287,7 +291,7 @@ fn rewrite_that_does_not_fit_does_not_block_deltas() {
     fixture.writer.disk_pressure = DiskPressure::Normal;
     fixture.writer.rewrite();
     fixture.writer.report_durable();
-    assert_eq!(fixture.reports(), [("durable", index)], "a rewrite counts as a sync");
+    assert_eq!(fixture.reports(), [("durable", index)], "a rewrite must count as a sync");
 }
 
 /// While disk space is low, each change is synced and reported once, with a request to shrink the log.
@@ -308,7 +312,7 @@ fn low_disk_space_shrinks_the_log() {
     fixture.shared.disk.set_snapshot_alarm(None);
     let index = fixture.set("/1/c");
     fixture.writer.run_maintenance();
-    assert!(fixture.reports().is_empty(), "no sync is pending");
+    assert!(fixture.reports().is_empty(), "nothing must be reported while no sync is pending");
     fixture.writer.sync();
     assert_eq!(fixture.reports(), [("durable", index)]);
 }
@@ -353,7 +357,7 @@ fn snapshot_install_waits_for_disk_space() {
         shared.disk.is_low().then_some(())
     });
     replaced.recv().unwrap();
-    assert_eq!(shared.machine.read().snapshot(), state, "clients are served from it");
+    assert_eq!(shared.machine.read().snapshot(), state, "the new state must be served before it is on disk");
     faults.no_space_for_rewrite.store(false, Ordering::SeqCst);
     assert!(log.join().unwrap() && !shared.disk.is_low());
     // Stopping the member aborts a waiting install and unblocks the log writer.
@@ -393,7 +397,10 @@ fn crash_during_snapshot_install_leaves_the_old_or_the_new_state() {
     jobs.send(Job::Sync).unwrap();
     replaced.recv().unwrap();
     assert_eq!(shared.machine.read().snapshot(), new_state);
-    assert!(seen.lock().iter().all(|state| *state == old_state), "the log is not marked yet");
+    assert!(
+        seen.lock().iter().all(|state| *state == old_state),
+        "the checkpoint must not change before the install marker is written"
+    );
     let log = spawn_log_install(&shared, new_index);
     drop(jobs);
     thread.join().unwrap().unwrap();
@@ -409,5 +416,6 @@ fn crash_during_snapshot_install_leaves_the_old_or_the_new_state() {
             _ => panic!("unexpected input from the checkpoint thread"),
         })
         .collect();
+    // The applied indexes of the old and the new state: 1 for the bootstrap, plus one per key.
     assert_eq!(durable, [11, 501]);
 }

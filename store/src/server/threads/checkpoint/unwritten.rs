@@ -49,7 +49,7 @@ impl UnwrittenPaths {
         std::mem::take(&mut self.paths)
     }
 
-    /// Forgets all paths, because they are written.
+    /// Clears the paths and the overflow flag, after a full checkpoint has been written.
     pub(super) fn clear(&mut self) {
         *self = UnwrittenPaths::default();
     }
