@@ -1,12 +1,12 @@
 //! The overlay network daemon `overlayd`, which is compatible with flannel. This crate is internal to Weft:
 //! anything in it may change in any release. [`exports`] has the parts that other crates use.
 //!
-//! Each folder covers one subject, and imports only from lower levels. See the diagram in
+//! Each directory is a module with one responsibility, and imports only from lower levels. See the diagram in
 //! `docs/architecture.md`.
 //!
-//! | level | folder | subject |
+//! | level | module | responsibility |
 //! |---|---|---|
-//! | 6 | `daemon` | start-up, the main loop, and the wiring between the subjects |
+//! | 6 | `daemon` | start-up, the main loop, and the wiring between the modules |
 //! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
 //! | 4 | `isolation` | network isolation: which containers may connect to which |
 //! | 3 | `leases` | which subnet this host has, and which hosts are its peers |

@@ -72,7 +72,7 @@ fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
     } else {
         runtime.block_on(daemon::run(config))
     };
-    // Tasks that still run have no work to finish.
+    // Do not wait for the remaining tasks, because none of them has work to finish.
     runtime.shutdown_background();
     Ok(outcome?)
 }

@@ -54,7 +54,7 @@ pub enum DeviceError {
     Engine(std::io::Error),
     #[error("this host has lost its address {0}: no packets can be sent until it is back")]
     NoLocalAddress(IpAddr),
-    #[error("the WireGuard key of this host: {}: {error}", path.display())]
+    #[error("cannot use this host's WireGuard key file {}: {error}", path.display())]
     KeyFile { path: PathBuf, error: std::io::Error },
     #[error("cannot configure the keys and peers of the WireGuard device: {0}")]
     WireGuard(std::io::Error),
@@ -64,12 +64,12 @@ pub enum DeviceError {
     )]
     WireGuardPort(u16),
     #[error(
-        "the kernel has no WireGuard, which the network config asks for: install the package wireguard-go, or a kernel that has it (Linux \
-         5.6 and later)"
+        "the kernel has no WireGuard support, which the network config requires: install the wireguard-go package, or upgrade to Linux 5.6 or later"
     )]
     NoWireGuard,
     #[error("the kernel has no WireGuard, and wireguard-go cannot start: {0}")]
     WireGuardGo(String),
+    /// The backend does not support the configured address families. The field is the error message.
     #[error("{0}")]
     Family(&'static str),
     #[error(
@@ -326,7 +326,10 @@ impl Device {
             }
             Change::SetMtu(mtu) if !is_new => info!(device, %mtu, "setting MTU"),
             Change::SetQueueLength(length) => {
-                info!(device, "setting txqueuelen {length}: with 0 the device drops what the host sends");
+                info!(
+                    device,
+                    "setting txqueuelen {length}: with a length of 0, the device drops all outgoing packets"
+                );
             }
             Change::RemoveAddress(ip, len) => info!(device, "removing address {ip}/{len}"),
             other => debug!(device, "programming: {other}"),
@@ -338,9 +341,9 @@ fn vxlan_peers(peers: &BTreeMap<Subnet, Peer>) -> BTreeMap<Subnet, VxlanPeer> {
     peers.iter().filter_map(|(subnet, peer)| Some((*subnet, VxlanPeer::from_peer(peer)?))).collect()
 }
 
-/// Returns the MTU for containers: the underlay MTU minus the tunnel's overhead. The `configured` underlay
-/// MTU is capped at the external interface's MTU, because the kernel rejects a VXLAN device with a larger
-/// one.
+/// Returns the MTU for containers: the underlay MTU minus the `bytes` of overhead that the named `tunnel`
+/// adds. The `configured` underlay MTU is capped at the external interface's MTU, because the kernel rejects
+/// a VXLAN device with a larger one.
 pub(super) fn inner_mtu(
     configured: Option<Mtu>,
     external: &External,

@@ -11,12 +11,12 @@ use super::{Backend, DataPath, DeviceError, HostSetup, vxlan};
 use crate::host::kernel::state::KindSpec;
 
 const DEVICE: &str = "flannel.ipip";
-/// The outer IPv4 header.
+/// The size of the outer IPv4 header.
 const OVERHEAD_BYTES: u16 = 20;
 
 #[derive(Debug)]
 pub(super) struct IpIp {
-    /// `DirectRouting`: no tunnel to hosts in the same LAN.
+    /// Whether packets to hosts in the same LAN bypass the tunnel (flannel's `DirectRouting`).
     pub(super) direct_routing: bool,
 }
 

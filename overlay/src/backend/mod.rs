@@ -122,8 +122,10 @@ pub struct BackendContext {
 /// The input of [`Backend::open`].
 pub(crate) struct HostSetup {
     pub context: BackendContext,
+    /// The data path options from this host's flags, as opposed to the shared network config.
     pub local: HostOptions,
-    /// Random bytes for the MAC of a new device.
+    /// The bytes from which a new device's MAC address is derived: the previous address if it is known,
+    /// otherwise random.
     pub random: [u8; 6],
     /// The user-space data path of the previous run, if it was resumed.
     pub resumed: Option<UserspaceVxlan>,
@@ -167,15 +169,17 @@ pub trait DataPath: Send {
     /// Gives the device our subnet's base address and brings it up. Called once, after the lease is acquired.
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>>;
 
-    /// Makes exactly these peers reachable and repairs any differences. Returns the number of changes. If the only change
-    /// since the last call is that some peers are `new`, the others need not be checked.
+    /// Makes exactly `peers` reachable, and repairs any drift. Returns the number of changes applied.
+    ///
+    /// If peers have only been added since the last call, `new` lists them, and the others need not be
+    /// checked.
     fn sync_new<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>>;
 
-    /// Like [`Self::sync_new`], but always checks all peers.
+    /// Like [`Self::sync_incremental`], but always checks all peers.
     fn sync<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,

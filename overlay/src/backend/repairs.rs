@@ -45,7 +45,7 @@ fn lines(device: &str, changes: &[&Change]) -> Vec<String> {
                 debug!(device, "{}", line(*change));
             }
             let one = line(*first);
-            vec![format!("{one}, and {} others like it (-log-level=debug names each)", others.len())]
+            vec![format!("{one}, and {} others like it (-log-level=debug lists them all)", others.len())]
         }
         few => few.iter().map(|change| line(*change)).collect(),
     }
@@ -67,7 +67,7 @@ mod tests {
         let all: Vec<&Change> = changes.iter().collect();
         assert_eq!(lines("flannel.1", &all[..20]).len(), 20);
         let example = format!("repairing flannel.1: {}", changes[0]);
-        let expected = format!("{example}, and 20 others like it (-log-level=debug names each)");
+        let expected = format!("{example}, and 20 others like it (-log-level=debug lists them all)");
         assert_eq!(lines("flannel.1", &all), [expected]);
     }
 }

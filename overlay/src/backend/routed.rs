@@ -100,7 +100,7 @@ impl Routed {
 /// returns true. Returns the names of the removed devices.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// When a netlink request fails.
 pub(crate) async fn remove_devices(
     netlink: &Netlink,
     vni: Vni,
@@ -205,7 +205,7 @@ impl DataPath for Routed {
         match &self.tunnel {
             Some(tunnel) => tunnel.reach(),
             None if self.mode == RouteMode::Unmanaged => {
-                FastPathSupport::Unsupported("the backend alloc carries no packets")
+                FastPathSupport::Unsupported("the alloc backend does not forward packets")
             }
             None => FastPathSupport::Device,
         }
@@ -290,8 +290,7 @@ impl DataPath for Routed {
             let Some(tunnel) = &mut self.tunnel else {
                 self.unreachable.set(others.iter().map(|(subnet, peer)| {
                     format!(
-                        "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the backend host-gw has no \
-                         tunnel. In the network config, set the Backend's Type to vxlan and DirectRouting to true, and restart overlayd on all hosts",
+                        "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the host-gw backend has no tunnel. In the network config, set Backend.Type to vxlan and Backend.DirectRouting to true, and restart overlayd on all hosts",
                         peer.public_ip, self.host.external.name
                     )
                 }));

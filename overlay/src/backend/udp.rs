@@ -33,7 +33,7 @@ use crate::host::kernel::state::KindSpec;
 use crate::host::kernel::sysctl;
 use crate::host::system::retry::retry_while_taken;
 
-/// IPv4 and UDP headers.
+/// The size of the outer IPv4 and UDP headers.
 const OVERHEAD_BYTES: u16 = 28;
 /// The TTL of ICMP "network unreachable" replies.
 const ICMP_REPLY_TTL: u8 = 8;
@@ -94,6 +94,7 @@ fn decide(packet: &mut [u8], table: &Table) -> Action {
         return Action::Drop;
     }
     let length = header.slice().len();
+    // Byte 8 of the IPv4 header is the TTL, and bytes 10 and 11 are the checksum.
     packet[8] -= 1;
     packet[10..12].fill(0);
     let sum = Sum::default().add(&packet[..length]).checksum();
@@ -107,6 +108,7 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
     if header.protocol() == IpNumber::ICMP || header.fragments_offset().value() > 0 {
         return None;
     }
+    // An ICMP error quotes the IP header and the first 8 bytes of the payload.
     let quoted = &packet[..packet.len().min(header.slice().len() + 8)];
     let why = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Network);
     let answer = PacketBuilder::ipv4(ipv4(own.base()).octets(), header.source(), ICMP_REPLY_TTL).icmpv4(why);
@@ -192,7 +194,7 @@ async fn send_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16
             Action::Drop => continue,
         };
         if let Err(error) = done {
-            debug!("a packet to another host is lost: {error}");
+            debug!("dropped a packet to another host: {error}");
         }
     }
 }
@@ -208,7 +210,7 @@ async fn receive_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table:
             table.peers.values().any(|host| host == from.ip())
         };
         if is_known && let Err(error) = device.get_ref().write(&buffer[..length]) {
-            debug!("a packet from {from} is lost: {error}");
+            debug!("dropped a packet from {from}: {error}");
         }
     }
 }
@@ -299,19 +301,22 @@ mod tests {
         assert_eq!(decide(&mut packet, &table()), Action::Send([10, 99, 0, 3].into()));
         assert_eq!(packet, PING);
         packet[8] = 1;
-        assert_eq!(decide(&mut packet, &table()), Action::Drop, "the TTL has expired");
-        assert_eq!(decide(&mut [0x60; 40], &table()), Action::Drop, "no IPv4");
+        assert_eq!(decide(&mut packet, &table()), Action::Drop, "a packet whose TTL expires must be dropped");
+        assert_eq!(decide(&mut [0x60; 40], &table()), Action::Drop, "an IPv6 packet must be dropped");
     }
 
     #[test]
     fn unknown_destination_gets_icmp_unreachable() {
         let mut packet = before();
+        // Change the destination to 172.17.11.0, which no peer has.
         packet[18] = 11;
-        assert_eq!(decide(&mut packet, &table()), Action::Drop, "no answer to ICMP");
+        assert_eq!(decide(&mut packet, &table()), Action::Drop, "an ICMP packet must not get an ICMP error");
+        // Change the protocol to TCP.
         packet[9] = 6;
-        let Action::Reply(answer) = decide(&mut packet, &table()) else { panic!("no answer") };
+        let Action::Reply(answer) = decide(&mut packet, &table()) else { panic!("expected an ICMP reply") };
         let header = Ipv4HeaderSlice::from_slice(&answer).unwrap();
         assert_eq!((header.source(), header.destination()), ([172, 17, 45, 0], [172, 17, 45, 0]));
+        // ICMP type 3, code 0 is "network unreachable".
         assert_eq!((header.ttl(), answer[20], answer[21]), (8, 3, 0));
         assert_eq!(answer[28..], packet[..28]);
     }

@@ -56,7 +56,7 @@ impl Endpoint {
         };
         if url.contains(['@', '?', '#']) || !url.parse().is_ok_and(is_http) {
             return Err(CloudError::Permanent(format!(
-                "the URL in {origin} cannot be used: write it as https://HOST or http://HOST:PORT, without a login"
+                "the URL in {origin} cannot be used: write it as https://HOST or http://HOST:PORT, without credentials"
             )));
         }
         Ok(Self { url: url.trim_end_matches('/').to_owned(), is_metadata })
@@ -89,7 +89,7 @@ impl Endpoint {
         match answer {
             Ok(Response { status: 429 | 503, .. }) => Err(self.throttled()),
             Ok(Response { status: status @ 500.., .. }) => {
-                Err(CloudError::Transient(format!("{url} answers {status}")))
+                Err(CloudError::Transient(format!("{url} returned HTTP {status}")))
             }
             Ok(answer) => Ok(answer),
             Err(error) => {

@@ -1,12 +1,13 @@
-//! Keeps this host's route in a cloud's route table, for the backends `aws-vpc` and `gce`. `docs/guides/clouds.md` describes them.
+//! Maintains this host's route in a cloud's route table, for the `aws-vpc` and `gce` backends. See
+//! `docs/guides/clouds.md`.
 //!
 //! The reconciler runs in rounds: it reads the routes, lets [`plan`] compute the changes, and applies them.
 //! No other task waits for it, so the host keeps working while the cloud's API is unreachable.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
 //! | [`plan`] | which routes to change, and when the next round is |
-//! | `aws`, `gce` | the two [`Cloud`]s |
+//! | `aws`, `gce` | the implementations of [`Cloud`] |
 //! | `http` | the HTTP client, and redaction of credentials in errors |
 
 mod aws;
@@ -59,6 +60,7 @@ enum CloudError {
 /// The route reconciler's inputs: this host, the overlay network and the leases.
 pub(crate) struct CloudHost {
     pub network: Subnet,
+    /// This host's subnet.
     pub own: Subnet,
     /// The part of the network from which subnets are leased.
     pub range: Range,
@@ -93,7 +95,7 @@ async fn reconcile_loop(mut cloud: impl Cloud, mut host: CloudHost) {
         let mut transient = Vec::new();
         let outcome = round(&mut cloud, &mut planner, &host).await;
         let has_read = outcome.is_ok();
-        for error in outcome.unwrap_or_else(|error| vec![with_context("the routes cannot be read", error)]) {
+        for error in outcome.unwrap_or_else(|error| vec![with_context("cannot read the VPC routes", error)]) {
             match error {
                 CloudError::Transient(text) => transient.push(text),
                 CloudError::Permanent(text) => problems.push(text),
@@ -107,7 +109,7 @@ async fn reconcile_loop(mut cloud: impl Cloud, mut host: CloudHost) {
         debug!(failures, "checked the cloud's routes: {transient:?}");
         let warnings = transient.iter().filter(|_| failures >= plan::FAILURES_BEFORE_REPORT);
         let warnings =
-            warnings.map(|text| format!("{text}; existing routes keep working, and overlayd tries again"));
+            warnings.map(|text| format!("{text}; existing routes keep working, and overlayd will retry"));
         reported.set(permanent.iter().cloned().chain(warnings));
         let hosts = host.leases.borrow().as_ref().map_or(0, Vec::len) + 1;
         tokio::time::sleep(plan::next_delay(host.resync, hosts, failures, rand::random())).await;
@@ -128,7 +130,7 @@ async fn round(
         view.problems.iter().chain(&plan.problems).cloned().map(CloudError::Permanent).collect();
     if plan.is_waiting {
         errors.push(CloudError::Transient(format!(
-            "the route to {} waits for the other hosts' leases",
+            "not replacing the VPC route to {} yet: waiting for the other hosts' leases",
             host.own
         )));
     }
@@ -138,7 +140,7 @@ async fn round(
                 let outcome = cloud.set(table, host.own, old).await;
                 match (&outcome, old) {
                     (Ok(()), Some(old)) => warn!(
-                        "the route to {} in {table} led to {}, and now leads here",
+                        "the route to {} in {table} pointed to {}, and now points to this host",
                         host.own, old.target
                     ),
                     (Ok(()), None) => info!("created the route to {} in {table}", host.own),
@@ -152,7 +154,7 @@ async fn round(
                 }
                 (
                     format!(
-                        "the route to {} cannot be set in {table}, so other hosts cannot reach this host's containers",
+                        "cannot set the VPC route to {} in {table}, so other hosts cannot reach this host's containers",
                         host.own
                     ),
                     outcome,
@@ -163,7 +165,7 @@ async fn round(
                 if outcome.is_ok() {
                     info!("deleted the route to {} in {}: its lease is gone", route.to, route.table);
                 }
-                (format!("routes of expired leases cannot be deleted in {}", route.table), outcome)
+                (format!("cannot delete the VPC routes of expired leases in {}", route.table), outcome)
             }
         };
         if let Err(error) = outcome {
@@ -180,8 +182,8 @@ async fn round(
 
 fn with_context(what: &str, error: CloudError) -> CloudError {
     match error {
-        CloudError::Transient(why) => CloudError::Transient(format!("in the cloud, {what}: {why}")),
-        CloudError::Permanent(why) => CloudError::Permanent(format!("in the cloud, {what}: {why}")),
+        CloudError::Transient(why) => CloudError::Transient(format!("{what}: {why}")),
+        CloudError::Permanent(why) => CloudError::Permanent(format!("{what}: {why}")),
     }
 }
 

@@ -1,9 +1,13 @@
 //! Decides which routes to change in an AWS or GCE route table, and when to run the next reconciliation
 //! round. This module performs no I/O.
 //!
-//! A route does not record who created it, and the table is shared with other clusters and operators. Another
-//! subnet's route is therefore deleted only if it has no lease, and either its instance is stopped or
-//! deleted, or this host once saw it with a lease and sees no sign of another cluster.
+//! A route does not record who created it, and the table is shared with other clusters and operators. A route
+//! to another subnet is therefore deleted only if that subnet has no lease, and one of these conditions
+//! holds:
+//!
+//! - The route's instance is stopped or deleted.
+//! - This host has seen a lease for the route before, and nothing suggests that another cluster uses the
+//!   table.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -170,8 +174,7 @@ impl Planner {
                 self.missing.insert(key, rounds);
             }
             Some(format!(
-                "in the cloud, {table} lacks routes to other hosts' subnets, such as {}. Read that host's log. If it uses another route \
-                 table of AWS, name all of them in Backend.RouteTableID",
+                "{table} is missing VPC routes to other hosts' subnets, such as {}. Check that host's log. If the hosts use different AWS route tables, list all of them in Backend.RouteTableID",
                 first?
             ))
         };
@@ -194,8 +197,7 @@ impl Planner {
         let is_repair = self.was_correct.contains(table);
         if let Some((foreign, true)) = foreign {
             plan.problems.push(format!(
-                "in the cloud, {table} has routes into {network} without a lease, such as {} to {}. If another cluster has made \
-                 them, give one of the two another Network; otherwise delete them",
+                "{table} has VPC routes into {network} without a lease, such as {} to {}. If another cluster created them, give one of the two clusters a different Network; otherwise delete them",
                 foreign.to, foreign.target
             ));
         }
@@ -214,8 +216,7 @@ impl Planner {
                             || self.replaced.contains(&(table.to_owned(), target.clone()))) =>
             {
                 plan.problems.push(format!(
-                    "in the cloud, the route to {own} in {table} leads to {target}, so other hosts cannot reach this host's containers. \
-                     It may be somebody else's, and overlayd leaves it alone: delete it, or choose another Network"
+                    "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this host's containers. It may belong to someone else, so overlayd leaves it alone: delete it, or choose a different Network"
                 ));
             }
             old => plan.changes.push(Change::Set { table, old, is_repair }),
@@ -291,7 +292,7 @@ mod tests {
         let mut second = planner();
         assert_eq!(round(&mut second, &routes, &[]), ["wait"]);
         assert_eq!(round(&mut second, &routes, &[]), ["problem", "problem"]);
-        // The lease was only late.
+        // Once the delayed lease arrives, the other route no longer looks like another cluster's.
         assert_eq!(round(&mut second, &routes, &[2]), ["replace a"]);
     }
 

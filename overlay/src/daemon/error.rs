@@ -23,7 +23,7 @@ pub enum DaemonError {
     /// The store's address lies in the overlay network, the backend routes that whole network, and the host has no more
     /// specific route to the store.
     #[error(
-        "the store's address {address} lies in the overlay network, and the backend {backend} would capture the traffic to it: add a host route (`ip route add {address} via ROUTER`, and make it persistent across reboots), or set Network in the network config to a range that no host uses"
+        "the store's address {address} lies in the overlay network, and the {backend} backend would capture the traffic to it: add a host route (`ip route add {address} via ROUTER`, and make it persistent across reboots), or set Network in the network config to a range that no host uses"
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
     /// A netlink request failed before the device existed.
@@ -42,13 +42,15 @@ pub enum DaemonError {
     SubnetFile { path: PathBuf, error: std::io::Error },
     #[error("flag -status-socket: {0}")]
     Status(#[from] StatusError),
-    #[error("signals cannot be received: {0}")]
+    #[error("cannot install the signal handlers: {0}")]
     Signal(std::io::Error),
 }
 
 impl DaemonError {
-    /// Returns the public address that this host no longer has, unless a `flag` set it. An address that no
-    /// flag set came from the lease source, which waits for a valid one after a restart.
+    /// If this error reports that the host does not have its public address, returns that address, unless it
+    /// was set on the command line. `flag_address` returns the command line's address for a family.
+    ///
+    /// Any other address came from the lease source, which waits for a valid one after a restart.
     pub(super) fn lost_address(&self, flag: impl Fn(Family) -> Option<IpAddr>) -> Option<IpAddr> {
         let Self::Host(HostError::Interface(InterfaceError::PublicIp { public_ip, .. })) = self else {
             return None;

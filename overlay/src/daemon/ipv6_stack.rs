@@ -1,4 +1,10 @@
-//! Prepares the IPv6 half of a dual-stack network, up to the point where this host has its lease.
+//! The additional start-up steps for IPv6 in a dual-stack network. [`super::leasing`] handles IPv4 itself,
+//! and calls this module twice before it acquires the lease that covers both address families:
+//!
+//! 1. [`InspectedIpv6::inspect`] selects the underlay address and discovers the host's own IPv6 networks.
+//! 2. [`InspectedIpv6::open_dual_stack`] opens the devices, and returns the IPv6 state as an [`OpenedIpv6`].
+//!
+//! An IPv6-only network does not use this module.
 
 use std::net::IpAddr;
 
@@ -21,14 +27,23 @@ use crate::leases::source::Leases;
 /// The result of inspecting this host's IPv6 configuration.
 pub(super) struct Ipv6Host {
     host_watch: HostWatch,
+    /// The underlay address to which peers send IPv6 container traffic. With WireGuard, this can be an IPv4
+    /// address.
     public_ip: IpAddr,
+    /// The constraints on the IPv6 subnet that this host may lease.
     settings: Ipv6Settings,
     /// The settings for opening the device.
     pub(super) setup: HostSetup,
 }
 
 impl Ipv6Host {
-    /// Inspects the host. `previous_env` is the `subnet.env` of the previous run.
+    /// Selects the underlay interface and address for IPv6 container traffic, and discovers the host's own
+    /// IPv6 networks.
+    ///
+    /// - `network` is the IPv6 overlay network, and `range` is the part of it from which subnets are leased.
+    /// - `previous_env` is the text of the previous run's `subnet.env`.
+    /// - `host_options` holds this host's data path options, and `resumed` is the previous run's user-space
+    ///   data path, if it was resumed.
     ///
     /// # Errors
     /// When the host has no address that the backend can use.
@@ -41,6 +56,7 @@ impl Ipv6Host {
         backend: &BackendConfig,
         (local, resumed): (HostOptions, Option<UserspaceVxlan>),
     ) -> Result<Self, DaemonError> {
+        // Try the backend's preferred underlay address family, and then its fallback, if it has one.
         let underlays = backend.underlays_of_ipv6();
         let mut found = HostWatch::with_underlay(netlink, config, Family::V6, underlays[0]).await;
         if let (Err(_), Some(other)) = (&found, underlays.get(1)) {
@@ -62,21 +78,23 @@ impl Ipv6Host {
             key_file: config.key_file(),
             has_blackhole: config.blackhole_route,
         };
+        // A new device reuses the MAC address of the previous run if the lease source has recorded it.
         let random = leases.former_mac(Family::V6).map_or_else(rand::random, VtepMac::octets);
         let setup = HostSetup { context, local, random, resumed, has_moved: false };
         let settings = Ipv6Settings { network, range, host, previous: previous.subnet };
         Ok(Self { host_watch, public_ip, settings, setup })
     }
 
-    /// The host's own IPv6 networks that lie inside the overlay network.
+    /// Returns the host's own IPv6 networks that lie inside the overlay network.
     pub(super) fn networks(&self) -> &HostNetworks {
         &self.settings.host
     }
 
-    /// Opens the devices of both families. Returns the IPv4 data path and the IPv6 half.
+    /// Opens the devices of both address families in one step, because the families may share a device or a
+    /// UDP port. `lease_type` is the lease's `BackendType`. Returns the IPv4 data path and the IPv6 state.
     ///
     /// # Errors
-    /// Returns the errors of [`Backend::open`].
+    /// Returns the errors of [`Backend::open_dual_stack`].
     pub(super) async fn open(
         self,
         backend: &dyn Backend,
@@ -87,6 +105,7 @@ impl Ipv6Host {
         let [first, datapath] = backend.open_dual_stack(ipv4, setup).await?;
         let backend_type = lease_type.to_owned();
         let backend_data = datapath.lease_data();
+        // This value is never stored. It only serves to parse the host ID from the backend data.
         let value = LeaseValue { public_ip, backend_type, backend_data, ipv6: None };
         let id = value.host_id().unwrap_or(HostId::Address);
         let half =
@@ -95,13 +114,16 @@ impl Ipv6Host {
     }
 }
 
-/// The IPv6 half once its device is open. The device has no address yet.
+/// The IPv6 state of a dual-stack host after its device has been opened. The device has no address until the
+/// lease is acquired.
 pub(super) struct Ipv6Stack {
     pub(super) host_watch: HostWatch,
     pub(super) datapath: Box<dyn DataPath>,
-    /// Which subnets may be leased.
+    /// The constraints on the IPv6 subnet that this host may lease.
     pub(super) settings: Ipv6Settings,
-    /// The IPv6 fields of the lease.
+    /// The IPv6 fields to publish in this host's lease.
     pub(super) half: Ipv6Half,
+    /// This host's identity on the IPv6 overlay: its VTEP MAC address or WireGuard key, if the backend has
+    /// one.
     pub(super) id: HostId,
 }

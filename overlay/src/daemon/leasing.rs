@@ -29,7 +29,7 @@ pub(super) struct InspectedHost {
     networks: HostNetworks,
     /// The settings for opening the device.
     setup: HostSetup,
-    /// Only in a dual-stack network.
+    /// The IPv6 results, if the network is dual-stack.
     ipv6: Option<Ipv6Host>,
 }
 
@@ -38,7 +38,7 @@ pub(super) struct LeasedHost {
     pub(super) host_watch: HostWatch,
     pub(super) endpoint: Endpoint,
     pub(super) datapath: Box<dyn DataPath>,
-    /// Only in a dual-stack network.
+    /// The IPv6 state, if the network is dual-stack.
     pub(super) second: Option<Ipv6Stack>,
     pub(super) maintainer: Box<dyn LeaseMaintainer>,
     pub(super) name: LeaseName,
@@ -46,12 +46,12 @@ pub(super) struct LeasedHost {
 }
 
 impl Startup<'_> {
-    /// The network's address family; IPv4 if it is dual-stack.
+    /// Returns the network's primary address family, which is IPv4 in a dual-stack network.
     pub(super) fn family(&self) -> Family {
         self.network.network.family()
     }
 
-    /// The network and subnet of the previous run, in that family.
+    /// Returns the network and subnet of the previous run, in the primary address family.
     pub(super) fn previous(&self) -> Previous {
         Previous::parse_family(self.family(), &self.previous_env)
     }
@@ -138,7 +138,7 @@ impl Startup<'_> {
         let removed = remove_devices(&self.netlink, backend.vni(), &networks, stays).await?;
         if removed.iter().any(|name| is_wireguard(name)) {
             log_warn(
-                "containers' packets are no longer encrypted: the network config names another backend now",
+                "containers' packets are no longer encrypted: the network config now selects a different backend",
             );
         }
         Ok(())
@@ -204,7 +204,7 @@ impl Startup<'_> {
         let claim =
             Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
         let is_clone = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
-        // Checked second, because a duplicate address makes the more helpful error.
+        // Run this check last, because the error about a duplicate address is more helpful.
         host.host_watch.check().await?;
         if is_clone {
             backend.regenerate_id(&mut host.setup).await?;

@@ -16,7 +16,7 @@ use crate::netfilter::{Firewall, FirewallConfig, FirewallError, RuleScope, sourc
 /// `subnet.env` that names the network. For `prefer_nft`, see [`Firewall::find`].
 ///
 /// # Errors
-/// When the kernel refuses.
+/// When a netlink request fails.
 pub fn remove<'a>(
     netlink: &'a Netlink,
     family: Family,

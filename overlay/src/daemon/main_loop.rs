@@ -70,7 +70,7 @@ impl MainLoop {
                     if self.maintainer.loss().is_some() {
                         continue;
                     }
-                    // Another program has changed the device, and the repair is pending.
+                    // If a reconciliation is imminent, another program may have changed the device.
                     let is_due = reconcile <= tokio::time::Instant::now() + CHANGE_DELAY;
                     let is_unchanged = self.is_listed && !is_due && self.device_changes.is_empty();
                     match self.follow_leases(is_unchanged, !announced).await {
@@ -109,8 +109,9 @@ impl MainLoop {
         }
     }
 
-    /// Programs the changes in the leases; with `is_first`, all leases. `is_unchanged` says that the kernel's state is as we
-    /// left it. Returns the time of the next full reconciliation, if this sets one.
+    /// Programs the changed leases into the kernel, or all leases if `is_first` is set. `is_unchanged` means
+    /// that no other program has modified the kernel's state. Returns the time of the next full
+    /// reconciliation, or `None` if there was nothing to program.
     async fn follow_leases(
         &mut self,
         is_unchanged: bool,

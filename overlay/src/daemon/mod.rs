@@ -140,6 +140,8 @@ impl ShutdownSignals {
     }
 }
 
+/// Runs the start-up sequence and the main loop, and repeats both after an error that a restart resolves,
+/// such as an address change.
 async fn run_with_restarts(
     config: &Config,
     fd_stores: &[FdStore; 2],
@@ -157,26 +159,26 @@ async fn run_with_restarts(
         tasks.shutdown().await;
         match outcome {
             Err(DaemonError::Host(moved @ HostError::Moved(_))) => {
-                info!("{moved}: starting again, to tell the other hosts");
+                info!("{moved}: restarting to notify the other hosts");
                 has_moved = true;
             }
             Err(DaemonError::Source(changed @ SourceError::Reassigned(_))) => {
-                info!("{changed}: starting again");
+                info!("{changed}: restarting");
                 has_moved = true;
             }
             Err(DaemonError::Host(moved @ HostError::StoreMoved { .. })) => {
-                warn!("{moved}: starting again, to look for it there");
+                warn!("{moved}: restarting to connect to the new address");
             }
             Err(DaemonError::Host(overlap @ HostError::Overlap { .. })) => {
                 saved_subnet::remove_files(config);
-                warn!("{overlap}, and no containers are there: taking another subnet");
+                warn!("{overlap}, and no containers use the subnet: leasing a different one");
                 has_moved = true;
             }
             Err(error) => {
                 let Some(address) = error.lost_address(|family| config.public_ip(family)) else {
                     return Err(error);
                 };
-                warn!("this host does not have its public address {address}: starting again");
+                warn!("this host does not have its public address {address}: restarting");
                 sleep(RESTART_DELAY).await;
                 has_moved = true;
             }

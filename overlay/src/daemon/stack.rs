@@ -23,7 +23,8 @@ use crate::problem::{Problems, log_only, log_warn, stats};
 
 /// How often the kernel's state is reconciled with the leases.
 const RECONCILE: Duration = Duration::from_secs(10);
-/// The interval after a failure, and after adding peers, which skips the full comparison.
+/// The reconciliation interval after a failure, or after an incremental update that skipped the full
+/// comparison.
 pub(super) const RECONCILE_RETRY: Duration = Duration::from_secs(1);
 
 /// How the set of peers has changed.
@@ -42,8 +43,9 @@ pub(super) struct Stack {
     pub(super) host_watch: HostWatch,
     /// This host, as its lease describes it.
     us: ThisHost,
+    /// Publishes the list of other hosts to the background tasks. It is `None` until the leases are listed.
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
-    /// Which set of firewall rules fits the host.
+    /// Publishes the firewall rule scope that suits this host's own networks.
     rule_set: watch::Sender<ScopeChoice>,
     table: LeaseTable,
     /// Leases that are ignored because they overlap this host's own networks. Only this host can detect that,
@@ -125,7 +127,7 @@ impl Stack {
         }
     }
 
-    /// Removes all leases but these.
+    /// Removes all leases that are not in `listed`.
     pub(super) fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
         let listed = listed.iter().filter_map(|name| self.known_as(name)).collect();
         self.table.retain(&listed);
@@ -164,7 +166,7 @@ impl Stack {
         if changed { PeerChange::Other } else { PeerChange::None }
     }
 
-    /// Warns of parts of other hosts' subnets that the host's own routes divert from the overlay.
+    /// Warns when the host's own routes divert part of a peer's subnet away from the overlay.
     fn warn_of_detours(&mut self) {
         let detours = self.host_watch.networks().overriding_routes(&self.table.selection().peers);
         self.detours.set(detours.map(|route| {
@@ -179,6 +181,7 @@ impl Stack {
             let subnet = lease.subnet;
             let peer = self.table.selection().peers.get(&lease.subnet);
             let skip = why.get(&subnet).filter(|_| peer.is_none()).map(|why| (*why).to_owned());
+            // In the IPv6 table of a dual-stack network, the rest of the key holds the host's IPv4 subnet.
             let host = lease
                 .rest
                 .strip_prefix('&')
@@ -271,7 +274,7 @@ impl Stack {
                 }
             }
             Err(error) => self.failing.warn(&format!(
-                "the routes to other hosts cannot be set at {device}, trying again every {} s: {error}",
+                "the routes to other hosts cannot be set on {device}, retrying every {} s: {error}",
                 RECONCILE_RETRY.as_secs()
             )),
         }

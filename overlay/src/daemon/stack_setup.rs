@@ -81,7 +81,7 @@ impl StackSetup<'_> {
             log_only(
                 Code::IpForward,
                 &format!(
-                    "containers cannot reach other hosts by {family}, because {parameter} is 0: start the container runtime, which turns it on, \
+                    "containers cannot reach other hosts over {family}, because {parameter} is 0: start the container runtime, which turns it on, \
                  or run `sysctl -w {parameter}=1`, which lasts until the next boot"
                 ),
             );

@@ -78,6 +78,7 @@ pub(super) async fn start(
     let filter = TunnelFilter::resume(config).await?;
     let last = read_config(&config.persistent_file("config.json"));
     let last_vni = last.as_ref().map(|last| last.backend.vni());
+    // Keep the previous run's source check from expiring until the new one is installed.
     let mut until_set_up = JoinSet::new();
     if let Some(vni) = last_vni {
         until_set_up.spawn(source_check::renew_previous(vni));
@@ -240,7 +241,7 @@ fn read_previous_env(file: &Path) -> String {
     match read(file, false) {
         Ok(text) => {
             if Family::ALL.iter().all(|family| Previous::parse_family(*family, &text).subnet.is_none()) {
-                warn!(file = %file.display(), "{} names no subnet, so this host may get another one", file.display());
+                warn!(file = %file.display(), "{} contains no subnet, so this host may get a different one", file.display());
             }
             text
         }

@@ -2,7 +2,7 @@
 //! a key in the store, or the annotations of a Node in Kubernetes. The daemon sees both through [`source`], and
 //! feeds the leases into a [`LeaseTable`](overlay_api::leases::table::LeaseTable), which yields the peers.
 //!
-//! | module | job | free of I/O |
+//! | module | responsibility | free of I/O |
 //! |---|---|---|
 //! | [`lease`] | which subnet to ask for, and when to renew it | yes |
 //! | [`registry`] | reads, writes and watches the keys in the store | |

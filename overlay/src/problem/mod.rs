@@ -102,7 +102,8 @@ pub(crate) fn errors() -> Vec<Problem> {
     all().into_iter().filter(|it| it.code.severity() == Severity::Error).collect()
 }
 
-/// The active problems with one code that one part of the daemon owns. Dropping the value resolves them.
+/// A handle through which one part of the daemon reports its active problems, all with the same code.
+/// Dropping the handle resolves them.
 #[derive(Debug)]
 pub(crate) struct Problems {
     code: Code,

@@ -1,7 +1,7 @@
 //! Counters for the log and `/metrics`: this process's repairs, and the latency and failures of its store
 //! requests.
 //!
-//! They are global, because repairs happen in parts that know nothing of each other.
+//! The counters are global, because unrelated modules perform repairs.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

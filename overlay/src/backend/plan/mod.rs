@@ -223,7 +223,8 @@ fn plan_entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change
     );
 }
 
-/// Returns the change that adds the route to a peer. `plain` counts the routes without a nexthop object.
+/// Returns the change that adds the route to a peer. `plain_count` counts the routes without a nexthop
+/// object.
 fn missing_route(to: Subnet, plain: &mut usize, observed: &Observed) -> Change {
     let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops;
     *plain += usize::from(is_plain);
@@ -232,8 +233,9 @@ fn missing_route(to: Subnet, plain: &mut usize, observed: &Observed) -> Change {
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
 
-/// Returns the entries of `wanted` that are missing or different in `found`, and those of `found` that are not wanted. Walks
-/// both maps in step, because there may be thousands of entries with one change.
+/// Returns the entries of `wanted` that are missing or different in `actual`, and the entries of `actual`
+/// that are not wanted. Walks both maps in lockstep, because there may be thousands of entries and only one
+/// change.
 fn differences<'a, K: Ord, V: PartialEq>(
     wanted: &'a BTreeMap<K, V>,
     found: &'a BTreeMap<K, V>,

@@ -115,7 +115,7 @@ fn converge(desired: &Desired, mut state: Observed) -> Observed {
     for change in plan(desired, &state) {
         apply(&desired.link, &change, &mut state);
     }
-    assert_eq!(plan(desired, &state), vec![], "one pass is enough");
+    assert_eq!(plan(desired, &state), vec![], "one pass must be enough");
     state
 }
 
@@ -236,7 +236,7 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
     assert_eq!(by_object(&converge(&want, Observed::default())), 0);
     let mut state = converge(&want, Observed { has_next_hops: true, ..Observed::default() });
     assert_eq!((state.routes.len(), by_object(&state)), (PLAIN_ROUTES + 2, 2));
-    assert_eq!(state.next_hops.len(), 2, "each route has an object of its own");
+    assert_eq!(state.next_hops.len(), 2, "each route must have its own nexthop object");
 
     // An unused nexthop object, as flanneld leaves behind, is removed.
     let mut left = state.clone();
@@ -392,7 +392,7 @@ proptest! {
     fn applying_a_plan_leaves_an_empty_plan(
         state in observed(), peers in prop::collection::btree_map(2u8..8, 2u8..8, 0..6), tap: bool,
     ) {
-        // Each peer has its own MAC, as watch::peers guarantees.
+        // Each peer has its own MAC address, as `PeerSelector` guarantees.
         let mut want = if tap { as_tap(desired(&[])) } else { desired(&[]) };
         want.peers = peers.iter().map(|(n, ip)| (subnet(*n), VxlanPeer { mac: mac(*n), public_ip: [10, 99, 0, *ip].into() })).collect();
         let end = converge(&want, state);

@@ -40,7 +40,7 @@ impl Default for FdNames {
     }
 }
 
-/// The names for the first data path, and for the second one of a dual-stack network.
+/// The names for the primary data path, and for the IPv6 data path of a dual-stack network.
 const NAMES: [FdNames; 2] = [
     FdNames { running: "weft-running", waiting: "weft-waiting-" },
     FdNames { running: "weft-second-running", waiting: "weft-second-waiting-" },
@@ -251,7 +251,11 @@ mod tests {
         };
         let _fresh = leave(Duration::from_secs(1));
         assert_eq!(waiting.take_at(now, |files| Ok(files.len())), Some(1));
-        assert_eq!(waiting.take_at(now, |files| Ok(files.len())), None, "once");
+        assert_eq!(
+            waiting.take_at(now, |files| Ok(files.len())),
+            None,
+            "the descriptors must be adopted only once"
+        );
         for (age, adopted) in
             [(MAX_AGE * 2, Ok(())), (Duration::ZERO, Err(anyhow::anyhow!("it does not fit")))]
         {

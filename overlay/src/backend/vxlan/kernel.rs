@@ -108,11 +108,11 @@ impl Source for KernelStatus {
 
 impl KernelVxlan {
     /// Opens the device of the previous run, or creates one. A compatible existing device keeps its MAC
-    /// address, so that a restart disrupts nothing; a new device derives it from `random`. The previous run's
+    /// address, so that a restart disrupts nothing; a new device derives it from `mac_seed`. The previous run's
     /// peers stay programmed until the first full sync, so forwarding continues.
     ///
     /// # Errors
-    /// When the kernel refuses, or the external interface's MTU is too small.
+    /// When a netlink request fails, or the external interface's MTU is too small.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,
@@ -120,7 +120,7 @@ impl KernelVxlan {
         random: [u8; 6],
     ) -> Result<Self, DeviceError> {
         let tunnel = TunnelCounters::load()
-            .inspect_err(|error| info!("packets are not counted for each host: {error}"))
+            .inspect_err(|error| info!("per-peer packet counters are unavailable: {error}"))
             .ok();
         Self::open_inner(netlink, config, external, random, tunnel, Kind::Kernel).await
     }
@@ -227,7 +227,7 @@ impl KernelVxlan {
             && should_log("the programs do not know some peers")
         {
             warn!(
-                "some hosts' packets are not counted, because the kernel does not store their addresses: {error}"
+                "some hosts' packets are not counted, because their addresses cannot be added to the eBPF map: {error}"
             );
         }
     }
@@ -241,7 +241,7 @@ impl KernelVxlan {
             Ok(()) => self.attached_index = Some(index),
             // The device was just deleted. Its successor will get the programs.
             Err(error) if error.errno() == Some(Errno::ENODEV) => {}
-            Err(error) => log_info(&format!("packets are not counted for each host: {error}")),
+            Err(error) => log_info(&format!("per-peer packet counters are unavailable: {error}")),
         }
     }
 

@@ -1,6 +1,6 @@
-//! VXLAN, flannel's usual backend: chooses the data path, sets it up, and repairs it.
+//! VXLAN, flannel's most common backend: chooses the data path, sets it up, and repairs it.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
 //! | [`kernel`] | the kernel's VXLAN device |
 //! | [`userspace`] | the user-space data path ([`overlay_datapath`]): a TAP device, UDP sockets and worker threads |
@@ -118,7 +118,7 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
 }
 
 /// Opens the data path selected by `-datapath`, or else by the network config, or else `auto`. A new device
-/// derives its MAC address from `random`.
+/// derives its MAC address from `mac_seed`.
 ///
 /// # Errors
 /// Returns the errors of [`KernelVxlan::open`] or [`UserspaceVxlan::open`].
@@ -147,7 +147,7 @@ pub async fn open(
         let vxlan =
             UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why.to_string()))
                 .await?;
-        info!(device = vxlan.device(), "data path rust ({wanted} was asked for)");
+        info!(device = vxlan.device(), "using the rust data path (requested: {wanted})");
         return Ok(Box::new(vxlan));
     }
     stop_userspace(resumed, &local);
@@ -158,7 +158,7 @@ pub async fn open(
         }
         _ => ("kernel", KernelVxlan::open(netlink, config, external, random).await?),
     };
-    info!(device = vxlan.device(), "data path {name} ({wanted} was asked for)");
+    info!(device = vxlan.device(), "using the {name} data path (requested: {wanted})");
     Ok(Box::new(vxlan))
 }
 
@@ -176,7 +176,7 @@ async fn choose(
             // This happens in a pod that has only the capabilities from flannel's manifest.
             (Err(why), Err(error)) if context.netlink.has_vxlan().await? => {
                 let text = format!(
-                    "the data path is kernel, although rust was asked for: {why}. The user-space data path is also unavailable: {error}"
+                    "using the kernel data path, although rust was requested: {why}. The user-space data path is also unavailable: {error}"
                 );
                 log_persistent(Code::SlowPath, &text);
                 None
@@ -190,8 +190,9 @@ async fn choose(
     Ok((wanted, programs))
 }
 
-/// Takes down this network's `external` devices, which release 0.2.0 made. They hold the UDP port for both address
-/// families, and do not share it. Each family's stack replaces its own.
+/// Takes down this network's VXLAN devices in `external` (collect-metadata) mode, which Weft 0.2.0 created.
+/// Such a device binds the UDP port exclusively, for both address families. Each device is replaced later,
+/// when the data path of its address family is opened.
 async fn free_port(netlink: &Netlink, vni: Vni) -> Result<(), DeviceError> {
     for name in Family::ALL.map(|family| device_name(vni, family)) {
         let state = netlink.link(&name).await?;

@@ -18,7 +18,7 @@ use crate::host::system::retry::retry_while_taken;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Vtep {
     pub(super) vni: Vni,
-    /// UDP port, ours and the peers'.
+    /// The UDP port, which is the same on all hosts.
     pub(super) port: u16,
     pub(super) local: IpAddr,
 }

@@ -27,7 +27,7 @@ pub(super) struct EngineStatus {
     workers: Mutex<Workers>,
 }
 
-/// The running engine, if there is one, and the counts of earlier ones.
+/// The running engine, if there is one, and the accumulated counters of the engines that ran before it.
 #[derive(Default)]
 struct Workers {
     engine: Option<Engine>,

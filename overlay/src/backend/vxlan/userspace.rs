@@ -39,6 +39,7 @@ use crate::problem::{log_warn, should_log, stats};
 #[derive(Debug, Clone)]
 pub struct HostOptions {
     pub options: DatapathOptions,
+    /// The path of the handover file, which saves the peers for the next process.
     pub handover: PathBuf,
     /// Keeps the queues and sockets open across restarts of the data path.
     pub fd_store: FdStore,
@@ -63,11 +64,14 @@ pub struct UserspaceVxlan {
 impl UserspaceVxlan {
     /// Opens the device that an earlier run left, or creates one, and opens its queues and sockets. An
     /// existing TAP keeps its MAC address; a new one derives it from `random`. Packets wait in the kernel's
-    /// queues until [`DataPath::configure`] starts the engine. `resumed` is reused if it matches the config.
+    /// queues until [`DataPath::configure`] starts the engine.
+    ///
+    /// `resumed` is reused if it matches the config. `reason` explains why the kernel's VXLAN device is not
+    /// used.
     ///
     /// # Errors
-    /// When the config asks for what only the kernel's device can do, the external interface's MTU is too small, the UDP
-    /// port is taken, there is no `/dev/net/tun`, or the kernel refuses.
+    /// When the config enables an option that only the kernel's device supports, the external interface's MTU
+    /// is too small, the UDP port is in use, there is no `/dev/net/tun`, or a system call fails.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,
@@ -106,7 +110,7 @@ impl UserspaceVxlan {
     pub async fn resume(netlink: Netlink, external: &External, local: HostOptions) -> Option<Self> {
         let unreadable = |error: &dyn fmt::Display| {
             let file = local.handover.display();
-            warn!(%file, "no packets are carried until the store answers, because {file} cannot be read: {error}");
+            warn!(%file, "no packets are forwarded until the store responds, because {file} cannot be read: {error}");
         };
         let text = match file::read(&local.handover, true) {
             Err(error) if error.kind() == ErrorKind::NotFound => return None,
@@ -140,14 +144,14 @@ impl UserspaceVxlan {
             Err(error) => Err(error),
         };
         if let Err(error) = started {
-            warn!(device = vxlan.device(), "no packets are carried until the store answers: {error}");
+            warn!(device = vxlan.device(), "no packets are forwarded until the store responds: {error}");
             return None;
         }
         vxlan.set_subnet(subnet);
         info!(
             device = vxlan.device(),
             peers = peers.len(),
-            "until the store answers, packets go to the {} hosts that were there before the restart",
+            "forwarding to the {} peers from before the restart until the store responds",
             peers.len()
         );
         Some(vxlan)
@@ -264,7 +268,7 @@ impl UserspaceVxlan {
                 Err(error) => {
                     let file = self.local.handover.display();
                     let line = format!(
-                        "{file} cannot be written, so packets will be lost after a restart until the store answers: {error}"
+                        "{file} cannot be written, so packets will be lost after a restart until the store responds: {error}"
                     );
                     log_warn(&line);
                 }
@@ -277,7 +281,7 @@ impl UserspaceVxlan {
 fn restart_reason(state: Option<&LinkState>, index: u32, running: bool) -> Option<&'static str> {
     let Some(state) = state else { return Some("the device is gone") };
     let KindState::Tap(tap) = &state.kind else {
-        return Some("another program has replaced the device by one of another kind");
+        return Some("another program has replaced the device with one of a different type");
     };
     if state.index != index {
         Some("another process deleted the device and created it again")
@@ -386,7 +390,11 @@ mod tests {
             up: false,
             promiscuous: false,
         };
-        assert_eq!(restart_reason(Some(&state(good)), 7, true), None, "being down is not a reason");
+        assert_eq!(
+            restart_reason(Some(&state(good)), 7, true),
+            None,
+            "a device that is down must not cause a restart"
+        );
         for (state, index, running) in [
             (None, 7, true),
             (Some(state(good)), 6, true),

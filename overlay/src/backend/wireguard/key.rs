@@ -45,7 +45,9 @@ impl OwnKey {
             let key = key.and_then(|key| Self::from_private(key.0));
             let key = key.map_err(|_| DeviceError::KeyFile {
                 path: path.to_owned(),
-                error: io::Error::other("holds no WireGuard key: delete it, and a new one is made"),
+                error: io::Error::other(
+                    "the file does not contain a valid key: delete it, and overlayd generates a new one",
+                ),
             })?;
             if path != file {
                 info!("reusing flannel's WireGuard key, and moving it to {}", file.display());
@@ -68,7 +70,9 @@ impl OwnKey {
         let made = PrivateKey::generate(&agreement::X25519);
         let seed = made.and_then(|key| AsBigEndian::<Curve25519SeedBin<'_>>::as_be_bytes(&key));
         let seed = seed.ok().and_then(|seed| <[u8; 32]>::try_from(seed.as_ref()).ok());
-        let key = seed.ok_or_else(|| io::Error::other("no random numbers")).and_then(Self::from_private);
+        let key = seed
+            .ok_or_else(|| io::Error::other("the random number generator failed"))
+            .and_then(Self::from_private);
         let key = key.map_err(|error| DeviceError::KeyFile { path: file.to_owned(), error })?;
         key.save(file)?;
         Ok(key)
@@ -115,6 +119,6 @@ mod tests {
         std::fs::remove_file(&file).unwrap();
         std::fs::write(&file, "no key").unwrap();
         let error = OwnKey::load_or_create(&file).err().unwrap().to_string();
-        assert!(error.contains("delete it, and a new one is made"), "{error}");
+        assert!(error.contains("delete it, and overlayd generates a new one"), "{error}");
     }
 }

@@ -69,7 +69,7 @@ impl WireGuard {
         if context.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
             log_persistent(
                 Code::SlowPath,
-                "the kernel has no WireGuard, so the program wireguard-go encrypts the packets, which takes more CPU time",
+                "the kernel has no WireGuard, so wireguard-go encrypts the packets, which takes more CPU time",
             );
         }
         let tunnel = Tunnel::open(&context, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
@@ -83,7 +83,7 @@ impl WireGuard {
         info!(device = name, "this host's WireGuard key is {}", key.public);
         let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
         let config = WireGuardConfig { port, ..self.config.clone() };
-        // The prefix may have changed while overlayd was down.
+        // The host's IPv6 prefix may have changed while overlayd was down.
         let may_have_moved = context.external.address.is_ipv6()
             && !context.netlink.host_state(None, None).await?.deprecated.is_empty();
         let moves = AddressChanges::new(has_moved || may_have_moved);

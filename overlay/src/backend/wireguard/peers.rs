@@ -198,8 +198,8 @@ mod tests {
         single_stack_hosts(&leases.iter().map(peer).collect(), 51820)
     }
 
-    /// Returns a device with two peers. The second is behind NAT, and its last handshake was `heard_s`
-    /// seconds ago.
+    /// Returns a device with two peers. The second is behind NAT, and its last handshake was
+    /// `handshake_age_s` seconds ago.
     fn device(heard_s: u64) -> DeviceState {
         let known = |n, endpoint, handshake| {
             let allowed = BTreeSet::from([subnet(n)]);
@@ -234,7 +234,7 @@ mod tests {
         assert_eq!((first.private_key, first.port, first.peers.len()), (Some([9; 32]), Some(51820), 2));
         assert!(
             !first.peers.iter().any(|peer| peer.initiate_handshake),
-            "thousands of hosts may never talk to each other"
+            "the first sync must not initiate handshakes, because most of thousands of hosts may never communicate"
         );
         assert_eq!(
             changes(&DEFAULT_CONFIG, [9; 32], (&none, &now), &AddressChanges::default(), &device(5)),
@@ -257,7 +257,7 @@ mod tests {
             [key(2)]
         );
         assert_eq!(updated_peers(&before, &now, &device(5)), [(key(5), endpoint(99, 1024), true)]);
-        // Another host may have got the subnet.
+        // A different host may have taken over the subnet.
         let elsewhere = hosts(&[(1, 1, 1), (2, 5, 7)]);
         for before in [before, Hosts::new()] {
             assert_eq!(updated_peers(&before, &elsewhere, &device(5)), [(key(5), endpoint(7, 51820), true)]);
@@ -306,7 +306,7 @@ mod tests {
             (Mode::Auto, "2001:db8::9", "198.51.100.1", "2001:db8::1", "198.51.100.1:51820"),
             (Mode::Auto, "2001:db8::9", "10.0.0.1", "fd99::1", "10.0.0.1:51820"),
             (Mode::Auto, "fd99::9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
-            // One of the two has no IPv6 address.
+            // One of the two hosts has no IPv6 address.
             (Mode::Auto, "198.51.100.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
             (Mode::Ipv6, "fd99::9", "10.0.0.1", "10.0.0.1", "10.0.0.1:51820"),
         ] {

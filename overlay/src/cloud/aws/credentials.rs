@@ -46,7 +46,7 @@ impl CredentialsProvider {
         }
         if let Some(name) = UNSUPPORTED_PROVIDERS.into_iter().find(|name| env_var(name).is_some()) {
             return Err(CloudError::Permanent(format!(
-                "overlayd cannot log in by {name}: unset it and give the instance a role, or set AWS_ACCESS_KEY_ID and \
+                "overlayd does not support credentials from {name}: unset it and give the instance a role, or set AWS_ACCESS_KEY_ID and \
                  AWS_SECRET_ACCESS_KEY"
             )));
         }
@@ -67,6 +67,8 @@ impl CredentialsProvider {
     }
 }
 
+/// Reads the shared credentials file. Returns the credentials and a description of their source. A missing or
+/// incomplete profile is an error only if a variable selects the file or the profile.
 fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
     let named = env_var("AWS_SHARED_CREDENTIALS_FILE");
     let profile = env_var("AWS_PROFILE");
@@ -135,7 +137,7 @@ struct Metadata {
 
 impl Metadata {
     async fn open() -> Result<Self, CloudError> {
-        let needed = "the backend aws-vpc needs the metadata service of an EC2 instance";
+        let needed = "the aws-vpc backend needs the metadata service of an EC2 instance";
         if env_var("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Err(CloudError::Permanent(format!("{needed}: unset AWS_EC2_METADATA_DISABLED")));
         }
@@ -146,7 +148,7 @@ impl Metadata {
             let url = &endpoint.url;
             let status = answer.status;
             return Err(CloudError::Permanent(format!(
-                "{needed}, and {url} answers {status}: run `aws ec2 modify-instance-metadata-options --http-endpoint enabled` \
+                "{needed}, but {url} returned HTTP {status}: run `aws ec2 modify-instance-metadata-options --http-endpoint enabled` \
                  for this instance"
             )));
         }

@@ -15,9 +15,9 @@ use super::http::{Endpoint, sanitize};
 use super::plan::{CloudState, Hop, Route};
 use super::{Cloud, CloudError, now};
 
-/// The page limit of a listing. A longer listing is treated as a server error.
+/// The maximum number of pages in a paginated response. A longer response is treated as a server error.
 const MAX_PAGES: usize = 1000;
-/// The fields that name a route's next hop if it is not an instance.
+/// The XML fields of a route that identify a next hop other than an instance.
 const OTHER_HOPS: [&str; 8] = [
     "natGatewayId",
     "gatewayId",
@@ -29,19 +29,23 @@ const OTHER_HOPS: [&str; 8] = [
     "egressOnlyInternetGatewayId",
 ];
 
+/// An EC2 API client that manages the VPC routes of this instance.
 pub(super) struct Aws {
-    /// The tables from `RouteTableID`. If empty, the table of the NIC's subnet is used.
+    /// The route table IDs from `Backend.RouteTableID`. If there are none, the route table of the NIC's VPC
+    /// subnet is used.
     tables: Vec<String>,
+    /// This host's underlay address, which identifies its NIC.
     address: IpAddr,
     login: CredentialsProvider,
-    /// The instance's id and region.
+    /// The cached `(instance ID, region)` from the metadata service.
     identity: Option<(String, String)>,
-    /// The id of the NIC, as of the last read.
+    /// The ID of this host's NIC. [`Cloud::prepare_and_read`] sets it, and it is empty before the first call.
     nic: String,
 }
 
-/// A failed call, with the code that EC2 gave it.
+/// The error from a failed EC2 call.
 struct Ec2Error {
+    /// EC2's error code, such as `InvalidRoute.NotFound`. Empty if EC2 did not return one.
     code: String,
     error: CloudError,
 }
@@ -58,6 +62,7 @@ impl From<Ec2Error> for CloudError {
     }
 }
 
+/// Returns whether an EC2 error code means that the IAM policy does not allow the action.
 fn is_forbidden(code: &str) -> bool {
     matches!(code, "UnauthorizedOperation" | "AccessDenied")
 }
@@ -67,6 +72,8 @@ struct Nic {
     id: String,
     subnet: String,
     vpc: String,
+    /// Whether EC2 drops packets that are neither from nor to the NIC's own addresses, such as those of
+    /// containers.
     source_dest_check: bool,
 }
 
@@ -75,6 +82,7 @@ impl Aws {
         Self { tables, address, login: CredentialsProvider::default(), identity: None, nic: String::new() }
     }
 
+    /// Returns the instance's ID and region, which are cached after the first successful call.
     async fn identity(&mut self) -> Result<(String, String), CloudError> {
         match &self.identity {
             Some(known) => Ok(known.clone()),
@@ -112,34 +120,33 @@ impl Aws {
         let error = match code.as_str() {
             "RequestLimitExceeded" | "Throttling" => api.throttled(),
             // EC2 is eventually consistent, so the last read may have been stale.
-            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Transient(format!("EC2 answers {code}")),
+            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Transient(format!("EC2 returned {code}")),
             code if is_forbidden(code) => CloudError::Permanent(format!("{origin} lacks a permission: allow ec2:{action}")),
             "RouteLimitExceeded" => CloudError::Permanent(
-                "the route table is full: raise the quota \"Routes per route table\", or remove hosts that are gone, or use the \
-                 backend vxlan"
+                "the route table is full: raise the \"Routes per route table\" quota, remove hosts that no longer exist, or use the vxlan backend"
                     .to_owned(),
             ),
             "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
-                let text = format!("EC2 does not accept {origin} ({code}): check the credentials, and this host's clock");
+                let text = format!("EC2 rejected {origin} ({code}): check the credentials, and this host's clock");
                 // If cached role credentials were used, a retry may fetch new ones.
                 if self.login.invalidate() { CloudError::Transient(text) } else { CloudError::Permanent(text) }
             }
             _ => {
                 let message = sanitize(find("Message").unwrap_or_default(), &secrets);
-                CloudError::Permanent(format!("EC2 refuses {action} with {code}: {message}"))
+                CloudError::Permanent(format!("EC2 rejected {action} with {code}: {message}"))
             }
         };
         Err(Ec2Error { code, error })
     }
 
-    /// Finds the NIC and disables its source/destination check. Returns the NIC, and a problem if the check
-    /// cannot be disabled.
+    /// Finds this host's NIC and disables its source/destination check. Returns the NIC, and a message for
+    /// the operator if the check cannot be disabled.
     async fn prepare_nic(&mut self) -> Result<(Nic, Option<String>), CloudError> {
         let (instance, _) = self.identity().await?;
         let answer = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
         let nic = find_nic(&answer, self.address).ok_or_else(|| {
             CloudError::Permanent(format!(
-                "no NIC of the instance {instance} has the address {}: name the interface of the VPC with -iface",
+                "no NIC of the instance {instance} has the address {}: select the VPC interface with -iface",
                 self.address
             ))
         })?;
@@ -154,7 +161,7 @@ impl Aws {
         {
             Ok(_) => None,
             Err(CloudError::Permanent(why)) => Some(format!(
-                "in the cloud, the NIC {0} drops containers' packets, because its source/destination check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot disable the check, because {why}",
+                "the EC2 network interface {0} drops containers' packets, because its source/destination check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot disable the check, because {why}",
                 nic.id
             )),
             Err(transient) => return Err(transient),
@@ -162,7 +169,8 @@ impl Aws {
         Ok((nic, problem))
     }
 
-    /// Adds the tables that pass all filters to `view`. A filter has a name, and values of which one must match.
+    /// Adds the route tables that match all `filters`, and their routes, to `state`. Each filter is a
+    /// `(name, values)` pair, and matches if any of its values does.
     async fn read_tables(
         &mut self,
         filters: &[(&str, &[String])],
@@ -186,7 +194,7 @@ impl Aws {
                 return Ok(());
             }
         }
-        Err(CloudError::Transient("the list of route tables does not end".to_owned()))
+        Err(CloudError::Transient("EC2 returned too many pages of route tables".to_owned()))
     }
 }
 
@@ -199,20 +207,22 @@ impl Cloud for Aws {
         if named.is_empty() {
             self.read_tables(&[("association.subnet-id", &[nic.subnet])], &mut view).await?;
             if view.tables.is_empty() {
-                // A subnet without a table of its own uses the main one.
+                // A VPC subnet without an associated route table uses the VPC's main route table.
                 let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[nic.vpc])];
                 self.read_tables(&filters, &mut view).await?;
             }
             if view.tables.is_empty() {
-                view.problems
-                    .push("in the cloud, no route table is found: set Backend.RouteTableID".to_owned());
+                view.problems.push(
+                    "no VPC route table was found for this instance: set Backend.RouteTableID".to_owned(),
+                );
             }
         } else {
-            // Unlike a list of ids, a filter still finds the other tables if one is deleted.
+            // Use a filter, because a request that lists the IDs directly fails if one of the tables has been
+            // deleted.
             self.read_tables(&[("route-table-id", &named)], &mut view).await?;
             for missing in named.iter().filter(|table| !view.tables.contains(table)) {
                 view.problems.push(format!(
-                    "in the cloud, the route table {missing} does not exist: correct Backend.RouteTableID in the network config, \
+                    "the VPC route table {missing} does not exist: correct Backend.RouteTableID in the network config, \
                      and restart overlayd"
                 ));
             }
@@ -246,6 +256,7 @@ impl Cloud for Aws {
     }
 }
 
+/// Returns the trimmed text of the child element `name`, or `None` if it is missing or empty.
 fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.children()
         .find(|child| child.has_tag_name(name))?
@@ -254,7 +265,8 @@ fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
         .filter(|text| !text.is_empty())
 }
 
-/// The items of all lists of this name below `node`.
+/// Returns the items of every element named `list` below `node`. EC2 encodes a list as an element, such as
+/// `routeSet`, with one child for each item.
 fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
     node.descendants()
         .filter(move |it| it.has_tag_name(list))
@@ -278,7 +290,8 @@ fn find_nic(response: &str, address: IpAddr) -> Option<Nic> {
     })
 }
 
-/// Adds a `DescribeRouteTables` response to `view`. Returns the token of the next page.
+/// Adds the tables and routes of a `DescribeRouteTables` response to `state`. Returns the token of the next
+/// page, if there is one.
 fn add_tables(response: &str, own_nic: &str, view: &mut CloudState) -> Option<String> {
     let document = Document::parse(response).ok()?;
     for node in items(document.root(), "routeTableSet") {
@@ -286,7 +299,8 @@ fn add_tables(response: &str, own_nic: &str, view: &mut CloudState) -> Option<St
         for route in items(node, "routeSet") {
             // Routes to prefix lists and to IPv6 ranges lack this field.
             let Some(name) = text(route, "destinationCidrBlock") else { continue };
-            // A route of our own takes precedence over a propagated one, which cannot be changed.
+            // Skip routes that a virtual private gateway has propagated. They cannot be changed, and a static
+            // route takes precedence over them.
             let is_propagated = text(route, "origin") == Some("EnableVgwRoutePropagation");
             let Some(to) = name.parse().ok().filter(|_| !is_propagated) else { continue };
             let other = OTHER_HOPS.into_iter().find_map(|field| text(route, field));

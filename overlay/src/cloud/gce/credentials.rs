@@ -31,6 +31,8 @@ pub(super) async fn instance() -> Result<String, CloudError> {
     Ok(format!("projects/{}/zones/{}/instances/{}", names[0], names[1], names[2]))
 }
 
+/// Reads `path` from the metadata service. Returns the endpoint, for error messages, and the value if it
+/// exists.
 async fn metadata(path: &str) -> Result<(Endpoint, Option<String>), CloudError> {
     let endpoint = Endpoint::metadata("GCE_METADATA_HOST", "169.254.169.254")?;
     let full = format!("/computeMetadata/v1/{path}");
@@ -91,13 +93,14 @@ async fn token_from_key(file: &str) -> Result<(Endpoint, Option<String>), CloudE
         let json: Value = serde_json::from_str(&answer.text).unwrap_or_default();
         let code = sanitize(json["error"].as_str().unwrap_or_default(), &[&assertion]);
         return Err(wrong(&format!(
-            "{url} answers {} {code}: check the key, and this host's clock",
+            "{url} returned HTTP {} {code}: check the key, and this host's clock",
             answer.status
         )));
     }
     Ok((endpoint, Some(answer.text)))
 }
 
+/// Builds the signed JWT that is exchanged for an access token. Returns `None` if `key` is invalid.
 fn assertion(key: &Value, audience: &str, now_s: i64) -> Option<String> {
     let der = PrivatePkcs8KeyDer::from_pem_slice(key["private_key"].as_str()?.as_bytes()).ok()?;
     let pair = RsaKeyPair::from_pkcs8(der.secret_pkcs8_der()).ok()?;

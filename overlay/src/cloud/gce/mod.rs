@@ -17,7 +17,7 @@ use super::http::{Endpoint, is_safe_name, sanitize};
 use super::plan::{CloudState, Hop, Route};
 use super::{Cloud, CloudError};
 
-/// The page limit of a listing. A longer listing is treated as a server error.
+/// The maximum number of pages in a paginated response. A longer response is treated as a server error.
 const MAX_PAGES: usize = 1000;
 /// How many times an operation is polled for completion. The delays grow linearly, and add up to two minutes.
 const POLLS: u32 = 30;
@@ -25,7 +25,9 @@ const POLL_STEP: Duration = Duration::from_millis(250);
 /// The route warnings which indicate that the next-hop instance is deleted or stopped.
 const DEAD_HOP_WARNINGS: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_NOT_RUNNING"];
 
+/// A Compute Engine API client that manages the VPC routes of this instance.
 pub(super) struct Gce {
+    /// This host's underlay address, which identifies its NIC.
     address: IpAddr,
     login: TokenProvider,
     /// The instance's path in the API.
@@ -85,14 +87,14 @@ impl Gce {
             (404, _) | (_, "RESOURCE_NOT_FOUND") => return Ok(None),
             (401, _) => {
                 self.login.invalidate();
-                CloudError::Transient("GCE does not accept the token: check the instance's service account".to_owned())
+                CloudError::Transient("GCE rejected the token: check the instance's service account".to_owned())
             }
             (_, "rateLimitExceeded" | "userRateLimitExceeded" | "RATE_LIMIT_EXCEEDED") => api.throttled(),
             (409, _) | (_, "RESOURCE_ALREADY_EXISTS" | "resourceNotReady" | "RESOURCE_NOT_READY" | "INTERNAL_ERROR") => {
-                CloudError::Transient(format!("GCE answers: {message}"))
+                CloudError::Transient(format!("GCE returned an error: {message}"))
             }
             (_, "quotaExceeded" | "QUOTA_EXCEEDED") => CloudError::Permanent(format!(
-                "no more routes are allowed ({message}): raise that quota, or remove hosts that are gone, or use the backend vxlan"
+                "no more routes are allowed ({message}): raise that quota, remove hosts that no longer exist, or use the vxlan backend"
             )),
             (_, "insufficientPermissions") => CloudError::Permanent(
                 "the instance lacks the access scope compute-rw: stop it, and add the scope with `gcloud compute instances \
@@ -102,7 +104,7 @@ impl Gce {
             (403, "forbidden") => {
                 CloudError::Permanent(format!("the service account lacks a permission ({message}): grant it {permissions}"))
             }
-            (status, _) => CloudError::Permanent(format!("GCE answers {status}: {message}")),
+            (status, _) => CloudError::Permanent(format!("GCE returned HTTP {status}: {message}")),
         })
     }
 
@@ -146,7 +148,7 @@ impl Gce {
             network.and_then(|path| Some((path, path.split_once("/global/")?)))
         else {
             return Err(CloudError::Permanent(format!(
-                "no NIC of {path} has the address {}: name the interface of the VPC network with -iface",
+                "no NIC of {path} has the address {}: select the interface of the VPC network with -iface",
                 self.address
             )));
         };
@@ -154,13 +156,15 @@ impl Gce {
         self.project = project.to_owned();
         let problem = (instance["canIpForward"] != true).then(|| {
             format!(
-                "in the cloud, {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \
+                "the GCE instance {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \
                  instances update-from-file`, or create it again with --can-ip-forward"
             )
         });
         Ok((path, problem))
     }
 
+    /// Adds a listed route to `state` if it is a flannel-style route of this network. Otherwise records that
+    /// its name is taken.
     fn add_route(&mut self, item: &Value, instance: &str, view: &mut CloudState) {
         let name = item["name"].as_str().filter(|name| is_safe_name(name)).unwrap_or_default().to_owned();
         let to = item["destRange"].as_str().and_then(|range| range.parse().ok());
@@ -184,7 +188,9 @@ impl Gce {
         };
         view.problems.extend(warnings().filter(should_report).map(|code| {
             let code = sanitize(code, &[]);
-            format!("in the cloud, the route {name} has the warning {code}: see `gcloud compute routes describe {name}`")
+            format!(
+                "the VPC route {name} has the warning {code}: see `gcloud compute routes describe {name}`"
+            )
         }));
         view.routes.push(Route {
             table: self.table().to_owned(),
@@ -195,6 +201,7 @@ impl Gce {
         });
     }
 
+    /// Returns the network's name, which serves as the table name because GCE has no separate route tables.
     fn table(&self) -> &str {
         self.network.rsplit('/').next().unwrap_or_default()
     }
@@ -222,7 +229,7 @@ impl Cloud for Gce {
         for _ in 0..MAX_PAGES {
             let page = self.call(Method::GET, &path, None, "compute.routes.list").await?;
             let page =
-                page.ok_or_else(|| CloudError::Transient(format!("GCE does not find {}", self.project)))?;
+                page.ok_or_else(|| CloudError::Transient(format!("GCE cannot find {}", self.project)))?;
             for item in list(&page["items"]) {
                 self.add_route(item, &instance, &mut view);
             }
@@ -231,7 +238,7 @@ impl Cloud for Gce {
             };
             path = format!("{first}&pageToken={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
         }
-        Err(CloudError::Transient("the list of routes does not end".to_owned()))
+        Err(CloudError::Transient("GCE returned too many pages of routes".to_owned()))
     }
 
     async fn set(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
@@ -250,7 +257,7 @@ impl Cloud for Gce {
         if is_made {
             Ok(())
         } else {
-            Err(CloudError::Transient("GCE does not find the network or the instance".to_owned()))
+            Err(CloudError::Transient("GCE cannot find the network or the instance".to_owned()))
         }
     }
 

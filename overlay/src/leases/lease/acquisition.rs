@@ -169,6 +169,8 @@ impl LeaseMachine {
             let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
             range.fits(subnet) && host.shadowed_by_own(subnet).is_none() && !others.iter().any(is_taken)
         };
+        // Each candidate is a subnet and the index at which this host claimed it. The previous run's subnet
+        // has no claim, so it gets `u64::MAX` and loses to every lease.
         let had = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
         let kept = had.into_iter().chain(previous.map(|previous| (previous, u64::MAX)));
         if let Some((subnet, _)) = kept.into_iter().find(|(subnet, since)| is_free(*subnet, *since)) {
@@ -198,6 +200,7 @@ impl LeaseMachine {
         let hosts = hosts.map(Subnet::host);
         let of_host = host.taken().map(|r| r.network).chain(host.other_overlay_subnets());
         let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(of_host).collect();
+        // Derive a different number for each round. The multiplier is 2^64 divided by the golden ratio.
         let random =
             self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         if let Some(subnet) = alloc::choose_after(self.rounds, range, &taken, random) {
@@ -213,7 +216,7 @@ impl LeaseMachine {
         }))
     }
 
-    /// Whether this subnet fits the current config and hides none of the host's own networks.
+    /// Whether this subnet fits the current config and shadows none of the host's own networks.
     fn is_usable(&self, subnet: Subnet) -> bool {
         self.settings.range.fits(subnet) && self.settings.host.shadowed_by_own(subnet).is_none()
     }

@@ -105,19 +105,18 @@ pub enum LeaseError {
     OutOfSubnets,
     /// All unleased subnets overlap this host's own networks.
     #[error(
-        "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. Write a Network that \
-         no host uses to the network config"
+        "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. Set Network in the network config to a range that no host uses"
     )]
     UsedByHost { network: Subnet, reached: ReachableNetwork },
-    /// Another host with our public address was faster.
+    /// Another host with our public address acquired its lease first.
     #[error(
         "another host advertises this host's public address {public_ip} too, and has just leased {subnet}. \
          Give each its own with -iface or -public-ip"
     )]
     Duplicate { subnet: Subnet, public_ip: std::net::IpAddr },
-    #[error("no subnet could be leased, because other hosts were faster each time: start overlayd again")]
+    #[error("no subnet could be leased, because other hosts won every race for one: start overlayd again")]
     MaxRetries,
-    #[error("the store refuses the lease: {0}")]
+    #[error("the store rejected the lease: {0}")]
     Refused(String),
 }
 
@@ -140,8 +139,7 @@ pub enum Loss {
     Duplicate { subnet: Subnet, public_ip: std::net::IpAddr, cleanup: LeaseRequest },
     /// An older lease has our VTEP address.
     #[error(
-        "this host has the VTEP address of another one, which has leased {subnet} and was there first: overlayd takes another \
-         VTEP address when it starts again"
+        "this host has the same VTEP address as the host with the older lease {subnet}: overlayd generates a new VTEP address when it restarts"
     )]
     DuplicateVtep { subnet: Subnet },
 }

@@ -13,15 +13,15 @@
 //! | phase | event | next step |
 //! |---|---|---|
 //! | acquire | `List` answered | own lease that fits the config and this host: `Update`; own lease that does not: `Delete`, then `List`; own lease for other address families: `Rename`; no own lease: `Create` |
-//! | acquire | a dual-stack lease is new | `List`, because the store does not refuse two keys with one subnet: the older one stays |
+//! | acquire | a dual-stack lease is new | `List`, because two dual-stack keys can contain the same subnet; the older lease wins |
 //! | acquire | conflict, or result unknown | `List` again; at most [`MAX_ROUNDS`] conflicts |
 //! | held | the renew margin before expiry is reached | `Update`, on condition that the key has not changed |
-//! | held | conflict, or the store's index is below that of our last write | `Read`: our value: keep the lease; another value or no key: lost |
+//! | held | conflict, or the store's index is below that of our last write | `Read`; the lease is kept if the key holds our value, and is lost otherwise |
 //! | held | the store does not answer | retry after 1 s, 2 s, ... 60 s; forwarding goes on |
 //! | held | the key is deleted, expired or another host's | lost; the daemon exits with an error |
 //! | held | an older lease has our VTEP address | lost; the daemon exits with an error |
 //! | any | a host that started at the same moment has our public address, and was faster | lost; the daemon exits with an error |
-//! | held | the host has lost its address, or has it again | `Update` with a value that says so |
+//! | held | the host has lost its address, or has it again | `Update` to clear or restore the address in the lease |
 //!
 //! Departures from flannel v0.10, each of which fixes a defect there: `subnet.env` never makes this host take another host's
 //! live lease. Leases are listed again after a delete. A renewal is conditional, so that it notices another owner and does
@@ -44,7 +44,8 @@ use overlay_types::{HostId, Subnet};
 pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
 use crate::problem::LogThrottle;
 
-/// How often another host may win the race for a subnet before this host gives up. A nearly full network takes many rounds.
+/// How many races for a subnet this host may lose before it gives up. A nearly full network takes many
+/// rounds.
 pub(crate) const MAX_ROUNDS: u32 = 100;
 
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -61,7 +62,8 @@ pub(crate) struct LeaseSettings {
     /// (`0.0.0.0-0`) would block every subnet, as it does in flannel.
     pub network: Subnet,
     pub range: Range,
-    /// The host's own networks inside the overlay network. No subnet that would hide one is leased.
+    /// The host's own networks inside the overlay network. A subnet that would shadow one of them is never
+    /// leased.
     pub host: HostNetworks,
     /// The subnet of the previous run.
     pub previous: Option<Subnet>,
@@ -110,9 +112,11 @@ pub(crate) struct LeaseMachine {
     retry: Duration,
     /// Recently logged failures, so that none is repeated.
     logged: LogThrottle,
+    /// The number of write conflicts while acquiring the lease.
     rounds: u32,
-    /// Whether the host has its address now, and whether it had when the request in flight was made.
+    /// Whether the host currently has its underlay address.
     has_address: bool,
+    /// The value of `has_address` when the request in flight was issued.
     had_address: bool,
     /// The highest modified index in the first listing. [`super::source::duplicate`] has checked the leases
     /// up to this index for hosts with our addresses.

@@ -93,7 +93,8 @@ impl LeaseMachine {
         }
     }
 
-    /// Holds the lease from `now` on, and schedules its renewal for the margin before it expires.
+    /// Records the lease as held from `now` on, and schedules its renewal for `renew_margin` before it
+    /// expires.
     pub(super) fn adopt(&mut self, subnet: Subnet, modified_index: u64, ttl_s: Option<u64>, now: Instant) {
         let expires = ttl_s.map(|s| now + Duration::from_secs(s));
         // A listing reports the same lease again, with its remaining TTL. That is not worth logging.

@@ -25,6 +25,7 @@ fn value(host: u8) -> LeaseValue {
     LeaseValue::vxlan([10, 99, 0, host].into(), mac(host))
 }
 
+/// Returns the lease of `host` for 172.17.`n`.0/24, last modified at `index`.
 fn lease(n: u8, host: u8, index: u64) -> Lease {
     Lease {
         subnet: subnet(n),
@@ -77,7 +78,7 @@ fn ipv6_subnet(number: u16) -> Subnet {
 fn after_listing(settings: LeaseSettings, leases: Vec<Lease>) -> Result<LeaseRequest, LeaseError> {
     let mut machine = LeaseMachine::new(settings);
     assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
-    assert_eq!(machine.poll_request(), None, "one at a time");
+    assert_eq!(machine.poll_request(), None, "only one request may be in flight");
     machine.handle_reply(listed(leases), Instant::now())?;
     Ok(machine.poll_request().unwrap())
 }
@@ -154,7 +155,7 @@ fn enabling_ipv6_keeps_the_ipv4_subnet_and_picks_a_free_ipv6_subnet() {
     let renamed = LeaseRequest::Rename { name: subnet(5).into(), prev_index: 9, ttl_s: Some(TTL_S) };
     assert_eq!((machine.poll_request(), machine.ipv6()), (Some(renamed), Some(ipv6_subnet(2))));
     machine.handle_reply(written(10), now).unwrap();
-    // Another host has been faster with the same IPv6 subnet, under another key.
+    // Another host has leased the same IPv6 subnet first, under a different key.
     assert_eq!((machine.poll_request(), machine.held()), (Some(LeaseRequest::List), None));
     let name = LeaseName::new(subnet(5), Some(ipv6_subnet(2)));
     let own = |name: LeaseName, created_index| Lease {
@@ -322,7 +323,7 @@ fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
     assert_eq!(
         error.to_string(),
         "no subnet can be leased: the unleased part of the overlay network 172.17.4.0/22 overlaps \
-         172.17.0.0/16, the network of interface eth1. Write a Network that no host uses to the network config"
+         172.17.0.0/16, the network of interface eth1. Set Network in the network config to a range that no host uses"
     );
 }
 
@@ -364,7 +365,7 @@ fn exhausted_range_and_too_many_lost_races_are_fatal() {
     assert_eq!((error, tried.len()), (LeaseError::MaxRetries, 100));
     tried.sort_unstable();
     tried.dedup();
-    assert!(tried.len() > 3, "each round picks a new random subnet");
+    assert!(tried.len() > 3, "each round must pick a new random subnet");
 }
 
 #[test]
@@ -503,7 +504,7 @@ fn watch_may_report_a_renewal_before_its_reply() {
         machine.handle_timeout(due);
         assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 10, .. })));
         machine.handle_own_event(OwnLeaseEvent::Put(lease(5, 1, 20)), due);
-        assert_eq!(machine.poll_timeout(), None, "the answer is still to come");
+        assert_eq!(machine.poll_timeout(), None, "no timeout must be due while the reply is pending");
         machine
     };
     // The TTL runs from the watch event, not from the reply.
@@ -551,7 +552,10 @@ fn store_rollback_triggers_a_read_of_our_key() {
     // The store was wiped. Only a read shows that the key is missing, because indexes are no longer
     // comparable.
     let mut machine = behind(3);
-    assert!(machine.lost().is_none(), "it may be a listing that was under way while we wrote");
+    assert!(
+        machine.lost().is_none(),
+        "the lease must not be lost yet, because the listing may predate our write"
+    );
     assert_eq!(machine.poll_request(), Some(LeaseRequest::Read(subnet(5))));
     machine.handle_reply(Reply::NotFound, now).unwrap();
     assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
@@ -775,6 +779,7 @@ proptest! {
             let s = LeaseSettings { range, previous: Some(subnet(previous)), seed: seeds[usize::from(i)], ..settings(i + 1) };
             (LeaseMachine::new(if is_dual_stack { with_ipv6(s, u16::from(hosts)) } else { s }), None)
         }).collect();
+        // `fault` 0 loses the pending reply, 1 removes the host's address, and 0 or 2 restores it.
         for (i, luck) in schedule {
             now += Duration::from_secs(1);
             let (machine, reply) = &mut machines[i];

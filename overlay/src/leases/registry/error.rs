@@ -20,7 +20,7 @@ pub enum RegistryError {
     Missing { key: String, command: &'static str },
     /// The store lacks the API that `-etcd-api` names.
     #[error(
-        "flag -etcd-api {wanted}: {error}: give -etcd-api {other}, and write the network config with `{command}`"
+        "flag -etcd-api {wanted}: {error}: pass -etcd-api {other}, and write the network config with `{command}`"
     )]
     Api { wanted: u8, other: u8, command: &'static str, error: ClientError },
     #[error("{0} is a directory, not the network config")]
@@ -64,6 +64,7 @@ const PUT_V3: &str = "cli kv put";
 /// Classifies an error as a conflict, a missing key, a permanent refusal or a transient failure.
 pub(super) fn error_reply(error: ClientError) -> Reply {
     match error {
+        // The v2 codes are 100 (key not found), 101 (compare failed) and 105 (key already exists).
         ClientError::Api { code: 100, .. } => Reply::NotFound,
         ClientError::Api { code: 101 | 105, .. } => Reply::Conflict,
         // Codes from 300 up are transient, for example when there is no leader or the server is stopping.

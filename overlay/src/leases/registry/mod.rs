@@ -30,9 +30,9 @@ use crate::problem::{Problems, log_info, log_only};
 /// How long a watch may be silent before the store is checked with a quorum read. A member that hangs or is cut off cannot
 /// answer that, so the client moves to another member, and the watch continues there after the last event.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of idle checks after which all leases are listed again, in case an event was missed for another
-/// reason. It applies per `LEASES_PER_RESYNC` leases, so that a host's read rate does not grow with the
-/// network.
+/// The number of idle checks after which all leases are listed again, as a safeguard against missed events.
+/// It is multiplied by the number of leases divided by `LEASES_PER_RESYNC`, so that a host's read rate does
+/// not grow with the network.
 const IDLE_CHECKS_PER_RESYNC: usize = 5;
 const LEASES_PER_RESYNC: usize = 100;
 /// How many changes a v2 watch may lag before all leases are listed again. It delivers one change per request, which takes
@@ -58,7 +58,9 @@ pub struct Registry {
 enum CachedListing {
     #[default]
     Nothing,
+    /// Read by the duplicate check, for the lease state machine's first `List` request.
     ForLease(Listing),
+    /// Read by the lease state machine, for the start of the watch.
     ForWatch(Listing),
 }
 
@@ -106,7 +108,7 @@ impl Registry {
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
         if config.is_backend_missing {
             info!(
-                "the backend is vxlan, because {key} names none; if a host of this network runs flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
+                "the backend is vxlan, because {key} does not specify one; if a host of this network runs flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
             );
         }
         Ok((config, text))
@@ -286,7 +288,7 @@ impl Registry {
                 }
                 Err(error) if is_gap(&error) => {
                     let line =
-                        "reading all leases again: the store no longer has all changes since the last one";
+                        "reading all leases again: the store no longer has the changes since the last event";
                     log_info(line);
                     changes = None;
                     continue;
@@ -300,7 +302,7 @@ impl Registry {
                 }
             }
             if failing.resolve() {
-                log_info("the store reports changes of leases again");
+                log_info("the lease watch has recovered");
             }
         }
     }
@@ -309,6 +311,7 @@ impl Registry {
     async fn index(&self) -> Result<u64, ClientError> {
         match measured(self.keys.get(&format!("{}/config", self.prefix))).await {
             Ok(response) => Ok(response.etcd_index),
+            // Error 100 is "Key not found", which also carries the index.
             Err(ClientError::Api { code: 100, index, .. }) => Ok(index),
             Err(error) => Err(error),
         }

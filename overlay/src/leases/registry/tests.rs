@@ -153,7 +153,7 @@ async fn store_rollback_triggers_a_new_listing() {
     }
     assert!(
         (polls.load(Ordering::Relaxed) as usize) < IDLE_CHECKS_PER_RESYNC,
-        "only found by the resync that comes anyway"
+        "the rollback was detected only by the periodic resync"
     );
     watching.abort();
 }

@@ -1,18 +1,19 @@
 //! Before asking for a lease, detects another live host with this host's public address or VTEP address: a cloned machine,
 //! several hosts behind one NAT address, or a copied `-public-ip`.
 //!
-//! The leases alone cannot show that, because one with our public address may be our own from before a reboot. So its holder
-//! is asked through the store whether it is alive ([`overlay_api::wire::mesh::ProbeRequest::only`]). Two hosts with one address in one
-//! LAN receive each other's answers from the store, so an ARP probe for our public address goes out at the same time
-//! ([`crate::host::kernel::arp`]).
+//! The leases alone cannot reveal a duplicate, because a lease with our public address may be our own from
+//! before a reboot. This module therefore sends the lease's holder a liveness probe through the store
+//! ([`overlay_api::wire::mesh::ProbeRequest::only`]). That probe is unreliable if both hosts are in one LAN,
+//! where each can receive the other's packets from the store, so an ARP probe for our public address is sent
+//! at the same time ([`crate::host::kernel::arp`]).
 //!
 //! | another lease has | and its holder | so this host |
 //! |---|---|---|
-//! | our public address, another VTEP address or key, and is our previous subnet, whose address a device here still has | is not asked | takes it over: its backend or key has changed |
-//! | our public address, another VTEP address or key | does not answer, and nobody in the LAN has the address | takes it over: it is its own from before a reboot |
+//! | our public address, another VTEP address or key, and is our previous subnet, whose address a device here still has | is not asked | takes the lease over: our backend or key has changed |
+//! | our public address, another VTEP address or key | does not answer, and nobody in the LAN has the address | takes the lease over: it is ours from before a reboot |
 //! | our public address, another VTEP address or key | does not answer, and another machine in the LAN has the address | exits with an error, until that machine changes its address |
 //! | our public address, another VTEP address or key | answers | exits with an error; the holder keeps its lease, even if it later stops responding |
-//! | our VTEP address, and is our previous subnet | does not answer | takes it over: only its public address has changed |
+//! | our VTEP address, and is our previous subnet | does not answer | takes the lease over: only our public address has changed |
 //! | our VTEP address | otherwise | gives its device a new VTEP address |
 //!
 //! flanneld cannot answer, so the lease of a flanneld in another LAN is taken over, as flanneld itself would do. A holder is
@@ -49,7 +50,7 @@ const RETRY: Duration = Duration::from_secs(1);
 /// The maximum number of lease holders that are queried concurrently. More matching leases can only be a
 /// mistake.
 const MAX_QUERIED: usize = 32;
-/// The maximum number of its own addresses that a refused host reports.
+/// The maximum number of this host's other addresses that a conflict report lists.
 const MAX_ADDRESSES: usize = 8;
 
 /// Why this host gets no lease.
@@ -61,8 +62,8 @@ pub enum DuplicateError {
          -public-ip; or remove that lease if the other host is gone for good"
     )]
     SamePublicIp { public_ip: IpAddr, hostname: String, subnet: Subnet },
-    /// Another machine in the LAN has our public address. Nobody answers for the lease with that address, so it may be
-    /// theirs or ours.
+    /// Another machine in the LAN has our public address. No daemon responds for the lease with that address,
+    /// so the lease may belong to either machine.
     #[error(
         "another machine in the LAN has this host's public address {public_ip}, the one with the \
          MAC address {nic}, and the lease {subnet} may belong to that machine. Give one of the two another address"
@@ -122,8 +123,8 @@ impl Claim {
     }
 }
 
-/// Checks that no other live host has this host's address. Returns whether one has its id, in which case this host needs a
-/// new id.
+/// Checks that no other live host has this host's address. Returns whether another host has the same host ID,
+/// in which case this host needs a new one. `conflict_file` remembers an address conflict across restarts.
 ///
 /// # Errors
 /// When another host advertises our public address, or another machine has it.
@@ -146,7 +147,7 @@ pub(crate) async fn check_duplicates(
         }
     };
     warn!(
-        "{who} this host's public address {}: asking again in {} s",
+        "{who} this host's public address {}: checking again in {} s",
         claim.public_ip,
         RECHECK_DELAY.as_secs()
     );
@@ -171,8 +172,8 @@ pub(crate) async fn check_duplicates(
     outcome
 }
 
-/// Loads the host that had this address when this host was last refused. That host keeps the address as long
-/// as its lease lasts, even while it restarts and cannot respond.
+/// Loads the other host of the last conflict over this address. That host keeps the address as long as its
+/// lease lasts, even while it restarts and cannot respond.
 fn saved_holder(refusal_file: &Path, public_ip: IpAddr) -> Option<Holder> {
     let refusal: Refusal = serde_json::from_str(&file::read(refusal_file, true).ok()?).ok()?;
     (refusal.public_ip == public_ip).then_some(refusal.holder)
@@ -218,7 +219,7 @@ async fn check_once(
     }
     let (Some(lease), Some(id)) = (copied, claim.id) else { return Ok(false) };
     warn!(
-        "this host has the {} of {} at {}: one of the two is a copy of the other. Taking a new one",
+        "this host has the same {} as the holder of {} at {}, so one of the two is a clone: generating a new one",
         id.kind(),
         lease.subnet,
         lease.value.public_ip
@@ -248,7 +249,7 @@ async fn list_leases(registry: &Registry) -> Option<Vec<Lease>> {
 /// Probes with ARP for another machine in the LAN that has this address, and returns its MAC address.
 async fn probe_lan(public_ip: IpAddr) -> Option<NicMac> {
     let found = arp::find_conflict(public_ip).await;
-    found.inspect_err(|error| debug!("asking the LAN who has {public_ip}: {error}")).ok().flatten()
+    found.inspect_err(|error| debug!("the ARP probe for {public_ip} failed: {error}")).ok().flatten()
 }
 
 /// Asks through the store whether a live daemon holds `subnet`. Returns that daemon's hostname.
@@ -267,7 +268,7 @@ async fn query_holder(registry: &Registry, subnet: Subnet) -> Option<String> {
     match answer {
         Ok(Ok(report)) => report.map(|report| report.hostname),
         Ok(Err(error)) => {
-            debug!(%subnet, "asking for its holder: {error}");
+            debug!(%subnet, "cannot query the lease's holder: {error}");
             None
         }
         Err(_) => None,
@@ -306,12 +307,12 @@ async fn build_refusal(
     Refusal { hostname: hostname(), public_ip, addresses, holder, neighbour }
 }
 
-/// Records in the store, for `cli health`, that this host was refused a lease.
+/// Records the address conflict in the store, for `cli health`.
 async fn publish_refusal(registry: &Registry, refusal: &Refusal, value: String) {
     let key = refusal_key(registry.prefix(), refusal.public_ip);
     let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);
     if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, written).await {
-        debug!("cannot record the refusal in the store: {error}");
+        debug!("cannot record the address conflict in the store: {error}");
     }
 }
 
@@ -355,7 +356,7 @@ mod tests {
         let moved = Claim { has_moved: true, ..claim };
         assert_eq!(moved.relation(&lease(5, 2, 1)), Relation::Unrelated);
         assert_eq!(moved.relation(&lease(6, 2, 1)), Relation::SameId);
-        // The backend has changed, or the device was deleted and made again.
+        // The backend has changed, or the device was deleted and recreated.
         let there = Claim { has_previous_address: true, ..claim };
         assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
         assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
@@ -364,7 +365,7 @@ mod tests {
         let claim = Claim { id: None, ..claim };
         assert_eq!(claim.relation(&lease(5, 1, 1)), Relation::SamePublicIp);
         assert_eq!(claim.relation(&lease(6, 2, 1)), Relation::Unrelated);
-        // A reservation that waits for this host, and a lease that nobody can hold.
+        // An unclaimed reservation for this host is not a conflict.
         let waiting = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
         assert_eq!(claim.relation(&Lease { value: waiting, ..lease(5, 1, 2) }), Relation::Unrelated);
         // A host without an ID (`host-gw`) recognizes its lease by the subnet.

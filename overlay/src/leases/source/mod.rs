@@ -100,8 +100,8 @@ pub(crate) trait Leases: Send + Sync {
         false
     }
 
-    /// Returns the MTU for containers, given the device MTU of the `first` address family and, if dual-stack,
-    /// of IPv6.
+    /// Returns the MTU for containers, given the device MTU of the `primary` address family and, in a
+    /// dual-stack network, that of IPv6.
     fn containers_mtu(&self, first: Mtu, ipv6: Option<Mtu>) -> Mtu {
         ipv6.map_or(first, |ipv6| ipv6.min(first))
     }
@@ -112,7 +112,8 @@ pub(crate) trait Leases: Send + Sync {
         None
     }
 
-    /// Waits until this host may take a lease. Returns whether another host has its id, in which case it needs a new id.
+    /// Waits until this host may take a lease. Returns whether another host has the same host ID (VTEP
+    /// address or WireGuard key), in which case this host needs a new one.
     fn check_duplicates<'a>(
         &'a self,
         config: &'a Config,

@@ -105,6 +105,7 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
     loop {
         let (text, index) = match keys.get(&key).await {
             Ok(response) => (response.node.and_then(|node| node.value), response.etcd_index),
+            // Error 100 is "Key not found".
             Err(ClientError::Api { code: 100, index, .. }) => (None, index),
             // The lease watch already reports an unreachable store.
             Err(_) => {
@@ -129,7 +130,7 @@ fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
         );
     };
     (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
-        "overlayd runs with another network config than the store has: restart overlayd, or revert the change",
+        "overlayd runs with a different network config from the one in the store: restart overlayd, or revert the change",
     )
 }
 

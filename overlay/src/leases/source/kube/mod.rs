@@ -1,7 +1,7 @@
 //! Implements the lease source for Kubernetes (`-kube-subnet-mgr`), where a lease consists of a Node's
 //! podCIDR and annotations. This module drives the client and the decision logic in [`overlay_kube`].
 //!
-//! | file | job |
+//! | file | responsibility |
 //! |---|---|
 //! | `mod` | start-up: finds this host's Node, waits for its podCIDR, and annotates the Node |
 //! | `peers` | lists and watches all Nodes |
@@ -63,6 +63,7 @@ pub(super) struct Kubernetes {
     /// The text of the network config, as it is saved for the next start.
     network_text: String,
     name: OnceCell<String>,
+    /// Whether the underlay address is auto-detected, because no flag selects an interface or an address.
     guesses_address: bool,
     /// The addresses from the annotations, which override the flags in this run.
     public_ips: Mutex<PublicIps>,
@@ -224,7 +225,7 @@ fn check_public_ips(config: &Config, own: &OwnNode, node: &Node, used: PublicIps
         return Ok(());
     }
     saved_state::save_public_ips(config, public_ips);
-    Err(SourceError::Reassigned(format!("the Node {} has another public address now", node.name)))
+    Err(SourceError::Reassigned(format!("the Node {} now has a different public address", node.name)))
 }
 
 /// Warns if bridged traffic bypasses netfilter (`br_netfilter`). flanneld exits in this case.
@@ -249,7 +250,7 @@ struct Cluster {
     interface: InterfaceChoice,
     own: OwnNode,
     families: Families,
-    /// `-set-node-network-unavailable`.
+    /// Whether to set the Node's `NetworkUnavailable` condition (`-set-node-network-unavailable`).
     sets_condition: bool,
     /// This host's Node, as the watch reports it.
     node: watch::Sender<Option<Node>>,
@@ -268,6 +269,7 @@ struct Nodes {
     network: NetworkConfig,
     /// The addresses from the annotations, which override the flags in this run.
     public_ips: PublicIps,
+    /// The VTEP MAC addresses for IPv4 and IPv6 that the Node's annotations had at start-up.
     former_macs: [Option<VtepMac>; 2],
     /// The initial list, from which the watch continues. With thousands of Nodes, reading it is the slowest part of the
     /// start.
@@ -276,8 +278,8 @@ struct Nodes {
 }
 
 impl Nodes {
-    /// Waits until this host's Node has subnets. Unless the Node has the `previous` subnet, stops containers from starting
-    /// in it, because it may belong to another Node by now.
+    /// Waits until this host's Node has its pod CIDRs. If the Node no longer has the `previous` subnet,
+    /// removes the files that let containers start in that subnet, because it may now belong to another Node.
     async fn assigned(
         &self,
         config: &Config,
@@ -381,7 +383,7 @@ impl Leases for Nodes {
             let original = listed.table.others().find(is_original).map(|(other, _)| other.to_owned());
             if let Some((other, id)) = original.as_ref().zip(id) {
                 warn!(
-                    "this host has the {} of the Node {other}: one is a copy of the other. Taking a new one",
+                    "this host has the same {} as the Node {other}, so one of the two is a clone: generating a new one",
                     id.kind()
                 );
             }

@@ -173,9 +173,10 @@ impl Cluster {
 pub(super) struct NodeMaintainer {
     held: HeldLease,
     status: watch::Receiver<Status>,
-    /// The subnet of an older Node with this host's id.
+    /// The subnet of an older Node with the same host ID, of which this host is a clone.
     original: Option<Subnet>,
-    /// Whether another Node has this one's address. Their pods are cut off then, and a rollout must stop.
+    /// Whether another Node has this Node's address. The pods of both are then unreachable, and a rollout
+    /// must stop.
     shares_address: bool,
     same_address: Problems,
 }
@@ -215,8 +216,7 @@ impl LeaseMaintainer for NodeMaintainer {
         self.shares_address = peer.is_some();
         self.same_address.set(peer.map(|(subnet, address)| {
             format!(
-                "the Node with the podCIDR {subnet} has this Node's address {address} too, so their pods are cut off: give overlayd \
-                 -iface or -iface-regex, or delete that Node if it is gone"
+                "the Node with the podCIDR {subnet} has this Node's address {address} too, so their pods are cut off: pass -iface or -iface-regex to overlayd, or delete that Node if it is gone"
             )
         }));
     }

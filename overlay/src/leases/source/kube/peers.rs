@@ -135,7 +135,7 @@ impl Cache for NodeCache<'_> {
             WatchStatus::Opened { after_failure } => {
                 self.cluster.set_watching(true);
                 if after_failure {
-                    log_info("the Kubernetes API reports changes of Nodes again");
+                    log_info("the Node watch has recovered");
                 }
             }
             WatchStatus::Broken(error) => {
@@ -143,7 +143,7 @@ impl Cache for NodeCache<'_> {
                 self.cluster.set_watching(false);
             }
             WatchStatus::Expired => log_info(
-                "listing all Nodes again: the Kubernetes API no longer has all changes since the last one",
+                "listing all Nodes again: the Kubernetes API no longer has the changes since the last event",
             ),
             WatchStatus::Failed => self.cluster.set_watching(false),
         }
