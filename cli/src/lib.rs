@@ -7,7 +7,7 @@
 //! | [`cli_install`] | `cluster` and `kube` |
 //! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `drain` and `overlay datapath` |
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
-//! | [`cli_common`] | none: this crate has the code that the others share |
+//! | [`cli_common`] | none: it contains the code that the others share |
 
 mod args;
 mod complete;

@@ -88,6 +88,7 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         let written = keys.put(&key, edited.text.clone(), None, Condition::Unchanged(stored.modified_index));
         let unknown = || format!("{key} may have been changed: `cli overlay config` shows it");
         match network.with_timeout(written).await.with_context(unknown)? {
+            // etcd's error 101 means that the comparison of a compare-and-swap failed.
             Err(error) if error.api_code() == Some(101) => {
                 bail!("{key} was changed by another client: review it and try again")
             }

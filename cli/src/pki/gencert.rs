@@ -98,7 +98,9 @@ impl GencertArgs {
         if !self.initca {
             return self.signer.usage_error();
         }
-        self.signer.ca().map(|_| "-initca creates a new CA, but -ca names an existing one: give one of them")
+        self.signer
+            .ca()
+            .map(|_| "-initca creates a new CA, but -ca names an existing one: pass only one of them")
     }
 
     /// Returns the base name of the output files, for example `server` for `server-csr.json`.

@@ -69,7 +69,7 @@ impl InitOptions {
         let path = self.out.join(name);
         let file = path.display().to_string();
         let pem = disk::read(&path)
-            .with_context(|| format!("name the {role}, because there is no {name} with their names"))?;
+            .with_context(|| format!("list the {role}, because there is no {name} with their names"))?;
         let items = inspect::parse(&file, &pem, OffsetDateTime::now_utc())?;
         let names = items.iter().flat_map(|item| match item {
             Item::Certificate(certificate) => certificate.names.as_slice(),
@@ -83,7 +83,7 @@ impl InitOptions {
         let hosts = hosts.map(Host::parse).collect::<Result<Vec<_>, _>>().context(file)?;
         ensure!(
             !hosts.is_empty(),
-            "name the {role}, because {name} has only the names that every cluster has"
+            "list the {role}, because {name} has only the names that every cluster has"
         );
         Ok(hosts)
     }

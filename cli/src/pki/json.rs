@@ -50,7 +50,7 @@ pub(super) fn run(args: &JsonArgs) -> anyhow::Result<ExitCode> {
         return super::certinfo::version();
     }
     if args.name.file_name().is_none() {
-        return Ok(usage("NAME: give a name for the files, for example ca for ca.pem and ca-key.pem"));
+        return Ok(usage("NAME: specify a name for the files, for example ca for ca.pem and ca-key.pem"));
     }
     let (file, json) = read_input(args.file.as_ref().unwrap_or(&args.input))?;
     let envelope = Envelope::parse(&file, &json)?;

@@ -76,7 +76,7 @@ impl ApiServer {
             None => (format!("https://{}", HostPort::new(&first.to_string(), 6443)), "--hosts".to_owned()),
         };
         ApiServer::parse(&url).map_err(|why| {
-            anyhow!("{source}: {url:?} is not a valid API server URL. Give --api-server: {why}")
+            anyhow!("{source}: {url:?} is not a valid API server URL. Pass --api-server: {why}")
         })
     }
 }

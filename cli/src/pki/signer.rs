@@ -53,7 +53,7 @@ impl SignerArgs {
             return Some(problem);
         }
         if self.ca().is_none() {
-            return Some("need a CA certificate (provide one with -ca), or gencert -initca to make a CA");
+            return Some("need a CA certificate (provide one with -ca), or gencert -initca to create a CA");
         }
         self.ca_key().is_none().then_some("need a CA key (provide one with -ca-key)")
     }
@@ -63,7 +63,7 @@ impl SignerArgs {
         let is_given = |value: &Option<String>| value.as_ref().is_some_and(|value| !value.is_empty());
         if is_given(&self.remote) {
             return Some(
-                "--remote is not supported, because cli does not sign over the network: make a request with \
+                "--remote is not supported, because cli does not sign over the network: create a request with \
                  `cli pki genkey`, and sign it on the machine that has the CA's key with `cli pki sign -ca ca.pem \
                  -ca-key ca-key.pem NAME.csr`",
             );

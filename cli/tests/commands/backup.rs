@@ -71,7 +71,7 @@ fn listing_commands_support_json_output() {
             .unwrap_or_else(|_| panic!("{line}: {output:?}"))
     };
     let saved = run(&cli(), &store, &["backup", "save", file.to_str().unwrap(), "--endpoints", "{}"]);
-    assert_eq!(saved.stderr, "", "progress is only for a terminal");
+    assert_eq!(saved.stderr, "", "progress must be printed only to a terminal");
     assert_eq!(json("backup status FILE")["v3"]["keys"], 0);
     assert_eq!(json("member list --endpoints {}")["members"][0]["isLeader"], true);
     let as_etcdctl =

@@ -40,7 +40,7 @@ fn cfssljson_overwrites_existing_files() {
     let dir = dir.path();
     let before = fs::read(dir.join("ca-key.pem")).unwrap();
     sh(dir, "cfssl gencert -initca ca-csr.json | cfssljson -bare ca");
-    assert_ne!(fs::read(dir.join("ca-key.pem")).unwrap(), before, "the files are replaced");
+    assert_ne!(fs::read(dir.join("ca-key.pem")).unwrap(), before, "the files must be replaced");
     sh(dir, "cfssl gencert -initca ca-csr.json | cfssljson -bare -force ca");
 }
 
@@ -91,7 +91,7 @@ fn a_request_is_made_on_one_machine_and_signed_on_another() {
         ),
         (
             "cfssl sign -ca ca.pem -ca-key ca-key.pem again.csr subject.json".to_owned(),
-            "make the request with that subject",
+            "create the request with that subject",
         ),
     ] {
         let (success, _, err) = try_sh(dir, &command);
@@ -169,7 +169,10 @@ fn renewed_ca_still_verifies_existing_certificates() {
         for cert in ca new; do openssl x509 -in $cert.pem -noout -subject_hash -ext subjectKeyIdentifier,keyUsage,basicConstraints > $cert.txt; done
         cmp ca.txt new.txt; ! cmp ca.pem new.pem",
     );
-    assert!(out.starts_with("new.pem\nleaf.pem: OK\nnew.pem: OK\n"), "only a certificate is made: {out}");
+    assert!(
+        out.starts_with("new.pem\nleaf.pem: OK\nnew.pem: OK\n"),
+        "only a certificate must be created: {out}"
+    );
 }
 
 #[test]

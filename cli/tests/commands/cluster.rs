@@ -51,7 +51,7 @@ fn inventory_and_ca_key_are_enough_to_connect() {
     let out = command::run(&mut shell).unwrap();
     let text = out.exits(0).unwrap();
     for words in [
-        "weft.hosts: this machine reaches no member",
+        "weft.hosts: this machine cannot reach any member",
         "weft.hosts: the key of this cluster's CA is not on this machine",
         "ca-key.pem: found",
         "ca.pem: found",

@@ -82,7 +82,7 @@ impl Daemon {
         self.folder.path().join("x.pcapng")
     }
 
-    /// Starts `cli overlay datapath` in the daemon's folder.
+    /// Starts `cli overlay datapath` in the daemon's directory.
     fn start(&self, line: &str) -> Child {
         self.spawn_cli(&format!("overlay datapath --socket s.sock {line}"))
     }
@@ -212,7 +212,7 @@ fn missing_daemon_and_invalid_arguments_are_reported() {
         ("--watch 0", "0 is not in 1..=3600"),
         ("--watch 1 --pcap x", "cannot be used with"),
         ("--pause 2h", "at most 3600 s"),
-        ("--pause soon", "a time such as 30s or 5m"),
+        ("--pause soon", "a duration such as 30s or 5m"),
         ("--pause 1 --watch", "cannot be used with"),
         ("-o extended", "[possible values: text, json]"),
     ] {
@@ -288,7 +288,7 @@ fn capture_is_streamed_to_tcpdump() {
     let out = child.stdout.take().unwrap();
     let reading = thread::spawn(move || tcpdump("-n -c 2 -r -", out.into()));
     daemon.offer(2);
-    assert_eq!(reading.join().unwrap().len(), 2, "while the capture goes on");
+    assert_eq!(reading.join().unwrap().len(), 2, "frames must be streamed while the capture is running");
     // cli notices the closed pipe when it writes a frame. That may take several: a process that another test is
     // starting can hold the other end of the pipe for a moment.
     wait_until("cli to notice", || {

@@ -35,7 +35,7 @@ fn missing_subnet_warns_about_the_effect_on_docker() {
             fs::write(dir.join("subnet.env"), input).unwrap();
         }
         let output = mk_docker_opts(dir);
-        assert_eq!(output.status.code(), Some(0), "as the original");
+        assert_eq!(output.status.code(), Some(0), "the exit code must match flannel's script");
         assert!(fs::read_to_string(dir.join("docker.env")).unwrap().starts_with("DOCKER_NETWORK_OPTIONS=\""));
         assert_eq!(
             text(&output.stderr),

@@ -447,7 +447,7 @@ fn a_watch_prints_what_etcdctl_prints() {
         let mut watch = RunningCommand::start(program, etcd, &["watch", "w/b", "--rev=5"]);
         done(&["put", "w/b", "new"]);
         printed.extend(watch.lines(3));
-        assert_eq!(watch.interrupt(), None, "the signal ends it");
+        assert_eq!(watch.interrupt(), None, "the signal must terminate the watch");
         printed
     };
     let names = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
@@ -487,7 +487,7 @@ fn locks_and_elections_are_shared_with_etcdctl() {
         assert_eq!(waiting.interrupt(), Some(1));
         assert_eq!(keys(&name), 1);
         assert_eq!(holder.interrupt(), Some(0));
-        assert_eq!(keys(&name), 0, "the key is deleted on exit");
+        assert_eq!(keys(&name), 0, "the key must be deleted on exit");
     }
 }
 

@@ -62,7 +62,7 @@ fn keys_are_copied_and_changes_replicated_until_interrupted() {
     let mut following = RunningCommand::start(&cli(), &new, &[from.as_slice(), &["--overwrite"]].concat());
     let lines = following.lines(3);
     assert!(lines[1].contains("begins with _") && lines[2].starts_with("Following"), "{lines:?}");
-    assert_eq!(names(&new), before, "the new store's own key is gone");
+    assert_eq!(names(&new), before, "the new store's own key must be deleted");
     at(&old, &["set", "/later", "1"]);
     at(&old, &["rm", "--recursive", "/odd key"]);
     wait_for("the changes", || keys(&new) == keys(&old));

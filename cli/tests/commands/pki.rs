@@ -68,7 +68,7 @@ fn shell(dir: &Path, script: &str) {
     assert!(status.success(), "{script}");
 }
 
-/// Creates a temporary directory with the cfssl input files of an etcd setup tutorial.
+/// Creates a temporary directory with typical cfssl input files for an etcd cluster.
 fn tutorial() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (name, contents) in FILES {
@@ -163,7 +163,7 @@ fn warnings_go_to_standard_error_and_can_be_turned_off() {
     let line =
         "pki gencert -ca=ca.pem -ca-key=ca-key.pem -config=ca-config.json -profile=www server-csr.json";
     let loud = cli(dir, line);
-    // The tutorial's CA is valid for five years, its certificates for ten.
+    // The fixture's CA is valid for five years, but its signing profile issues certificates for ten.
     let warning = loud.err.strip_prefix("warning: the certificate is valid until ").unwrap();
     let (ours, cas) = warning.split_once(", its CA only until ").unwrap();
     assert!(cas.contains("Z: clients refuse it from then on") && cas < ours, "{warning}");
@@ -208,13 +208,13 @@ fn every_mistake_names_the_file_and_the_field() {
     for (line, want) in [
         ("pki gencert server-csr.json", "need a CA certificate (provide one with -ca)"),
         ("pki gencert -ca ca.pem server-csr.json", "need a CA key (provide one with -ca-key)"),
-        ("pki gencert -initca -ca ca.pem ca-csr.json", "give one of them"),
+        ("pki gencert -initca -ca ca.pem ca-csr.json", "pass only one of them"),
         ("pki gencert -renewca -ca ca.pem -ca-key ca-key.pem ca-csr.json", "leave out -initca and CSR_JSON"),
         ("pki gencert -renewca=false", "<CSR_JSON>"),
         ("pki gencert -initca", "CSR_JSON"),
         (
             "pki gencert -remote host server-csr.json",
-            "--remote is not supported, because cli does not sign over the network: make a request with `cli pki genkey`, and \
+            "--remote is not supported, because cli does not sign over the network: create a request with `cli pki genkey`, and \
              sign it on the machine that has the CA's key with `cli pki sign -ca ca.pem -ca-key ca-key.pem NAME.csr`",
         ),
         (
@@ -333,8 +333,8 @@ fn init_creates_all_certificates_and_protects_existing_files() {
     let text = ok(dir, "pki inspect a/ssl/server.pem a/ssl/ca.pem");
     assert!(text.contains("names:       DNS:localhost, IP:10.0.0.1, IP:127.0.0.1, IP:::1\n"), "{text}");
     ok(dir, "pki init --hosts 10.0.0.1 --out a/ssl --force --key-algo ed25519 --expiry 24h");
-    assert!(!before.contains(&fs::read(ssl.join("ca.pem")).unwrap()), "--force alone makes a new CA");
-    assert_eq!(names(&ssl), want, "nothing is left beside the files");
+    assert!(!before.contains(&fs::read(ssl.join("ca.pem")).unwrap()), "--force alone must create a new CA");
+    assert_eq!(names(&ssl), want, "temporary files were left behind");
     ok(dir, "pki init --hosts 127.0.0.1 --out local --key-algo ed25519");
 
     for (line, want) in [
@@ -347,14 +347,14 @@ fn init_creates_all_certificates_and_protects_existing_files() {
         ("--hosts 10.0.0.1 --out b --expiry 10y", "--expiry: \"10y\" has the unit \"y\""),
         ("--hosts 10.0.0.1 --out b --expiry 1m", "--expiry: \"1m\" is not longer than the 5 minutes"),
         ("--hosts 10.0.0.1 --out b --reuse-ca", "--reuse-ca: b/ca.pem: cannot open it"),
-        ("--out b --reuse-ca", "--hosts: name the store's members"),
+        ("--out b --reuse-ca", "--hosts: list the store's members"),
         ("--out local --reuse-ca --force", "server.pem has only the names that every cluster has"),
     ] {
         // An error and its causes may be on separate lines.
         let err = fails(dir, &format!("pki init {line}"), 1);
         let joined = err.replace("\n\nCaused by:\n    ", ": ");
         assert!(joined.contains(want), "{line}: {err}");
-        assert!(!dir.join("b").exists(), "{line}: nothing is written before all is checked");
+        assert!(!dir.join("b").exists(), "{line}: files were written before all arguments were validated");
     }
 }
 

@@ -70,7 +70,7 @@ impl SingleEtcd {
         let mut etcd = Self { process: Some(process), url, api: "2", folder: Some(folder) };
         wait_for("etcd to answer", || {
             let ended = etcd.process.as_mut().unwrap().try_wait().unwrap();
-            assert_eq!(ended, None, "{program} has ended");
+            assert_eq!(ended, None, "{program} has exited");
             TcpStream::connect(ports[0].address).is_ok() && etcd.get("/health").contains("true")
         });
         // etcd sets the cluster version only after it has started serving, and that write consumes an index.
@@ -243,7 +243,9 @@ impl RunningCommand {
 
     /// Waits for the next `count` lines of output.
     pub(crate) fn lines(&mut self, count: usize) -> Vec<String> {
-        (0..count).map(|_| self.lines.recv_timeout(TIMEOUT).expect("no further line in time")).collect()
+        (0..count)
+            .map(|_| self.lines.recv_timeout(TIMEOUT).expect("timed out waiting for a line of output"))
+            .collect()
     }
 
     /// Returns whether the command has printed nothing since the last line that was read.

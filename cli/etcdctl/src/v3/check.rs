@@ -190,7 +190,8 @@ async fn write(clients: &[Client], load: LoadProfile, args: &PerfArgs) -> PerfRe
 
 /// Writes one key, and measures how long it takes.
 async fn put(client: &Client, prefix: &str, number: usize) -> (Duration, Result<(), ClientError>) {
-    // Spreads the keys over the whole range.
+    // Multiply by the 64-bit golden-ratio constant (Fibonacci hashing) to spread the keys over the whole
+    // range.
     let name = (number as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let request = PutRequest {
         key: format!("{prefix}{name:016x}{:0<rest$}", "", rest = KEY_BYTES - 16).into(),

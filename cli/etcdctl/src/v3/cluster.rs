@@ -73,7 +73,7 @@ impl V3Session<'_> {
             }
             if let Some((url, why)) = problem.filter(|_| urls.len() == before) {
                 return Err(V3CommandError::ClientSettings(format!(
-                    "--cluster: a member advertises {url}, which {why}: name the members with --endpoints instead"
+                    "--cluster: a member advertises {url}, which {why}: list the members with --endpoints instead"
                 )));
             }
         }

@@ -65,7 +65,7 @@ pub struct UpdateArgs {
     pub(crate) peer_urls: Vec<String>,
 }
 
-/// The argument of `member remove` and `promote`.
+/// The argument of `member remove`, `member promote` and `move-leader`.
 #[derive(Debug, Args)]
 pub struct IdArgs {
     /// Member ID, in hexadecimal

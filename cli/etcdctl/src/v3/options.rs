@@ -175,7 +175,7 @@ impl ClientOptions {
             GivenLogin::WithPassword(name, password) => (Some(name), Some(password)),
             GivenLogin::WithoutPassword(name) => {
                 return Err(V3CommandError::ClientSettings(format!(
-                    "--user {name}: no password: write {name}:PASSWORD, or give it with --password or ETCDCTL_PASSWORD"
+                    "--user {name}: no password: write {name}:PASSWORD, or pass it with --password or ETCDCTL_PASSWORD"
                 )));
             }
         };

@@ -1,3 +1,4 @@
+//! Tests how the options of the v3 commands are resolved from flags, environment variables and defaults.
 #![allow(clippy::unwrap_used, reason = "tests")]
 use super::*;
 
@@ -28,7 +29,7 @@ fn flags_override_weft_variables_which_override_etcdctl_variables() {
     let mut options = ClientOptions::default();
     let settings = resolve(&options, &env).unwrap();
     assert_eq!(settings.endpoints, ["a:1", "http://b:2"]);
-    assert_eq!(settings.client.endpoints, ["https://a:1", "http://b:2"], "a CA means TLS");
+    assert_eq!(settings.client.endpoints, ["https://a:1", "http://b:2"], "a CA must imply TLS");
     assert_eq!(settings.client.tls.ca, Some("etcd.pem".into()));
     assert_eq!(settings.client.request_timeout, Some(Duration::from_secs(60)));
     assert_eq!((settings.style.format, settings.style.hex), (WriteOutFormat::Json, true));

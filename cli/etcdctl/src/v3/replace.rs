@@ -152,7 +152,7 @@ struct ReplacePlan {
 }
 
 impl ReplacePlan {
-    /// Validates the request against the member list. `working` holds the IDs of the members that respond.
+    /// Validates the request against the member list. `reachable` holds the IDs of the members that respond.
     fn new(
         members: &[Member],
         working: &BTreeSet<u64>,
@@ -165,7 +165,7 @@ impl ReplacePlan {
         let found: Vec<&Member> = members.iter().filter(is_old).collect();
         if found.len() > 1 {
             return wrong(format!(
-                "several members are called {}: {}; give the id of the dead one",
+                "several members are called {}: {}; pass the ID of the dead one",
                 request.old,
                 list(&found)
             ));
@@ -179,7 +179,7 @@ impl ReplacePlan {
         let has_url = |member: &&&Member| member.peer_ur_ls.iter().any(|url| request.urls.contains(url));
         if let Some(other) = others.iter().filter(|other| Some(other.id) != added).find(has_url) {
             return wrong(format!(
-                "--peer-url {urls} belongs to {}: give the URL of the new member",
+                "--peer-url {urls} belongs to {}: pass the URL of the new member",
                 describe(other)
             ));
         }
@@ -237,7 +237,7 @@ impl ReplacePlan {
         };
         let name = &self.name;
         V3CommandError::Members(format!(
-            "the dead member is removed, but {urls} cannot be added: {error}{fix}. Solve that, then run `cli member add {name} \
+            "the dead member is removed, but {urls} cannot be added: {error}{fix}. Fix that, then run `cli member add {name} \
              --peer-urls={urls}`"
         ))
     }

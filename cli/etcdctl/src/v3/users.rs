@@ -193,7 +193,7 @@ impl V3Session<'_> {
     }
 }
 
-/// Returns exactly `N` names, or fails with the message `needed`.
+/// Returns exactly `N` names, or fails with the message `usage`.
 fn exact_names<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
     given.words.try_into().map_err(|_| V3CommandError::Arguments(needed.to_owned()))
 }

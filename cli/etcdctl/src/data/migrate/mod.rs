@@ -37,7 +37,7 @@ const USERS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of retries while the new store does not serve the v3 API yet.
 const V3_RETRIES: u32 = 10;
 const SAME_CLUSTER: &str = "--from: this is the new store itself. If it is another cluster, both have the same id: create the new one \
-with another --initial-cluster-token";
+with a different --initial-cluster-token";
 
 /// Copy the keys of a running etcd to this store and replicate its changes
 #[derive(Debug, Args)]

@@ -133,6 +133,7 @@ pub(in crate::v3) struct RolePermissions {
 impl PrintResponse for RolePermissions {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "Role {}", self.role)?;
+        // Each section omits the opposite permission type, so read-write permissions appear in both.
         for (title, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
             writeln!(out, "{title}")?;
             for permission in self.answer.perm.iter().filter(|one| one.perm_type() != other) {

@@ -348,14 +348,14 @@ impl Copier {
                     ..PutOptions::default()
                 };
                 match self.new.put(key, make(false)).await {
-                    // The directory exists already, because a key in it was written first.
+                    // Error 105: the directory already exists, because a key in it was written first.
                     Err(ClientError::Api { code: 105, .. }) => self.new.put(key, make(true)).await,
                     other => other,
                 }
             }
         };
         match done {
-            // The key has already expired in the new store.
+            // Error 100 (key not found): the key has already expired in the new store.
             Err(ClientError::Api { code: 100, .. }) if matches!(step, CopyStep::Delete(_)) => Ok(()),
             other => other.map(drop).map_err(CopyError::new),
         }
@@ -421,7 +421,7 @@ async fn changed_keys(
                 next = node.modified_index + 1;
                 keys.insert(node.key);
             }
-            // The store no longer has this change.
+            // Error 401: this change is no longer in the store's history.
             Ok(Err(ClientError::Api { code: 401, .. })) => next += 1,
             Ok(Err(error)) => return Err(error),
             Ok(Ok(_)) | Err(_) => break,

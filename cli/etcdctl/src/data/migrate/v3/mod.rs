@@ -93,7 +93,7 @@ pub(super) struct Replayer {
     last_put: RefCell<Option<(i64, Vec<u8>)>>,
 }
 
-/// Verifies that the new store was restored from the old one, and prepares the replay. `quick` is a client
+/// Verifies that the new store was restored from the old one, and prepares the replay. `failover` is a client
 /// for the new store with a short timeout. `old` and `new` have timeouts that allow for large responses.
 pub(super) async fn prepare(old: Client, new: Client, quick: Client) -> Result<StartState> {
     let stores = Rc::new(Stores {

@@ -1,3 +1,4 @@
+//! Tests the transactions that replay revisions for `cli migrate` against a model of etcd's keyspace.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeMap;
@@ -53,7 +54,7 @@ impl Store {
                     assert!(inner.compare.is_empty() && inner.failure.is_empty());
                     self.apply(&inner.success, events);
                 }
-                Request::RequestRange(_) => panic!("nothing is to be read"),
+                Request::RequestRange(_) => panic!("a replay transaction must not contain a read"),
             }
         }
     }
