@@ -91,24 +91,23 @@ impl Acceptor {
             return Ok(());
         }
         if hello.cluster != self.shared.cluster_id {
-            return Err((HelloReply::OtherCluster, "it belongs to another cluster"));
+            return Err((HelloReply::OtherCluster, "the peer belongs to another cluster"));
         }
         if hello.to != self.shared.member_id {
-            return Err((HelloReply::NotMe, "it means to reach another member"));
+            return Err((HelloReply::NotMe, "the peer is trying to reach a different member"));
         }
         if self.members.get(hello.from).is_none() {
             if self.shared.machine.read().is_removed(hello.from) {
-                return Err((HelloReply::Removed, "it has been removed from this cluster"));
+                return Err((HelloReply::Removed, "the peer has been removed from this cluster"));
             }
-            return Err((HelloReply::UnknownMember, "it is not a member of this cluster"));
+            return Err((HelloReply::UnknownMember, "the peer is not a member of this cluster"));
         }
         if hello.purpose != LinkPurpose::MayStart {
             self.seen.lock().insert(hello.from);
         } else if self.has_run(hello.from) {
             return Err((
                 HelloReply::AlreadyBootstrapped,
-                "it comes with an empty data directory but has already been bootstrapped: it must not vote again \
-                 under its old id",
+                "the peer has an empty data directory but has already been bootstrapped: it must not vote again under its old id",
             ));
         }
         Ok(())
@@ -141,7 +140,7 @@ impl Acceptor {
     /// Logs that a message was dropped because the raft thread is overloaded. Raft retransmits the messages
     /// that it needs.
     fn log_dropped(&self, from: SocketAddr, id: u64) {
-        let why = "this member does not keep up with what the others send";
+        let why = "this member cannot keep up with the messages from its peers";
         let Some(Admitted { held_back }) = self.log_throttle.lock().admit(now(), &from.ip(), why) else {
             return;
         };
@@ -200,7 +199,7 @@ async fn serve(
         biased;
         greeted = timeout(DIAL_TIMEOUT, accept_hello(tcp, from, tls.clone(), acceptor, id)) => greeted,
         () = handshake_slot.wait_for_eviction() => {
-            let why = "closed: too many connections have not said hello yet, and this is the oldest of them";
+            let why = "closed: too many connections have not completed the handshake, and this is the oldest of them";
             return Err(LinkError::Refused(why));
         }
     };
@@ -233,7 +232,7 @@ async fn serve(
             | PeerFrameKind::Done
             | PeerFrameKind::Refused
             | PeerFrameKind::Members => {
-                return Err(LinkError::Refused("it sent something that is not a message"));
+                return Err(LinkError::Refused("the peer sent a frame that is not a raft message"));
             }
         }
         peer.stats.count_received(body.len());
@@ -241,7 +240,7 @@ async fn serve(
         let mut message = read.inspect_err(|_| peer.stats.count_refused())?;
         // The connection is closed, so that the peer redials and learns of its removal.
         if peer.has_left() {
-            return Err(LinkError::Refused("it has been removed from this cluster"));
+            return Err(LinkError::Refused("the peer has been removed from this cluster"));
         }
         match message.get_msg_type() {
             MessageType::MsgAppend => peer.stats.count_append_received(),
@@ -269,10 +268,10 @@ async fn serve(
 fn read_message(body: &[u8], from: u64, to: u64) -> Result<Message, LinkError> {
     let message = raft_message::decode(body).map_err(|error| LinkError::Io(error.to_string()))?;
     if message.from != from || message.to != to {
-        return Err(LinkError::Refused("it sends messages in another member's name"));
+        return Err(LinkError::Refused("the peer sent a message with the wrong sender or recipient"));
     }
     if message.get_msg_type() == MessageType::MsgSnapshot {
-        return Err(LinkError::Refused("it sends a snapshot among messages"));
+        return Err(LinkError::Refused("the peer sent a snapshot on the connection for raft messages"));
     }
     Ok(message)
 }
@@ -361,7 +360,7 @@ async fn accept_hello(
     // Wait for a slot instead of refusing, because an old connection of the same member may be about to
     // close.
     let peer = acceptor.members.get(hello.from);
-    let peer = peer.ok_or(LinkError::Refused("it is not a member of this cluster"))?;
+    let peer = peer.ok_or(LinkError::Refused("the peer is not a member of this cluster"))?;
     let slot = Arc::clone(&peer.slots).acquire_owned();
     let slot = slot.await.map_err(|_| LinkError::Refused("this member is shutting down"))?;
     send_reply(&mut stream, HelloReply::Welcome).await?;

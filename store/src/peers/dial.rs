@@ -18,7 +18,7 @@ use crate::tls::{self, ClientTls};
 use crate::wire::peer::{Hello, HelloReply, LinkPurpose, PeerError, REPLY_BYTES};
 use crate::wire::transfer::{SnapshotRefusal, TransferError};
 
-/// A connection to a peer, inside TLS or not.
+/// A connection to a peer, with or without TLS.
 pub(crate) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerStream for T {}
 
@@ -64,13 +64,13 @@ pub(super) enum LinkError {
     Protocol(#[from] PeerError),
     #[error(transparent)]
     Transfer(#[from] TransferError),
-    #[error("it refuses the snapshot: {}", .0.advice())]
+    #[error("the peer refused the snapshot: {}", .0.advice())]
     Declined(SnapshotRefusal),
     #[error("cannot store the snapshot: {0}")]
     Spool(#[from] SpoolError),
-    #[error("no progress with the snapshot for {0:?}")]
+    #[error("the snapshot transfer made no progress for {0:?}")]
     Stalled(Duration),
-    #[error("it closed the connection")]
+    #[error("the peer closed the connection")]
     Closed,
     #[error("{0}")]
     Refused(&'static str),
@@ -121,11 +121,11 @@ async fn dial_one(
     let mut stream: Box<dyn PeerStream> = match (url.scheme(), &dialler.tls) {
         (Scheme::Http, _) => Box::new(tcp),
         (Scheme::Https, None) => {
-            return Err(LinkError::Refused("it is https and --peer-trusted-ca-file is missing"));
+            return Err(LinkError::Refused("the peer URL uses https, but --peer-trusted-ca-file is missing"));
         }
         (Scheme::Https, Some(config)) => {
             let name = tls::server_name(url.host())
-                .ok_or(LinkError::Refused("its host name cannot be in a certificate"))?;
+                .ok_or(LinkError::Refused("the host name in the peer URL is not a valid TLS server name"))?;
             Box::new(config.connect(name, tcp).await?)
         }
     };
@@ -143,7 +143,7 @@ async fn dial_one(
         return Err(match (sent, tls::is_tls_error(&read_error)) {
             (Err(write_error), false) => write_error.into(),
             (_, false) if read_error.kind() == io::ErrorKind::UnexpectedEof => {
-                LinkError::Refused("it closed the connection; its log says why")
+                LinkError::Refused("the peer closed the connection; its log says why")
             }
             _ => read_error.into(),
         });
@@ -156,7 +156,7 @@ async fn dial_one(
     }
 }
 
-/// Sets `TCP_NODELAY`, and a timeout for a peer that acknowledges nothing, as after a cut cable.
+/// Sets `TCP_NODELAY`, and sets `TCP_USER_TIMEOUT` to detect a peer that has stopped acknowledging data.
 pub(super) fn set_socket_options(tcp: &TcpStream) {
     let _ = tcp.set_nodelay(true);
     let _ = nix::sys::socket::setsockopt(

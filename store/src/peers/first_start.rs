@@ -1,4 +1,4 @@
-//! A member without a raft log asks the others whether it may start.
+//! Asks the other members whether this member, which has no raft log, may start.
 //!
 //! A member that has lost its data directory and returns empty under its old ID could vote twice in one term,
 //! and count towards a quorum for entries that it no longer has. It cannot tell from its empty log whether it
@@ -27,11 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub enum StartRefused {
     /// This member has run before, and has lost its data.
     #[error(
-        "member {member:x} has already been bootstrapped (says member {by:x} at {url}), but its data directory is empty: \
-         its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. It must not come back empty \
-         under its old id: it has forgotten what it voted for and acknowledged, and writes could be lost. If its latest \
-         data directory still exists, start with that; an older copy will not do. Otherwise have it replaced: run \
-         `cli member replace {member:x} --peer-url URL`, which says how to start its successor"
+        "member {member:x} has already been bootstrapped (reported by member {by:x} at {url}), but its data directory is empty: its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. It must not rejoin under its old id without its data: it has forgotten its votes and the entries that it acknowledged, so writes could be lost. If its latest data directory still exists, start with that; an older copy is not safe. Otherwise replace the member: run `cli member replace {member:x} --peer-url URL`, which explains how to start the replacement"
     )]
     AlreadyBootstrapped {
         member: u64,
@@ -42,7 +38,7 @@ pub enum StartRefused {
     },
     /// This member was restored from a backup, and the other one still belongs to the old cluster.
     #[error(
-        "member {member:x} was made from a backup, but member {by:x} at {url} still belongs to the old cluster, which also had a member {member:x}: both have the same peer URLs and --initial-cluster-token. Restore all members of the new cluster from the backup again, with another --initial-cluster-token, and start none of the old members"
+        "member {member:x} was restored from a backup, but member {by:x} at {url} still belongs to the old cluster, which also had a member {member:x}: both have the same peer URLs and --initial-cluster-token. Restore all members of the new cluster from the backup again, with a different --initial-cluster-token, and do not start any of the old members"
     )]
     OldCluster {
         member: u64,
@@ -53,7 +49,7 @@ pub enum StartRefused {
     },
     /// This member has been removed from its cluster.
     #[error(
-        "member {member:x} has been removed from the cluster (says member {by:x} at {url}); {}",
+        "member {member:x} has been removed from the cluster (reported by member {by:x} at {url}); {}",
         REMOVED_ADVICE
     )]
     Removed {
@@ -79,8 +75,7 @@ impl StartRefused {
 }
 
 /// The advice for the operator of a member that was removed.
-pub const REMOVED_ADVICE: &str = "a removed member never comes back. To use this host again, empty --data-dir, add a new \
-     member with `cli member add` if that is not done yet, and start it with --initial-cluster-state=existing";
+pub const REMOVED_ADVICE: &str = "a removed member cannot rejoin. To use this host again, empty --data-dir, add a new member with `cli member add` if you have not done so yet, and start it with --initial-cluster-state=existing";
 
 enum StartReply {
     Welcome(u64),
@@ -106,7 +101,7 @@ impl Tally {
         self.others.len().div_ceil(2)
     }
 
-    /// Whether enough members welcome this one, and every other has been tried.
+    /// Returns whether enough members have replied `Welcome`, and every other member has been tried.
     fn is_decided(&self) -> bool {
         self.welcome.len() >= self.needed() && self.tried == self.others
     }
@@ -143,7 +138,7 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
                 Some(StartReply::Failed(id)) => {
                     tally.tried.insert(id);
                 }
-                None => unreachable!("a sender is kept here"),
+                None => unreachable!("this function holds a sender, so the channel stays open"),
             },
             _ = log_timer.tick() => tracing::info!(
                 welcomed_by = tally.welcome.len(),
@@ -205,7 +200,7 @@ mod tests {
     fn refusal_of_a_restored_member_advises_a_new_cluster_token() {
         let url = Url::parse("http://h:2380").unwrap();
         let why = StartRefused::AlreadyBootstrapped { member: 0xa, by: 0xb, url }.restored().to_string();
-        assert!(why.contains("another --initial-cluster-token") && !why.contains("is empty"), "{why}");
+        assert!(why.contains("a different --initial-cluster-token") && !why.contains("is empty"), "{why}");
     }
 
     #[test]
@@ -224,7 +219,7 @@ mod tests {
 
     #[test]
     fn start_waits_until_every_member_has_been_tried() {
-        assert!(!tally(2, &[1], &[]).is_decided(), "2 has not been tried");
+        assert!(!tally(2, &[1], &[]).is_decided(), "the start must wait until member 2 has been tried");
         assert!(tally(2, &[1], &[2]).is_decided());
         assert!(tally(2, &[1, 2], &[]).is_decided());
     }

@@ -28,7 +28,7 @@ pub(super) async fn read_frame(
     let mut rest = stream.take(u64::try_from(length).unwrap_or(u64::MAX));
     while body.len() < length {
         if with_timeout(IO_TIMEOUT, rest.read_buf(&mut body)).await? == 0 {
-            return Err(LinkError::Io("the connection ended within a frame".to_owned()));
+            return Err(LinkError::Io("the connection ended in the middle of a frame".to_owned()));
         }
     }
     Ok(Some((kind, body)))

@@ -51,7 +51,7 @@ struct SlotSignals {
 #[derive(Debug)]
 pub(super) struct Handshakes {
     members: BTreeMap<IpAddr, Vec<u64>>,
-    /// The pending connections by origin, oldest first.
+    /// The IDs and signals of the pending connections by origin, oldest first.
     waiting: BTreeMap<Origin, VecDeque<(u64, Arc<SlotSignals>)>>,
     unknown_count: usize,
     next_id: u64,
@@ -82,7 +82,8 @@ impl Handshakes {
         }
     }
 
-    /// Takes a slot. If all were taken, also returns the connection that is evicted.
+    /// Takes a slot, and returns its origin, ID and signals. If all slots were taken, the last element holds
+    /// the signals of the connection that is evicted.
     fn acquire(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
         let (origin, limit) = self.origin(from);
         let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
@@ -202,7 +203,7 @@ mod tests {
     fn count_kept(all: &[HandshakeSlot]) -> usize {
         let gone: Vec<bool> = all.iter().map(is_evicted).collect();
         let stay = gone.iter().filter(|gone| !**gone).count();
-        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest are evicted: {gone:?}");
+        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest must be evicted: {gone:?}");
         stay
     }
 
@@ -217,11 +218,11 @@ mod tests {
         }
         assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
         let (member, gone) = HandshakeSlot::acquire(&handshakes, address(66));
-        assert!(gone.is_none() && !is_evicted(&member), "a member has a slot of its own");
+        assert!(gone.is_none() && !is_evicted(&member), "a member must have a slot of its own");
         for last in 100..=200 {
             kept.push(HandshakeSlot::acquire(&handshakes, address(last)).0);
         }
-        assert!(!is_evicted(&member), "the member keeps its slot");
+        assert!(!is_evicted(&member), "the member must keep its slot");
     }
 
     /// The new connection stands for a member whose address is unknown, because it has a host name or is
@@ -237,12 +238,15 @@ mod tests {
         }
         assert_eq!(count_kept(&silent), MAX_UNKNOWN);
         let (member, gone) = HandshakeSlot::acquire(&handshakes, address(99));
-        assert!(gone.is_some() && is_evicted(&silent[0]), "the oldest connection of the busiest address");
+        assert!(
+            gone.is_some() && is_evicted(&silent[0]),
+            "the oldest connection of the busiest address must be evicted"
+        );
         // The idle clients keep reconnecting while the member is still in its handshake.
         for n in 0..250 {
             silent.push(HandshakeSlot::acquire(&handshakes, address(n % 8 + 1)).0);
         }
-        assert!(!is_evicted(&member), "the idle clients evict each other");
+        assert!(!is_evicted(&member), "the idle clients must evict each other");
         assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
     }
 
@@ -264,7 +268,7 @@ mod tests {
         assert_eq!(count_kept(&all), MAX_PER_ADDRESS);
         assert!(
             HandshakeSlot::acquire(&handshakes, address(10)).1.is_none(),
-            "another address is not affected"
+            "another address must not be affected"
         );
         all.pop();
         assert!(HandshakeSlot::acquire(&handshakes, address(9)).1.is_none());
@@ -304,10 +308,13 @@ mod tests {
         let host = |n: usize| HandshakeSlot::acquire(&handshakes, at(&format!("2001:db8::1:{n:x}")));
         let all: Vec<HandshakeSlot> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
         assert!(host(99).1.is_some() && is_evicted(&all[0]));
-        assert!(HandshakeSlot::acquire(&handshakes, at("2001:db8:0:1::1")).1.is_none(), "another network");
+        assert!(
+            HandshakeSlot::acquire(&handshakes, at("another /64 must have its own slots")).1.is_none(),
+            "another network"
+        );
         assert!(
             HandshakeSlot::acquire(&handshakes, at("2001:db8::66")).1.is_none(),
-            "a member in the same /64 has its own slots"
+            "a member in the same /64 must have its own slots"
         );
     }
 }

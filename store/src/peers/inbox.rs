@@ -28,7 +28,7 @@ pub(super) const MAX_BYTES: usize = 256 << 20;
 const SMALL_BYTES: usize = 16 << 10;
 /// How long a message waits for memory.
 const TIMEOUT: Duration = Duration::from_millis(250);
-/// The unit in which memory is counted.
+/// The number of bytes that one permit of the budget stands for.
 const UNIT: usize = 4 << 10;
 
 /// The memory-limited channel that carries the peers' messages to the raft thread.
@@ -104,7 +104,7 @@ mod tests {
     fn next(received: &Receiver<Input>) -> PeerMessage {
         match received.try_recv().unwrap() {
             Input::Peer(delivery) => *delivery,
-            _ => panic!("another input"),
+            _ => panic!("the input is not a peer message"),
         }
     }
 
@@ -116,14 +116,14 @@ mod tests {
         tokio::pin!(third);
         tokio::select! {
             biased;
-            _ = &mut third => panic!("the budget is exhausted"),
-            put = inbox.put(message(4), SMALL_BYTES) => assert!(put, "a heartbeat passes"),
+            _ = &mut third => panic!("a large message was admitted although the budget is exhausted"),
+            put = inbox.put(message(4), SMALL_BYTES) => assert!(put, "a small message must be admitted"),
         }
         // The raft thread holds the reservation until it drops the message.
         let first = next(&received);
         tokio::select! {
             biased;
-            _ = &mut third => panic!("the first message still holds its reservation"),
+            _ = &mut third => panic!("the first message released its reservation too early"),
             () = tokio::task::yield_now() => {}
         }
         drop(first);
@@ -135,9 +135,12 @@ mod tests {
     #[tokio::test]
     async fn large_message_is_dropped_after_a_timeout_if_the_raft_thread_is_stuck() {
         let (inbox, received) = inbox(16, SHORT_TIMEOUT);
-        assert!(inbox.put(message(1), 1 << 30).await, "a message larger than the budget is admitted alone");
+        assert!(
+            inbox.put(message(1), 1 << 30).await,
+            "a message larger than the budget must be admitted alone"
+        );
         assert!(!inbox.put(message(2), 64 << 10).await);
-        assert!(inbox.put(message(3), SMALL_BYTES).await, "the next small message is delivered");
+        assert!(inbox.put(message(3), SMALL_BYTES).await, "the next small message must be delivered");
         assert_eq!(next(&received).message.term, 1);
         assert!(inbox.put(message(4), 64 << 10).await);
     }
@@ -159,6 +162,10 @@ mod tests {
         let mut many = message(1);
         many.set_entries(vec![Entry::default(); 2000].into());
         assert!(inbox.put(many.clone(), 4000).await);
-        assert!(!inbox.put(many, 4000).await, "8 KiB of frames are {} KiB", 2 * size_of::<Entry>() * 2);
+        assert!(
+            !inbox.put(many, 4000).await,
+            "8 KiB of frames must count as {} KiB",
+            2 * size_of::<Entry>() * 2
+        );
     }
 }

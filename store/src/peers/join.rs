@@ -1,5 +1,6 @@
-//! A new member asks a running cluster for its members (`--initial-cluster-state=existing`). It takes the id of the member with its own
-//! peer URLs, which an operator must have added before.
+//! Fetches the member list from a running cluster, for a new member (`--initial-cluster-state=existing`) or a
+//! proxy. A new member takes the ID of the entry that has its peer URLs, which an operator must have added
+//! beforehand.
 
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ impl MemberListResponse {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("strings and numbers can be written")
+        serde_json::to_vec(self).expect("strings and numbers always serialize to JSON")
     }
 }
 
@@ -58,7 +59,7 @@ pub struct JoinedCluster {
 pub enum JoinError {
     /// This member has not been added to the cluster.
     #[error(
-        "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (says {by}); add this one first, \
+        "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (reported by {by}); add this member first, \
          with `cli member add {name} --peer-urls={urls}`"
     )]
     NotAdded {
@@ -70,9 +71,7 @@ pub enum JoinError {
     },
     /// This member has run before, and has lost its data.
     #[error(
-        "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has been running before, but the data \
-         directory is empty. It must not come back under its old id: it has forgotten what it voted for and acknowledged. If \
-         its latest data directory still exists, start with that; otherwise run `cli member replace {id:x} --peer-url {urls}`"
+        "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has run before, but the data directory is empty. It must not rejoin under its old id: it has forgotten its votes and the entries that it acknowledged. If its latest data directory still exists, start with that; otherwise run `cli member replace {id:x} --peer-url {urls}`"
     )]
     AlreadyBootstrapped {
         id: u64,
@@ -129,7 +128,7 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
                     if let Some(Admitted { held_back }) =
                         log_throttle.admit(now(), &url.text(), &error.to_string())
                     {
-                        tracing::warn!(%url, %error, held_back, "cannot ask this member about the cluster");
+                        tracing::warn!(%url, %error, held_back, "cannot fetch the member list from a peer");
                     }
                 }
             }
@@ -138,7 +137,7 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
     }
 }
 
-/// The list of members from the first member that answers; `None` if none does.
+/// Fetches the member list from the first of `urls` that responds. Returns `None` if none responds.
 pub(crate) async fn members(
     urls: &[Url],
     dialler: &Dialler,
@@ -149,7 +148,7 @@ pub(crate) async fn members(
             Ok(response) => return Some(response),
             Err(error) => {
                 if log_throttle.admit(now(), &url.text().to_owned(), &error.to_string()).is_some() {
-                    tracing::warn!(%url, %error, "this member does not send the list of members; trying again");
+                    tracing::warn!(%url, %error, "cannot fetch the member list; trying again");
                 }
             }
         }
@@ -161,10 +160,9 @@ async fn request_members(url: &Url, dialler: &Dialler) -> Result<MemberListRespo
     let dialled = dial(0, std::slice::from_ref(url), dialler, LinkPurpose::Join).await;
     let (mut stream, _) = dialled.map_err(|(_, error)| error)?;
     match read_frame(&mut stream).await? {
-        Some((PeerFrameKind::Members, body)) => {
-            serde_json::from_slice(&body).map_err(|error| LinkError::Io(format!("its answer: {error}")))
-        }
-        _ => Err(LinkError::Refused("it does not send the list of members")),
+        Some((PeerFrameKind::Members, body)) => serde_json::from_slice(&body)
+            .map_err(|error| LinkError::Io(format!("invalid member list: {error}"))),
+        _ => Err(LinkError::Refused("the peer did not send the member list")),
     }
 }
 

@@ -28,7 +28,7 @@ use crate::wire::peer::LinkPurpose;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// The delay before a retry when the raft thread's queue is full.
 const RETRY: Duration = Duration::from_millis(20);
-/// How often a link checks whether it needs a new connection.
+/// How often a link checks whether it must reconnect because a certificate was replaced.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The sending side of all links.
@@ -98,7 +98,7 @@ impl Peers {
         PeerSender { queue, link_task, peer, sending: Mutex::default() }
     }
 
-    /// Sends messages without blocking; drops those for which a peer is too slow.
+    /// Sends messages without blocking. Drops a message if its peer's queue is full.
     pub fn send(&self, messages: Vec<Message>) {
         for message in messages {
             self.enqueue(message);
@@ -221,7 +221,8 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
             }
             Err((_, LinkError::Removed)) => return send_reliably(&inputs, Input::Removed { by: id }).await,
             Err((url, error)) => {
-                // Raft's messages are dropped meanwhile, and etcd's alerts look at this count.
+                // Raft's messages are dropped while the link is down, and alerting rules written for etcd
+                // rely on this counter.
                 stats.count_dropped();
                 log.log_fault(now(), "cannot link to peer", &url, &error);
             }
@@ -231,7 +232,7 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
     }
 }
 
-/// Moves a link to a new connection whenever either member's certificate is replaced. `shown_version` is the
+/// Moves a link to a new connection whenever either member's certificate is replaced. `presented_version` is the
 /// version of the certificate that this member presented on the current connection.
 ///
 /// A connection is closed when the CA of its certificates is removed from the CA file. Raft does not resend a
@@ -290,7 +291,7 @@ impl LinkLog {
         }
     }
 
-    /// Logs that the link is lost, or cannot be made.
+    /// Logs that the link was lost or cannot be established.
     fn log_fault(&mut self, now: Instant, what: &'static str, url: &Url, error: &LinkError) {
         if let Some(Admitted { held_back }) = self.throttle.admit(now, &what, &error.to_string()) {
             tracing::warn!(peer = %self.peer, %url, %error, held_back, "{what}");

@@ -73,7 +73,7 @@ impl SnapshotReceiver {
         let mut current = self.current.lock();
         if let Some(before) = &*current {
             if before.term > term {
-                let why = LinkError::Refused("it offers a snapshot from an outdated term");
+                let why = LinkError::Refused("the peer offered a snapshot from an outdated term");
                 return Err(FailedTransfer(why, SnapshotRefusal::OldTerm));
             }
             before.stop.notify_one();
@@ -148,7 +148,7 @@ impl SnapshotReceiver {
     }
 
     /// Writes chunks to the spool until the snapshot is complete, and then loads the state. Publishes the
-    /// number of received bytes in `have`.
+    /// number of received bytes in `received_bytes`.
     async fn receive_chunks(
         &self,
         id: SnapshotId,
@@ -178,7 +178,7 @@ impl SnapshotReceiver {
                 | PeerFrameKind::Refused
                 | PeerFrameKind::Members => {
                     return Err(interrupted(LinkError::Refused(
-                        "it sent an unexpected frame during a snapshot",
+                        "the peer sent an unexpected frame during a snapshot",
                     )));
                 }
             }
@@ -196,22 +196,22 @@ fn check_offer(
 ) -> Result<(Message, SnapshotId), FailedTransfer> {
     let refuse = |why| FailedTransfer(LinkError::Refused(why), SnapshotRefusal::Damaged);
     if kind != PeerFrameKind::Offer {
-        return Err(refuse("it started a snapshot transfer without an offer"));
+        return Err(refuse("the peer started a snapshot transfer without an offer"));
     }
     let Offer { id, message } = Offer::decode(&body)?;
     let message = raft_message::decode(&message)
         .map_err(|error| FailedTransfer(LinkError::Io(error.to_string()), SnapshotRefusal::Damaged))?;
     let meta = message.get_snapshot().get_metadata();
     if message.from != sender || message.to != shared.member_id {
-        return Err(refuse("it sends a snapshot in another member's name"));
+        return Err(refuse("the peer sent a snapshot with the wrong sender or recipient"));
     }
     let matches_offer = (meta.index, meta.term) == (id.index, id.term) && id.index > 0;
     if message.get_msg_type() != MessageType::MsgSnapshot || !matches_offer {
-        return Err(refuse("its snapshot offer does not match the raft message"));
+        return Err(refuse("the peer's snapshot offer does not match the raft message"));
     }
     if message.term < shared.leadership.borrow().0.term {
         return Err(FailedTransfer(
-            LinkError::Refused("it offers a snapshot from an outdated term"),
+            LinkError::Refused("the peer offered a snapshot from an outdated term"),
             SnapshotRefusal::OldTerm,
         ));
     }

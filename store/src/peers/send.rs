@@ -71,7 +71,8 @@ impl OutgoingSnapshot {
         self.id.get_or_try_init(measure).await.copied()
     }
 
-    /// Encodes the chunks from `offset` on, in a separate thread, as fast as they are consumed.
+    /// Encodes the chunks from `offset` on, in a separate thread, as fast as they are consumed. Each item is
+    /// the offset and the data of a chunk.
     fn chunks(self: &Arc<Self>, offset: u64) -> mpsc::Receiver<(u64, Vec<u8>)> {
         let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
         let outgoing = Arc::clone(self);
@@ -196,7 +197,7 @@ async fn attempt(
             SnapshotReply::Have(have) => break have,
             SnapshotReply::Wait => {}
             SnapshotReply::Done => {
-                return Err(LinkError::Refused("it confirmed the snapshot before anything was sent"));
+                return Err(LinkError::Refused("the peer confirmed the snapshot before anything was sent"));
             }
         }
     };
@@ -285,7 +286,7 @@ async fn read_acks(
             // The receiver need not acknowledge the last chunks separately.
             SnapshotReply::Done if flow.window.lock().is_all_sent() => return Ok(()),
             SnapshotReply::Done => {
-                return Err(LinkError::Refused("it confirmed the snapshot before it had all of it"));
+                return Err(LinkError::Refused("the peer confirmed the snapshot before it had all of it"));
             }
             SnapshotReply::Wait => {}
         }
@@ -297,8 +298,11 @@ async fn read_acks(
 }
 
 enum SnapshotReply {
+    /// The receiver has this many bytes of the snapshot.
     Have(u64),
+    /// The receiver has verified and loaded the snapshot.
     Done,
+    /// A keep-alive frame.
     Wait,
 }
 
@@ -310,7 +314,7 @@ async fn read_reply(from: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply
         PeerFrameKind::KeepAlive => Ok(SnapshotReply::Wait),
         PeerFrameKind::Refused => Err(LinkError::Declined(SnapshotRefusal::decode(&body)?)),
         PeerFrameKind::Raft | PeerFrameKind::Offer | PeerFrameKind::Chunk | PeerFrameKind::Members => {
-            Err(LinkError::Refused("it sent an unexpected answer to a snapshot"))
+            Err(LinkError::Refused("the peer sent an unexpected response to a snapshot"))
         }
     }
 }

@@ -16,7 +16,7 @@ use super::send_queue::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, SendQueue};
 use super::{IO_TIMEOUT, KEEP_ALIVE};
 use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind};
 
-/// A queue whose other end is `far`.
+/// A send queue, its task, and the peer's end of its connection.
 struct TestQueue {
     queue: Arc<SendQueue>,
     task: JoinHandle<LinkError>,
@@ -101,7 +101,7 @@ async fn queue_is_limited_by_messages_and_by_bytes() {
     let taken = (0..2 * MAX_QUEUED_MESSAGES).take_while(|_| many.send(message(1, 1))).count();
     assert!(
         (MAX_QUEUED_MESSAGES..MAX_QUEUED_MESSAGES + MAX_QUEUED_MESSAGES / 2).contains(&taken),
-        "{taken}: some messages are already in the write buffer"
+        "{taken} messages were accepted; expected the queue limit plus the contents of the write buffer"
     );
 
     let large = setup(64).await;
@@ -191,7 +191,7 @@ async fn serve_returns_when_the_connection_breaks() {
     queue.try_flush();
     let error = timeout(TIMEOUT, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Io(_) | LinkError::Closed), "{error}");
-    assert!(queue.enqueue(message(2, 1)), "the message is silently dropped");
+    assert!(queue.enqueue(message(2, 1)), "the message must be silently dropped");
 }
 
 #[tokio::test(start_paused = true)]
@@ -201,7 +201,7 @@ async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     while !fixture.queue.is_redial_requested() {
         tokio::task::yield_now().await;
     }
-    // More than the pipe holds, so the switch is due in the middle of a frame.
+    // The message is larger than the pipe, so the switch is requested in the middle of a frame.
     assert!(fixture.send(message(1, 1 << 14)));
     let (near, far) = duplex(1 << 10);
     let queue = Arc::clone(&fixture.queue);

@@ -44,7 +44,7 @@ enum RelayFault {
     Stalls(u64),
 }
 
-/// A follower that receives, a leader that sends, a relay in between.
+/// A sending leader and a receiving follower, with a relay between them.
 struct SnapshotTransfer {
     shared: Arc<SharedState>,
     inputs: Receiver<Input>,
@@ -115,7 +115,8 @@ async fn relay(
             }
             let mut into = TcpStream::connect(to).await.unwrap();
             into.write_all(&hello).await.unwrap();
-            // The link for messages is not what is tested here.
+            // Inject faults only into snapshot connections. Byte 29 of the hello is its purpose, and 2 is
+            // `LinkPurpose::Snapshot`.
             let is_snapshot = hello[29] == 2;
             let what =
                 if is_snapshot { relays[connections.min(relays.len() - 1)] } else { RelayFault::Passes };
@@ -177,14 +178,15 @@ impl SnapshotTransfer {
     async fn arrived(&self) -> ReceivedSnapshot {
         match next(&self.inputs, |input| matches!(input, Input::Snapshot(_))).await {
             Input::Snapshot(arrived) => *arrived,
-            _ => unreachable!("only this was waited for"),
+            _ => unreachable!("`next` returns only matching inputs"),
         }
     }
 
+    /// Waits for the report to raft, and returns whether the transfer succeeded.
     async fn reported(&self) -> bool {
         match next(&self.reports, |input| matches!(input, Input::SnapshotSent { .. })).await {
             Input::SnapshotSent { sent, .. } => sent,
-            _ => unreachable!("only this was waited for"),
+            _ => unreachable!("`next` returns only matching inputs"),
         }
     }
 
@@ -194,9 +196,12 @@ impl SnapshotTransfer {
 
     async fn assert_arrives(&self) {
         let arrived = self.arrived().await;
-        assert!(arrived.restored.machine.snapshot() == self.machine.snapshot(), "another state has arrived");
+        assert!(
+            arrived.restored.machine.snapshot() == self.machine.snapshot(),
+            "the received state differs from the one that was sent"
+        );
         assert_eq!(arrived.message, self.message(arrived.message.term));
-        assert!(self.reported().await, "raft is told that it has been sent");
+        assert!(self.reported().await, "the transfer must be reported to raft as successful");
     }
 }
 
@@ -231,10 +236,10 @@ async fn a_damaged_chunk_is_sent_again() {
     fixture.send(3);
     fixture.assert_arrives().await;
     let passed = fixture.passed();
-    assert_eq!(passed.len(), 2, "refused once");
+    assert_eq!(passed.len(), 2, "the transfer must be retried exactly once");
     assert!(
         passed[1] < fixture.machine.snapshot().len() as u64,
-        "intact chunks are not sent again: {passed:?}"
+        "intact chunks must not be sent again: {passed:?}"
     );
 }
 
@@ -264,7 +269,7 @@ async fn a_snapshot_of_an_old_term_is_refused_at_once() {
     fixture.shared.leadership.send_replace((Leadership { leader: 0, is_leader: false, term: 9 }, now()));
     fixture.send(8);
     assert!(!fixture.reported().await);
-    assert_eq!(fixture.passed().len(), 1, "it is not tried again");
+    assert_eq!(fixture.passed().len(), 1, "the transfer must not be retried");
 }
 
 #[tokio::test]
@@ -283,7 +288,7 @@ async fn later_transfer_supersedes_a_stalled_one() {
     assert!(fixture.reported().await);
     assert!(
         fixture.passed()[1] < fixture.machine.snapshot().len() as u64,
-        "the new transfer resumes the stalled one"
+        "the new transfer must resume the stalled one"
     );
 }
 

@@ -1,8 +1,8 @@
 //! Splits a large raft append message into several before it is sent to a peer. This module performs no I/O.
 //!
-//! raft puts all entries that one round adds for a follower into one message of any size. A frame has a maximum size,
-//! and messages behind it in the queue should not wait for tens of megabytes. To raft the parts are separate appends in
-//! order.
+//! Raft puts all entries that one round adds for a follower into one message of any size. But a frame has a
+//! maximum size, and the messages behind it in the queue should not wait for tens of megabytes. The
+//! receiver's raft sees the parts as separate, consecutive appends.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
@@ -28,7 +28,7 @@ pub(super) fn split(mut message: Message) -> Vec<Message> {
             remaining = MAX_ENTRY_BYTES.max(size);
         }
         remaining -= size;
-        parts.last_mut().expect("one was just pushed if there was none").mut_entries().push(entry);
+        parts.last_mut().expect("`parts` is not empty at this point").mut_entries().push(entry);
     }
     parts
 }
@@ -37,7 +37,7 @@ fn bytes(entries: &[Entry]) -> usize {
     entries.iter().map(entry_bytes).sum()
 }
 
-/// The size of an entry in a message, with its tag and length.
+/// Returns the encoded size of an entry in a message. Its protobuf tag and length take at most 6 bytes.
 fn entry_bytes(entry: &Entry) -> usize {
     usize::try_from(entry.compute_size()).unwrap_or(usize::MAX / 2) + 6
 }
@@ -81,11 +81,11 @@ mod tests {
             let mut index = message.index;
             let mut term = message.log_term;
             for part in &parts {
-                prop_assert_eq!((part.index, part.log_term), (index, term), "it begins where the one before ends");
+                prop_assert_eq!((part.index, part.log_term), (index, term), "each part must begin where the previous one ends");
                 prop_assert!(part.entries.len() == 1 || bytes(&part.entries) <= MAX_ENTRY_BYTES);
                 prop_assert!(part.compute_size() < MAX_FRAME_BYTES);
                 let rest = Message { index: message.index, log_term: message.log_term, entries: message.entries.clone(), ..part.clone() };
-                prop_assert_eq!(&rest, &message, "nothing else differs");
+                prop_assert_eq!(&rest, &message, "all other fields must be unchanged");
                 let last = part.entries.last().unwrap();
                 index = last.index;
                 term = last.term;

@@ -54,7 +54,7 @@ pub(super) enum SpoolError {
     #[error("{path}: {source}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed}, for itself, the checkpoint that is created from it, and the raft log",
+        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed} for the snapshot file, the checkpoint that is created from it, and the raft log",
         dir = dir.display()
     )]
     NoSpace { dir: PathBuf, free: u64, total: u64, needed: u64 },
@@ -285,7 +285,7 @@ impl ArrivingSnapshot {
 
     fn remove(&self) {
         if let Err(error) = fs::remove_file(&self.path) {
-            tracing::warn!(path = %self.path.display(), %error, "cannot remove what is left of a snapshot");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove the file of an incoming snapshot");
         }
     }
 }
@@ -316,7 +316,7 @@ impl RecordsTarget<'_> {
             RecordsTarget::Disk(_, None) if machine.keyspace.is_untouched() => None,
             RecordsTarget::Disk(home, mut filler) => {
                 get_or_create_writer(home, &mut filler, machine.applied.index)?;
-                let filler = filler.expect("it was begun");
+                let filler = filler.expect("the builder was just created");
                 Some(filler.finish(&machine.keyspace, machine.keyspace_index)?)
             }
         };

@@ -86,11 +86,12 @@ proptest! {
         let have = arriving.incoming().have();
         prop_assert!(have <= had);
         if turned.is_none() {
+            // A record takes 1016 bytes in the file: 1000 of data, 12 of chunk header and 4 of length.
             prop_assert!(have + 1016 * (have / 1000 + 1) > 0 && have >= (whole as u64 / 1016) * 1000 || have == had);
         }
         take_until(&mut arriving, &bytes, id.total);
         prop_assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
-        prop_assert!(files(dir.path()).is_empty(), "the file is deleted after loading");
+        prop_assert!(files(dir.path()).is_empty(), "the file must be deleted after loading");
     }
 }
 
@@ -149,13 +150,13 @@ fn there_is_at_most_one_file() {
     take_until(&mut arriving, &bytes, 1000);
     drop(arriving);
     drop(begin(dir.path(), newer).unwrap());
-    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "a new transfer deletes the old file");
+    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "a new transfer must delete the old file");
     fs::write(dir.path().join(name(older)), b"x").unwrap();
     fs::write(dir.path().join("else"), b"x").unwrap();
     Spool::open(dir.path(), 0).unwrap();
-    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "the newest file is kept at startup");
+    assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "the newest file must be kept at startup");
     Spool::open(dir.path(), newer.index).unwrap();
-    assert!(files(dir.path()).is_empty(), "a snapshot that is not ahead of the state is deleted");
+    assert!(files(dir.path()).is_empty(), "a snapshot that is not ahead of the state must be deleted");
 }
 
 #[test]
@@ -188,9 +189,9 @@ fn snapshot_whose_checkpoint_does_not_fit_is_refused() {
         fs::write(&ballast, vec![1; usize::try_from(free - left).unwrap()]).unwrap();
         let error = arriving.finish().unwrap_err();
         assert!(matches!(error, SpoolError::NoSpace { .. }), "{error}");
-        assert!(files(&dir).is_empty(), "the space is freed for the log");
+        assert!(files(&dir).is_empty(), "the space must be freed for the log");
         let error = begin().unwrap_err();
-        assert!(matches!(error, SpoolError::NoSpace { .. }), "the estimate has been raised: {error}");
+        assert!(matches!(error, SpoolError::NoSpace { .. }), "the estimate must have been raised: {error}");
         fs::remove_file(ballast).unwrap();
         let mut arriving = begin().unwrap();
         take_until(&mut arriving, &bytes, id.total);

@@ -111,7 +111,7 @@ impl ListeningMember {
     }
 }
 
-/// The next input that is `wanted`.
+/// Waits for the next input that matches `wanted`, and discards the others.
 pub(super) async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bool) -> Input {
     let next = async {
         loop {
@@ -119,11 +119,11 @@ pub(super) async fn next(inputs: &Receiver<Input>, wanted: impl Fn(&Input) -> bo
                 Ok(input) if wanted(&input) => return input,
                 Ok(_) => {}
                 Err(TryRecvError::Empty) => tokio::time::sleep(TICK).await,
-                Err(TryRecvError::Disconnected) => panic!("the other end is gone"),
+                Err(TryRecvError::Disconnected) => panic!("the input channel is closed"),
             }
         }
     };
-    timeout(TIMEOUT, next).await.expect("an input")
+    timeout(TIMEOUT, next).await.expect("timed out waiting for an input")
 }
 
 #[tokio::test]
@@ -132,8 +132,8 @@ async fn a_new_member_is_welcome_until_it_has_published_itself() {
     assert!(fixture.dial(1, true).await.is_ok());
     fixture.publish(1);
     assert!(matches!(fixture.dial(1, true).await, Err(LinkError::AlreadyBootstrapped)));
-    assert!(fixture.dial(1, false).await.is_ok(), "with its log it is welcome");
-    assert!(fixture.dial(2, true).await.is_ok(), "another one is not affected");
+    assert!(fixture.dial(1, false).await.is_ok(), "the member must be accepted with its log");
+    assert!(fixture.dial(2, true).await.is_ok(), "another new member must not be affected");
 }
 
 /// The member list may lag behind, so the acceptor itself remembers which members have connected with a log.
@@ -179,7 +179,7 @@ async fn first_start_waits_until_a_quorum_is_reachable() {
         .unwrap()
         .unwrap();
     let alone = timeout(wait::SILENCE, wait_for_start_permission(&[absent], &dialler)).await;
-    assert!(alone.is_err(), "nobody has welcomed it");
+    assert!(alone.is_err(), "the member started without permission from any peer");
 }
 
 /// Opens `each` idle connections from every address `127.0.0.N` with N in `addresses`.
@@ -204,10 +204,11 @@ async fn idle_connections_do_not_lock_out_a_member() {
     let fixture = setup(&["127.0.0.1:9", "192.0.2.3:1"]).await;
     let mut silent = idle_connections(&fixture, 2..=40, 5).await;
     timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
-    let first = timeout(TIMEOUT, silent[0].read(&mut [0])).await.expect("the oldest connections are evicted");
+    let first =
+        timeout(TIMEOUT, silent[0].read(&mut [0])).await.expect("the oldest connections must be evicted");
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
     let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
-    assert!(last.is_err(), "the last one waits for its hello: {last:?}");
+    assert!(last.is_err(), "the newest connection must stay open: {last:?}");
 }
 
 /// The member's address is unknown, and all slots for unknown addresses are taken.
@@ -235,7 +236,7 @@ async fn a_snapshot_among_messages_ends_the_connection() {
     link.write_all(&[&frame_header(PeerFrameKind::Raft, body.len()).unwrap()[..], &body].concat())
         .await
         .unwrap();
-    let end = timeout(TIMEOUT, link.read(&mut [0])).await.expect("it is closed");
+    let end = timeout(TIMEOUT, link.read(&mut [0])).await.expect("the connection must be closed");
     assert!(matches!(end, Ok(0) | Err(_)), "{end:?}");
     assert!(matches!(fixture.inputs.try_recv(), Err(TryRecvError::Empty)));
     assert_eq!(fixture.refusals(1), 1);
@@ -287,8 +288,8 @@ async fn messages_are_delivered_except_on_a_may_start_connection() {
     let mut link = fixture.dial(1, false).await.unwrap();
     link.write_all(&frame(&message)).await.unwrap();
     link.flush().await.unwrap();
-    let Input::Peer(got) = fixture.next_input().await else { panic!("another input") };
-    assert_eq!(got.message.term, 8, "the message on the MayStart connection is ignored");
+    let Input::Peer(got) = fixture.next_input().await else { panic!("the input is not a peer message") };
+    assert_eq!(got.message.term, 8, "the message on the MayStart connection must be ignored");
 }
 
 /// While the raft thread is stuck, the memory of queued messages is bounded, and heartbeats are still
@@ -315,7 +316,9 @@ async fn large_messages_that_wait_are_bounded() {
     link.write_all(&frame(MessageType::MsgHeartbeatResponse, 5, 0)).await.unwrap();
     let mut held = Vec::new();
     while held.last() != Some(&5) {
-        let Input::Peer(delivery) = fixture.next_input().await else { panic!("another input") };
+        let Input::Peer(delivery) = fixture.next_input().await else {
+            panic!("the input is not a peer message")
+        };
         held.push(delivery.message.term);
         // Keep the reservation, as if the raft thread were still processing the message.
         std::mem::forget(delivery.permit);
@@ -397,9 +400,9 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
         message
     };
     next(&inputs, |input| matches!(input, Input::Unreachable(_))).await;
-    // More than the queue holds. The task that dials does not run meanwhile.
+    // Send more messages than the queue holds. The dialling task does not run meanwhile.
     (0..2 * send_queue::MAX_QUEUED_MESSAGES).for_each(|_| peers.send(vec![message(1)]));
-    assert_eq!(inputs.try_iter().count(), 0, "only failed dials are reported, not a full queue");
+    assert_eq!(inputs.try_iter().count(), 0, "only failed dials may be reported, not a full queue");
 
     let listener = TcpListener::bind(address).await.unwrap();
     let (mut link, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
@@ -416,7 +419,10 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
     peers.send(vec![message(2)]);
     let (kind, body) = read_frame(&mut link).await.unwrap().unwrap();
     let first = <Message as protobuf::Message>::parse_from_bytes(&body).unwrap();
-    assert!(kind == PeerFrameKind::Raft && first.term == 2, "a message from before the link: {first:?}");
+    assert!(
+        kind == PeerFrameKind::Raft && first.term == 2,
+        "a message that was sent while the link was down has arrived: {first:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -426,12 +432,14 @@ async fn send_reliably_waits_while_the_queue_is_full() {
     let sending =
         tokio::spawn(async move { send_reliably(&sender, Input::SnapshotSent { to: 3, sent: true }).await });
     tokio::time::sleep(wait::SILENCE).await;
-    assert!(!sending.is_finished(), "the queue is full");
+    assert!(!sending.is_finished(), "the send must wait while the queue is full");
     assert!(matches!(inputs.try_recv(), Ok(Input::Wake)));
     timeout(TIMEOUT, sending).await.unwrap().unwrap();
     assert!(matches!(inputs.try_recv(), Ok(Input::SnapshotSent { to: 3, sent: true })));
 
     let (sender, inputs) = sync_channel(1);
     drop(inputs);
-    timeout(TIMEOUT, send_reliably(&sender, Input::Stop)).await.expect("gives up when the thread has ended");
+    timeout(TIMEOUT, send_reliably(&sender, Input::Stop))
+        .await
+        .expect("the send must give up when the thread has ended");
 }

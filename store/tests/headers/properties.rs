@@ -66,8 +66,8 @@ pub(crate) fn accepted(sent: &[u8]) -> Vec<String> {
     let mut requests = Vec::new();
     let serve = async {
         let (mut client, server) = tokio::io::duplex(1 << 20);
-        client.write_all(sent).await.expect("there is room");
-        let mut connection = h2::server::handshake(server).await.expect("the preface is right");
+        client.write_all(sent).await.expect("the pipe has enough capacity");
+        let mut connection = h2::server::handshake(server).await.expect("the preface is valid");
         while let Some(Ok((request, answer))) = connection.accept().await {
             let stream = answer.stream_id().as_u32();
             let head = request.into_parts().0;

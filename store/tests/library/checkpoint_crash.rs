@@ -115,11 +115,22 @@ fn sigkill_leaves_a_consistent_checkpoint_no_older_than_the_last_sync() {
             assert_eq!(durable, 0, "kill {kill}: everything is lost");
             continue;
         };
-        assert!(found.applied.index >= durable, "kill {kill}: {} of {durable}", found.applied.index);
+        assert!(
+            found.applied.index >= durable,
+            "kill {kill}: the checkpoint is at index {}, but index {durable} was synced",
+            found.applied.index
+        );
         let next = expected.applied.index.max(begun) + 1;
         (next..=found.applied.index).for_each(|n| apply(&mut expected, n));
-        assert_eq!(found.applied, expected.applied, "kill {kill}: never older than what was read before");
-        assert!(found.snapshot() == expected.snapshot(), "kill {kill}: the state at {}", found.applied.index);
+        assert_eq!(
+            found.applied, expected.applied,
+            "kill {kill}: the checkpoint is older than the one that was loaded before"
+        );
+        assert!(
+            found.snapshot() == expected.snapshot(),
+            "kill {kill}: the state at index {} is wrong",
+            found.applied.index
+        );
     }
     assert!(expected.applied.index > begun, "nothing was written");
 }

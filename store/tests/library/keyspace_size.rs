@@ -3,7 +3,7 @@
 //!
 //! `cargo test --release -p store --test library keyspace_size -- --ignored --nocapture`
 
-#![allow(clippy::disallowed_methods, reason = "a measurement")]
+#![allow(clippy::disallowed_methods, reason = "this test measures real time")]
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

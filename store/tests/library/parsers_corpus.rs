@@ -24,8 +24,9 @@ proptest! {
 
 /// Generates the snapshot seed, which is the only corpus input that cannot be written manually.
 #[test]
-#[ignore = "writes a snapshot into the corpus: run it by name when the form of snapshots changes"]
+#[ignore = "writes a snapshot into the corpus: run it by name when the snapshot format changes"]
 fn write_seeds() {
+    // The index of `snapshot` in `properties::READERS`.
     const SNAPSHOT: u8 = 4;
     fs::write(
         corpus::folder("store").join("seed-snapshot"),

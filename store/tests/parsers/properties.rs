@@ -65,8 +65,8 @@ pub(crate) fn machine() -> Machine {
 fn apply(machine: &mut Machine, command: Command) -> Option<CommandEffect> {
     let bytes = CommandWithId { id: ID, command }.encode();
     let position = Position { index: machine.applied.index + 1, term: 2 };
-    let applied = machine.apply(position, &bytes).expect("what we encode we decode");
-    applied.expect("a command was in it").result.ok()
+    let applied = machine.apply(position, &bytes).expect("an encoded command must decode");
+    applied.expect("the entry contains a command").result.ok()
 }
 
 /// Runs a v2 request end to end: parses, encodes and applies it, and reads the response with Weft's client.
@@ -104,7 +104,11 @@ fn v2_request(mut data: &[u8]) {
             let before = machine.tree.index();
             let op = write.into_op(NOW_NS);
             let done = apply(&mut machine, Command::V2(op));
-            assert_eq!(machine.tree.index(), before + u64::from(done.is_some()), "a change is one index");
+            assert_eq!(
+                machine.tree.index(),
+                before + u64::from(done.is_some()),
+                "a change must advance the index by exactly one"
+            );
             for outcome in done.iter().flat_map(CommandEffect::outcomes) {
                 assert_user_path(&outcome.event.node.path);
                 assert_client_reads(&v2::event_body(&outcome.event, NOW_NS), &outcome.event.node, 0);
@@ -122,8 +126,8 @@ fn assert_user_path(full: &str) {
 
 /// Asserts that the client parses `body` into the node that the server has encoded.
 fn assert_client_reads(body: &str, node: &NodeView, children: usize) {
-    let response = parse_response(200, body.as_bytes()).expect("our answers are well-formed");
-    let read = response.node.expect("it has a node");
+    let response = parse_response(200, body.as_bytes()).expect("the server's response must be well-formed");
+    let read = response.node.expect("the response must have a node");
     assert_eq!(
         (read.key.as_str(), &read.value),
         (v2::user_path(&node.path), &node.value.as_deref().map(str::to_owned))
@@ -141,7 +145,7 @@ fn parse_response(status: u16, body: &[u8]) -> Result<Response, store::client::C
 /// Asserts that the state survives a round trip through a snapshot.
 fn assert_snapshot_round_trip(machine: &Machine) {
     let bytes = machine.snapshot();
-    let copy = Machine::from_snapshot(&bytes).expect("what we write we read");
+    let copy = Machine::from_snapshot(&bytes).expect("an encoded snapshot must decode");
     assert_eq!(copy.digest(), machine.digest());
     assert_eq!(copy.snapshot(), bytes);
 }
@@ -170,7 +174,7 @@ fn hello_and_heads(data: &[u8]) {
 /// same result.
 fn commands(data: &[u8]) {
     let mut machine = machine();
-    let mut twin = Machine::from_snapshot(&machine.snapshot()).expect("what we write we read");
+    let mut twin = Machine::from_snapshot(&machine.snapshot()).expect("an encoded snapshot must decode");
     for entry in data.split(|&b| b == 0xff) {
         let decoded = CommandWithId::decode(entry);
         if let Ok(envelope) = &decoded {
@@ -182,7 +186,7 @@ fn commands(data: &[u8]) {
             assert_eq!(applied.is_ok(), decoded.is_ok() || entry.is_empty());
         }
     }
-    assert_eq!(machine.digest(), twin.digest(), "the same entries give the same state");
+    assert_eq!(machine.digest(), twin.digest(), "the same entries must give the same state");
     assert_snapshot_round_trip(&machine);
 }
 
@@ -219,7 +223,7 @@ fn transfer(mut data: &[u8]) {
     }
     let total = u64::from(byte(&mut data));
     let mut incoming = Incoming::new(SnapshotId { index: 1, term: 1, total, crc: 0 });
-    let mut window = Window::open(total, 0).expect("nothing of it is there yet");
+    let mut window = Window::open(total, 0).expect("offset 0 is always valid");
     while !data.is_empty() {
         let offset = u64::from(byte(&mut data));
         let length = usize::from(byte(&mut data));

@@ -25,7 +25,8 @@ const STEPS: usize = 64;
 pub(super) fn step(mut data: &[u8]) {
     let config =
         RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    let mut core = RaftNode::new(&config, vec![1, 2, 3], START, MemLog::new(START)).expect("a new log");
+    let mut core =
+        RaftNode::new(&config, vec![1, 2, 3], START, MemLog::new(START)).expect("an empty log is valid");
     let mut committed: BTreeMap<u64, Vec<u8>> = BTreeMap::new();
     for _ in 0..STEPS {
         if data.is_empty() {
@@ -55,8 +56,11 @@ pub(super) fn step(mut data: &[u8]) {
 /// Processes all pending work, and asserts that no committed entry changes.
 fn work(core: &mut RaftNode<MemLog>, committed: &mut BTreeMap<u64, Vec<u8>>) {
     // An error would stop the member, so no message may cause one.
-    while let Some(effects) = core.process().expect("no message damages the log") {
-        assert!(effects.messages.iter().all(|message| message.to != 1), "a message to itself");
+    while let Some(effects) = core.process().expect("a message must not cause a fatal error") {
+        assert!(
+            effects.messages.iter().all(|message| message.to != 1),
+            "the member sent a message to itself"
+        );
         if let Some(snapshot) = effects.snapshot {
             committed.retain(|&index, _| index > snapshot.get_metadata().index);
         }

@@ -54,7 +54,7 @@ pub(crate) fn requests(data: &[u8]) {
 
     let before = MEMORY.current_usage();
     MEMORY.reset_peak_usage();
-    let method = v3_request::method(path).expect("it is one of the API's");
+    let method = v3_request::method(path).expect("the path is a method of the v3 API");
     let parse = |message: &[u8]| {
         if v3_request::parsed_bytes(path, message, OPS).is_ok() {
             let _ = parse(message);

@@ -140,7 +140,7 @@ impl Checks {
         let first = *self.entries.entry(index).or_insert(both);
         self.ensure(first == both, || {
             format!(
-                "member {member} applied entry {index} with another content or outcome than the first to apply it"
+                "member {member} applied entry {index} with a different content or outcome from the first member that applied it"
             )
         });
     }
@@ -219,7 +219,7 @@ impl Checks {
         if let Some(first) = self.events.get(&index) {
             let same = **first == **event;
             self.ensure(same, || {
-                format!("member {member} has another event {index} than the first to see it")
+                format!("event {index} on member {member} differs from that on the first member that saw it")
             });
             return;
         }
@@ -228,7 +228,9 @@ impl Checks {
             self.expired.push((event.node.path.to_string(), value.to_owned(), now));
         }
         let next = self.events.last_key_value().map_or(index, |(last, _)| last + 1);
-        self.ensure(index == next, || format!("event {index} comes where {next} should, at {}", show(now)));
+        self.ensure(index == next, || {
+            format!("expected event {next}, but got event {index}, at {}", show(now))
+        });
         self.events.insert(index, Arc::clone(event));
     }
 

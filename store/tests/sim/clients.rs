@@ -29,7 +29,7 @@ pub(crate) const TIMEOUT: Nanos = 1500 * MILLI;
 #[derive(Debug)]
 pub(crate) struct ClientOperation {
     pub(crate) client: usize,
-    /// The member that was asked.
+    /// The member to which the operation was sent.
     pub(crate) at: u64,
     pub(crate) key: &'static str,
     pub(crate) call: KeyCall,
@@ -60,7 +60,7 @@ impl ClientOperation {
     }
 }
 
-/// All clients and what they have done.
+/// The simulated clients and the history of their operations.
 #[derive(Default)]
 pub(crate) struct Clients {
     pub(crate) ops: Vec<ClientOperation>,
@@ -144,7 +144,7 @@ impl Clients {
         Some((Command::V2(op), ttl_ns))
     }
 
-    /// Adds a new client with one write that must succeed, to check that member `at` has recovered.
+    /// Adds a new client with one write that must succeed, to check that `member` has recovered.
     pub(crate) fn probe(&mut self, at: u64, now: Nanos) -> usize {
         let op = self.ops.len();
         let client = self.waiting.len();
@@ -257,7 +257,7 @@ pub(crate) fn to_outcome(call: KeyCall, answer: &CommandResponse) -> Result<KeyO
     let answer = match answer {
         CommandResponse::V2(answer) => answer,
         CommandResponse::V3(answer) => return v3::to_outcome(call, answer),
-        CommandResponse::Members(_) => unreachable!("no client asks for that"),
+        CommandResponse::Members(_) => unreachable!("the simulated clients make no membership changes"),
     };
     match answer {
         Ok(Some(event)) => Ok(KeyOutcome::Done(previous(event)?)),
@@ -265,7 +265,7 @@ pub(crate) fn to_outcome(call: KeyCall, answer: &CommandResponse) -> Result<KeyO
         Err(error) if error.code == TreeErrorCode::KeyNotFound => Ok(KeyOutcome::Missing),
         Err(error) if error.code == TreeErrorCode::AlreadyExists => Ok(KeyOutcome::Exists),
         Err(error) if error.code == TreeErrorCode::CompareFailed => Ok(KeyOutcome::Differs),
-        Err(error) => Err(format!("a write was answered {error}")),
+        Err(error) => Err(format!("a write failed: {error}")),
     }
 }
 

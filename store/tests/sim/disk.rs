@@ -102,7 +102,7 @@ pub(crate) struct CrashLoss {
 impl SimLog {
     pub(crate) fn new(start: Position, mutant: Option<Mutant>, rng: SimRng) -> SimLog {
         let mut log = MemLog::default();
-        log.reset(start, None).expect("memory does not fail");
+        log.reset(start, None).expect("in-memory storage cannot fail");
         let inner = DiskContent {
             live: log.clone(),
             base: log,
@@ -209,7 +209,7 @@ impl SimLog {
         inner.live = inner.base.clone();
         let DiskContent { live, journal, .. } = &mut *inner;
         for write in journal.iter() {
-            write.what.apply_to(live).expect("memory does not fail");
+            write.what.apply_to(live).expect("in-memory storage cannot fail");
         }
         inner.clock = now;
     }
@@ -221,7 +221,7 @@ impl SimLog {
         inner.discard_unstarted_writes(now);
         let unsafe_writes = inner.journal.len() - safe;
         let kept = inner.rng.below(unsafe_writes as u64 + 1);
-        let kept = usize::try_from(kept).expect("it is one of them");
+        let kept = usize::try_from(kept).expect("the value is at most the number of writes");
         inner.settle(safe + kept);
         inner.journal.clear();
         inner.live = inner.base.clone();
@@ -248,9 +248,10 @@ impl DiskContent {
         self.dropped.retain(|(_, begun)| *begun <= now);
     }
 
+    /// Moves the first `writes` writes of the journal into the durable part of the log.
     fn settle(&mut self, writes: usize) {
         for write in self.journal.drain(..writes) {
-            write.what.apply_to(&mut self.base).expect("memory does not fail");
+            write.what.apply_to(&mut self.base).expect("in-memory storage cannot fail");
         }
     }
 
@@ -411,7 +412,7 @@ const IDENTITY: MemberIdentity = MemberIdentity { cluster_id: 1, member_id: 1 };
 
 fn full_state(machine: &Machine) -> MemState {
     let mut state = MemState::default();
-    state.replace(IDENTITY, &machine.freeze()).expect("memory does not fail");
+    state.replace(IDENTITY, &machine.freeze()).expect("in-memory storage cannot fail");
     state
 }
 
@@ -430,7 +431,7 @@ impl SimCheckpoint {
         let mut state = self.base.clone();
         for change in &self.changes {
             match &change.what {
-                WrittenState::Delta(delta) => state.write(delta).expect("memory does not fail"),
+                WrittenState::Delta(delta) => state.write(delta).expect("in-memory storage cannot fail"),
                 WrittenState::Whole(whole) => state.clone_from(whole),
             }
         }
@@ -470,7 +471,7 @@ impl SimCheckpoint {
         self.changes.iter().map(until).max().filter(|free| *free > now)
     }
 
-    /// Opens the checkpoint for a member that starts at `now`. That syncs its name, and so makes a pending
+    /// Opens the checkpoint for a member that starts at `now`. That syncs its directory entry, and so makes a pending
     /// replacement durable.
     pub(crate) fn open(&mut self, now: Nanos) {
         let whole = self.changes.iter_mut().filter(|change| matches!(change.what, WrittenState::Whole(_)));
@@ -489,7 +490,7 @@ impl SimCheckpoint {
         for change in self.changes.drain(..safe.map_or(0, |at| at + 1)) {
             self.base_index = change.index;
             match change.what {
-                WrittenState::Delta(delta) => self.base.write(&delta).expect("memory does not fail"),
+                WrittenState::Delta(delta) => self.base.write(&delta).expect("in-memory storage cannot fail"),
                 WrittenState::Whole(whole) => self.base = *whole,
             }
         }
@@ -500,7 +501,7 @@ impl SimCheckpoint {
         self.settle(now);
         self.kill(now);
         let kept = rng.below(self.changes.len() as u64 + 1);
-        let kept = usize::try_from(kept).expect("it is one of them");
+        let kept = usize::try_from(kept).expect("the value is at most the number of writes");
         let back = self.changes.len() - kept;
         self.changes.truncate(kept);
         if let Some(last) = self.changes.last_mut() {

@@ -6,7 +6,7 @@
 //! | a message leaves a member | the term in it; the vote or the last entry that it says the member has |
 //! | a member announces that an entry is committed, or applies it | that entry, at a majority of the voters |
 //! | a leader applies the removal of the only other voter | a commit index that covers the removal |
-//! | a log drops entries | the applied state that they led to, in the same member's checkpoint |
+//! | a log drops entries | the applied state that results from them, in the same member's checkpoint |
 //! | a checkpoint write starts | the entries that led to its new state, in the same member's log |
 
 use std::collections::BTreeSet;
@@ -92,7 +92,7 @@ impl World {
         let saved = host.log.on_disk(self.now, |disk, _| disk.hard_state().commit);
         if saved < change {
             return Err(format!(
-                "member {member:x} becomes the only voter with entry {change}, and its commit index on disk is {saved}"
+                "member {member:x} becomes the only voter with entry {change}, but its commit index on disk is {saved}"
             ));
         }
         Ok(())
@@ -107,7 +107,7 @@ impl World {
         // An install mark at this index means that the log is about to be reset to a snapshot.
         if last < index && marked != Some(index) {
             return Err(format!(
-                "member {member:x} writes its checkpoint up to entry {index}, and its log is on disk up to entry {last}"
+                "member {member:x} writes its checkpoint up to entry {index}, but its log is on disk only up to entry {last}"
             ));
         }
         Ok(())
@@ -120,7 +120,7 @@ impl World {
             let safe = host.checkpoint.durable_index(begun);
             if safe < index {
                 return Err(format!(
-                    "member {member:x} drops its log up to entry {index}, and its checkpoint is on disk up to entry {safe}"
+                    "member {member:x} drops its log up to entry {index}, but its checkpoint is on disk only up to entry {safe}"
                 ));
             }
         }

@@ -142,7 +142,7 @@ impl World {
         let loss = self.rng.below(300);
         let double = self.rng.below(200);
         let late = self.rng.below(100);
-        self.add_trace(|| format!("of 1000 messages {loss} are lost, {double} doubled, {late} late"));
+        self.add_trace(|| format!("of 1000 messages {loss} are lost, {double} duplicated, {late} late"));
         self.network.set_fault_rates(loss, double, late);
         self.fix_after(500 * MILLI, 3 * SECOND, SimFault::Network);
     }

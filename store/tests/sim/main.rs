@@ -48,8 +48,8 @@ const MUST_OCCUR: [&str; 77] = [
     "bulk writes",
     "checkpoint sync",
     "clients: gave up on an applied write",
-    "entries not taken, applying behind",
-    "expired in parts",
+    "backlog full: entries dropped",
+    "expiry batch full",
     "expired keys",
     "fault: applying stalled",
     "fault: clock jumped",
@@ -82,7 +82,7 @@ const MUST_OCCUR: [&str; 77] = [
     "leader elected by 3 voters",
     "leader elected by 4 voters",
     "leader elected by 5 voters or more",
-    "leadership given away, applying stuck",
+    "backlog full: leadership transferred",
     "members: a leader removed itself",
     "members: a removed one stopped for good",
     "members: asked to add one",
@@ -107,7 +107,7 @@ const MUST_OCCUR: [&str; 77] = [
     "op: quorum get",
     "op: set",
     "op: unknown outcome",
-    "proposals kept, applying behind",
+    "backlog full: proposals deferred",
     "reads confirmed across an election",
     "restart in a snapshot",
     "restart in a snapshot, state replaced",
@@ -162,7 +162,7 @@ fn assert_seed_passes(seed: u64) -> SimReport {
     run(plan(seed, None)).unwrap_or_else(|_| {
         let again = run(Plan { trace: true, ..plan(seed, None) });
         let why = again.err().unwrap_or_else(|| "the second run passed: the simulation is not deterministic".into());
-        // The seed comes first: logs cut long output.
+        // Print the seed first, because logs truncate long output.
         panic!("seed {seed} failed; repeat it with\n  WEFT_SIM_SEED={seed} cargo test -p store --test sim -- one_seed --ignored --nocapture\n{why}");
     })
 }
@@ -180,7 +180,7 @@ fn run_for(first: u64, time: Duration) -> (SimReport, u64) {
     (report, seeds)
 }
 
-#[expect(clippy::disallowed_methods, reason = "how long the tests run is real time")]
+#[expect(clippy::disallowed_methods, reason = "the duration of a test run is measured in real time")]
 fn now() -> Instant {
     Instant::now()
 }
@@ -246,12 +246,12 @@ fn planted_bugs_are_found() {
 #[test]
 #[ignore = "one seed, given in WEFT_SIM_SEED"]
 fn one_seed() {
-    let seed = env_number("WEFT_SIM_SEED").expect("WEFT_SIM_SEED is a number");
+    let seed = env_number("WEFT_SIM_SEED").expect("WEFT_SIM_SEED must be set to a number");
     println!("{}", assert_seed_passes(seed));
 }
 
 #[test]
-#[ignore = "the long form: fresh seeds for WEFT_SIM_SECONDS, ten minutes unless given"]
+#[ignore = "long-running: runs fresh seeds for WEFT_SIM_SECONDS (default: ten minutes)"]
 fn long() {
     let first = fresh_seed();
     let time = Duration::from_secs(env_number("WEFT_SIM_SECONDS").unwrap_or(600));

@@ -79,7 +79,7 @@ pub(crate) enum SimInput {
 pub(crate) struct Results {
     /// The outgoing messages, each with its send time.
     pub(crate) outgoing: Vec<(Nanos, Message)>,
-    /// Answers to operations.
+    /// The responses to clients, each with the index of its operation.
     pub(crate) answers: Vec<(usize, CommandResponse)>,
     /// Operations that were refused.
     pub(crate) refused: Vec<usize>,
@@ -93,7 +93,7 @@ pub(crate) struct Results {
     pub(crate) dropped_appends: u64,
     /// The number of forwarded proposals that were deferred because the apply backlog was full.
     pub(crate) deferred_proposals: u64,
-    /// Renewals of leases that were answered by a promise of the leader.
+    /// The number of lease renewals that the leader acknowledged from memory (see [`Promise`]).
     pub(crate) promised: u64,
     /// The number of `Expire` entries that reached the batch limit.
     pub(crate) full_expiry_batches: u64,
@@ -135,7 +135,8 @@ pub(crate) struct MemberState {
     pub(crate) tasks: VecDeque<(Nanos, ApplyTask)>,
     /// Operations that wait for the request with this number.
     pub(crate) waiters: BTreeMap<u64, usize>,
-    /// Renewals without an answer, by the numbers of their requests: the lease, and when this member took them.
+    /// The pending renewals by request number, each with its lease ID and the time at which this member
+    /// received it.
     renewals: BTreeMap<u64, (i64, Nanos)>,
     pub(crate) hub: Hub<Sink>,
     /// The watches of the v3 keyspace. `streams` counts the streams that have been opened.
@@ -144,6 +145,7 @@ pub(crate) struct MemberState {
     reads_wait: bool,
     next_number: u64,
     snapshot: Option<(Position, Vec<u8>)>,
+    /// The index of the v2 tree at the last checkpoint write.
     written: u64,
     /// The index of the last committed entry that was applied or is covered by an installed snapshot.
     applied_index: u64,
@@ -496,7 +498,10 @@ impl MemberState {
             let term = entry.term;
             let next = self.machine.applied.index + 1;
             if index != next {
-                return Err(format!("member {} applies entry {index} where {next} is due", self.id));
+                return Err(format!(
+                    "member {} applies entry {index}, but the next entry is {next}",
+                    self.id
+                ));
             }
             if entry.get_entry_type() != EntryType::EntryNormal {
                 self.last_change = index;

@@ -1,4 +1,5 @@
-//! Planted bugs. Each is in the simulator's own code, and a test shows that the checkers find it.
+//! Defines the planted bugs (mutants). Each is implemented in the simulator's own code, and a test shows that
+//! the checkers find it.
 
 use store::keyspace::v2::Tree;
 use store::state_machine::Machine;
@@ -13,7 +14,7 @@ pub(crate) enum Mutant {
     ApplyBeforeCommit,
     /// A member that believes that it is the leader serves quorum reads without confirming its leadership.
     StaleRead,
-    /// Expiry times are not read back at a start.
+    /// Expiry times are not restored at startup.
     TtlLostOnRestart,
     /// Messages are sent before the state that they refer to is written and synced.
     SendBeforeSync,

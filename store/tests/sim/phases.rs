@@ -19,14 +19,14 @@ impl World {
             self.step()?;
         }
         self.end_faults()?;
-        self.run_until("the members do not agree again", Self::is_settled)?;
+        self.run_until("the members have not converged", Self::is_settled)?;
         let members = self.current_leader().map_or(Vec::new(), |(_, voters)| self.members_of(&voters));
         let probes: Vec<usize> = members.iter().map(|id| self.clients.probe(*id, self.now)).collect();
         for op in &probes {
             self.submit(*op);
         }
         let all_answered = |world: &World| probes.iter().all(|op| world.clients.ops[*op].response.is_some());
-        self.run_until("a write is not carried out", all_answered)?;
+        self.run_until("a write has not completed", all_answered)?;
         self.run_until("the members do not agree at the end", Self::is_settled)?;
         self.check_everything()
     }
@@ -94,7 +94,10 @@ impl World {
         let members: String = self.hosts.iter().map(member).collect();
         let waiting: Vec<usize> = self.clients.waiting.iter().flatten().copied().collect();
         let watching = self.watchers.iter().filter(|watcher| watcher.connected_to().is_some()).count();
-        format!("{members}\n  operations {waiting:?} wait; {watching} of {} watch", self.watchers.len())
+        format!(
+            "{members}\n  operations {waiting:?} are pending; {watching} of {} watchers are connected",
+            self.watchers.len()
+        )
     }
 
     /// Delivers all outstanding changes to the v3 watches.

@@ -35,7 +35,7 @@ impl SimRng {
 
     /// Returns a random element of `from`, which must not be empty.
     pub(crate) fn pick<T: Copy>(&mut self, from: &[T]) -> T {
-        from[usize::try_from(self.below(from.len() as u64)).expect("an index fits")]
+        from[usize::try_from(self.below(from.len() as u64)).expect("an index fits into `usize`")]
     }
 
     /// Returns an independent RNG, so that draws from one do not affect the other.

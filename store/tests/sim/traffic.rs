@@ -183,7 +183,8 @@ impl World {
                 let ttl_ns = op.needs_time().then_some(0);
                 self.report.add("v3: lease granted", u64::from(wanted == 2));
                 self.report.add("v3: compacted", u64::from(wanted == 0 && revision > 21));
-                // Only a client's renewal may be answered by a promise.
+                // The leader acknowledges a renewal from memory only if it comes from a client, so set a
+                // user.
                 let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
                 let command = Command::V3(Box::new(V3Request { user, ..V3Request::internal(0, op) }));
                 running.propose(command, ttl_ns, None, at(base, now + TIMEOUT));
@@ -210,7 +211,7 @@ impl World {
         let applied = running.state.machine.applied.index;
         if applied < committed {
             return Err(format!(
-                "member {id:x} reads after entry {applied}, and entry {committed} was committed before"
+                "member {id:x} serves a read at index {applied}, but entry {committed} was committed before the read began"
             ));
         }
         let machine = &running.state.machine;
@@ -218,7 +219,7 @@ impl World {
             _ if v3::is_key(key) => v3::value_of(machine, key)?,
             Ok(node) => node.listing().node.value().map(clients::number).transpose()?,
             Err(error) if error.code == TreeErrorCode::KeyNotFound => None,
-            Err(error) => return Err(format!("a read was answered {error}")),
+            Err(error) => return Err(format!("a read failed: {error}")),
         };
         self.respond(op, KeyOutcome::Read(value));
         Ok(())

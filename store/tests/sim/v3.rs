@@ -25,7 +25,7 @@ use crate::linear::{KeyCall, KeyOutcome};
 use crate::report::SimReport;
 use crate::time::Nanos;
 
-/// Whether a key is one of the v3 keyspace.
+/// Returns whether a key belongs to the v3 keyspace.
 pub(crate) fn is_key(key: &str) -> bool {
     key.starts_with("v3/")
 }
@@ -103,10 +103,10 @@ pub(crate) fn to_outcome(
     }
 }
 
-/// The value of a key as a member has it.
+/// Reads the value of a key from a member's state.
 pub(crate) fn value_of(machine: &Machine, key: &str) -> Result<Option<u64>, Violation> {
     let request = RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() };
-    let found = machine.keyspace.range(&request).map_err(|error| format!("a read was answered {error}"))?;
+    let found = machine.keyspace.range(&request).map_err(|error| format!("a read failed: {error}"))?;
     found.kvs.first().map(value).transpose()
 }
 
@@ -135,7 +135,8 @@ impl V3History {
         self.leases.insert(id, until);
     }
 
-    /// Records the leader's promise that a lease does not expire before `until`. Fails if it already has.
+    /// Records the leader's promise (a renewal acknowledged from memory) that a lease does not expire before
+    /// `until`. Fails if the lease has already expired.
     pub(crate) fn record_promise(&mut self, id: i64, until: Nanos) -> Result<(), Violation> {
         if self.ended.get(&id).is_some_and(|ended| *ended < until) {
             return Err(format!("lease {id:x} is renewed by a promise, although it has ended"));
@@ -158,14 +159,14 @@ impl V3History {
             if let Some(first) = self.all.get(&revision) {
                 if first != changes {
                     return Err(format!(
-                        "revision {revision} has other changes than at the first member to apply it"
+                        "the changes of revision {revision} differ from those on the first member that applied it"
                     ));
                 }
                 continue;
             }
             let next = self.all.last_key_value().map_or(revision, |(last, _)| last + 1);
             if revision != next {
-                return Err(format!("revision {revision} comes where {next} should"));
+                return Err(format!("expected revision {next}, but got revision {revision}"));
             }
             for change in changes {
                 let kv = change.kv();
@@ -234,6 +235,7 @@ impl NotificationSink for NotificationQueue {
 /// is disconnected.
 #[derive(Default)]
 pub(crate) struct V3Watcher {
+    /// The ID of the stream and its queue.
     connection: Option<(u64, NotificationQueue)>,
     /// The revision after the last one that was received.
     next: i64,

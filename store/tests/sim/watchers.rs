@@ -53,6 +53,7 @@ struct EventSequence {
 pub(crate) struct SimWatcher {
     path: String,
     recursive: bool,
+    /// The ID and incarnation of the member, and the queue of the watch.
     connection: Option<(u64, u64, Sink)>,
     since: u64,
     sequences: Vec<EventSequence>,

@@ -103,6 +103,7 @@ pub(crate) struct Plan {
     pub(crate) by_list: bool,
 }
 
+/// The whole simulated system, and its queue of events.
 pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) base: Instant,
@@ -137,7 +138,10 @@ const SPARES: u64 = 2;
 const MIN_HOSTS: u64 = 5;
 pub(crate) const CLIENTS: usize = 5;
 
-#[expect(clippy::disallowed_methods, reason = "a point to count virtual time from; only differences matter")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "virtual time needs a starting instant, and uses only differences from it"
+)]
 fn base() -> Instant {
     Instant::now()
 }
@@ -151,6 +155,7 @@ impl World {
         let mut hosts: BTreeMap<u64, SimHost> = machine.membership.ids().into_iter().map(host).collect();
         let spares = plan.voters + plan.learners + 1..=MIN_HOSTS.max(plan.voters + SPARES);
         hosts.extend(spares.map(|n| spare(n, plan.mutant, rng.split())));
+        // The path of each watcher, and whether its watch is recursive.
         let watched = [("/1", true), ("/1", true), ("/1/a", false), ("/1/c", true), ("/1", true)];
         let mut world = World {
             plan,
@@ -272,7 +277,7 @@ impl World {
     /// Starts the member on a host.
     pub(crate) fn start(&mut self, id: u64) -> Result<(), Violation> {
         let nonce = u32::try_from(self.rng.below(1 << 32)).unwrap_or(0);
-        // Redrawn at every start; the run's own order of members breaks ties.
+        // The election timeout is chosen again at every start. The order of the events breaks ties.
         let election_ticks = usize::try_from(10 + self.rng.below(10)).unwrap_or(10);
         let Some(host) = self.hosts.get_mut(&id) else { return Ok(()) };
         if host.running.is_some() || host.has_left {
@@ -430,11 +435,11 @@ impl World {
         for (time, message) in results.outgoing {
             self.at(time, SimEvent::Send { incarnation, message });
         }
-        self.report.add("entries not taken, applying behind", results.dropped_appends);
-        self.report.add("expired in parts", results.full_expiry_batches);
-        self.report.add("proposals kept, applying behind", results.deferred_proposals);
+        self.report.add("backlog full: entries dropped", results.dropped_appends);
+        self.report.add("expiry batch full", results.full_expiry_batches);
+        self.report.add("backlog full: proposals deferred", results.deferred_proposals);
         self.report.add("v3: renewal promised", results.promised);
-        self.report.add("leadership given away, applying stuck", u64::from(results.transferred_leadership));
+        self.report.add("backlog full: leadership transferred", u64::from(results.transferred_leadership));
         for op in results.reads {
             self.report.hit("reads confirmed");
             let elected = self.hosts[&id].seen_since > self.clients.ops[op].begun;
@@ -453,9 +458,7 @@ impl World {
         }
         if let Some(SnapshotInstall { index, written: (begun, done) }) = results.installed {
             self.report.hit("snapshot installed");
-            self.add_trace(|| {
-                format!("{id:x} has taken over a snapshot, and writes it until {}", show(done))
-            });
+            self.add_trace(|| format!("{id:x} has installed a snapshot, and writes it until {}", show(done)));
             self.drain_watches(id, incarnation);
             self.end_watches(id);
             self.at(begun, SimEvent::CheckpointWriteStarts { id, incarnation, index });

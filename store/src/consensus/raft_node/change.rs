@@ -14,7 +14,8 @@ use crate::state_machine::voters::{RoleChange, Voters};
 /// A change of the raft configuration that the leader can propose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ConfigChange {
-    /// Apply these steps. More than one go through a joint configuration, which the leader leaves by itself.
+    /// Apply these steps. Multiple steps go through a joint configuration, which the leader leaves
+    /// automatically.
     Simple(Vec<RoleChange>),
     /// Enter a joint configuration with these steps. It lasts until [`ConfigChange::LeaveJoint`].
     Joint(Vec<RoleChange>),

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record, o};
 
-/// The period, in ticks, in which the same warning of the crate is logged once: 30 s with ticks of 100 ms.
+/// The rate-limiting window, in ticks (30 s with ticks of 100 ms). An identical warning is logged only once
+/// per window.
 const WINDOW: u64 = 300;
 /// The maximum number of distinct warnings that one call site in the crate may log in a [`WINDOW`]. Useful
 /// warnings come a few at a time, but a peer can trigger warnings as fast as it can send.
@@ -20,6 +21,7 @@ pub(super) struct WarningLimiter(Mutex<LineCounts>);
 #[derive(Debug, Default)]
 struct LineCounts {
     now: u64,
+    /// The key is the source file and line of the call site.
     by_call_site: BTreeMap<(&'static str, u32), LineCount>,
 }
 
@@ -36,8 +38,8 @@ impl WarningLimiter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).now += 1;
     }
 
-    /// Decides whether to log a warning from this source line. If so, returns how many were held back before
-    /// it.
+    /// Decides whether to log a warning from this source line. If so, returns how many warnings were
+    /// suppressed before it.
     fn admit(&self, file: &'static str, line: u32, text: &str) -> Option<u64> {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = counts.now;
@@ -120,7 +122,7 @@ mod tests {
             (0..1000).filter_map(admit).collect::<Vec<_>>()
         };
         assert_eq!(logged(1, 1), [0]);
-        assert_eq!(logged(2, 1000), [0; 5], "another source line is counted separately");
+        assert_eq!(logged(2, 1000), [0; 5], "another source line must be counted separately");
         (0..WINDOW).for_each(|_| warnings.tick());
         assert_eq!(logged(1, 2), [999, 0]);
     }

@@ -15,8 +15,8 @@
 //! votes. If it sent an unpersisted term to a learner and then crashed, it would lead the same term again,
 //! with different entries at the same indexes.
 //!
-//! A snapshot from the leader follows the same order: the caller replaces the applied state by it, the log is reset, and this member
-//! acknowledges the snapshot once both are durable.
+//! A snapshot from the leader follows the same order: the caller replaces the applied state with the
+//! snapshot, the log is reset, and this member acknowledges the snapshot once both changes are durable.
 //!
 //! Committed entries and confirmed reads are returned at once. A committed entry is on the disks of a quorum,
 //! so it need not be on this member's disk yet: after a restart, the member gets it from the others. Only the
@@ -58,7 +58,8 @@ pub struct RaftNodeConfig {
     pub election_ticks: usize,
     /// Ticks between heartbeats.
     pub heartbeat_ticks: usize,
-    /// Fixes the election timeout, for runs that can be replayed: it is this number of ticks or one more.
+    /// Replaces the randomized election timeout with this number of ticks, which makes simulations
+    /// reproducible.
     pub fixed_election_ticks: Option<usize>,
 }
 
@@ -319,8 +320,8 @@ impl<L: LogStore> RaftNode<L> {
         })
     }
 
-    /// Returns whether the voters that are in contact with this leader would still form a quorum after the
-    /// removal of member `id`.
+    /// Returns whether the voters that are active and connected to this leader would still form a quorum
+    /// after the removal of member `id`.
     pub fn has_quorum_without(&self, id: u64, is_connected: impl Fn(u64) -> bool) -> bool {
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
@@ -338,8 +339,9 @@ impl<L: LogStore> RaftNode<L> {
         change::from_conf_state(&self.raw.raft.prs().conf().to_conf_state())
     }
 
-    /// Asks the leader to confirm that it still leads. The answer arrives as a [`ReadState`] whose context
-    /// begins with this one. It may get lost, so the caller must ask again after a while.
+    /// Sends a ReadIndex request, which asks the leader to confirm that it is still the leader. The response
+    /// arrives as a [`ReadState`] whose context begins with `context`. It may be lost, so the caller must
+    /// retry after a timeout.
     pub fn read_index(&mut self, context: Vec<u8>) {
         let context = self.unique_context(context);
         self.raw.read_index(context);
@@ -358,7 +360,7 @@ impl<L: LogStore> RaftNode<L> {
         context
     }
 
-    /// Starts an election now, unless this member waits for its disk.
+    /// Starts an election now, unless this member is waiting for a disk write.
     pub fn campaign(&mut self) {
         if self.can_campaign()
             && let Err(error) = self.raw.campaign()
@@ -367,7 +369,7 @@ impl<L: LogStore> RaftNode<L> {
         }
     }
 
-    /// Transfers leadership to the most up-to-date voter, preferring active ones. `among` limits the
+    /// Transfers leadership to the most up-to-date voter, preferring active ones. `allowed_ids` limits the
     /// candidates. Returns the ID of the chosen voter, if there is one.
     pub fn transfer_leadership(&mut self, among: Option<&[u64]>) -> Option<u64> {
         if !self.leadership().is_leader {
@@ -552,7 +554,8 @@ impl<L: LogStore> RaftNode<L> {
             self.send_after(self.messages_wait_for, message, &mut effects.messages);
         }
         for message in ready.take_persisted_messages() {
-            // Requests to the leader and heartbeat responses promise nothing about the log, so a slow disk does not block reads.
+            // Requests to the leader and heartbeat responses acknowledge no log entries, so they need not
+            // wait for this write. As a result, a slow disk does not block reads.
             let after = match message.get_msg_type() {
                 MessageType::MsgPropose | MessageType::MsgReadIndex => 0,
                 MessageType::MsgHeartbeatResponse => self.messages_wait_for,
@@ -588,7 +591,7 @@ impl<L: LogStore> RaftNode<L> {
         self.raw.raft.prs().conf().voters().ids().iter().count() == 2
     }
 
-    /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `at_once`.
+    /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `send_now`.
     fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
         self.fix_append_start(&mut message);
         match self.pending_readies.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
@@ -707,6 +710,7 @@ impl<L: LogStore> RaftNode<L> {
     }
 }
 
+/// Returns whether `entry` is a membership change.
 fn is_change(entry: &Entry) -> bool {
     entry.get_entry_type() != EntryType::EntryNormal
 }

@@ -14,7 +14,7 @@
 //!
 //! Without the mark, a state beyond the end of the log means that the log has lost entries which this member
 //! has acknowledged. That must not be mistaken for an installed snapshot: the member would vote and count
-//! towards quorums without the entries that it has promised to keep.
+//! towards quorums without the entries that it has acknowledged.
 
 use super::RaftNodeError;
 use crate::state_machine::Position;
@@ -53,7 +53,9 @@ pub enum LogMismatch {
         how: &'static str,
     },
     /// The log has a different entry at the index of the applied state.
-    #[error("entry {index} of the raft log is of term {log}, but one of term {applied} was applied")]
+    #[error(
+        "entry {index} of the raft log has term {log}, but the entry that was applied has term {applied}"
+    )]
     TermConflict {
         /// The index of the entry.
         index: u64,

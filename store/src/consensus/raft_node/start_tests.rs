@@ -34,7 +34,7 @@ fn mismatch(log: MemLog, applied: Position) -> LogMismatch {
     }
 }
 
-/// The log that a power loss leaves while the state is replaced by a snapshot.
+/// Returns the log as it is after a power loss during the installation of a snapshot.
 fn marked() -> MemLog {
     let mut log = log();
     log.mark_install(Some(NEW)).unwrap();
@@ -42,7 +42,7 @@ fn marked() -> MemLog {
     log
 }
 
-/// The log that a power loss leaves after a snapshot was installed.
+/// Returns the log as it is after a power loss that follows the installation of a snapshot.
 fn replaced() -> MemLog {
     let mut core = start(log(), OLD).unwrap();
     let mut message = Message { from: 2, to: 1, term: 2, ..Message::default() };
@@ -58,6 +58,7 @@ fn replaced() -> MemLog {
     left
 }
 
+/// Returns the truncation position, the last index, and the position of the snapshot that is being installed.
 fn bounds(log: &MemLog) -> (Position, u64, Option<Position>) {
     (log.truncated(), log.last_index(), log.installing())
 }
@@ -80,7 +81,7 @@ fn a_crash_while_installing_a_snapshot_leaves_the_old_or_the_new_state() {
     let mut log = reset.log().clone();
     log.crash();
     assert_eq!(bounds(&log), (NEW, NEW.index, None));
-    assert_eq!(log.hard_state().term, 1, "the hard state is preserved");
+    assert_eq!(log.hard_state().term, 1, "the hard state must be preserved");
     // The log was replaced as well.
     let after = replaced();
     assert_eq!(bounds(&after), (NEW, NEW.index, None));

@@ -14,7 +14,7 @@ use crate::storage::raft_log::{LogError, LogStore};
 /// A request for a snapshot, because the log no longer has the entries that a follower needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotRequest {
-    /// The snapshot must be of this index or a later one.
+    /// The minimum index of the snapshot.
     pub index: u64,
 }
 
@@ -84,10 +84,10 @@ impl<L: LogStore> RaftStorage<L> {
 
     fn conf_state_at(&self, index: u64) -> &ConfState {
         let at = self.conf_states.iter().rev().find(|(from, _)| *from <= index);
-        &at.or(self.conf_states.front()).expect("it has held a configuration since it was created").1
+        &at.or(self.conf_states.front()).expect("`conf_states` is never empty").1
     }
 
-    /// Records the configuration that the entry at `index` has led to.
+    /// Records the configuration that results from the entry at `index`.
     pub(super) fn set_configuration(&mut self, index: u64, conf_state: ConfState) {
         self.conf_states.push_back((index, conf_state));
     }

@@ -32,10 +32,11 @@ const START: Position = Position { index: 3, term: 1 };
 
 struct TestMember {
     core: RaftNode<MemLog>,
+    /// The index and the data of each applied entry.
     applied: Vec<(u64, Vec<u8>)>,
 }
 
-/// Processes all that is due. Returns the messages.
+/// Processes all pending work, and returns the messages to send.
 fn sent(core: &mut RaftNode<MemLog>) -> Vec<Message> {
     let mut sent = Vec::new();
     while let Some(effects) = core.process().unwrap() {
@@ -51,6 +52,7 @@ struct TestCluster {
     rng: TestRng,
     /// Everything that was ever committed. It must never change.
     committed: BTreeMap<u64, Vec<u8>>,
+    /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
 }
 
@@ -263,7 +265,11 @@ fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
     }
     core.change_members(&learner).unwrap();
     assert_eq!(core.change_members(&learner), Err(ChangeRefused::Pending));
-    assert_eq!(core.voters(), Voters::from(vec![1, 2, 3]), "it is not applied yet");
+    assert_eq!(
+        core.voters(),
+        Voters::from(vec![1, 2, 3]),
+        "the change must not take effect before it is applied"
+    );
 }
 
 #[test]
@@ -281,7 +287,7 @@ fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
         let leads = |id: &&u64| cluster.members[*id].core.leadership().is_leader;
         left.iter().find(leads).copied().filter(|_| !cluster.members[&leader].core.leadership().is_leader)
     });
-    let new = elected.expect("one of the others leads, and the old leader does not");
+    let new = elected.expect("one of the remaining members must replace the old leader");
     assert_eq!(cluster.members[&new].core.voters(), Voters::from(left));
 }
 
@@ -316,7 +322,7 @@ fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
         core.step(Message { index, ..refusal.clone() }).unwrap();
     }
     assert_eq!(snapshots(core), []);
-    assert!(core.take_snapshot_request().is_some(), "a newer one is asked for");
+    assert!(core.take_snapshot_request().is_some(), "the leader must request a newer snapshot");
     core.provide_snapshot(Position { index: last + 1, ..before }, Vec::new());
     let mut heard = Message { reject: false, index: 0, ..refusal };
     heard.set_msg_type(MessageType::MsgHeartbeatResponse);
@@ -392,7 +398,11 @@ fn follower_with_stalled_disk_acknowledges_no_entries_but_applies_and_reads() {
     let mut append = Message { index: last, log_term: term, ..message(MessageType::MsgAppend) };
     append.set_entries(vec![Entry { index: last + 1, term, ..Entry::default() }].into());
     core.step(append).unwrap();
-    assert_eq!(processed(core), (vec![], Some(last + 1)), "others have it on disk");
+    assert_eq!(
+        processed(core),
+        (vec![], Some(last + 1)),
+        "the committed entry must be returned, but not acknowledged"
+    );
     core.step(message(MessageType::MsgHeartbeat)).unwrap();
     core.read_index(b"question".to_vec());
     let kinds: Vec<_> = processed(core).0.into_iter().map(|(kind, _)| kind).collect();
@@ -435,7 +445,7 @@ fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() 
         Message { index: new, log_term: term, commit: new + 1, ..message(MessageType::MsgAppend) };
     append.set_entries(vec![Entry { index: new + 1, term, ..Entry::default() }].into());
     core.step(append).unwrap();
-    assert_eq!(processed(core), (vec![], Some(new + 1)), "what comes after it can be applied");
+    assert_eq!(processed(core), (vec![], Some(new + 1)), "the entry after the snapshot must be returned");
     core.record_applied(new - 100);
     core.log_mut().stall(false);
     let saved = [(MessageType::MsgAppendResponse, new), (MessageType::MsgAppendResponse, new + 1)];
@@ -456,7 +466,11 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     answer.set_msg_type(MessageType::MsgAppendResponse);
     assert_eq!(processed(core).1, None);
     core.step(Message { from: others[0], ..answer.clone() }).unwrap();
-    assert_eq!(processed(core).1, None, "only one of three members has persisted the entry");
+    assert_eq!(
+        processed(core).1,
+        None,
+        "an entry that only one of three members has persisted must not be committed"
+    );
     core.step(Message { from: others[1], ..answer }).unwrap();
     assert_eq!(processed(core).1, Some(last + 1));
     core.record_applied(last + 1);
@@ -464,18 +478,18 @@ fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     assert_eq!(
         (processed(core).1, core.persisted_index()),
         (None, last + 1),
-        "the entry is returned only once"
+        "the entry must be returned only once"
     );
 }
 
-/// Member 1, with the given configuration and a new log.
+/// Creates member 1 with the given configuration and an empty log.
 fn first_member(voters: Voters) -> RaftNode<MemLog> {
     let config =
         RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
     RaftNode::new(&config, voters, START, MemLog::default()).unwrap()
 }
 
-/// A message to member 1.
+/// Creates a message from member `from` to member 1.
 fn message_from(from: u64, kind: MessageType, term: u64) -> Message {
     let mut message = Message { from, to: 1, term, ..Message::default() };
     message.set_msg_type(kind);
@@ -494,7 +508,7 @@ fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
     core.log_mut().stall(false);
     let held = [(MessageType::MsgAppend, START.index), (MessageType::MsgHeartbeat, 0)];
     assert_eq!(processed(&mut core), (held.to_vec(), Some(START.index + 1)));
-    // From now on the learner writes while the leader does.
+    // From now on, the leader sends entries to the learner in parallel with its own disk write.
     let answer = message_from(2, MessageType::MsgAppendResponse, core.leadership().term);
     core.step(Message { index: START.index + 1, ..answer }).unwrap();
     sent(&mut core);
@@ -515,7 +529,7 @@ fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
     assert_eq!(processed(&mut core).0, [(MessageType::MsgHeartbeatResponse, 0); 2]);
 }
 
-/// The last voter may still get messages of the leader that has left.
+/// The last voter may still receive messages from a leader that has left the cluster.
 #[test]
 fn a_lone_voter_is_not_elected_with_unsaved_entries() {
     for is_passed_to_log in [false, true] {
@@ -582,7 +596,7 @@ fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
     let knows =
         |from| Message { commit: removal, ..message_from(from, MessageType::MsgHeartbeatResponse, term) };
     core.step(knows(3)).unwrap();
-    assert_eq!(processed(&mut core).1, None, "a learner cannot tell the voter");
+    assert_eq!(processed(&mut core).1, None, "a learner's response must not release the removal");
     core.step(knows(2)).unwrap();
     assert_eq!(processed(&mut core).1, Some(removal));
     assert!(!core.leadership().is_leader);
@@ -629,7 +643,7 @@ fn reads_are_confirmed_by_a_quorum_only() {
         (sent, reads)
     };
     let (sent, reads) = ask(&mut cluster);
-    assert_eq!(reads, 0, "no follower has responded yet");
+    assert_eq!(reads, 0, "the read was confirmed before any follower responded");
     let mut confirmed = 0;
     for message in sent {
         let to = message.to;
@@ -705,11 +719,14 @@ fn entries_are_kept_for_active_followers() {
     cluster.partitioned = Some(offline);
     cluster.members.get_mut(&leader).unwrap().core.propose([entry(Bytes::from_static(b"one"))]).unwrap();
     cluster.process(leader);
-    assert!(needed(&cluster).unwrap() <= begun, "the follower has not been reported unreachable yet");
+    assert!(
+        needed(&cluster).unwrap() <= begun,
+        "entries must be kept until the follower is reported unreachable"
+    );
     cluster.members.get_mut(&leader).unwrap().core.report_unreachable(offline);
     go_on(&mut cluster);
     let kept = needed(&cluster).unwrap();
-    assert!(kept > begun + 10, "only the active follower holds back compaction: {kept}");
+    assert!(kept > begun + 10, "only the active follower may hold back compaction: {kept}");
 
     cluster.members.get_mut(&leader).unwrap().core.compact(kept).unwrap();
     cluster.partitioned = None;
@@ -724,8 +741,17 @@ fn entries_are_kept_for_active_followers() {
         }
         cluster.deliver();
     }
-    let index = sending.expect("it is back and needs a snapshot").get_snapshot().get_metadata().index;
+    let index = sending
+        .expect("the reconnected follower must be sent a snapshot")
+        .get_snapshot()
+        .get_metadata()
+        .index;
     assert_eq!(needed(&cluster), Some(index));
+    // The remaining member: the three IDs add up to 6.
     let follower = if offline == 3 { 3 - leader } else { 6 - leader - offline };
-    assert_eq!(cluster.members[&follower].core.needed_after(), None, "only a leader knows");
+    assert_eq!(
+        cluster.members[&follower].core.needed_after(),
+        None,
+        "a follower must not keep entries for other members"
+    );
 }

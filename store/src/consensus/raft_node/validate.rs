@@ -34,7 +34,7 @@ pub(super) fn refusal_reason(message: &Message, status: &RaftStatus<'_>) -> Opti
     }
     // The crate treats a message without a term as a local message.
     if is_request == (message.term != 0) {
-        return Some("it has a term although its type has none, or no term although its type needs one");
+        return Some("it has a term although its type forbids one, or no term although its type needs one");
     }
     if let Some(why) = message.entries.iter().find_map(|entry| check_entry_type(entry, is_request)) {
         return Some(why);

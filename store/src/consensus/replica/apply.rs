@@ -150,7 +150,7 @@ mod tests {
                 return count;
             }
         }
-        unreachable!("the loop has no end")
+        unreachable!("the loop ends only by returning")
     }
 
     fn command(bytes: usize) -> Vec<u8> {
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(
             checkpoint_write_due(&machine),
             Due::No,
-            "records that are being written do not trigger another write"
+            "records that are being written must not trigger another write"
         );
     }
 

@@ -28,8 +28,9 @@ pub struct Unapplied {
     pub bytes: u64,
 }
 
-/// The limit for entries that wait to be applied. Entries already in the log may come on top, because they
-/// can still be committed. That is 64 MiB at most if the leader obeys its own limit on uncommitted entries.
+/// The limit on entries that are waiting to be applied. The backlog may exceed it by the uncommitted entries
+/// in the log, because those can still be committed. They take at most 64 MiB if the leader obeys its own
+/// limit on uncommitted entries.
 pub const MAX_UNAPPLIED: Unapplied = Unapplied { entries: 16 * 1024, bytes: 64 << 20 };
 /// The number of ticks without progress after which a leader whose backlog is at least half full transfers
 /// leadership. It retries at the same interval.
@@ -46,8 +47,9 @@ pub(super) struct Backlog {
     /// Tasks that do not fit into the queue of the apply thread yet. The raft thread does not block on that
     /// queue, because heartbeats must go on.
     pub(super) tasks: VecDeque<ApplyTask>,
-    /// Entries from the leader are dropped: from when the limit is reached until the backlog is below half of
-    /// it. Without this hysteresis the leader would often send entries that are dropped.
+    /// Whether entries from the leader are being dropped. This starts when the backlog reaches the limit, and
+    /// ends when it falls below half of the limit. Without this hysteresis, the leader would often send
+    /// entries that are dropped.
     refusing: bool,
     /// Entries received since the last round. They may be committed in the next one, so they count already.
     arrived: Unapplied,
@@ -103,7 +105,7 @@ impl Backlog {
         self.arrived = Unapplied { entries: 0, bytes: 0 };
     }
 
-    /// Returns whether the leader should transfer leadership, because work is pending and `done`, the last
+    /// Returns whether the leader should transfer leadership, because work is pending and `completed`, the last
     /// index that is applied and persisted, has not advanced for too long. Returning `true` restarts the
     /// timer.
     pub(super) fn track_progress(

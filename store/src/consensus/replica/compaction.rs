@@ -28,7 +28,7 @@ pub const CATCH_UP_BYTES: u64 = 64 << 20;
 const CATCH_UP_BYTES_WHEN_LOW: u64 = 1 << 20;
 /// The maximum size of entries kept for active followers that are further behind, or are being sent a snapshot.
 pub const HELD_BYTES: u64 = 512 << 20;
-/// The overhead of an entry beside its data, in the log's index in memory and on disk.
+/// The overhead of an entry in addition to its data, in the log's index in memory and on disk.
 const ENTRY_OVERHEAD_BYTES: u64 = 64;
 /// The resolution of [`LogSizes::sums`] in bytes.
 const STEP_BYTES: u64 = 256 << 10;
@@ -79,7 +79,7 @@ impl LogSizes {
     pub(super) fn push(&mut self, index: u64, bytes: u64) {
         self.total += bytes;
         self.last = index;
-        // The last pair is moved forward until it is a step beyond the one before.
+        // Overwrite the last pair until it is more than `STEP_BYTES` beyond the previous pair.
         let before = self.sums.len().checked_sub(2).map(|at| self.sums[at].1);
         match self.sums.back_mut() {
             Some(sum) if before.is_some_and(|before| self.total - before <= STEP_BYTES) => {
@@ -166,7 +166,11 @@ mod tests {
         assert_eq!(small.compaction_index(4000, 5000, None), 0);
         let large = tail(1, std::iter::repeat_n(MIB, 1000));
         assert_eq!(large.compaction_index(1000, 5000, None), 1000 - 64);
-        assert_eq!(large.compaction_index(900, 5000, None), 900, "nothing after what is durable is dropped");
+        assert_eq!(
+            large.compaction_index(900, 5000, None),
+            900,
+            "entries after the durable index must be kept"
+        );
     }
 
     #[test]
@@ -175,7 +179,7 @@ mod tests {
         assert_eq!(
             log.compaction_index(1000, 5000, Some(990)),
             936,
-            "the other limits keep more than it needs"
+            "the default limits must apply if they keep more than the follower needs"
         );
         assert_eq!(log.compaction_index(1000, 5000, Some(700)), 700);
         assert_eq!(log.compaction_index(1000, 5000, Some(3)), 1000 - 512);
@@ -190,7 +194,7 @@ mod tests {
         assert_eq!(
             log.compaction_index_when_low(900, Some(990)),
             900,
-            "nothing after what is durable is dropped"
+            "entries after the durable index must be kept"
         );
         assert_eq!(log.compaction_index_when_low(1000, Some(3)), 1000 - 64);
         let small = tail(1, std::iter::repeat_n(1000, 20_000));
@@ -208,7 +212,7 @@ mod tests {
         assert_eq!(
             tail.bytes_after(10),
             40 * (MIB + ENTRY_OVERHEAD_BYTES),
-            "entries after 50 are counted when they are committed"
+            "entries after 50 must not be counted until they are committed"
         );
         assert_eq!(LogSizes::measure(&MemLog::default(), 0).unwrap().bytes_after(0), 0);
     }

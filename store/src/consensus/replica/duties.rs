@@ -1,5 +1,9 @@
 //! Schedules the commands that a member proposes without a client request. The leader proposes the expiry of
-//! keys and leases, the cluster version, and consistency checks. Every member proposes alarms about itself.
+//! v2 keys and v3 leases, the cluster version, the token secret, and consistency checks. Every member
+//! proposes alarms about itself.
+//!
+//! The leader also tracks its [promises](super::renewals): lease renewals that it has acknowledged from
+//! memory and must still write to the log.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,7 +13,7 @@ use crate::keyspace::v3::request::V3Op;
 use crate::state_machine::membership::{ClusterApi, V2_VERSION};
 use crate::wire::command::Command;
 
-/// How often the leader proposes that keys expire; the same as in etcd.
+/// How often the leader proposes the expiry of v2 keys. etcd uses the same period.
 const SYNC_PERIOD: Duration = Duration::from_millis(500);
 /// The maximum number of nodes that one `Expire` entry removes. Applying such an entry takes about 10 ms,
 /// during which the state is locked.
@@ -44,7 +48,7 @@ pub(super) struct Duties {
 /// The lease operations that this leader has proposed or promised in its term.
 #[derive(Debug, Default)]
 struct LeaseProposals {
-    /// The last index when this term began. Later entries have times by this leader's clock.
+    /// The last index when this term began. The timestamps in later entries come from this leader's clock.
     term_start_index: u64,
     /// Whether this leader has restarted the TTLs of all leases. No lease expires before that.
     is_restarted: bool,
@@ -93,11 +97,12 @@ impl Duties {
         self.leases = LeaseProposals { term_start_index: last, ..LeaseProposals::default() };
     }
 
-    /// The next `Expire` command, if one is due. `next` is the earliest expiry time of any key.
+    /// Returns the next `Expire` command, if one is due. `next_expiry` is the earliest expiry time of any
+    /// key.
     ///
-    /// One is due every [`SYNC_PERIOD`] while any key has an expiry time. One is due at once if the last
-    /// `Expire` entry reached its limit of nodes and left some that were due; it then repeats the time of
-    /// that entry, so that the repetition ends whatever the clock does.
+    /// A command is due every [`EXPIRE_PERIOD`] while any key has an expiry time. It is due at once if the
+    /// last `Expire` entry reached its batch size and left expired keys behind. In that case the command
+    /// reuses the timestamp of that entry, so that the series of batches ends even if the clock jumps.
     pub(super) fn expire(&mut self, now: Now, applied: u64, next: Option<i64>) -> Option<Command> {
         if self.expiry.as_ref().is_some_and(|expiry| expiry.index > applied) {
             return None;
@@ -123,9 +128,9 @@ impl Duties {
         self.expiry.is_some()
     }
 
-    /// Returns the lease operations that are due, to be proposed together and in this order. `next` is when
-    /// the next lease expires, and `checkpoint` is the time of the last lease checkpoint. The first lease
-    /// checkpoint is proposed only once `all_can_apply` reports that all members support it.
+    /// Returns the lease operations that are due, to be proposed together and in this order. `next_expiry` is
+    /// when the next lease expires, and `lease_checkpoint` is the time of the last lease checkpoint. The
+    /// first lease checkpoint is proposed only once `all_can_apply` reports that all members support it.
     pub(super) fn leases(
         &mut self,
         now: Now,
@@ -161,7 +166,7 @@ impl Duties {
         self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
     }
 
-    /// Records that the operations from [`Duties::leases`] were proposed, the last one at `index`. `ends_ns`
+    /// Records that the operations from [`MaintenanceScheduler::leases`] were proposed, the last one at `index`. `ends_ns`
     /// is their timestamp if they expire leases.
     pub(super) fn record_leases_proposed(&mut self, index: u64, ends_ns: Option<i64>) {
         let renewed = std::mem::take(&mut self.leases.promised);
@@ -224,8 +229,9 @@ impl Duties {
         pending_alarm
     }
 
-    /// The command that sets the cluster version, unless it is set or proposed. `possible` is the API that all members are known to
-    /// serve, and `set` the one in the applied state. The version is never lowered.
+    /// Returns the command that sets or raises the cluster version, unless that version is already applied or
+    /// proposed. `supported_api` returns the API that all members are known to serve, and `applied_api`
+    /// returns the API in the applied state. The version is never lowered.
     pub(super) fn version(
         &mut self,
         possible: impl FnOnce() -> ClusterApi,
@@ -246,7 +252,7 @@ impl Duties {
         Some(Command::SetClusterVersion(version.to_owned()))
     }
 
-    /// Records that the command that [`Duties::version`] returned was proposed.
+    /// Records that the command that [`MaintenanceScheduler::version`] returned was proposed.
     pub(super) fn record_version_proposed(&mut self, command: &Command) {
         let is_v2 = matches!(command, Command::SetClusterVersion(version) if version == V2_VERSION);
         self.version = if is_v2 { ClusterApi::V2 } else { ClusterApi::V3 };

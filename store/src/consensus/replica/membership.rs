@@ -1,5 +1,5 @@
 //! Reconciles raft's configuration with the member list in the state machine. The leader proposes one change
-//! at a time. [`Machine::member_steps`](crate::state_machine::Machine::member_steps) computes the missing
+//! at a time. [`Machine::pending_role_changes`](crate::state_machine::Machine::pending_role_changes) computes the missing
 //! changes.
 
 use std::time::Instant;
@@ -33,7 +33,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                     if self.core.is_transferring_leadership() {
                         return;
                     }
-                    // The next leader removes this one.
+                    // The next leader will remove this member.
                     let stays = |id: &u64| !steps.contains(&RoleChange::Remove(*id));
                     let others: Vec<u64> = self.core.voters().voters.into_iter().filter(stays).collect();
                     self.transfer_leadership(Some(&others));
@@ -49,12 +49,12 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             }
             match self.core.change_members(&ConfigChange::Simple(vec![*step])) {
                 Ok(()) => {
-                    tracing::info!(?step, "raft's configuration follows the list of members");
+                    tracing::info!(?step, "changing the raft configuration to match the member list");
                     return;
                 }
                 Err(ChangeRefused::Pending | ChangeRefused::NotLeader) => return,
                 Err(ChangeRefused::Invalid(why)) => {
-                    tracing::warn!(?step, why, "cannot change the members");
+                    tracing::warn!(?step, why, "cannot change the raft configuration");
                 }
             }
         }
@@ -86,7 +86,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return true;
         }
         let member = format!("{id:x}");
-        tracing::warn!(%member, "not removing this member: the others that answer are not a majority");
+        tracing::warn!(%member, "not removing the member: the remaining active voters would not form a quorum");
         self.removal = Removal { withdrawn_at: self.core.last_index(), ..Removal::default() };
         false
     }

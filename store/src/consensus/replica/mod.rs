@@ -1,22 +1,23 @@
-//! The logic of one member: what its raft thread does with inputs, and its apply thread with committed entries.
+//! Implements the logic of one member: how its raft thread handles inputs, and how its apply thread handles
+//! committed entries.
 //!
 //! All decisions depend only on the inputs: events, the time, and lookups in the applied state. This module
 //! uses no sockets, clocks, threads or randomness, so it is deterministic, and the simulator
 //! (docs/dev/simulation.md) can run whole clusters of replicas on virtual time. The threads that call it and
 //! perform the I/O are in [`crate::server::threads::driver`] and [`crate::server::threads::apply`].
 //!
-//! | module | decides |
+//! | module | responsibility |
 //! |---|---|
-//! | here | the order of a round; leadership; compaction |
-//! | [`proposals`] | which entries go into one message, and which wait for a leader |
-//! | [`reads`] | when the leader is asked to confirm that it leads, and which reads that answers |
-//! | [`renewals`] | when the leader renews a lease without waiting for disks |
-//! | [`time_to_live`] | which clock determines when a TTL expires |
-//! | [`duties`] | what a member proposes on its own |
-//! | [`membership`] | when raft's configuration follows the list of members |
-//! | [`compaction`] | how much of the log is kept |
-//! | [`backlog`] | how much may wait to be applied, and what happens when it does |
-//! | [`apply`] | when the checkpoint (the applied state on disk) must be written and synced |
+//! | this module | runs the steps of a round in order, tracks leadership, and compacts the log |
+//! | [`proposals`] | batches proposals, and holds them while no leader is reachable |
+//! | [`reads`] | batches linearizable reads into ReadIndex requests |
+//! | [`renewals`] | renews v3 leases from the leader's memory while disks are slow |
+//! | [`time_to_live`] | computes expiry times from the leader's clock |
+//! | [`maintenance`] | schedules the commands that no client has requested, such as key expiry |
+//! | [`membership`] | reconciles raft's configuration with the member list |
+//! | [`compaction`] | decides how much of the log is kept |
+//! | [`backlog`] | applies backpressure when too many entries are waiting to be applied |
+//! | [`apply`] | applies entries, and decides when to write and sync the checkpoint |
 //!
 //! A *round* is one iteration of the raft thread's loop. The thread first passes in all pending inputs
 //! ([`Replica::propose`], [`Replica::read`], [`Replica::step`], ...), which has no external effect yet. Then
@@ -25,6 +26,15 @@
 //! applied index ([`Replica::record_applied`]) twice: before the inputs, because the index decides whether
 //! entries are accepted, and after the round, because it decides which reads are served. The next round is
 //! due when there is input, or at [`Replica::next_tick`].
+//!
+//! This module uses these terms:
+//!
+//! - The *checkpoint* is the applied state on disk.
+//! - A *lease* is a lease of the v3 API. A *lease checkpoint* is a log entry that records the leader's clock,
+//!   so that leases keep their remaining TTL across a leader change.
+//! - A *promise* is the leader's acknowledgement of a lease renewal that has not been applied yet.
+//! - A member's *feature level* determines which commands it can apply. Level 0 is a release that predates
+//!   the v3 API.
 
 pub mod apply;
 pub mod backlog;
@@ -71,32 +81,33 @@ use time_to_live::LeaderClock;
 pub struct ReplicaSettings {
     /// This member's id.
     pub member: u64,
-    /// Length of a tick.
+    /// The duration of one raft tick.
     pub tick: Duration,
     /// A random number that is drawn at every start. It distinguishes the ReadIndex requests of this process
     /// from those that were sent before a restart.
     pub incarnation: u32,
     /// The cluster version that the leader sets once.
     pub cluster_version: &'static str,
-    /// How often the leader proposes a consistency check, in which members compare their states; `None` for
-    /// never.
+    /// How often the leader proposes a consistency check, in which members compare their states. `None`
+    /// disables the checks.
     pub check_period: Option<Duration>,
-    /// Entries kept in the log after a compaction, so that a follower a little behind needs no snapshot.
+    /// The number of entries that a compaction keeps, so that a slightly lagging follower needs no snapshot.
     pub catch_up_entries: u64,
-    /// How much may be committed but not applied before this member accepts no more entries:
-    /// [`backlog::MAX_UNAPPLIED`].
+    /// The limit on committed but unapplied entries, at which this member stops accepting entries. The server
+    /// uses [`backlog::MAX_UNAPPLIED`].
     pub max_unapplied: Unapplied,
-    /// How long clients wait for an answer.
+    /// How long clients wait for a response.
     pub request_timeout: Duration,
     /// Whether the leader removes a member only if the remaining active voters form a quorum.
     pub strict_removals: bool,
-    /// The maximum number of nodes that one `Expire` entry removes: [`duties::EXPIRE_BATCH_SIZE`].
+    /// The maximum number of v2 nodes or leases that one entry expires. The server uses
+    /// [`maintenance::EXPIRE_BATCH_SIZE`].
     pub expire_batch_size: u32,
     /// Whether leases keep their remaining time when this member becomes the leader.
     pub lease_checkpoints: bool,
 }
 
-/// Entries kept in the log after a compaction, as etcd: see [`ReplicaSettings::catch_up_entries`].
+/// The default for [`ReplicaSettings::catch_up_entries`]. etcd uses the same value.
 pub const CATCH_UP_ENTRIES: u64 = 5000;
 
 /// The number of ticks for which entries may wait without a commit before the leader concludes that no quorum
@@ -114,8 +125,8 @@ pub struct Now {
     pub monotonic: Instant,
     /// The wall clock, in nanoseconds of Unix time, for the expiry of keys.
     pub wall_ns: i64,
-    /// The steady clock, which is used for leases: the wall clock at startup plus the monotonic time since
-    /// then.
+    /// The monotonic clock as a timestamp, for leases: the wall clock at startup plus the monotonic time
+    /// since then, in nanoseconds.
     pub steady_ns: i64,
 }
 
@@ -127,7 +138,7 @@ pub enum ApplyTask {
     /// Take a snapshot of the state for a follower that is far behind, and pass it to
     /// [`Replica::provide_snapshot`].
     MakeSnapshot,
-    /// Replace the state by this snapshot from the leader.
+    /// Replace the state with this snapshot from the leader.
     Install(Snapshot),
 }
 
@@ -141,16 +152,18 @@ pub trait ReplicaContext {
     /// expiry time. Must not block.
     fn next_expiry(&self) -> Option<i64>;
 
-    /// When the next lease expires, in nanoseconds by the leader's steady clock; `None` if there is no lease. Must not block.
+    /// Returns when the next lease expires, by the leader's monotonic clock ([`Now::steady_ns`]), or `None`
+    /// if there is no lease. Must not block.
     fn next_lease_end(&self) -> Option<i64>;
 
-    /// Returns the time of the last lease checkpoint in the applied state, by the leader's steady clock. Must
+    /// Returns the time of the last lease checkpoint in the applied state, by the leader's monotonic clock. Must
     /// not block.
     fn lease_checkpoint(&self) -> Option<i64> {
         None
     }
 
-    /// The times of the lease in the applied state, if it exists and the user may renew it.
+    /// Returns the TTL and the expiry time of the lease in the applied state, if the lease exists and the
+    /// user may renew it.
     ///
     /// # Errors
     /// [`StateBusy`] if the applied state is locked.
@@ -159,14 +172,15 @@ pub trait ReplicaContext {
     /// Whether a client of this member still waits for the request with this number.
     fn is_awaited(&self, number: u64) -> bool;
 
-    /// A new secret for tokens, if the applied state needs one. Must not block.
+    /// Generates a new secret for authentication tokens, if the applied state needs one. Must not block.
     fn missing_secret(&self) -> Option<MissingSecret>;
 
     /// Returns the API that the cluster version in the applied state enables. Must not block.
     fn api(&self) -> ClusterApi;
 
-    /// The steps from raft's configuration to the list of members: [`Machine::member_steps`](crate::state_machine::Machine::member_steps).
-    /// Must not block.
+    /// Returns the role changes that would make raft's configuration match the member list: see
+    /// [`Machine::pending_role_changes`](crate::state_machine::Machine::pending_role_changes). Must not
+    /// block.
     fn member_steps(&self) -> Vec<RoleChange>;
 
     /// The command for the next consistency check, if there is anything to compare:
@@ -206,7 +220,8 @@ pub struct RoundResult {
     /// The request numbers of the proposals that were refused because the queue is full: see
     /// [`ProposalQueueFull`].
     pub refused: Vec<u64>,
-    /// Lease renewals that the leader has promised, whose clients can be answered before they are applied.
+    /// Lease renewals that the leader has acknowledged from memory. Their clients can get a response before
+    /// the renewals are applied.
     pub promises: Vec<Promise>,
     /// The new leader and term, if they have changed.
     pub leadership: Option<Leadership>,
@@ -238,7 +253,8 @@ pub struct Replica<L: LogStore, R> {
     removal: Removal,
     /// The time of the last round.
     now: Instant,
-    /// Applying entries has unblocked something, so the next round is due at once.
+    /// Whether the next round is due at once, because the backlog has cleared or more keys may be due to
+    /// expire.
     unblocked: bool,
     next_tick: Instant,
 }
@@ -273,8 +289,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// When the next round is due even without input: at once if applying entries has unblocked something,
-    /// else at the next tick.
+    /// Returns when the next round is due even without input. That is the next tick, or now if the backlog
+    /// has cleared or more keys may be due to expire.
     pub fn next_tick(&self) -> Instant {
         if self.unblocked { self.now } else { self.next_tick }
     }
@@ -329,7 +345,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Handles a raft message from another member.
     ///
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
-    /// is committed. Entries from the leader are dropped while [too much waits to be applied](backlog).
+    /// is committed. Entries from the leader are dropped while [the apply backlog is full](backlog).
     pub fn step(&mut self, mut message: Message, now: Now) {
         let from = message.from;
         let kind = message.get_msg_type();
@@ -356,7 +372,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             let level = raft_message::level(&message);
             if self.levels.insert(from, level) != Some(level) && level < raft_message::V3 {
                 let member = format!("{from:x}");
-                tracing::warn!(%member, "this member runs the first release: upgrade it, so that the v3 API can be served");
+                tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
             }
         }
         if let Err(InvalidMessage(why)) = self.core.step(message) {
@@ -364,7 +380,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         } else if kind == MessageType::MsgHeartbeat && self.core.leadership().leader == from {
             match clock {
                 Some(leader_ns) => self.leader_clock.observe(leader_ns, now.wall_ns),
-                // Heartbeats of the first release do not carry the clock.
+                // A leader whose release predates the v3 API sends heartbeats without its clock.
                 None => self.leader_clock = LeaderClock::default(),
             }
         }
@@ -393,7 +409,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.is_persisted()
     }
 
-    /// Whether so many entries are committed but not applied, or not on disk, that this member accepts no more.
+    /// Returns whether the backlog of unapplied or unpersisted entries is full, so that this member accepts
+    /// no more entries.
     pub fn is_behind(&self) -> bool {
         self.backlog.is_full(self.unapplied())
     }
@@ -438,7 +455,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.core.report_snapshot(to, sent);
     }
 
-    /// If this member is the leader, transfers leadership to the most up-to-date voter. `among` limits the
+    /// If this member is the leader, transfers leadership to the most up-to-date voter. `allowed_ids` limits the
     /// candidates.
     pub fn transfer_leadership(&mut self, among: Option<&[u64]>) {
         if let Some(to) = self.core.transfer_leadership(among) {
@@ -480,15 +497,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                     index,
                     entries,
                     bytes,
-                    "compacted the raft log up to this index; it still has these entries and bytes"
+                    "compacted the raft log; `entries` and `bytes` show what remains after `index`"
                 );
             }
             Err(error) => tracing::error!(%error, "cannot compact the raft log"),
         }
     }
 
-    /// Returns the index after which entries count towards the next checkpoint sync, and the size of those
-    /// entries: see [`apply::EntryApplier::with_existing_log`].
+    /// Returns `(index, bytes)` for [`apply::EntryApplier::with_existing_log`], so that the existing log
+    /// counts towards the next checkpoint sync.
+    ///
+    /// Both values exclude the catch-up allowance that a compaction keeps. `index` is the start of the log
+    /// plus [`ReplicaSettings::catch_up_entries`], capped at the applied index. `bytes` is the size of all
+    /// committed entries in the log minus [`compaction::CATCH_UP_BYTES`].
     pub fn log_since_checkpoint(&self) -> (u64, u64) {
         let truncated = self.core.log().truncated().index;
         let index = self.applied.min(truncated + self.settings.catch_up_entries);
@@ -561,7 +582,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         // The backlog has cleared in this round, so the next round is due at once.
         self.unblocked |= behind && !self.is_behind();
         if let Some(wanted) = self.core.take_snapshot_request() {
-            tracing::info!(at_least = wanted.index, "a follower is far behind: making a snapshot");
+            tracing::info!(at_least = wanted.index, "a follower is far behind: creating a snapshot");
             self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
         }
         let leadership = (self.leadership != before).then_some(self.leadership);
@@ -579,7 +600,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         Ok((messages, is_due))
     }
 
-    /// Whether something waits for entries to be applied. The apply thread must then trigger another round.
+    /// Returns whether any work is waiting for entries to be applied. If so, the apply thread must trigger
+    /// another round when it makes progress.
     pub fn waits_for_apply(&self) -> bool {
         let held_up = !self.backlog.tasks.is_empty() || self.is_behind();
         held_up || self.reads.wait_for_apply() || self.duties.is_expiring()
@@ -602,8 +624,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.backlog.tasks.iter().any(is_it)
     }
 
-    /// Returns the tasks for the apply thread, in order. The caller leaves here those that do not fit into
-    /// that thread's queue.
+    /// Returns the tasks for the apply thread, in order. The caller removes as many as fit into that thread's
+    /// queue, and leaves the rest for later.
     pub fn tasks(&mut self) -> &mut VecDeque<ApplyTask> {
         &mut self.backlog.tasks
     }
@@ -672,13 +694,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             tracing::warn!(
                 applied,
                 saved,
-                "the disk has saved nothing for a while: handing leadership over. Find out what keeps the disk busy"
+                "this leader has stopped applying or persisting entries, so it is transferring leadership; check whether its disk is overloaded"
             );
             self.transfer_leadership(None);
         }
     }
 
-    /// Proposes the periodic commands: alarms on any member, expiry and consistency checks on the leader.
+    /// Proposes the maintenance commands that are due at this tick. Every member proposes its own alarms. The
+    /// leader also proposes key expiry, lease operations, a token secret, consistency checks, and changes to
+    /// raft's configuration.
     fn propose_duties(&mut self, now: Now, context: &impl ReplicaContext) {
         if let Some(command) = self.duties.pending_alarm(now, || context.pending_alarm()) {
             self.propose_internal(command);
@@ -695,7 +719,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.reconcile_members(context);
     }
 
-    /// If this member leads, proposes an `Expire` command when keys are due.
+    /// If this member is the leader, proposes an `Expire` command for v2 keys when one is due.
     fn propose_expiry(&mut self, now: Now, context: &impl ReplicaContext) {
         if !self.core.leadership().is_leader || self.is_behind() {
             return;
@@ -707,8 +731,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member is the leader, proposes the lease operations that are due: it restarts all TTLs once
-    /// per term, writes the promised renewals, and revokes expired leases.
+    /// If this member is the leader, proposes the lease operations that are due: it restarts or resumes all
+    /// TTLs once per term, writes lease checkpoints and the promised renewals, and revokes expired leases.
     fn propose_leases(&mut self, now: Now, context: &impl ReplicaContext) {
         if !self.core.leadership().is_leader || self.is_behind() || context.api() != ClusterApi::V3 {
             return;
@@ -730,7 +754,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
     fn promise_renewals(&mut self, context: &impl ReplicaContext) {
-        // Right after a change of leader, `duties` still has the state of the previous term.
+        // Right after a change of leader, `maintenance` still has the state of the previous term.
         if !self.leadership.is_leader || self.leadership != self.core.leadership() {
             return;
         }
@@ -742,8 +766,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member leads, proposes the cluster version unless it is set. As in etcd, this happens at the
-    /// start of the term, so that it comes before the first write of a user.
+    /// If this member is the leader, proposes the cluster version when it is unset or can be raised. As in
+    /// etcd, this happens at the start of the term, so that it precedes the first client write.
     fn propose_version(&mut self, context: &impl ReplicaContext) {
         if !self.core.leadership().is_leader {
             return;
@@ -761,15 +785,17 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// If this member is the leader, proposes a token secret when the state has none and all members support
-    /// that command.
+    /// If this member is the leader, proposes a token secret when the current one is missing or too short.
+    /// Proposes nothing if a member is known not to support that command.
     fn propose_secret(&mut self, context: &impl ReplicaContext) {
         if !self.core.leadership().is_leader || self.duties.is_secret_in_flight(self.applied) {
             return;
         }
         let Some(MissingSecret { new, is_urgent }) = context.missing_secret() else { return };
-        // A member that has not responded may run an earlier release. That cannot be the case after a
-        // restore, because this release performed the restore.
+        // The level is unknown until every member has responded to a heartbeat, and a member that has not
+        // responded may run a release that cannot apply the command. So only an urgent secret is proposed
+        // while the level is unknown. A secret is urgent when it is missing after a restore from a backup,
+        // and in that case the members were restored by a release that supports the command.
         let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
         if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
             return;
@@ -787,14 +813,14 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 }
 
-/// The entry for a command that no client waits for, under request id 0:0.
+/// Creates the entry for a command that no client waits for. Its request ID has member 0 and number 0.
 fn internal_entry(command: Command) -> Entry {
     let id = RequestId { member: 0, number: 0 };
     time_to_live::entry(CommandWithId { id, command }.encode().into(), None)
 }
 
-/// Returns the lowest feature level of the members other than `me`. Returns `None` while a member has not
-/// answered a heartbeat, unless another one is known to run the first release (level 0).
+/// Returns the lowest feature level in the cluster. Returns `None` while any peer has not responded to a
+/// heartbeat, unless another peer is already known to have the lowest possible level, 0.
 fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option<u64> {
     let mut common = Some(raft_message::OWN_LEVEL);
     for id in voters.voters.union(&voters.learners).filter(|id| **id != me) {

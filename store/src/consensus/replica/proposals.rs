@@ -36,12 +36,13 @@ pub struct Proposal {
     pub number: u64,
     /// The encoded command.
     pub data: Bytes,
-    /// The time to live of the node that it writes, in nanoseconds. The leader computes from it when the node
-    /// expires. 0 for a request of the v3 API that needs the leader's clock.
+    /// The TTL of the v2 node that the command writes, in nanoseconds. The leader computes the expiry time
+    /// from it. `Some(0)` marks a v3 request that needs a timestamp from the leader's clock.
     pub ttl_ns: Option<i64>,
     /// When the client stops waiting. The entry is not proposed after that.
     pub deadline: Instant,
-    /// Set if the command is a client's lease renewal. A [`Promise`](super::Promise) may answer that before it is applied.
+    /// Set if the command is a client's renewal of a v3 lease. The leader may acknowledge the renewal with a
+    /// [`Promise`](super::Promise) before it is applied.
     pub renewal: Option<Renewal>,
     /// The memory reservation, which is held while the entry is queued, even if its client has disconnected.
     pub memory: ProposalMemory,

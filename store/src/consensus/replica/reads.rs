@@ -1,13 +1,13 @@
-//! Linearizable reads, by ReadIndex (Raft thesis, section 6.4).
+//! Implements linearizable reads with ReadIndex (Raft thesis, section 6.4).
 //!
 //! The leader is asked to confirm that it still leads. It answers with an index, and a state applied up to
 //! that index includes every write that was acknowledged before the request. All reads that arrive while a
 //! request is in flight share the next one.
 //!
 //! ```text
-//! waiting --ask--> asked --confirm--> confirmed --take_ready--> served
-//!                  | ^
-//!                  +-+ asked again after RETRY: request and answer may get lost
+//! waiting --send_request--> in_flight --confirm--> confirmed --take_ready--> served
+//!                           | ^
+//!                           +-+ resent after RETRY, because the request or the response may be lost
 //! ```
 
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(300);
 
 /// One or more clients that wait for a linearizable read.
 pub trait ReadWaiter {
-    /// Whether the client has gone, so that the read is not needed any more.
+    /// Returns whether the client has disconnected or given up, so that the read is no longer needed.
     fn is_gone(&self) -> bool;
 
     /// Called just before the ReadIndex request is sent. A waiter that represents a batch of reads must not
@@ -36,6 +36,7 @@ pub(super) struct QuorumReads<R> {
     sequence: u64,
     waiting: Vec<R>,
     asked: Option<ReadIndexRequest<R>>,
+    /// The confirmed reads, each batch with the index that must be applied before it is served.
     confirmed: VecDeque<(u64, Vec<R>)>,
 }
 
@@ -84,6 +85,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
     /// Handles the leader's answer to the request with this context: a state applied up to `index` can serve
     /// its reads.
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
+        // The context begins with the member ID and the sequence number, of 8 bytes each.
         let sequence = context.get(8..16).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         if let Some(request) = self.asked.take_if(|asked| Some(asked.sequence) == sequence) {
             self.confirmed.push_back((index, request.waiters));

@@ -1,14 +1,14 @@
-//! Renews leases while disks are slow.
+//! Renews v3 leases while disks are slow.
 //!
 //! A renewal is a log entry, like any write. If it is not applied within [`TIMEOUT_TICKS`], the member
-//! requests a *promise* from the leader, and answers its client with that. The leader makes the promise from
-//! memory, and writes the renewal to the log [before it expires any lease](super::duties). It sends the
-//! promise only after a quorum has confirmed its leadership. So any other leader starts later, and restarts
-//! the TTLs of all leases.
+//! requests a *promise* from the leader: an acknowledgement of the renewal that needs no disk write. The
+//! member then responds to its client. The leader keeps the promise by writing the renewal to the log [before
+//! it expires any lease](super::maintenance). It sends the promise only after a quorum has confirmed its
+//! leadership. Any other leader therefore starts later, and restarts the TTLs of all leases.
 //!
-//! The promise request and its response are carried in the context of a ReadIndex request, which needs no
-//! disk write. A leader of an earlier release returns the request unchanged; the client then keeps waiting
-//! for the log.
+//! The promise request and its response are carried in the context of a ReadIndex request. A leader whose
+//! release does not support promises returns the request unchanged, and the client then keeps waiting for the
+//! log entry.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -56,7 +56,7 @@ impl Renewal {
         Some(Renewal { lease, user: request.user.clone()? })
     }
 
-    /// The times of the lease, if it exists in this state and the user may renew it.
+    /// Returns the TTL and the expiry time of the lease, if it exists in `machine` and the user may renew it.
     pub fn look_up(&self, machine: &Machine) -> Option<LeaseTimes> {
         let users = machine.keyspace.users();
         let leases = machine.keyspace.leases();
@@ -85,6 +85,7 @@ struct PromiseRequest {
     renewals: Vec<(u64, Renewal)>,
 }
 
+/// Tracks the pending renewals of this member's clients and, on the leader, the requests for promises.
 #[derive(Debug)]
 pub(super) struct Renewals {
     timeout: Duration,
@@ -160,7 +161,8 @@ impl Renewals {
                     Ok(Some(times)) if duties.promise(renewal.lease, times.ends_ns, applied) => {
                         promises.push(Promise { number: *number, ttl_s: times.ttl_s });
                     }
-                    // An expired lease or a missing permission is reported only through the log.
+                    // If the lease has expired or the user lacks permission, the client gets the result when
+                    // its log entry is applied.
                     Ok(_) => {}
                 }
             }
@@ -188,7 +190,7 @@ fn request(from: u64, kind: &[u8], items: &[impl Serialize]) -> Option<Message> 
     Some(message)
 }
 
-/// Decodes the items of a context that has the prefix `kind`. Ignores the suffix that the leader has added to
+/// Decodes the items of a context that begins with `prefix`. Ignores the suffix that the leader has added to
 /// make the context unique.
 fn decode<T: DeserializeOwned>(kind: &[u8], context: &[u8]) -> Option<Vec<T>> {
     postcard::take_from_bytes(context.strip_prefix(kind)?).ok().map(|(items, _)| items)

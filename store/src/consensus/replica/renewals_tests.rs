@@ -170,7 +170,7 @@ impl TestCluster {
         number
     }
 
-    /// Renews a lease and lets a second pass. Returns the answer, if one has come.
+    /// Renews a lease and advances the time by a second. Returns the TTL in the response, if one has arrived.
     fn renew(&mut self, member: usize, lease: i64) -> Option<i64> {
         let number = self.request(member, V3Op::RenewLease(lease));
         self.advance(10);
@@ -237,7 +237,7 @@ fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
         cluster.advance(5);
         assert!(ALL.iter().all(|member| cluster.has_lease(*member, 1) && !cluster.has_lease(*member, 2)));
         cluster.advance(TTL);
-        assert!(!cluster.has_lease(0, 1), "it is no longer renewed");
+        assert!(!cluster.has_lease(0, 1), "the lease must expire once it is no longer renewed");
     }
 }
 
@@ -249,7 +249,7 @@ fn leases_renew_and_expire_when_each_sync_takes_longer_than_their_ttl() {
         for _ in 0..2 * TTL_S {
             assert_eq!(cluster.renew(1, 1), Some(TTL_S));
         }
-        // The disks save what they have, and stall again before the leader's next tick.
+        // The disks complete their pending writes, and stall again before the leader's next tick.
         cluster.stall(&ALL, false);
         while ALL.map(|member| cluster.round(member)).contains(&true) {}
     }
@@ -276,7 +276,7 @@ fn no_promise_for_a_lease_whose_expiry_is_in_the_log() {
     assert_eq!(cluster.renew(0, 2), Some(TTL_S));
     cluster.stall(&ALL, true);
     cluster.advance(11);
-    assert_eq!(cluster.renew(1, 2), Some(TTL_S), "lease 2 had not expired");
+    assert_eq!(cluster.renew(1, 2), Some(TTL_S), "lease 2 has not expired, so it must be renewed");
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
     cluster.advance(1);

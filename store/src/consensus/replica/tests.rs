@@ -127,7 +127,10 @@ struct TestReplica {
     wall_ns: i64,
 }
 
-#[expect(clippy::disallowed_methods, reason = "a point to count from; only differences matter")]
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the tests need a starting instant, and use only differences from it"
+)]
 fn begin() -> Instant {
     Instant::now()
 }
@@ -186,7 +189,8 @@ impl TestReplica {
         CommandWithId { id, command: Command::SetClusterVersion(text.into()) }.encode()
     }
 
-    /// An append from member 2, the leader, with `count` committed entries from index `first` on.
+    /// Delivers an append from member 2, the leader, with `count` committed entries starting at index
+    /// `first`.
     fn append_message(&mut self, first: u64, count: u64, text: &str) {
         let term_of = |index| if index <= START.index { START.term } else { 2 };
         let data = TestReplica::command(first, text);
@@ -204,7 +208,7 @@ impl TestReplica {
         self.round();
     }
 
-    /// Makes this member the leader, with the vote of member 2, which has its entries.
+    /// Elects this member with the vote of member 2, which then acknowledges all entries.
     fn lead_with_two(&mut self) {
         while self.sent(MessageType::MsgRequestPreVote).is_empty() {
             self.round_after(100);
@@ -228,7 +232,7 @@ impl TestReplica {
         let mut commands = Vec::new();
         let mut last = 0;
         while let Some(work) = self.replica.tasks().pop_front() {
-            let ApplyTask::Apply(entries) = work else { panic!("no snapshot is wanted") };
+            let ApplyTask::Apply(entries) = work else { panic!("unexpected snapshot task") };
             last = entries.last().unwrap().index;
             let data = entries.iter().filter(|entry| !entry.data.is_empty());
             commands.extend(data.map(|entry| CommandWithId::decode(&entry.data).unwrap()));
@@ -283,7 +287,11 @@ fn proposals_wait_for_a_leader_until_their_deadline() {
     assert_eq!(fixture.round().leadership.unwrap().leader, 2);
     let passed_on = fixture.sent(MessageType::MsgPropose);
     let entries: Vec<_> = passed_on.iter().flat_map(|message| message.entries.iter()).collect();
-    assert_eq!(entries.len(), 1, "the first one's deadline had passed; the second leaves in the same round");
+    assert_eq!(
+        entries.len(),
+        1,
+        "the expired proposal must be dropped, and the other one forwarded in the same round"
+    );
     assert_eq!(CommandWithId::decode(&entries[0].data).unwrap().id.number, 2);
 }
 
@@ -295,7 +303,10 @@ fn proposals_wait_for_a_connection_to_the_leader() {
     fixture.context.cut_off = true;
     fixture.propose(1, 5000);
     fixture.round();
-    assert!(fixture.sent(MessageType::MsgPropose).is_empty(), "it would be lost");
+    assert!(
+        fixture.sent(MessageType::MsgPropose).is_empty(),
+        "a proposal must not be sent without a connection"
+    );
     fixture.context.cut_off = false;
     fixture.round_after(100);
     assert_eq!(fixture.sent(MessageType::MsgPropose).len(), 1);
@@ -324,7 +335,7 @@ fn leaderless_member_holds_forwarded_proposals_until_their_deadline() {
     let numbers = passed_on.iter().flat_map(|message| message.entries.iter());
     let numbers: Vec<_> =
         numbers.map(|entry| CommandWithId::decode(&entry.data).unwrap().id.number).collect();
-    assert_eq!(numbers, [2], "the client of the first one has given up");
+    assert_eq!(numbers, [2], "the expired proposal must be dropped");
 }
 
 #[test]
@@ -354,7 +365,11 @@ fn proposal_releases_its_memory_when_it_enters_the_log() {
     });
     assert_eq!(std::sync::Arc::strong_count(&memory), 2);
     fixture.round();
-    assert_eq!(std::sync::Arc::strong_count(&memory), 1, "new writes would wait for the log's cache");
+    assert_eq!(
+        std::sync::Arc::strong_count(&memory),
+        1,
+        "the log's cache must not hold the memory reservation"
+    );
 }
 
 #[test]
@@ -390,11 +405,11 @@ fn proposals_wait_while_applying_is_behind() {
     assert_eq!(
         fixture.numbers().len(),
         0,
-        "entries that are queued for the apply thread still count as unapplied"
+        "entries that are queued for the apply thread must still count as unapplied"
     );
     assert!(fixture.replica.waits_for_apply());
     fixture.replica.record_applied(last);
-    assert!(fixture.replica.next_tick() <= fixture.now, "the next round is due at once");
+    assert!(fixture.replica.next_tick() <= fixture.now, "the next round must be due at once");
     fixture.round();
     assert_eq!(first.len() + fixture.numbers().len(), 100);
 }
@@ -430,7 +445,7 @@ fn an_expired_proposal_is_dropped_when_applying_has_caught_up() {
     fixture.now += Duration::from_millis(500);
     fixture.replica.record_applied(last);
     fixture.round();
-    assert_eq!(fixture.numbers(), [80], "the clients of the other proposals have timed out");
+    assert_eq!(fixture.numbers(), [80], "the expired proposals must be dropped");
 }
 
 #[test]
@@ -444,7 +459,7 @@ fn a_follower_takes_no_entries_while_applying_is_behind() {
     fixture.sent(MessageType::MsgAppendResponse);
     fixture.step(MessageType::MsgHeartbeat, |message| message.commit = last);
     fixture.round();
-    assert_eq!(fixture.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats are still answered");
+    assert_eq!(fixture.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats must still be answered");
     // Entries are accepted again only when the backlog is below half of the limit.
     fixture.replica.record_applied(4);
     fixture.append(last + 1, 1, "");
@@ -468,7 +483,11 @@ fn the_backlog_is_limited_by_bytes_also_within_a_round() {
         fixture.append_message(index, 1, &"x".repeat(100 << 10));
     }
     fixture.round();
-    assert_eq!(fixture.replica.log().last_index(), 3 + 11, "eleven are more than a mebibyte");
+    assert_eq!(
+        fixture.replica.log().last_index(),
+        3 + 11,
+        "the limit of 1 MiB must be reached after 11 entries"
+    );
 }
 
 #[test]
@@ -509,7 +528,8 @@ fn a_leader_that_has_stopped_applying_transfers_leadership() {
     let mut fixture = TestReplica::new(&[1, 2]);
     fixture.lead_with_two();
     let handed_over = |fixture: &mut TestReplica| fixture.sent(MessageType::MsgTimeoutNow).len();
-    // Time passes, and the only messages from the other member are those that keep this one leader.
+    // Advances the time, while the other member sends only the acknowledgements that keep this one the
+    // leader. Returns the number of leadership transfers.
     let pass = |fixture: &mut TestReplica, ticks: u32| {
         let mut times = 0;
         for _ in 0..ticks {
@@ -520,7 +540,7 @@ fn a_leader_that_has_stopped_applying_transfers_leadership() {
         }
         times
     };
-    assert_eq!(pass(&mut fixture, 40), 0, "nothing waits to be applied but its first entry");
+    assert_eq!(pass(&mut fixture, 40), 0, "one unapplied entry must not cause a transfer");
     (0..100).for_each(|number| fixture.propose(number, 1000));
     fixture.round();
     let last = fixture.replica.log().last_index();
@@ -529,7 +549,7 @@ fn a_leader_that_has_stopped_applying_transfers_leadership() {
     assert!(fixture.replica.is_behind());
     assert_eq!(pass(&mut fixture, 25), 0);
     fixture.replica.record_applied(5);
-    assert_eq!(pass(&mut fixture, 25), 0, "progress restarts the timer");
+    assert_eq!(pass(&mut fixture, 25), 0, "progress must restart the timer");
     assert_eq!(pass(&mut fixture, 10), 1);
     fixture.replica.record_applied(last);
     assert_eq!(pass(&mut fixture, 100), 0);
@@ -550,7 +570,7 @@ fn a_read_is_served_when_the_state_is_applied_up_to_the_confirmed_index() {
     assert_eq!(
         fixture.replica.record_applied(last),
         [NumberedReader(2)],
-        "the disconnected reader is dropped"
+        "the disconnected reader must be dropped"
     );
 }
 
@@ -568,14 +588,18 @@ fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
     fixture.round_after(1);
     let again = fixture.sent(MessageType::MsgReadIndex);
     assert_eq!(again[0].entries[0].data, first[0].entries[0].data);
-    assert_eq!(CLOSED_READERS.take(), [2], "a batch stays open until its request is sent");
+    assert_eq!(CLOSED_READERS.take(), [2], "a batch must stay open until its request is sent");
     fixture.step(MessageType::MsgReadIndexResp, |message| {
         message.index = 3;
         message.entries = first[0].entries.clone();
     });
     fixture.round();
-    assert_eq!(fixture.replica.record_applied(3), [NumberedReader(2)], "reader 4 arrived after the request");
-    assert_eq!(fixture.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 gets its own request");
+    assert_eq!(
+        fixture.replica.record_applied(3),
+        [NumberedReader(2)],
+        "reader 4 arrived after the request, so it must wait"
+    );
+    assert_eq!(fixture.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 must get its own request");
 }
 
 #[test]
@@ -589,7 +613,7 @@ fn a_leader_first_sets_the_version_and_then_proposes_expiry() {
         fixture.take_commands().0.into_iter().map(|envelope| envelope.command).collect();
     assert_eq!(commands[0], Command::SetClusterVersion("3.5.0".into()));
     fixture.round_after(500);
-    assert!(fixture.numbers().is_empty(), "nothing expires");
+    assert!(fixture.numbers().is_empty(), "no expiry must be proposed while no key has a TTL");
     fixture.context.next_expiry = Some(1000);
     let mut commands = Vec::new();
     for _ in 0..10 {
@@ -609,17 +633,17 @@ fn remaining_expired_keys_are_removed_at_once_with_the_same_time() {
     assert!(fixture.replica.waits_for_apply(), "the apply thread must trigger the next round");
     let entry = Command::Expire { now_ns: 77, most: 10 };
     for _ in 0..5 {
-        assert!(fixture.replica.next_tick() > fixture.now, "only one entry is in flight");
+        assert!(fixture.replica.next_tick() > fixture.now, "only one entry may be in flight");
         fixture.round();
         assert_eq!(fixture.apply_all(), std::slice::from_ref(&entry));
-        assert!(fixture.replica.next_tick() <= fixture.now, "the next entry is due at once");
+        assert!(fixture.replica.next_tick() <= fixture.now, "the next entry must be due at once");
         fixture.wall_ns = 30;
         fixture.round();
     }
     assert_eq!(fixture.apply_all(), [entry]);
     fixture.context.next_expiry = Some(78);
     fixture.round();
-    assert_eq!(fixture.apply_all(), [], "keys that expire later wait for the next period");
+    assert_eq!(fixture.apply_all(), [], "keys that expire later must wait for the next period");
     assert!(!fixture.replica.waits_for_apply() && fixture.replica.next_tick() > fixture.now);
 }
 
@@ -655,9 +679,9 @@ fn an_undecodable_proposal_from_a_peer_is_refused() {
         fixture.round();
         fixture.replica.log().last_index() - last
     };
-    assert_eq!(proposed(&[command()]), 1, "a proposal from a peer is taken");
+    assert_eq!(proposed(&[command()]), 1, "a valid proposal from a peer must be accepted");
     assert_eq!(proposed(&[vec![9, 9]]), 0);
-    assert_eq!(proposed(&[command(), vec![9, 9]]), 0, "one invalid entry invalidates the whole message");
+    assert_eq!(proposed(&[command(), vec![9, 9]]), 0, "one invalid entry must invalidate the whole message");
     let last = fixture.replica.log().last_index();
     fixture.step(MessageType::MsgPropose, |message| {
         message.term = 0;
@@ -666,7 +690,11 @@ fn an_undecodable_proposal_from_a_peer_is_refused() {
         message.set_entries(vec![Entry { data, context, ..Entry::default() }].into());
     });
     fixture.round();
-    assert_eq!(fixture.replica.log().last_index(), last, "an entry with an oversized context is refused");
+    assert_eq!(
+        fixture.replica.log().last_index(),
+        last,
+        "an entry with an oversized context must be refused"
+    );
 }
 
 /// Returns the log output that is produced while `act` runs.
@@ -743,7 +771,7 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
     assert_eq!(
         proposed,
         [pending_alarm.clone(), pending_alarm],
-        "the alarm is repeated until it is applied, and a follower proposes no checks"
+        "a follower must repeat its alarm until it is applied, and must propose no checks"
     );
 }
 
@@ -777,7 +805,7 @@ fn follower_tracks_the_leaders_clock_from_heartbeats() {
     fixture.step(MessageType::MsgHeartbeat, |message| raft_message::set_clock(message, leader_ns));
     let ahead_ns = fixture.replica.leader_ahead_ns();
     assert!((120_000_000_000..121_000_000_000).contains(&ahead_ns), "{ahead_ns}");
-    // A leader of the first release sends heartbeats without its clock.
+    // A leader whose release predates the v3 API sends heartbeats without its clock.
     fixture.step(MessageType::MsgHeartbeat, |_| ());
     assert_eq!(fixture.replica.leader_ahead_ns(), 0);
 }
@@ -799,9 +827,9 @@ fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
         fixture.round();
         fixture.apply_all()
     };
-    assert_eq!(versions(false), [], "member 2 is of the first release");
+    assert_eq!(versions(false), [], "the version must not rise while member 2 lacks the v3 API");
     assert_eq!(versions(true), [Command::SetClusterVersion("3.5.0".into())]);
-    assert_eq!(versions(true), [], "the version is proposed only once");
+    assert_eq!(versions(true), [], "the version must be proposed only once");
 }
 
 #[test]
@@ -821,8 +849,8 @@ fn missing_token_secret_is_proposed_once_all_members_support_it() {
         let is_one = |command: &Command| matches!(command, Command::V3(_));
         fixture.apply_all().into_iter().filter(is_one).count()
     };
-    assert_eq!(secrets(None), 0, "member 2 may run an earlier release");
-    assert_eq!(secrets(Some(raft_message::V3)), 0, "member 2 does not support secrets");
+    assert_eq!(secrets(None), 0, "the secret must wait until the level of member 2 is known");
+    assert_eq!(secrets(Some(raft_message::V3)), 0, "the secret must wait until member 2 supports it");
     assert_eq!(secrets(Some(raft_message::SECRETS)), 1);
 }
 

@@ -1,10 +1,10 @@
-//! Expiry times are computed from the leader's clock, whichever member took the request.
+//! Computes expiry times from the leader's clock, regardless of which member received the request.
 //!
 //! The log holds the absolute expiry time of a key, so that it is the same on every member. The member that takes a request computes it
 //! from its own clock, which may be wrong, and puts the time to live into the context of the proposed entry. The leader recomputes the
 //! expiry time from its clock, and removes the context before it appends the entry.
 //!
-//! A leader of the first release ignores the context and keeps the follower's expiry time.
+//! A leader whose release predates the v3 API ignores the context, and keeps the follower's expiry time.
 //!
 //! Leases of the v3 API use the leader's monotonic clock, because a step of the wall clock would release many locks at once. A new
 //! leader restarts their TTLs.
@@ -94,7 +94,7 @@ mod tests {
         assert_eq!(
             with_leader_expiry(entry(set(Some(-77)), Some(i64::MAX))),
             set(None),
-            "never, on overflow"
+            "the key must never expire if the time overflows"
         );
     }
 
@@ -116,8 +116,8 @@ mod tests {
         }
     }
 
-    /// Members of the first release propose entries without a context; a context of another length is never
-    /// proposed.
+    /// Releases that predate the v3 API propose entries without a context. No release proposes a context
+    /// whose length is not 8 bytes.
     #[test]
     fn an_entry_without_a_valid_time_to_live_is_unchanged() {
         assert_eq!(with_leader_expiry(entry(set(Some(7)), None)), set(Some(7)));
