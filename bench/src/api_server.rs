@@ -50,7 +50,7 @@ fn objects(n: usize, clients: usize) -> Vec<Object> {
 /// Writes all objects.
 ///
 /// # Errors
-/// When a connection breaks or a write is refused.
+/// Fails if a connection breaks or a write is refused.
 pub(crate) fn fill(targets: &[SocketAddr], _clients: usize) -> Result<()> {
     with_connections(targets, async |connections| {
         let mut tasks = JoinSet::new();
@@ -66,7 +66,7 @@ pub(crate) fn fill(targets: &[SocketAddr], _clients: usize) -> Result<()> {
     })
 }
 
-/// Runs `operation` for `length` after `warm_up`. The measured time includes the time that the watches need
+/// Runs `operation` for `duration` after `warm_up`. The measured time includes the time that the watches need
 /// to catch up afterwards.
 ///
 /// # Errors
@@ -216,6 +216,7 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
 }
 
 fn pseudo_random_value(seed: i64) -> Vec<u8> {
+    // This is a linear congruential generator with Knuth's MMIX multiplier.
     let next = |state: &i64| Some(state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
     let mut bytes = Vec::with_capacity(OBJECT_BYTES);
     for word in std::iter::successors(Some(seed), next).take(OBJECT_BYTES / 8) {

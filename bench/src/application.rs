@@ -25,7 +25,7 @@ const EVENTS: [(&str, Event); 7] = [
 /// Runs each event once.
 ///
 /// # Errors
-/// When not root, or the application does not recover.
+/// Fails if the process is not root, or if the application does not recover.
 pub(crate) fn run() -> Result<BenchReport> {
     let weft = measure(false)?;
     let swarm = measure(true)?;

@@ -11,6 +11,7 @@ use weft_tests::{command, programs};
 /// # Errors
 /// Fails if a device, route or rule cannot be created.
 pub(crate) fn flannel(hosts: [&Host; 2], backend: &str, mtu: u32) -> Result<[Container; 2]> {
+    // VXLAN encapsulation adds 50 bytes.
     let mtu = if backend == "vxlan" { mtu - 50 } else { mtu };
     let set_up = |number: &str, host: &Host, peer: &Host| {
         let mut script = host.ns.command(programs::tool("sh")?)?;

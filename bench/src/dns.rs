@@ -138,7 +138,7 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
 }
 
 impl SimulatedHosts {
-    /// Writes the network configuration and the hosts' leases, and waits until all containers are published.
+    /// Writes the network configuration and the hosts' subnet leases, and waits until all containers are published.
     /// The runtime's threads stay in the caller's network namespace.
     fn start(args: &NamesArgs) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -274,8 +274,9 @@ fn measure_query_latency(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> 
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         Ok([DnsClient::new(server.into(), TIMEOUT)?, DnsClient::new(DOCKER_DNS.into(), TIMEOUT)?])
     };
-    let [ours, dockers] =
-        thread::spawn(connect).join().map_err(|_| anyhow!("no socket in the container"))??;
+    let [ours, dockers] = thread::spawn(connect)
+        .join()
+        .map_err(|_| anyhow!("the thread that opens the container's sockets panicked"))??;
     let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay_api::dns::ZONE);
     let mut cases = [
         ("query to overlayd, µs", &ours, remote.as_str()),
@@ -317,7 +318,7 @@ fn base(host: u32) -> Ipv4Addr {
 }
 
 fn subnet(host: u32) -> Subnet {
-    Subnet::new(base(host).into(), 24).expect("its last byte is 0")
+    Subnet::new(base(host).into(), 24).expect("the base address must be aligned to a /24")
 }
 
 fn nth(base: Ipv4Addr, n: u32) -> Ipv4Addr {

@@ -19,7 +19,7 @@ use nix::sys::socket::{
 /// The number of requests per system call.
 const BATCH_SIZE: usize = 100;
 
-/// A host that exists only as a lease.
+/// A host that exists only as a subnet lease.
 pub(crate) struct LeaseOnlyHost {
     pub(crate) subnet: Ipv4Addr,
     pub(crate) mac: [u8; 6],
@@ -65,6 +65,8 @@ pub(crate) fn program(device: &str, count: u32) -> Result<f64> {
 
 /// Encodes `RTM_NEWNEIGH` with a `struct ndmsg` for a permanent unicast neighbour.
 fn neighbour(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
+    // The fields are `AF_INET`, the interface index, `NUD_PERMANENT`, no flags, and `RTN_UNICAST`. Attribute
+    // 1 is `NDA_DST`, and 2 is `NDA_LLADDR`.
     let body = [[2, 0, 0, 0], device, [0x80, 0, 0, 1]].concat();
     request(28, &body, &[(1, &peer.subnet.octets()), (2, &peer.mac)])
 }
@@ -79,11 +81,13 @@ fn fdb_entry(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
 fn route(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
     let subnet = peer.subnet.octets();
     let body = [[2, 24, 0, 0], [254, 3, 0, 1], 4_u32.to_ne_bytes()].concat();
+    // Attribute 1 is `RTA_DST`, 4 is `RTA_OIF`, and 5 is `RTA_GATEWAY`.
     request(24, &body, &[(1, &subnet), (4, &device), (5, &subnet)])
 }
 
 /// Encodes a netlink request that creates or replaces an entry and asks for no acknowledgement.
 fn request(kind: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
+    // The flags are `NLM_F_REQUEST | NLM_F_REPLACE | NLM_F_CREATE`.
     const FLAGS: u16 = 0x501;
     let mut rest = body.to_vec();
     for (kind, value) in attributes {
@@ -93,6 +97,7 @@ fn request(kind: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
         rest.extend(*value);
         rest.resize(rest.len().next_multiple_of(4), 0);
     }
+    // The 16-byte `struct nlmsghdr` ends with a sequence number and a port ID, which are both zero here.
     let length = u32::try_from(16 + rest.len()).unwrap_or_default();
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());

@@ -32,7 +32,7 @@ pub(crate) fn frame(message: &impl Message) -> Bytes {
     let mut frame = BytesMut::with_capacity(5 + length);
     frame.put_u8(0);
     frame.put_u32(u32::try_from(length).unwrap_or(u32::MAX));
-    message.encode(&mut frame).expect("a buffer grows");
+    message.encode(&mut frame).expect("encoding into a growable buffer cannot fail");
     frame.freeze()
 }
 

@@ -1,4 +1,4 @@
-//! The `hosts` benchmark. It times `cli ping-mesh` against many real overlayd processes, and concurrent lease
+//! The `hosts` benchmark. It times `cli ping-mesh` against many real overlayd processes, and concurrent subnet lease
 //! acquisition by many simulated hosts.
 
 #![expect(clippy::disallowed_methods, reason = "measures time")]
@@ -72,7 +72,7 @@ type Measurement = (String, f64, String);
 fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
     let needed = 2 * usize::from(daemons).pow(2);
     let limit: usize = std::fs::read_to_string(NEIGHBOUR_LIMIT_SYSCTL)?.trim().parse()?;
-    ensure!(limit >= needed, "write {needed} to {NEIGHBOUR_LIMIT_SYSCTL}, or give fewer --daemons");
+    ensure!(limit >= needed, "write {needed} to {NEIGHBOUR_LIMIT_SYSCTL}, or lower --daemons");
     let addresses: Vec<_> = (2..2 + daemons).map(|last| Ipv4Addr::new(192, 168, 31, last)).collect();
     let fabric = Fabric::new(&addresses)?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
@@ -102,10 +102,10 @@ fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
     Ok(figures)
 }
 
-/// Checks that the report has errors for the `closed` host, whose firewall drops VXLAN packets, and for no
+/// Checks that the report has errors for the `blocked` host, whose firewall drops VXLAN packets, and for no
 /// other host.
 fn check_findings(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
-    let findings = report["findings"].as_array().context("a report without findings")?;
+    let findings = report["findings"].as_array().context("the report has no findings field")?;
     let with_severity = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
     let is_closed = |word: &str| closed.is_some_and(|address| word == address.to_string());
     for finding in with_severity("error") {

@@ -1,4 +1,4 @@
-//! The `leases` benchmark. It measures how long a host takes to install the routes for the leases of
+//! The `leases` benchmark. It measures how long a host takes to install the routes for the subnet leases of
 //! thousands of peers:
 //!
 //! - from the start of `overlayd` until every route is in the kernel
@@ -130,6 +130,7 @@ pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
     Ok(report(args, &implementations, &measured))
 }
 
+/// The host and the store on which the rounds for one lease count run.
 struct LeaseBench<'f> {
     fabric: &'f Fabric,
     store: SocketAddr,
@@ -308,7 +309,7 @@ impl RouteMonitor {
                     ensure!(process.is_running()?, "the daemon exited:\n{}", process.log_tail());
                     ensure!(
                         since.elapsed() < TIMEOUT,
-                        "not programmed in {TIMEOUT:?}:\n{}",
+                        "the routes were not installed within {TIMEOUT:?}:\n{}",
                         process.log_tail()
                     );
                 }
@@ -322,6 +323,7 @@ impl RouteMonitor {
 /// Returns whether `message` is an `RTM_NEWROUTE` for a /24 in the main table. It consists of a
 /// `struct nlmsghdr` followed by a `struct rtmsg`.
 fn is_route_to_subnet(message: &[u8]) -> bool {
+    // The offsets are those of `nlmsg_type`, `rtm_dst_len` and `rtm_table`.
     message.get(4..6) == Some(&24_u16.to_ne_bytes())
         && message.get(17) == Some(&24)
         && message.get(20) == Some(&254)

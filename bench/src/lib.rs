@@ -1,18 +1,18 @@
 //! Benchmarks Weft against etcd and the kernel's own networking. Both sides run on the same machine, in
 //! alternating rounds of the same run.
 //!
-//! | command | compares |
+//! | Command | Comparison |
 //! |---|---|
-//! | `store` | three Weft stores with three members of Debian's etcd, under the same load |
+//! | `store` | Three Weft store members versus three members of Debian's etcd, under the same load |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
-//! | `leases` | the time that overlayd needs to install routes for thousands of leases with that of raw netlink requests |
-//! | `hosts` | `cli ping-mesh --all` with `--sample` on 100 daemons; also times 1,000 hosts that acquire leases concurrently |
-//! | `dns` | overlayd's DNS latency with Docker's; also measures the overhead of DNS records for 10,000 containers |
-//! | `nodes` | the time to install routes for thousands of Kubernetes Nodes with the time that the API server needs to list them |
-//! | `policies` | packets under 1,000 network policies with packets under none; also times a new pod's rules |
-//! | `datapath` | `-datapath=rust` with flannel's set-up and with host-to-host traffic, on hosts with Docker's rules |
-//! | `application` | the failed requests of an application during deploys and power cuts with those on Docker Swarm |
-//! | `waits` | request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
+//! | `leases` | Route installation for thousands of subnet leases: overlayd versus raw netlink requests |
+//! | `hosts` | `cli ping-mesh --all` versus `--sample` on 100 daemons; also times 1,000 hosts that acquire subnet leases concurrently |
+//! | `names` | overlayd's DNS latency versus Docker's; also measures the overhead of DNS records for 10,000 containers |
+//! | `nodes` | The time to install routes for thousands of Kubernetes Nodes versus the time that the API server needs to list them |
+//! | `policies` | The cost per packet with 1,000 network policies versus none; also times a new pod's rules |
+//! | `datapath` | `-datapath=rust` versus flannel's set-up and host-to-host traffic, on hosts with Docker's rules |
+//! | `application` | An application's failed requests during deploys and power cuts: Weft versus Docker Swarm |
+//! | `waits` | Request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
 //! Each command prints a table, and `--json FILE` also writes the result of every round. Run one with
 //! `cargo bench -p weft-bench -- store`. This is a bench target rather than a binary, because
@@ -145,6 +145,7 @@ fn unwind_on_signals() -> anyhow::Result<()> {
                 wait::interrupt();
             }
         });
+        // 130 is the conventional exit code after SIGINT (128 + 2).
         std::process::exit(130);
     });
     Ok(())

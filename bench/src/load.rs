@@ -58,7 +58,7 @@ pub(crate) struct LoadResult {
 /// member that later serves its reads, because a member has applied every write that it has acknowledged.
 ///
 /// # Errors
-/// When a connection breaks or a write is refused.
+/// Fails if a connection breaks or a write is refused.
 pub(crate) fn fill(targets: &[SocketAddr], connections: usize) -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -83,7 +83,7 @@ pub(crate) fn fill(targets: &[SocketAddr], connections: usize) -> Result<()> {
     })
 }
 
-/// Runs `operation` for `length` after `warm_up`, on `connections` connections that are assigned to `targets`
+/// Runs `operation` for `duration` after `warm_up`, on `connections` connections that are assigned to `targets`
 /// round-robin.
 ///
 /// # Errors

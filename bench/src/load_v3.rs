@@ -24,7 +24,7 @@ const CLIENTS_PER_CONNECTION: usize = 10;
 /// Writes every key that [`run`] reads with the same number of clients.
 ///
 /// # Errors
-/// When a connection breaks or a write is refused.
+/// Fails if a connection breaks or a write is refused.
 pub(crate) fn fill(targets: &[SocketAddr], clients: usize) -> Result<()> {
     in_parallel(targets, clients, move |n, connection| async move {
         for request in requests(LoadOperation::Put, n) {
@@ -35,7 +35,7 @@ pub(crate) fn fill(targets: &[SocketAddr], clients: usize) -> Result<()> {
     .map(drop)
 }
 
-/// Runs `operation` for `length` after `warm_up`, with `clients` clients that are assigned to `targets`
+/// Runs `operation` for `duration` after `warm_up`, with `clients` clients that are assigned to `targets`
 /// round-robin.
 ///
 /// # Errors

@@ -36,7 +36,7 @@ pub(crate) struct NodesArgs {
     /// Number of Nodes that update their status.
     #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=5000))]
     updates: u32,
-    /// How often overlayd is started; the table shows the lowest times and the highest memory.
+    /// Number of times to start overlayd. The table shows the lowest times and the highest memory usage.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
 }
@@ -150,7 +150,7 @@ fn netlink_requests(
     let started = Instant::now();
     work()?;
     let took = started.elapsed();
-    ensure!(took < WINDOW, "the updates took {took:?}: give fewer with --updates");
+    ensure!(took < WINDOW, "the updates took {took:?}: lower --updates");
     std::thread::sleep(WINDOW.saturating_sub(took));
     let counted = count(&strace) - before;
     strace.terminate(TIMEOUT)?;

@@ -63,7 +63,7 @@ struct PathMeasurement<'a> {
 /// Runs the whole comparison.
 ///
 /// # Errors
-/// When not root, a program is missing, or a path carries no traffic.
+/// Fails if not run as root, if a required tool is missing, or if a path carries no traffic.
 pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
     programs::tool("iperf3")?;
     let fabrics = args.backends.iter().map(|_| Fabric::new(&HOSTS)).collect::<Result<Vec<_>>>()?;

@@ -63,6 +63,7 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         let flags: &[&str] = if at < 2 { &["--network-policy"] } else { &[] };
         daemons.push(nodes[at].start_with_fast_path(&api.admin_kubeconfig()?, flags)?);
     }
+    // The third path also has no policies, and serves as a control for measurement noise.
     let paths = [
         ("policies", path(&pods[0], &pods[1])),
         ("none", path(&pods[2], &pods[3])),

@@ -19,7 +19,7 @@ pub(crate) struct BenchReport {
     pub(crate) machine: BenchMachine,
     /// Column titles of the summary.
     pub(crate) columns: Vec<String>,
-    /// The summary: medians over the rounds.
+    /// The rows of the summary table.
     pub(crate) rows: Vec<Vec<String>>,
     /// The results of every round.
     pub(crate) rounds: serde_json::Value,
@@ -71,10 +71,10 @@ impl fmt::Display for BenchMachine {
 }
 
 impl BenchReport {
-    /// Prints method, machine and summary.
+    /// Prints the machine, the method and the summary table.
     ///
     /// # Errors
-    /// When standard output is closed.
+    /// Fails if standard output is closed.
     pub(crate) fn print(&self) -> Result<()> {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{}", self.machine)?;
@@ -95,10 +95,10 @@ impl BenchReport {
         Ok(())
     }
 
-    /// Writes everything to `path`.
+    /// Writes the complete report to `path` as JSON.
     ///
     /// # Errors
-    /// When the file cannot be written.
+    /// Fails if the file cannot be written.
     pub(crate) fn write_json(&self, path: &Path) -> Result<()> {
         let mut text = serde_json::to_string_pretty(self)?;
         text.push('\n');

@@ -151,7 +151,7 @@ struct ComparedCluster {
 }
 
 fn connections(text: &str) -> Result<usize> {
-    text.parse().ok().filter(|n| (1..=1024).contains(n)).context("a number from 1 to 1024")
+    text.parse().ok().filter(|n| (1..=1024).contains(n)).context("expected a number from 1 to 1024")
 }
 
 /// Checks the program's path before the first round starts.
@@ -203,7 +203,7 @@ struct MemorySample {
 /// Runs the whole comparison.
 ///
 /// # Errors
-/// When a program is missing, a cluster does not start, or a request fails.
+/// Fails if a binary is missing, a cluster does not start, or a request fails.
 pub(crate) fn run(args: &StoreBenchArgs) -> Result<BenchReport> {
     let is_possible = args.only.iter().all(|operation| args.api.supports(*operation));
     ensure!(

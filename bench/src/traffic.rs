@@ -12,10 +12,10 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::wait::TIMEOUT;
 
-/// Runs `streams` TCP streams of iperf3 for `seconds`; returns the Gbit/s of payload that have arrived.
+/// Runs `streams` iperf3 TCP streams for `seconds`, and returns the received throughput in Gbit/s.
 ///
 /// # Errors
-/// When iperf3 fails.
+/// Fails if iperf3 cannot run or reports no result.
 pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
     let json = iperf3(path, seconds, &["-P", &streams.to_string()])?;
     let received = &json["end"]["sum_received"];
@@ -26,7 +26,7 @@ pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
 /// second.
 ///
 /// # Errors
-/// When Redis is not installed, or fails.
+/// Fails if Redis is not installed or reports no result.
 pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<f64> {
     let address = path.address.to_string();
     let folder = tempfile::tempdir()?;
@@ -61,7 +61,7 @@ pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<
 /// request. Returns the requests per second.
 ///
 /// # Errors
-/// When nginx or ab is not installed, or a request fails.
+/// Fails if nginx or ab is not installed, or a request fails.
 pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
     const CONFIG: &str = "daemon off; master_process off; pid pid; error_log stderr; events {}
         http { access_log off; server { listen PORT; return 200 hello; } }";
@@ -86,14 +86,17 @@ pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
 /// Returns the average round-trip time, in microseconds, of a flood ping with 2,000 echo requests.
 ///
 /// # Errors
-/// When ping fails.
+/// Fails if ping exits with an error or reports no round-trip time.
 pub(crate) fn flood_ping_us(path: Path<'_>) -> Result<f64> {
     let mut ping = path.from.command(programs::tool("ping")?)?;
     ping.args(["-f", "-q", "-c", "2000", &path.address.to_string()]);
     // The timeout is long because an emulated machine is slow.
     let out = command::run_with(&mut ping, b"", Duration::from_secs(180))?;
-    let average =
-        out.ok()?.lines().find_map(|l| l.strip_prefix("rtt ")?.split('/').nth(4)).context("ping's rtt")?;
+    let average = out
+        .ok()?
+        .lines()
+        .find_map(|l| l.strip_prefix("rtt ")?.split('/').nth(4))
+        .context("ping printed no rtt")?;
     Ok(average.parse::<f64>()? * 1000.0)
 }
 

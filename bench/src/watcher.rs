@@ -23,7 +23,7 @@ impl BenchWatcher {
     /// Watches the keys in `key..range_end`. The watch is established when this function returns.
     ///
     /// # Errors
-    /// When the connection breaks or the watch is refused.
+    /// Fails if the connection breaks or the watch is refused.
     pub(crate) async fn start(
         connection: &SendRequest<Bytes>,
         key: String,
@@ -55,7 +55,7 @@ impl BenchWatcher {
     /// Waits for the next change.
     ///
     /// # Errors
-    /// When the connection breaks or the watch has ended.
+    /// Fails if the connection breaks or the watch has ended.
     pub(crate) async fn changed(&mut self) -> Result<()> {
         let answer = self.next().await?;
         ensure!(answer.events.len() == 1, "expected exactly one watch event, got {answer:?}");

@@ -1,9 +1,9 @@
 //! Generates the CA and all leaf certificates of a Weft cluster.
 //!
-//! | name | for | usable as |
+//! | Name | Used by | Usage |
 //! |---|---|---|
-//! | `ca` | signs the others | CA |
-//! | `server` | store members, towards clients and each other | server and client |
+//! | `ca` | the CA, to sign the other certificates | CA |
+//! | `server` | store members, for client and peer connections | server and client |
 //! | `admin` | the operator | client |
 //! | `kube-proxy` | kube-proxy | client |
 //! | `overlay` | overlayd | client |

@@ -78,6 +78,7 @@ fn expect(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
 /// below 64 KiB.
 fn split(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&[tag, first], rest) = der.split_first_chunk::<2>()?;
+    // Lengths up to 127 use the short form. 0x81 and 0x82 announce one and two length bytes.
     let (length, rest) = match first {
         0..=0x7f => (usize::from(first), rest),
         0x81 => {

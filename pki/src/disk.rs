@@ -99,7 +99,7 @@ pub fn existing<'a>(paths: impl IntoIterator<Item = &'a Path>) -> Vec<PathBuf> {
 /// Creates a directory and any missing parents.
 ///
 /// # Errors
-/// When the operating system refuses, or the path is a file.
+/// Fails if the directory cannot be created, for example because the path is an existing file.
 pub fn create_dir(path: &Path) -> Result<(), DiskError> {
     fs::create_dir_all(path).map_err(io_error(path, "create the directory"))
 }

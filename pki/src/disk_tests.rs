@@ -1,3 +1,4 @@
+//! Tests for reading and writing PEM files: permissions, overwriting, and cleanup after failures.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -23,7 +24,11 @@ fn keys_get_mode_0600_and_no_temporary_files_remain() {
     write_all(&[file(cert.clone(), "cert", Access::Public), file(key.clone(), "key", Access::Secret)], false)
         .unwrap();
     assert_eq!(fs::metadata(&key).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(fs::metadata(&cert).unwrap().permissions().mode() & 0o133, 0, "no more than 0644");
+    assert_eq!(
+        fs::metadata(&cert).unwrap().permissions().mode() & 0o133,
+        0,
+        "the certificate's mode must not exceed 0644"
+    );
     assert_eq!(read(&cert).unwrap(), b"cert");
     assert_eq!(names(dir.path()), ["a-key.pem", "a.pem"]);
 }
@@ -47,7 +52,10 @@ fn existing_files_are_listed_and_nothing_is_written() {
     for name in ["a", "b", "c"] {
         assert_eq!(fs::read_to_string(path(name)).unwrap(), "new");
     }
-    assert!(!path("c").symlink_metadata().unwrap().is_symlink(), "a link is replaced, not followed");
+    assert!(
+        !path("c").symlink_metadata().unwrap().is_symlink(),
+        "a symbolic link must be replaced, not followed"
+    );
 }
 
 #[test]

@@ -92,7 +92,7 @@ impl Host {
     /// Decides which kind of name `text` is.
     ///
     /// # Errors
-    /// When `text` cannot be a subject alternative name; the error says why.
+    /// Fails if `text` is not a valid subject alternative name.
     pub fn parse(text: &str) -> Result<Self, HostError> {
         classify(text).map_err(|why| HostError { host: text.to_owned(), why })
     }
@@ -133,7 +133,7 @@ fn classify(text: &str) -> Result<Host, HostProblem> {
     Ok(Host::Dns(text.to_owned()))
 }
 
-/// Checks scheme and characters of a URI (RFC 3986 section 3), which is enough for a certificate.
+/// Checks the scheme and the characters of a URI (RFC 3986 section 3), which is enough for a certificate.
 fn uri(text: &str) -> Result<Host, HostProblem> {
     let (scheme, rest) = text.split_once(':').ok_or(HostProblem::BadUri)?;
     let scheme_ok = scheme.starts_with(|c: char| c.is_ascii_alphabetic())

@@ -5,7 +5,7 @@
 //! addresses or certificates change. Every certificate of the host carries the ID in a subject alternative
 //! name (SAN):
 //!
-//! | URI | certificate of |
+//! | URI | Issued to |
 //! |---|---|
 //! | `weft://host/ID` | a host that runs a store member |
 //! | `weft://node/ID?address=192.0.2.7&address=...` | a worker host, whose store access is limited to what overlayd needs |
@@ -96,7 +96,7 @@ pub struct HostIdentity {
     /// Whether this is a worker host, which runs no store member and has only the permissions that overlayd
     /// needs.
     pub is_node: bool,
-    /// The addresses that a worker host may advertise in its lease. The list is empty for other hosts.
+    /// The addresses that a worker host may advertise in its subnet lease. The list is empty for other hosts.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -137,15 +137,15 @@ impl CertificateIdentity {
     /// Reads the first certificate of a PEM file.
     ///
     /// # Errors
-    /// [`IdentityError`].
+    /// Fails if the certificate cannot be parsed, has an unrecognized `weft://` URI, or names several hosts.
     pub fn from_pem(pem: &[u8]) -> Result<Self, IdentityError> {
         Self::from_der(&CertificateDer::from_pem_slice(pem).map_err(|_| IdentityError::Certificate)?)
     }
 
-    /// Reads a certificate.
+    /// Reads a DER-encoded certificate.
     ///
     /// # Errors
-    /// [`IdentityError`].
+    /// Fails if the certificate cannot be parsed, has an unrecognized `weft://` URI, or names several hosts.
     pub fn from_der(der: &[u8]) -> Result<Self, IdentityError> {
         let certificate = x509::certificate(der).map_err(|_| IdentityError::Certificate)?;
         let mut key = [0; 32];

@@ -127,7 +127,7 @@ pub enum Problem {
     #[error("the subject has this attribute twice: only one value is supported")]
     SecondValue,
     /// The subject has no attributes.
-    #[error("the subject is empty: give CN or names")]
+    #[error("the subject is empty: set CN or names")]
     EmptySubject,
     /// The number is out of range.
     #[error("{value} is out of range, 0 to {max}")]

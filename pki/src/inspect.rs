@@ -159,9 +159,10 @@ impl Request {
 /// Parses all blocks of a PEM file, or a single DER certificate. `file` names the input in error messages.
 ///
 /// # Errors
-/// When there is no certificate, key or request in it, or a block is damaged.
+/// Fails if the input contains no certificate, key or request, or if a block is malformed.
 pub fn parse(file: &str, bytes: &[u8], now: OffsetDateTime) -> Result<Vec<Item>, InspectError> {
     let damaged = |number, why| InspectError::Damaged { file: file.to_owned(), number, why };
+    // A DER certificate begins with 0x30, the tag of a SEQUENCE.
     if bytes.first() == Some(&0x30)
         && let Ok(cert) = certificate(bytes, now)
     {

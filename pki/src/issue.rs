@@ -57,8 +57,8 @@ impl Authority {
     /// file names are only used in error messages.
     ///
     /// # Errors
-    /// When the certificate cannot be read, is not a CA's, or is not valid at `now`; when the key cannot be
-    /// read or does not belong to the certificate.
+    /// Fails if the certificate cannot be parsed, is not a CA certificate, or is not valid at `now`. Also
+    /// fails if the key cannot be parsed or does not match the certificate.
     pub fn new(
         file: &str,
         cert_pem: &[u8],
@@ -75,7 +75,7 @@ impl Authority {
         Ok(authority)
     }
 
-    /// Like [`Authority::new`], without checking the period of validity.
+    /// Loads a CA like [`Authority::new`], but does not check the validity period.
     pub(crate) fn read(
         file: &str,
         cert_pem: &[u8],
@@ -152,7 +152,7 @@ impl Authority {
         Ok(Issued { cert_pem, csr_pem: request.pem.clone(), warnings })
     }
 
-    /// Issues a certificate for the public key in the signing request `key`. The subject and hosts come from
+    /// Issues a certificate for the public key in the signing request `csr`. The subject and hosts come from
     /// `request`, so the key's owner cannot choose them.
     ///
     /// # Errors

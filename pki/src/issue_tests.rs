@@ -1,3 +1,4 @@
+//! Tests for issuing certificates, loading CAs, and generating and parsing private keys.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::time::Duration;
@@ -76,9 +77,12 @@ fn certificate_has_the_requested_names_and_extensions() {
     read(&issued.cert_pem, |cert| {
         let names = cert.subject_alternative_name().unwrap().unwrap();
         let names: Vec<_> = names.value.general_names.iter().map(ToString::to_string).collect();
-        assert_eq!(names.len(), 5, "duplicate hosts are removed: {names:?}");
+        assert_eq!(names.len(), 5, "duplicate hosts must be removed: {names:?}");
         assert!(names[0].contains("b.example") && names[1].contains("a.example"), "{names:?}");
-        assert!(names[2].contains("ops@") && names[4].contains("spiffe"), "Go's order: {names:?}");
+        assert!(
+            names[2].contains("ops@") && names[4].contains("spiffe"),
+            "the names must be in Go's order: {names:?}"
+        );
         assert_eq!(cert.raw_serial(), [9; 20]);
         let constraints = cert.basic_constraints().unwrap().unwrap();
         assert!(constraints.critical && !constraints.value.ca);
@@ -123,6 +127,7 @@ fn ca_certificate_has_ca_constraints_and_path_length() {
             assert!(usage.critical && usage.value.key_cert_sign() && usage.value.crl_sign());
             assert!(!usage.value.digital_signature());
             let years5 = cert.validity().not_after.timestamp() - cert.validity().not_before.timestamp();
+            // By default, a CA is valid for five years.
             assert_eq!(years5, 43_800 * 3_600);
         });
     }
@@ -214,7 +219,7 @@ fn keys_are_read_back_and_described() {
         assert_eq!(read.public_key(), made.public_key());
         assert_eq!((read.kind().to_string(), made.kind().to_string()), (kind.to_owned(), kind.to_owned()));
         let shown = format!("{made:?}");
-        assert_eq!(shown, format!("PrivateKey({kind})"), "no secret in a log");
+        assert_eq!(shown, format!("PrivateKey({kind})"), "the debug output must not contain the secret");
     }
 }
 

@@ -106,7 +106,7 @@ impl PrivateKey {
     /// Generates a key from the operating system's randomness. An RSA key can take several seconds.
     ///
     /// # Errors
-    /// When the cryptographic library fails.
+    /// Fails if the cryptographic library cannot generate the key.
     pub fn generate(spec: KeySpec) -> Result<Self, KeyError> {
         let failed = |why| KeyError::Generate { spec: spec.kind(), why };
         let algorithm = spec.signature();
@@ -123,7 +123,7 @@ impl PrivateKey {
     /// Reads the first private key of a PEM file: PKCS #8, PKCS #1 or SEC 1. Other blocks are skipped.
     ///
     /// # Errors
-    /// When there is no key, or it is encrypted or cannot be used; the error names `file`.
+    /// Fails if there is no key, or if the key is encrypted or unusable. The error names `file`.
     pub fn from_pem(file: &str, pem: &[u8]) -> Result<Self, KeyError> {
         let file_name = || file.to_owned();
         let has = |needle: &[u8]| pem.windows(needle.len()).any(|w| w == needle);
@@ -140,7 +140,7 @@ impl PrivateKey {
     /// Parses a DER-encoded key. `file` names the input in error messages.
     ///
     /// # Errors
-    /// When the key is damaged or not supported.
+    /// Fails if the key is malformed or not supported.
     pub(crate) fn from_der(file: &str, der: &PrivateKeyDer<'_>) -> Result<Self, KeyError> {
         let unusable = |why| KeyError::Unusable { file: file.to_owned(), why };
         let mut pair = KeyPair::try_from(der).map_err(unusable)?;

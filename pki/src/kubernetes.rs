@@ -1,12 +1,12 @@
 //! Generates the certificates and kubeconfig files of a Kubernetes cluster. The cluster gets a separate CA,
 //! because any client certificate from the store's CA can read every secret in the store.
 //!
-//! | name | for | common name, organization |
+//! | Name | Purpose | Common name, organization |
 //! |---|---|---|
-//! | `ca`, `front-proxy-ca` | sign the others | |
-//! | `apiserver` | the API server, towards its clients | `kube-apiserver` |
-//! | `apiserver-kubelet-client` | the API server, towards kubelets | `kube-apiserver-kubelet-client`, `system:masters` |
-//! | `front-proxy-client` | the API server, towards its extensions | `front-proxy-client` |
+//! | `ca`, `front-proxy-ca` | sign the other certificates | |
+//! | `apiserver` | the API server's serving certificate | `kube-apiserver` |
+//! | `apiserver-kubelet-client` | the API server's client certificate for kubelets | `kube-apiserver-kubelet-client`, `system:masters` |
+//! | `front-proxy-client` | the API server's client certificate for extension API servers | `front-proxy-client` |
 //! | `service-account` | signs and checks the tokens of service accounts | `service-accounts` |
 //! | a node's name | the node's kubelet, as both client and server | `system:node:<name>`, `system:nodes` |
 //!
@@ -64,7 +64,7 @@ const MASTERS: &str = "system:masters";
 pub struct KubernetesSpec {
     /// The addresses and names of the API servers, and the key type and expiry of all certificates.
     pub servers: ClusterSpec,
-    /// The address of the service `kubernetes`, the first one of `--service-cluster-ip-range`.
+    /// The address of the `kubernetes` Service, which is the first address in `--service-cluster-ip-range`.
     pub service: IpAddr,
     /// The URL of the API server, for kubeconfig files.
     pub api_url: String,
@@ -210,6 +210,8 @@ impl Made {
         self.warnings.extend(other.warnings);
     }
 
+    /// Issues a certificate for a new key, records its warnings, and returns the certificate and the key as
+    /// PEM.
     fn issue(
         &mut self,
         leaf: &Leaf,

@@ -23,9 +23,9 @@ const DEFAULT_EXPIRY: Duration = Duration::from_secs(8_760 * 3_600);
 /// A signing profile: the validity period, usages and constraints that the CA puts into a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Profile {
-    /// Time from not-before to not-after.
+    /// The length of the validity period, from not-before to not-after.
     pub expiry: Duration,
-    /// Time from not-before to the signing.
+    /// How long before the time of signing the validity period starts.
     pub backdate: Duration,
     /// The key usages and extended key usages.
     pub usages: Usages,
@@ -94,7 +94,7 @@ impl Config {
     /// Parses `ca-config.json`. `file` names the input in error messages.
     ///
     /// # Errors
-    /// When a field is wrong, unknown or not supported; the error names the file and the field.
+    /// Fails if a field is invalid, unknown or not supported. The error names the file and the field.
     pub fn parse(file: &str, json: &[u8]) -> Result<Self, InputError> {
         input::deny_notes(Self::parse_with_notes(file, json)?)
     }
@@ -131,7 +131,7 @@ impl Config {
     /// messages.
     ///
     /// # Errors
-    /// When there is no such profile, or the default one grants no usage.
+    /// Fails if there is no such profile, or if the default profile is selected and has no usages.
     pub fn profile(&self, file: &str, name: Option<&str>) -> Result<&Profile, InputError> {
         let error = |field: String, problem| InputError::Field { file: file.to_owned(), field, problem };
         match name {

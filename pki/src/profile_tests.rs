@@ -1,3 +1,4 @@
+//! Tests for parsing cfssl's `ca-config.json` and selecting its signing profiles.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proptest::prelude::*;
@@ -6,6 +7,7 @@ use rcgen::KeyUsagePurpose;
 use super::*;
 use crate::usage::{CLIENT_AUTH, SERVER_AUTH};
 
+/// A typical `ca-config.json` for an etcd cluster.
 const TUTORIAL: &[u8] = include_bytes!("../tests/fixtures/ca-config.json");
 
 fn hours(h: u64) -> Duration {
@@ -41,7 +43,7 @@ fn unknown_profile_error_lists_the_known_profiles() {
     let config = Config::parse("ca-config.json", TUTORIAL).unwrap();
     let err = config.profile("ca-config.json", Some("wwww")).unwrap_err();
     assert_eq!(err.to_string(), "ca-config.json: signing.profiles.wwww: no such profile; the file has www");
-    // The tutorial's default profile has an expiry and no usages: signing with it is an error, as in cfssl.
+    // The example's default profile has an expiry and no usages: signing with it is an error, as in cfssl.
     let err = config.profile("ca-config.json", None).unwrap_err();
     assert!(err.to_string().starts_with("ca-config.json: signing.default.usages: no usages"), "{err}");
 }

@@ -59,7 +59,7 @@ pub fn renew(
             }
         }
     }
-    debug_assert!(matches!(params.is_ca, IsCa::Ca(_)), "an authority is a CA");
+    debug_assert!(matches!(params.is_ca, IsCa::Ca(_)), "the renewed certificate must be a CA certificate");
     let renewed = params.self_signed(old.key.pair())?;
     check(renewed.der(), renewed.der(), old.key.public_key())?;
     if x509::certificate(renewed.der()).is_ok_and(|new| new.subject().as_raw() != cert.subject().as_raw()) {

@@ -33,9 +33,9 @@ pub struct CertRequest {
 /// The `ca` section of a CA's request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CaOptions {
-    /// Time from not-before to not-after.
+    /// The length of the validity period, from not-before to not-after.
     pub expiry: Duration,
-    /// Time from not-before to the signing.
+    /// How long before the time of signing the validity period starts.
     pub backdate: Duration,
     /// Basic constraints.
     pub constraint: CaConstraint,
@@ -50,21 +50,21 @@ impl Default for CaOptions {
 /// The attributes of a subject, at most one of each.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// C
+    /// The country (`C`).
     pub country: Option<String>,
-    /// ST
+    /// The state or province (`ST`).
     pub state: Option<String>,
-    /// L
+    /// The locality (`L`).
     pub locality: Option<String>,
-    /// O
+    /// The organization (`O`).
     pub organization: Option<String>,
-    /// OU
+    /// The organizational unit (`OU`).
     pub organizational_unit: Option<String>,
-    /// CN
+    /// The common name (`CN`).
     pub common_name: Option<String>,
-    /// serialNumber, an attribute of the name and not the certificate's number
+    /// The `serialNumber` attribute of the name, which is unrelated to the certificate's serial number.
     pub serial_number: Option<String>,
-    /// emailAddress
+    /// The e-mail address (`emailAddress`).
     pub email: Option<String>,
 }
 
@@ -143,7 +143,7 @@ impl CertRequest {
     /// Parses CSR JSON. `file` names the input in error messages.
     ///
     /// # Errors
-    /// When a field is wrong, unknown or not supported; the error names the file and the field.
+    /// Fails if a field is invalid, unknown or not supported. The error names the file and the field.
     pub fn parse(file: &str, json: &[u8]) -> Result<Self, InputError> {
         Self::parse_and_count(file, json).map(|(request, _)| request)
     }
@@ -151,8 +151,8 @@ impl CertRequest {
     /// Parses like [`CertRequest::parse`], and also returns the number of empty strings that were dropped
     /// from `hosts`. They may come from an unset variable.
     ///
-    /// The count is 0 if the list has no other hosts, because guides recommend `[""]` for client certificates
-    /// to silence cfssl's warning.
+    /// The count is 0 if the list has no other hosts, because `[""]` is a common way to silence cfssl's
+    /// warning for client certificates.
     ///
     /// # Errors
     /// See [`CertRequest::parse`].
@@ -165,7 +165,7 @@ impl CertRequest {
     /// warning for each of them, which the caller should print.
     ///
     /// # Errors
-    /// When a field is wrong or not supported; the error names the file and the field.
+    /// Fails if a field is invalid or not supported. The error names the file and the field.
     pub fn parse_with_notes(file: &str, json: &[u8]) -> Result<(Self, usize, Vec<InputError>), InputError> {
         let value = input::parse(file, json)?;
         let notes = Notes::default();
@@ -185,7 +185,7 @@ impl CertRequest {
     /// Checks that the request has no `ca` section, which only the request of a CA may have.
     ///
     /// # Errors
-    /// When there is a `ca` section; the error names `file`.
+    /// Fails if there is a `ca` section. The error names `file`.
     pub fn require_no_ca(&self, file: &str) -> Result<(), InputError> {
         if self.ca.is_none() {
             return Ok(());
@@ -197,7 +197,7 @@ impl CertRequest {
     /// the certificates that it signs.
     ///
     /// # Errors
-    /// When the subject is empty; the error names `file`.
+    /// Fails if the subject is empty. The error names `file`.
     pub fn require_subject(&self, file: &str) -> Result<(), InputError> {
         if !self.subject.is_empty() {
             return Ok(());

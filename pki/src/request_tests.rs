@@ -1,3 +1,4 @@
+//! Tests for parsing cfssl's CSR JSON, and for encoding its subject.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use proptest::prelude::*;
@@ -70,7 +71,7 @@ fn only_a_ca_needs_a_subject() {
     let request = parse(r#"{"hosts": ["a.example"]}"#).unwrap();
     assert!(request.subject.is_empty());
     let err = request.require_subject("ca-csr.json").unwrap_err().to_string();
-    assert_eq!(err, "ca-csr.json: CN: the subject is empty: give CN or names");
+    assert_eq!(err, "ca-csr.json: CN: the subject is empty: set CN or names");
     assert_eq!(parse(r#"{"CN": "x"}"#).unwrap().require_subject("ca-csr.json"), Ok(()));
 }
 
@@ -208,7 +209,10 @@ fn subject_uses_go_attribute_order_and_string_types() {
     );
     assert!(matches!(name.get(&DnType::CountryName), Some(DnValue::PrintableString(_))));
     assert!(matches!(name.get(&DnType::StateOrProvinceName), Some(DnValue::Utf8String(_))));
-    assert!(matches!(name.get(&DnType::OrganizationName), Some(DnValue::Utf8String(_))), "no _ in printable");
+    assert!(
+        matches!(name.get(&DnType::OrganizationName), Some(DnValue::Utf8String(_))),
+        "an underscore must force a UTF8String"
+    );
     assert!(matches!(name.get(&types[4]), Some(DnValue::Ia5String(_))));
 }
 

@@ -90,7 +90,8 @@ impl Authority {
     /// Returns a PEM-encoded CRL that lists `certificates` and all entries of the `earlier` CRL.
     ///
     /// # Errors
-    /// [`RevokeError`].
+    /// Fails if a certificate or the `earlier` CRL cannot be parsed or was issued by a different CA, or if
+    /// signing fails.
     pub fn revoke(
         &self,
         certificates: &[Named<'_>],
@@ -129,7 +130,7 @@ impl Authority {
         list.pem().map_err(|error| self.cannot_sign(&error))
     }
 
-    /// Returns a DER-encoded CRL that lists `serials` and has the validity period `valid`.
+    /// Returns a DER-encoded CRL that lists `serials` and is valid for `validity`.
     ///
     /// # Errors
     /// [`RevokeError::Sign`].

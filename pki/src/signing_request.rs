@@ -41,7 +41,7 @@ pub enum SigningRequestError {
     },
     /// The request is not signed by the key that it is for.
     #[error(
-        "{file}: it is not signed by its own key, or with an algorithm that is not accepted: make the request again"
+        "{file}: it is not signed by its own key, or its signature algorithm is not supported: create a new request"
     )]
     Signature {
         /// The file, as the caller named it.

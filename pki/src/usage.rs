@@ -142,7 +142,7 @@ mod tests {
         assert_eq!(usages.key, [KeyUsagePurpose::DigitalSignature]);
         assert_eq!(usages.extended.len(), 2);
         assert!(!usages.add("server-auth"));
-        assert!(!usages.add("Server Auth"), "cfssl's names are lower case");
+        assert!(!usages.add("Server Auth"), "usage names must be case-sensitive, as in cfssl");
     }
 
     #[test]

@@ -42,7 +42,7 @@ pub(crate) enum Exchange {
     Connection,
 }
 
-/// Repeats `exchange` on each path until one of them has used `length` on `clock`. Returns the microseconds
+/// Repeats `exchange` on each path until one of them has used `duration` on `clock`. Returns the microseconds
 /// per exchange for each path. Each thread is named after its path, for `perf report --comm`.
 ///
 /// # Errors

@@ -1,7 +1,7 @@
 //! The `datapath` benchmark. It compares container traffic under `overlayd -datapath=rust` with flannel's
 //! kernel set-up and with direct host-to-host traffic. Each round measures the three paths in turn.
 //!
-//! | module | free of I/O | contents |
+//! | Module | Free of I/O | Contents |
 //! |---|---|---|
 //! | [`metric`] | yes | the rows, and their medians over the rounds |
 //! | [`testbed`] | no | the hosts, daemons and containers |
@@ -29,7 +29,7 @@ use crate::traffic;
 
 /// Options of the `datapath` benchmark.
 #[derive(Debug, Args)]
-#[expect(clippy::struct_excessive_bools, reason = "switches of a command line")]
+#[expect(clippy::struct_excessive_bools, reason = "each is a command-line flag")]
 pub(crate) struct DatapathBenchArgs {
     /// Number of rounds. The table shows medians.
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=50))]
@@ -73,7 +73,7 @@ pub(crate) struct DatapathBenchArgs {
 
 fn seconds(text: &str) -> Result<Duration, &'static str> {
     let number = text.parse().ok().filter(|number| (0.05..=600.0).contains(number));
-    number.map(Duration::from_secs_f64).ok_or("give a number from 0.05 to 600")
+    number.map(Duration::from_secs_f64).ok_or("expected a number from 0.05 to 600")
 }
 
 impl DatapathBenchArgs {
@@ -87,7 +87,7 @@ impl DatapathBenchArgs {
 /// Runs the whole comparison.
 ///
 /// # Errors
-/// When not root, a program is missing, or a path carries no traffic.
+/// Fails if not run as root, if a required tool is missing, or if a path carries no traffic.
 pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     raise_file_limit()?;
     let mut samples = Vec::new();

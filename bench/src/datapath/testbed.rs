@@ -159,6 +159,7 @@ impl<'h> Testbed<'h> {
         let (first, near) = node(&ours[0])?;
         let (second, far) = node(&ours[1])?;
         let pairs = [Pair::new(theirs, flannel)?, Pair::new(ours, [near, far])?];
+        // `last_port` is the index of the host's last container port. The first host has two containers.
         for (node, last_port) in [(&first, 1), (&second, 0)] {
             wait_for("the fast path on the containers' ports", SOON, || {
                 let status = node.fast_path_status()?;
@@ -185,7 +186,7 @@ impl<'h> Testbed<'h> {
     /// Flushes the hosts' conntrack tables, whose entries would slow down the next measurements.
     ///
     /// # Errors
-    /// When `conntrack` is missing.
+    /// Fails if `conntrack` is not installed.
     pub(super) fn flush_conntrack(&self) -> Result<()> {
         let mut hosts = self.pairs.iter().flat_map(|pair| pair.hosts);
         hosts.try_for_each(|host| host.ns.run("conntrack", "-F")?.ok().map(drop))
@@ -198,6 +199,7 @@ impl<'h> Testbed<'h> {
     pub(super) fn packets(&self) -> Result<[f64; 2]> {
         let both = [self.rust[0].fast_path_status()?, self.rust[1].fast_path_status()?];
         let shares = || both.iter().flat_map(|status| [&status["sent"], &status["received"]]);
+        // The status JSON calls the fast path "shortcut" and the slow path "ordinary".
         Ok(["shortcut", "ordinary"].map(|path| shares().filter_map(|share| share[path].as_f64()).sum()))
     }
 

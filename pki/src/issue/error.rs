@@ -72,7 +72,7 @@ pub enum IssueError {
     },
     /// A renewed CA certificate would lack an extension.
     #[error(
-        "{file}: this CA has the extension {oid}, which Weft cannot write: renew it with the program that made it"
+        "{file}: this CA has the extension {oid}, which Weft cannot write: renew it with the program that created it"
     )]
     OtherExtension {
         /// The file, as the caller named it.
@@ -99,7 +99,7 @@ pub enum IssueError {
     #[error("the profile grants no usages")]
     NoUsages,
     /// Not-after would be later than the year 9999.
-    #[error("the expiry is too long: the certificate would end after the year 9999")]
+    #[error("the expiry is too long: the certificate would expire after the year 9999")]
     ExpiryTooLong,
     /// A private key cannot be used.
     #[error(transparent)]
@@ -125,7 +125,7 @@ pub enum Warning {
     /// authentication.
     #[error(
         "{file}: this CA has extended key usages without \"server auth\", so no client will accept a server's certificate from it; \
-         make a new CA with \"server auth\", or without such usages"
+         create a new CA with \"server auth\", or without such usages"
     )]
     CaNotForServers {
         /// The CA's file, as the caller named it.

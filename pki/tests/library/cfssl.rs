@@ -117,7 +117,11 @@ fn tutorial_server_certificate_matches_cfssl() {
     // SHA-1, and this library uses SHA-256.
     assert_same(&ours, &theirs, &[SUBJECT_KEY_ID]);
     let made = PrivateKey::generate(request.key).unwrap();
-    assert_eq!(made.to_pem().lines().next(), theirs.key.lines().next(), "keys are in the same form");
+    assert_eq!(
+        made.to_pem().lines().next(),
+        theirs.key.lines().next(),
+        "the key must have the same PEM label as cfssl's"
+    );
 }
 
 #[test]
@@ -138,7 +142,7 @@ fn renewed_cfssl_ca_still_verifies_its_certificates() {
         all.sort();
         all
     };
-    assert_eq!(extensions(&old), extensions(&new), "all extensions are kept, including the SHA-1 key ID");
+    assert_eq!(extensions(&old), extensions(&new), "all extensions must be kept, including the SHA-1 key ID");
     let span = |cert: &X509Certificate<'_>| {
         cert.validity().not_after.to_datetime() - cert.validity().not_before.to_datetime()
     };
@@ -163,7 +167,7 @@ fn certificate_with_many_san_types_and_usages_matches_cfssl() {
     assert_eq!(
         made.to_pem().len(),
         theirs.key.len(),
-        "SEC 1 with the curve and the public key, as Go writes it"
+        "the key must be SEC 1 with the curve and the public key, as Go writes it"
     );
 }
 

@@ -158,6 +158,7 @@ fn signature_hash_matches_the_ca_key_strength() {
 fn openssl_recognizes_every_usage() {
     let dir = tempfile::tempdir().unwrap();
     let ca = ca(P256, now());
+    // Each pair is cfssl's name for a usage and the name that openssl prints.
     let shown = [
         ("signing", "Digital Signature"),
         ("digital signature", "Digital Signature"),
@@ -188,7 +189,7 @@ fn openssl_recognizes_every_usage() {
     names.sort_unstable();
     let mut here: Vec<_> = shown.iter().map(|(name, _)| *name).collect();
     here.sort_unstable();
-    assert_eq!(names, here, "the table of this test is complete");
+    assert_eq!(names, here, "the table in this test must cover every usage");
     for (name, want) in shown {
         let mut profile = Profile { usages: usage::Usages::default(), ..Profile::default() };
         assert!(profile.usages.add(name));
@@ -330,7 +331,7 @@ fn openssl_verifies_a_chain_with_an_intermediate_ca() {
     assert!(text_of(dir, "below.pem").contains("Basic Constraints: critical CA:TRUE, pathlen:0 "));
     openssl(dir, &["verify", "-x509_strict", "-CAfile", "root.pem", "-untrusted", "below.pem", "leaf.pem"]);
     let (success, text) = openssl_result(dir, &["verify", "-CAfile", "root.pem", "leaf.pem"]);
-    assert!(!success, "without the intermediate there is no chain: {text}");
+    assert!(!success, "verification must fail without the intermediate CA: {text}");
 }
 
 #[test]

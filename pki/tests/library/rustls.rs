@@ -1,5 +1,5 @@
 //! Tests certificates in TLS handshakes with rustls, in memory: a certificate must be accepted in every role
-//! for which it was made, and rejected in every other.
+//! for which it was issued, and rejected in every other.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,7 +101,7 @@ fn handshake(
             return Ok(());
         }
     }
-    panic!("the handshake does not end");
+    panic!("the handshake did not finish");
 }
 
 /// Runs a handshake in which both sides use the same certificate, as store members do.

@@ -1,4 +1,4 @@
-//! Helpers for the `pki` integration tests: the cfssl input files of the setup tutorial (in `fixtures`),
+//! Helpers for the `pki` integration tests: example cfssl input files for an etcd cluster (in `fixtures`),
 //! functions that issue test certificates from them, and a wrapper for `openssl`.
 
 use std::path::Path;
@@ -12,11 +12,11 @@ use pki::request::CertRequest;
 use pki::serial::Serial;
 use time::OffsetDateTime;
 
-/// The tutorial's `ca-config.json`, byte for byte.
+/// The example `ca-config.json`, copied unchanged from an etcd setup tutorial.
 pub(crate) const CA_CONFIG: &[u8] = include_bytes!("../fixtures/ca-config.json");
-/// The tutorial's request for the CA.
+/// The example request for the CA.
 pub(crate) const CA_CSR: &[u8] = include_bytes!("../fixtures/ca-csr.json");
-/// The tutorial's request for the server.
+/// The example request for the server.
 pub(crate) const SERVER_CSR: &[u8] = include_bytes!("../fixtures/server-csr.json");
 
 /// Every supported key type.
@@ -43,7 +43,7 @@ pub(crate) struct Leaf {
     pub(crate) key: String,
 }
 
-/// Creates a CA from the tutorial's request, with the given key type.
+/// Creates a CA from the example request, with the given key type.
 pub(crate) fn ca(kind: KeySpec, now: OffsetDateTime) -> TestCa {
     let request = CertRequest { key: kind, ..CertRequest::parse("ca-csr.json", CA_CSR).unwrap() };
     let key = PrivateKey::generate(request.key).unwrap();
@@ -53,7 +53,7 @@ pub(crate) fn ca(kind: KeySpec, now: OffsetDateTime) -> TestCa {
     TestCa { cert, key, authority }
 }
 
-/// Returns the tutorial's `www` profile.
+/// Returns the example `www` profile.
 pub(crate) fn www() -> Profile {
     Config::parse("ca-config.json", CA_CONFIG)
         .unwrap()
@@ -62,7 +62,7 @@ pub(crate) fn www() -> Profile {
         .clone()
 }
 
-/// Issues a certificate from the tutorial's server request, with the given key type and additional hosts.
+/// Issues a certificate from the example server request, with the given key type and additional hosts.
 pub(crate) fn leaf(
     ca: &Authority,
     profile: &Profile,
@@ -84,7 +84,7 @@ pub(crate) fn leaf(
 pub(crate) fn openssl_result(dir: &Path, args: &[&str]) -> (bool, String) {
     let output = match Command::new("openssl").args(args).current_dir(dir).output() {
         Ok(output) => output,
-        Err(e) => panic!("the tests of pki need the program openssl (apt-get install openssl): {e}"),
+        Err(e) => panic!("the pki tests need openssl (apt-get install openssl): {e}"),
     };
     let text =
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).concat();

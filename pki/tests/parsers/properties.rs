@@ -28,7 +28,7 @@ const FILE: &str = "f";
 
 /// Returns a fixed time in November 2026, so that the result does not depend on the current date.
 fn now() -> OffsetDateTime {
-    OffsetDateTime::from_unix_timestamp(1_795_000_000).expect("a time in range")
+    OffsetDateTime::from_unix_timestamp(1_795_000_000).expect("the timestamp must be in range")
 }
 
 fn serial() -> Serial {
@@ -39,13 +39,14 @@ fn serial() -> Serial {
 fn ca() -> &'static (Authority, PrivateKey, String) {
     static CA: OnceLock<(Authority, PrivateKey, String)> = OnceLock::new();
     CA.get_or_init(|| {
-        let key = || PrivateKey::generate(KeySpec::Ed25519).expect("a key");
+        let key = || PrivateKey::generate(KeySpec::Ed25519).expect("key generation must succeed");
         let ca_key = key();
         let leaf_key = key();
-        let request = CertRequest::parse(FILE, br#"{"CN":"ca"}"#).expect("a request");
-        let issued = self_signed(&request, &ca_key, serial(), now()).expect("a CA");
+        let request = CertRequest::parse(FILE, br#"{"CN":"ca"}"#).expect("the request must be valid");
+        let issued = self_signed(&request, &ca_key, serial(), now()).expect("the test CA must be issued");
         let cert = issued.cert_pem.as_bytes();
-        let authority = Authority::new(FILE, cert, FILE, ca_key.to_pem().as_bytes(), now()).expect("a CA");
+        let authority = Authority::new(FILE, cert, FILE, ca_key.to_pem().as_bytes(), now())
+            .expect("the test CA must load");
         (authority, leaf_key, issued.cert_pem)
     })
 }
@@ -58,7 +59,8 @@ fn config(data: &[u8]) {
         let Ok(profile) = config.profile(FILE, name) else { continue };
         assert!(!profile.expiry.is_zero() && profile.backdate < profile.expiry, "{profile:?}");
         let (authority, key, _) = ca();
-        let request = CertRequest::parse(FILE, br#"{"CN":"leaf","hosts":["a.example"]}"#).expect("a request");
+        let request = CertRequest::parse(FILE, br#"{"CN":"leaf","hosts":["a.example"]}"#)
+            .expect("the request must be valid");
         if let Ok(issued) = authority.issue(&request, profile, key, serial(), now()) {
             assert_consistent(&issued, profile.ca.is_some());
         }
@@ -83,7 +85,7 @@ fn request(data: &[u8]) {
 fn assert_consistent(issued: &Issued, is_ca: bool) {
     let (_, key, ca_pem) = ca();
     let text = [&issued.cert_pem, &issued.csr_pem, key.to_pem(), ca_pem.as_str()].concat();
-    let items = inspect::parse(FILE, text.as_bytes(), now()).expect("our own output parses");
+    let items = inspect::parse(FILE, text.as_bytes(), now()).expect("our own output must parse");
     let [Item::Certificate(cert), Item::Request(csr), Item::PrivateKey(key), Item::Certificate(ca)] =
         &items[..]
     else {
@@ -111,10 +113,10 @@ fn pem(data: &[u8]) {
     if let Ok(request) = SigningRequest::from_pem(FILE, data)
         && let Ok(issued) = ca().0.sign(&request, &Profile::default(), serial(), now())
     {
-        inspect::parse(FILE, issued.cert_pem.as_bytes(), now()).expect("our own output parses");
+        inspect::parse(FILE, issued.cert_pem.as_bytes(), now()).expect("our own output must parse");
     }
     if let Ok(key) = PrivateKey::from_pem(FILE, data) {
-        let again = PrivateKey::from_pem(FILE, key.to_pem().as_bytes()).expect("our own output parses");
+        let again = PrivateKey::from_pem(FILE, key.to_pem().as_bytes()).expect("our own output must parse");
         assert_eq!((again.public_key(), again.kind()), (key.public_key(), key.kind()));
     }
 }
@@ -122,7 +124,7 @@ fn pem(data: &[u8]) {
 /// Loads a CA from a file that holds its certificate and key, and checks that signing does not panic.
 fn authority(data: &[u8]) {
     let Ok(authority) = Authority::new(FILE, data, FILE, data, now()) else { return };
-    let request = CertRequest::parse(FILE, br#"{"CN":"leaf"}"#).expect("a request");
+    let request = CertRequest::parse(FILE, br#"{"CN":"leaf"}"#).expect("the request must be valid");
     let _ = authority.issue(&request, &Profile::default(), &ca().1, serial(), now());
 }
 
