@@ -1,11 +1,11 @@
 //! The replicated store: a key-value store over Raft with etcd's v2 and v3 APIs.
 //!
-//! Each folder is one subject, and imports only from lower levels. `docs/architecture.md` follows a write through them.
-//! A pure folder uses no sockets, clocks or files.
+//! Each module has one responsibility, and imports only from lower levels. `docs/architecture.md` follows a
+//! write through them. A pure module uses no sockets, clocks or files.
 //!
-//! | level | folder | subject | pure |
+//! | level | module | responsibility | pure |
 //! |---|---|---|---|
-//! | 10 | [`server`] | start-up, threads and the wiring between the subjects | |
+//! | 10 | [`server`] | start-up, threads and the wiring between the modules | |
 //! | 10 | [`tools`] | the subcommands of `store`, such as `restore` and `dump` | |
 //! | 9 | [`api`] | the client port with both APIs, admission control, and the proxy | |
 //! | 9 | [`data_dir`] | opens, creates and restores a data directory | |

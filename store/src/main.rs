@@ -104,7 +104,8 @@ fn print(text: &str) -> ExitCode {
 fn start_log(config: &Config) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let parse = |level: &str| anyhow::Ok(EnvFilter::builder().parse(store::logging::level::filter(level)?)?);
     let level = store::logging::level::filter(&config.log_level).unwrap_or_else(|why| {
-        // The first release accepted any value, so an invalid level must not prevent a member from starting.
+        // Early builds of 0.1.0 accepted any value, so an invalid level must not prevent a member from
+        // starting.
         let _ = writeln!(Printable::text(io::stderr()), "store: --log-level: {why}; the level is info now");
         "info"
     });

@@ -26,7 +26,7 @@ use super::{
 
 /// The timeout for the response headers of a long poll. A working server sends them at once.
 const WATCH_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle connections kept for each endpoint; more are closed.
+/// The maximum number of idle connections that are kept for each endpoint.
 const IDLE_PER_ENDPOINT: usize = 16;
 /// The maximum size of a response body, which bounds memory use.
 pub(super) const BODY_LIMIT_BYTES: usize = 128 * 1024 * 1024;
@@ -56,7 +56,7 @@ pub(super) struct HttpResponse {
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
 pub(super) struct NoResponse {
-    /// Whether the server may have got the request.
+    /// Whether the server may have received the request.
     pub(super) sent: bool,
     pub(super) why: String,
 }
@@ -67,7 +67,7 @@ impl NoResponse {
     }
 }
 
-/// Keeps idle connections. Shared by all clones of a client.
+/// A pool of idle connections, shared by all clones of a client.
 pub(super) struct Pool {
     pub(super) dialer: Dialer,
     idle: Mutex<BTreeMap<Endpoint, Vec<RequestSender>>>,
@@ -151,6 +151,7 @@ impl Pool {
         }
     }
 
+    /// Sends a request on one connection. If the request was not sent, the error hands it back.
     async fn send(
         &self,
         endpoint: &Endpoint,

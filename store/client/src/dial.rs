@@ -60,7 +60,7 @@ pub(super) enum DialError {
     NoHttp2,
     #[error("dial tcp: lookup {host}: {why}")]
     Lookup { host: String, why: String },
-    /// The network and address, such as `tcp 192.0.2.1:2379`.
+    /// Connecting timed out. The field is the network and address, such as `tcp 192.0.2.1:2379`.
     #[error("dial {0}: i/o timeout")]
     Timeout(String),
     #[error("dial {0}: connect: {why}", why = go_words(.1))]

@@ -10,7 +10,7 @@ use tonic::Code;
 pub enum ClientError {
     /// The store answered with one of the v2 API's own errors (docs/reference/etcd-v2.md, "Errors").
     ///
-    /// Shown as etcd's clients show it: `100: Key not found (/nokey) [20]`.
+    /// It is displayed as in etcd's clients: `100: Key not found (/nokey) [20]`.
     #[error("{code}: {message} ({cause}) [{index}]")]
     Api {
         /// The v2 error code, for example 100.
@@ -52,8 +52,8 @@ pub enum ClientError {
         /// The endpoint and the error of each attempt.
         attempts: Vec<(String, String)>,
     },
-    /// A request that must not be repeated may have reached the store, and no answer came: it may or may
-    /// not have been carried out.
+    /// A non-idempotent request may have reached the store, but no response arrived. It may or may not have
+    /// been applied.
     #[error(
         "{endpoint}: the request was sent but not answered ({why}); it may or may not have been carried out"
     )]
@@ -63,7 +63,7 @@ pub enum ClientError {
         /// The reason why no response arrived.
         why: String,
     },
-    /// The endpoint answered, but not as a v2 store does.
+    /// The endpoint returned an HTTP error that is not an error of the v2 keys API.
     #[error("{endpoint}: HTTP status {status}: {body}")]
     Http {
         /// The endpoint that answered.
@@ -73,8 +73,8 @@ pub enum ClientError {
         /// The start of the body, or the `message` in it.
         body: String,
     },
-    /// The endpoint's answer could not be understood.
-    #[error("{endpoint}: {what} cannot be understood: {why}")]
+    /// The endpoint's response could not be decoded.
+    #[error("{endpoint}: {what} cannot be decoded: {why}")]
     Decode {
         /// The endpoint that answered.
         endpoint: String,
@@ -118,7 +118,7 @@ impl ClientError {
         if let Self::Rpc { code, .. } = self { Some(*code) } else { None }
     }
 
-    /// Whether no member could serve at the moment, so that it may help to try again.
+    /// Returns whether no member could serve the request, in which case a retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. } | Self::Rpc { code: Code::Unavailable, .. })
     }

@@ -1,4 +1,5 @@
-//! Asynchronous clients of etcd's APIs, for this store and for etcd: [`Client`] speaks v2, [`v3::Client`] v3.
+//! Asynchronous clients for etcd's APIs, which work with Weft's store and with etcd. [`Client`] uses the v2
+//! API, and [`v3::Client`] uses the v3 API.
 //!
 //! A client has one or more endpoints. It keeps using the endpoint that last worked, and fails over to the
 //! next. Reads and unconditional writes try every endpoint in turn, and treat a 5xx status as a failure of
@@ -77,9 +78,10 @@ pub use verifier::{AnyCertificate, ServerCheck, ServerVerifier};
 /// The connection settings of a client.
 #[derive(Clone)]
 pub struct Config {
-    /// `http://host:port` or `https://host:port`, at least one, tried in this order.
+    /// The server URLs (`http://host:port` or `https://host:port`), in the order in which they are tried. At
+    /// least one is required.
     pub endpoints: Vec<String>,
-    /// Files for `https` endpoints.
+    /// The TLS files for `https` endpoints.
     pub tls: TlsFiles,
     /// The user name. The v2 client sends it with every request, and the v3 client exchanges it for a token.
     pub username: Option<String>,
@@ -244,7 +246,7 @@ impl Client {
     /// creation.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Fails like [`Client::put`].
     pub async fn post(&self, dir: &str, value: &str, ttl: Option<u64>) -> Result<Response, ClientError> {
         let mut body = vec![("value", value.to_owned())];
         body.extend(ttl.map(|ttl| ("ttl", ttl.to_string())));
@@ -256,7 +258,7 @@ impl Client {
     /// Deletes a key or directory, or compares and deletes.
     ///
     /// # Errors
-    /// As [`Client::put`]; 108 for a directory that is not empty.
+    /// Fails like [`Client::put`], or with error code 108 if a directory is not empty.
     pub async fn delete(&self, key: &str, options: DeleteOptions) -> Result<Response, ClientError> {
         let mut query = Vec::new();
         if options.dir {
@@ -275,7 +277,7 @@ impl Client {
     /// Waits for the first change whose index is at least `wait_index`, or for the next change if that is
     /// `None`.
     ///
-    /// `None` means that the server closed the poll without an event: poll again. There is no time limit once
+    /// A result of `None` means that the server closed the poll without an event: poll again. There is no time limit once
     /// the server has accepted the poll; drop the future to give up.
     ///
     /// # Errors

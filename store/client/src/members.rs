@@ -12,7 +12,8 @@ use super::{
 };
 
 impl Client {
-    /// Adds a member that other members reach at `peer_urls` (`POST /v2/members`). It votes from now on, so start it soon.
+    /// Adds a member that other members reach at `peer_urls` (`POST /v2/members`). In etcd it counts towards
+    /// the quorum immediately, so start it soon.
     ///
     /// # Errors
     /// [`ClientError::Config`] if a peer URL is invalid. [`ClientError::Http`] with status 409 if a member

@@ -102,7 +102,7 @@ pub fn system_roots() -> Result<RootCertStore, String> {
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| {
         let why = match error {
-            Error::NoItemsFound => "no usable private key: no block of a kind that is supported".to_owned(),
+            Error::NoItemsFound => "no usable private key: no PKCS#8, PKCS#1 or SEC1 block".to_owned(),
             other => format!("no usable private key: {other}"),
         };
         FileError::new(path, why)

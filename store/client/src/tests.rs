@@ -239,7 +239,7 @@ async fn requests_are_written_as_etcds_client_writes_them() {
             "GET /v2/keys/a?recursive=false&wait=true&waitIndex=18",
         ]
     );
-    assert_eq!(server.connections(), 1, "one connection serves them all");
+    assert_eq!(server.connections(), 1, "all requests must share one connection");
 }
 
 #[tokio::test]
@@ -263,13 +263,13 @@ async fn idempotent_requests_fail_over_and_pin_the_working_endpoint() {
     let client = client(&[&closed_endpoint(), &first.url, &second.url]);
     client.get("/a", GetOptions::default()).await.unwrap();
     client.put("/a", PutOptions::default()).await.unwrap();
-    assert_eq!((first.requests().len(), second.requests().len()), (1, 2), "it stays with the second");
+    assert_eq!((first.requests().len(), second.requests().len()), (1, 2), "the second must stay pinned");
     let client = client.with_endpoints(&[first.url.clone(), second.url.clone()]).unwrap();
     client.put("/a", PutOptions::default()).await.unwrap();
     assert_eq!(
         (first.requests().len(), second.requests().len()),
         (3, 3),
-        "a lost plain write is repeated: on a new connection in place of the idle one, then elsewhere"
+        "a lost unconditional write must be retried on a new connection, and then on the next endpoint"
     );
 }
 
@@ -345,7 +345,7 @@ async fn unresponsive_endpoint_costs_one_request_timeout() {
     assert!(servers.iter().all(|server| server.connections() <= 1));
 }
 
-/// Otherwise a network config in the v3 keyspace would appear to be missing.
+/// If a timeout counted as a missing v3 API, a network config in the v3 keyspace would appear to be missing.
 #[tokio::test]
 async fn slow_server_is_not_mistaken_for_one_without_v3() {
     let not_found = || ScriptedReply::Answer(404, "");
@@ -372,7 +372,7 @@ async fn a_watch_outlives_the_request_timeout() {
     let client = client_with(SILENCE, &[&server.url]);
     let event = client.watch_once("/a", None, true).await.unwrap().unwrap();
     assert_eq!(event.node.unwrap().modified_index, 17);
-    assert_eq!(client.watch_once("/a", None, true).await, Ok(None), "closed without an event");
+    assert_eq!(client.watch_once("/a", None, true).await, Ok(None), "an empty body must yield no event");
     let error = client.watch_once("/a", Some(5), true).await.unwrap_err();
     assert_eq!(error.api_code(), Some(401));
     assert!(matches!(error, ClientError::Api { index: 1077, status: 400, .. }));
@@ -402,7 +402,7 @@ async fn errors_include_the_server_message() {
              use the v3 API",
             server.url
         ),
-        "v2 switched off"
+        "a plain 404 must be reported as a missing v2 API"
     );
     let error = client.get("/a", GetOptions::default()).await.unwrap_err();
     assert!(matches!(error, ClientError::Decode { .. }), "{error:?}");

@@ -18,9 +18,9 @@ use super::{
 /// PEM files for `https` endpoints. Renewed ones are used from the next connection on.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The CA certificates that servers must be signed by; without it, those that the system trusts.
+    /// The CA certificates for verifying servers. If this is `None`, the system's CA certificates are used.
     pub ca: Option<PathBuf>,
-    /// The client certificate, with its chain if any. Goes together with `key`.
+    /// The client certificate, with its chain if any. It requires `key`.
     pub cert: Option<PathBuf>,
     /// The client certificate's private key (PKCS#8, PKCS#1 or SEC1).
     pub key: Option<PathBuf>,
@@ -87,8 +87,8 @@ fn client_config(files: &TlsFiles, is_https: bool) -> Result<Option<ClientConfig
             return Ok(None);
         }
     };
-    let servers = ServerTrust::new(roots)
-        .map_err(|e| config_error("tls.ca", format!("no server can be verified: {e}")))?;
+    let servers =
+        ServerTrust::new(roots).map_err(|e| config_error("tls.ca", format!("cannot verify servers: {e}")))?;
     let builder = ClientConfig::builder_with_provider(pem::provider())
         .with_safe_default_protocol_versions()
         .map_err(|e| config_error("tls", format!("TLS cannot be set up: {e}")))?
@@ -166,7 +166,7 @@ fn explain_tls(error: &rustls::Error, endpoint: &Endpoint) -> String {
 }
 
 fn explain_certificate(reason: &CertificateError, host: &str) -> String {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "a non-exhaustive foreign enum; the rest speaks for itself")]
+    #[expect(clippy::wildcard_enum_match_arm, reason = "the enum is non-exhaustive, and other variants need no explanation")]
     match reason {
         CertificateError::UnknownIssuer => {
             "TLS: wrong CA: the server's certificate is not signed by a CA in the given CA file, or, if none is given, by one \
@@ -199,13 +199,13 @@ fn explain_certificate(reason: &CertificateError, host: &str) -> String {
 fn explain_alert(alert: AlertDescription) -> String {
     #[expect(
         clippy::wildcard_enum_match_arm,
-        reason = "a non-exhaustive foreign enum; the rest speaks for itself"
+        reason = "the enum is non-exhaustive, and other variants need no explanation"
     )]
     let why = match alert {
-        AlertDescription::CertificateRequired => "it wants a client certificate and none was given",
+        AlertDescription::CertificateRequired => "it requires a client certificate and none was given",
         // Go's server answers both a missing and a wrong certificate with this alert.
         AlertDescription::BadCertificate => {
-            "it refuses our client certificate, or wants one and none was given"
+            "it rejects our client certificate, or requires one and none was given"
         }
         // `DecryptError` means that the issuer has the CA's name but another key, such as a CA from an
         // earlier `cli pki init`.
@@ -218,12 +218,12 @@ fn explain_alert(alert: AlertDescription) -> String {
             "our client certificate is not meant for clients (needs \"client auth\")"
         }
         AlertDescription::CertificateUnknown | AlertDescription::AccessDenied => {
-            "it refuses our client certificate"
+            "it rejects our client certificate"
         }
         AlertDescription::NoApplicationProtocol => {
-            "it has no HTTP/2, which etcd's v3 API needs, or no HTTP/1.1, which v2 needs"
+            "it does not support the HTTP version (the v3 API needs HTTP/2, and the v2 API needs HTTP/1.1)"
         }
         _ => return format!("TLS: the server ended the handshake with alert {alert:?}"),
     };
-    format!("TLS: the server refuses us: {why} (alert {alert:?})")
+    format!("TLS: the server rejected the connection: {why} (alert {alert:?})")
 }

@@ -210,7 +210,7 @@ async fn client_certificate_rejections_are_explained() {
     assert_eq!(query_health(address, "127.0.0.1", &good, Some(&ours)).await, Ok(true));
 
     let error = error_text(query_health(address, "127.0.0.1", &good, None).await);
-    assert!(error.contains("wants a client certificate and none was given"), "{error}");
+    assert!(error.contains("requires a client certificate and none was given"), "{error}");
 
     let foreign = issue(&other, &["admin"], for_clients);
     let error = error_text(query_health(address, "127.0.0.1", &good, Some(&foreign)).await);
@@ -244,7 +244,7 @@ async fn the_alert_is_found_when_writing_fails() {
         tokio::time::sleep(Duration::from_millis(10)).await;
     };
     let error = describe_error(&error, &endpoint);
-    assert!(error.contains("wants a client certificate and none was given"), "{error}");
+    assert!(error.contains("requires a client certificate and none was given"), "{error}");
 }
 
 #[tokio::test]

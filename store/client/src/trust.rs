@@ -43,7 +43,7 @@ pub enum CertificateRole {
     Server,
 }
 
-// `Purpose` keeps the API of an earlier release. A type alias would not allow `use Purpose::Client`.
+// `Purpose` is a former name, kept for API compatibility. A type alias would not allow `use Purpose::Client`.
 pub use CertificateRole as Purpose;
 
 impl CertificateRole {

@@ -7,7 +7,7 @@ use serde::Deserialize;
 pub struct Response {
     /// `get`, `set`, `create`, `update`, `delete`, `expire`, `compareAndSwap` or `compareAndDelete`.
     pub action: String,
-    /// The node asked for or changed.
+    /// The node that was read or changed.
     pub node: Option<Node>,
     /// The node as it was before a change.
     pub prev_node: Option<Node>,
@@ -45,14 +45,14 @@ pub struct Node {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Member {
-    /// Lower-case hexadecimal, not padded.
+    /// The member ID in lower-case hexadecimal, without padding.
     pub id: String,
-    /// Empty until the member has started once.
+    /// The member's name. It is empty until the member has started once.
     pub name: String,
-    /// Where other members reach it.
+    /// The URLs at which other members reach this member.
     #[serde(rename = "peerURLs", deserialize_with = "null_as_empty")]
     pub peer_urls: Vec<String>,
-    /// Where clients reach it, as the member advertises it.
+    /// The URLs that the member advertises to clients.
     #[serde(rename = "clientURLs", deserialize_with = "null_as_empty")]
     pub client_urls: Vec<String>,
 }
@@ -60,9 +60,9 @@ pub struct Member {
 /// Options of [`Client::get`](super::Client::get).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GetOptions {
-    /// The whole subtree rather than one level.
+    /// Return the whole subtree rather than one level.
     pub recursive: bool,
-    /// Every level sorted by key.
+    /// Sort every level by key.
     pub sorted: bool,
     /// Read through consensus rather than from the answering member.
     pub quorum: bool,
@@ -75,12 +75,12 @@ pub struct PutOptions {
     pub value: Option<String>,
     /// Create or update a directory.
     pub dir: bool,
-    /// Seconds to live; `None` is not sent. Zero is sent as such, and expires at once.
+    /// The TTL in seconds, if any. With a TTL of zero, the node expires immediately.
     pub ttl: Option<u64>,
     /// Send an empty `ttl=`, which removes the TTL from an existing node. It is ignored unless `ttl` is
     /// `None`.
     pub ttl_empty: bool,
-    /// `true`: only if it exists (update). `false`: only if it does not (create).
+    /// Write only if the key exists (`true`, an update) or only if it does not (`false`, a create).
     pub prev_exist: Option<bool>,
     /// Write only if the current value equals this one.
     pub prev_value: Option<String>,
@@ -196,7 +196,7 @@ pub struct Alarm {
     pub text: String,
 }
 
-/// The body of `GET /health`: a string up to etcd 3.5, a boolean elsewhere.
+/// The body of `GET /health`. Its `health` field is a string up to etcd 3.5, and a boolean in other servers.
 #[derive(Deserialize)]
 pub(super) struct HealthBody {
     health: serde_json::Value,

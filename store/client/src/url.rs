@@ -48,7 +48,7 @@ impl Endpoint {
     pub(super) fn parse(text: &str) -> Result<Self, ClientError> {
         let (endpoint, path) = Self::split(text)?;
         if path != "/" {
-            return Err(invalid_endpoint(text, "an endpoint has no path or query"));
+            return Err(invalid_endpoint(text, "an endpoint must have no path or query"));
         }
         Ok(endpoint)
     }
@@ -73,7 +73,7 @@ impl Endpoint {
         if authority.contains('@') {
             return Err(invalid_endpoint(
                 text,
-                "credentials in a URL are not supported; give the user name separately",
+                "credentials in a URL are not supported; pass the user name separately",
             ));
         }
         let address = match HostPort::parse(authority) {

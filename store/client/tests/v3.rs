@@ -330,7 +330,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
     };
     let (by_v3, by_v2) = ask(&etcd.urls[0]).await;
     for error in [by_v3.unwrap_err(), by_v2.unwrap_err()] {
-        assert!(error.to_string().contains("TLS: the server refuses us"), "{error}");
+        assert!(error.to_string().contains("TLS: the server rejected the connection"), "{error}");
     }
     fs::copy(&cert, dir.path().join("own-cert.pem")).unwrap();
     fs::copy(&key, dir.path().join("own-key.pem")).unwrap();
@@ -342,7 +342,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
     let error =
         Client::new(Config { tls: nameless, ..etcd.config() }).unwrap().range(prefix_range("/")).await;
     let error = error.unwrap_err().to_string();
-    assert!(error.contains("TLS: the server refuses us"), "{error}");
+    assert!(error.contains("TLS: the server rejected the connection"), "{error}");
     let endpoints = vec![etcd.urls[0].replace("https", "http")];
     let error =
         Client::new(Config { endpoints, tls, ..etcd.config() }).unwrap().range(prefix_range("/")).await;

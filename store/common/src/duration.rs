@@ -1,7 +1,7 @@
 //! Go's duration strings, such as `1h30m`, `100ms` and `87600h`.
 //!
-//! Source: `time.ParseDuration` and `Duration.String` of Go's standard library. Negative durations are refused: none of the
-//! values that are read here can be one.
+//! The syntax follows `time.ParseDuration` and `Duration.String` in Go's standard library. Negative durations
+//! are rejected, because none of Weft's settings can be negative.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub enum DurationError {
     /// A number is missing, or something else stands in its place.
     #[error("{text:?} is not a duration; write one such as \"87600h\" or \"1h30m\"")]
     Syntax { text: String },
-    /// A number has no unit behind it.
+    /// A number is not followed by a unit.
     #[error("{text:?} has a number without a unit; the units are h, m, s, ms, us and ns")]
     NoUnit { text: String },
     /// The unit is not one of Go's.
@@ -27,7 +27,7 @@ pub enum DurationError {
     /// The duration is below zero.
     #[error("{text:?} is negative")]
     Negative { text: String },
-    /// It is longer than Go's 64-bit count of nanoseconds, about 292 years.
+    /// The duration exceeds Go's 64-bit count of nanoseconds, about 292 years.
     #[error("{text:?} is longer than the largest duration, 2562047h")]
     TooLong { text: String },
 }

@@ -40,7 +40,7 @@ pub fn replace(
 /// Works like [`replace`] for a path that is relative to an open directory.
 ///
 /// # Errors
-/// As [`replace`].
+/// Fails like [`replace`].
 pub fn replace_at(
     directory: impl AsFd,
     path: &Path,

@@ -284,7 +284,7 @@ mod tests {
     fn lists_keep_all_and_the_command_line_wins_over_the_environment() {
         let parsed = read(&["-iface=a", "-iface", "b"], &[("ETCD_IFACE", "c"), ("ETCD_NAME", "n")]).unwrap();
         assert_eq!(parsed.values("iface"), ["a", "b"]);
-        assert!(read(&["-iface="], &[]).unwrap().values("iface").is_empty(), "an unset variable");
+        assert!(read(&["-iface="], &[]).unwrap().values("iface").is_empty(), "empty values must be dropped");
         assert_eq!(parsed.shadowed(), ["ETCD_IFACE"]);
         assert_eq!((parsed.value("name"), parsed.given("name")), (Some("n"), Some(Source::Env)));
         assert_eq!(read(&[], &[("ETCD_NAME", "")]).unwrap().given("name"), None);

@@ -33,7 +33,7 @@ pub enum HostPortError {
     #[error("there is no host")]
     NoHost,
     /// The host contains an invalid character.
-    #[error("{0:?} cannot be in a host")]
+    #[error("{0:?} is not allowed in a host name")]
     Character(char),
 }
 

@@ -112,7 +112,7 @@ impl FileSettings {
         Ok(())
     }
 
-    /// Adds a setting as `flag`. `shown` is the setting's key path in the file, for messages.
+    /// Adds a setting as `flag`. `key_path` is the setting's location in the file, for messages.
     fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
@@ -137,7 +137,7 @@ fn settings(yaml: &Yaml) -> anyhow::Result<Vec<(&str, &Yaml)>> {
         Yaml::Null => Ok(Vec::new()),
         Yaml::Hash(settings) => {
             let named = settings.iter().map(|(name, value)| Some((name.as_str()?, value)));
-            named.collect::<Option<_>>().context("the name of a setting is not text")
+            named.collect::<Option<_>>().context("the name of a setting must be a string")
         }
         _ => bail!("it should have lines such as `name: value`"),
     }
@@ -231,7 +231,7 @@ self-signed-cert-validity: 1
         let env = BTreeMap::from([("ETCD_HEARTBEAT_INTERVAL".to_owned(), "7".to_owned())]);
         match load(&args, &env) {
             Ok(Invocation::Run(config)) => Ok(*config),
-            Ok(_) => unreachable!("nothing else is asked for"),
+            Ok(_) => unreachable!("the tests pass neither --help nor --version"),
             Err(error) => Err(error.to_string()),
         }
     }

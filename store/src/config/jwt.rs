@@ -43,7 +43,7 @@ pub(super) fn parse(text: &str) -> Result<Option<Jwt>> {
                 jwt.ttl = duration::parse(given)
                     .with_context(|| format!("ttl={given} is not a duration, such as 10m"))?;
             }
-            _ => bail!("jwt has no option {name}: there are sign-method, pub-key, priv-key and ttl"),
+            _ => bail!("jwt has no option {name}: the options are sign-method, pub-key, priv-key and ttl"),
         }
     }
     ensure!(!jwt.method.is_empty(), "jwt needs sign-method, such as sign-method=RS256");

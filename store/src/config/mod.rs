@@ -91,7 +91,7 @@ pub enum Invocation {
 pub enum LogFormat {
     /// Human-readable text.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -133,13 +133,13 @@ pub struct Config {
     pub election: Duration,
     /// Applied entries between compactions of the log.
     pub snapshot_count: u64,
-    /// How often members compare their states; `None` for never.
+    /// The interval at which members compare their states, or `None` if the check is disabled.
     pub check_period: Option<Duration>,
     /// Time in which a client must read at least one byte of a pending response.
     pub stall_timeout: Duration,
-    /// Whether leases keep their remaining time when the leader changes.
+    /// Whether v3 leases keep their remaining TTL when the leader changes.
     pub lease_checkpoints: bool,
-    /// Whether there is a v2 API.
+    /// Whether the v2 API is served.
     pub v2: V2Support,
     /// Settings of the v3 API.
     pub v3: V3,
@@ -159,7 +159,7 @@ pub struct Config {
     pub peer_tls: Tls,
     /// The settings for JSON web tokens, if those are used.
     pub jwt: Option<Jwt>,
-    /// A filter of `tracing`, such as `info` or `debug`.
+    /// A `tracing` filter, such as `info` or `debug`.
     pub log_level: String,
     /// The log format.
     pub log_format: LogFormat,
@@ -169,7 +169,7 @@ pub struct Config {
     pub notes: Vec<Note>,
 }
 
-/// Whether there is a v2 API.
+/// Whether the v2 API is served.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum V2Support {
     Served,
@@ -230,7 +230,8 @@ fn v3(parsed: &Parsed) -> Result<V3, ConfigError> {
     })
 }
 
-/// As in etcd, every stage of `--v2-deprecation` but the first has no v2 API.
+/// Determines whether to serve the v2 API. As in etcd, every stage of `--v2-deprecation` except `not-yet`
+/// disables it.
 fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
     let is_enabled = parsed.bool("enable-v2");
     match parsed.value("v2-deprecation").unwrap_or("not-yet") {
@@ -541,7 +542,7 @@ fn bcrypt_cost(parsed: &Parsed) -> Result<u32, ConfigError> {
     possible.ok_or_else(|| invalid_value("bcrypt-cost", "must be between 4 and 31".to_owned()))
 }
 
-/// The quota of the v3 keyspace; `None` for 0 and, as in etcd, for negative numbers.
+/// Parses the quota of the v3 keyspace. Returns `None` for 0 and, as in etcd, for negative numbers.
 fn quota(parsed: &Parsed) -> Result<Option<u64>, ConfigError> {
     let is_negative = parsed.value("quota-backend-bytes").is_some_and(|text| text.starts_with('-'));
     if is_negative {
@@ -578,7 +579,7 @@ fn retention(parsed: &Parsed) -> Result<Option<Retention>, ConfigError> {
     }
 }
 
-/// The prefix of the overlay network that is mirrored.
+/// Parses the key prefix of the overlay network to mirror between the keyspaces.
 fn mirror(parsed: &Parsed) -> Result<Option<Prefix>, ConfigError> {
     const NAME: &str = "mirror-overlay";
     let text = parsed.value(NAME).unwrap_or_default();

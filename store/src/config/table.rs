@@ -14,7 +14,8 @@ pub(super) enum Support {
     Full,
     /// Accepted without effect. The log gives this reason if the flag is used.
     NoEffect(&'static str),
-    /// Only the given value is possible; any other is refused with the hint.
+    /// Only the value in the first field is supported. Any other is rejected with the hint in the second
+    /// field.
     Only(&'static str, &'static str),
     /// The flag has no effect if the named flag is also set, as in etcd.
     Unless(&'static str),
@@ -260,9 +261,9 @@ pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String
     words.map(hide).collect()
 }
 
-/// Returns the first flag that is unsafe to ignore, among those that `wanted` (the command line and
-/// environment) sets and `used` (the configuration file) does not. Ignoring a flag is unsafe if that weakens
-/// access control, or lets a member that `is_new` bootstrap its own cluster.
+/// Returns the first flag that is unsafe to ignore, among those that `flags_and_env` sets and `from_file`
+/// (the configuration file) does not. Ignoring a flag is unsafe if that weakens access control, or lets a new
+/// member (`is_new`) bootstrap its own cluster.
 pub(super) fn first_ignored_critical_flag(
     wanted: &Parsed,
     used: &Parsed,
@@ -344,7 +345,7 @@ fn ignored(name: &str) -> Option<(bool, String)> {
     let why = if settled.contains("log-rotation") {
         "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without limit"
     } else if settled == "enable-lease-checkpoint-persist" {
-        "with --experimental-enable-lease-checkpoint, checkpoints always outlast a restart, as in etcd 3.6"
+        "with --experimental-enable-lease-checkpoint, lease checkpoints always survive a restart, as in etcd 3.6"
     } else {
         "this store has no such feature"
     };

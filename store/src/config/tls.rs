@@ -122,13 +122,13 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
         verification_flags.iter().find(|(is_given, _)| *is_given && peers.self_signed_validity.is_some())
     {
         return Err(ConfigError::Conflict(format!(
-            "--{flag} verifies members' certificates, and those that --peer-auto-tls makes cannot be verified; give \
-             --peer-cert-file and --peer-key-file, or leave one of the two out"
+            "--{flag} verifies members' certificates, and those that --peer-auto-tls generates cannot be verified; pass --peer-cert-file and --peer-key-file, or remove one of the two conflicting flags"
         )));
     }
     Ok((clients, peers))
 }
 
+/// Parses the TLS settings of one port. The array holds the names of that port's flags.
 fn tls(
     parsed: &Parsed,
     [cert, key, ca, auth, old_ca, revoked, hosts]: [&'static str; 7],
@@ -242,7 +242,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     let unverified = open(Scheme::Https).filter(|_| peer_tls.self_signed_validity.is_some()).map(|url| {
         format!(
             "--peer-auto-tls: everybody who can reach {url} can change all keys, because members do not verify each other; \
-             'cli pki init' makes certificates that they can verify"
+             'cli pki init' creates certificates that they can verify"
         )
     });
     let has_no_ca = peer_tls.self_signed_validity.is_none() && peer_tls.trusted_ca.is_none();

@@ -16,7 +16,7 @@ pub struct LogOutputs {
 
 impl LogOutputs {
     /// Opens the files for appending. If one cannot be opened, this warns and also logs to standard error.
-    /// The first release accepted any value, so a bad path must not prevent a member from starting.
+    /// Early builds of 0.1.0 accepted any value, so a bad path must not prevent a member from starting.
     pub fn open(outputs: &BTreeSet<LogOutput>) -> LogOutputs {
         let mut is_stderr = outputs.contains(&LogOutput::Stderr);
         let mut files = Vec::new();

@@ -31,13 +31,13 @@ pub(crate) struct ServiceAddress {
 
 /// Returns the targets in a DNS response in priority order, or `None` if the response is truncated.
 fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
-    let packet = Packet::parse(answer).context("the answer cannot be read")?;
+    let packet = Packet::parse(answer).context("cannot parse the response")?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
         return Ok(None);
     }
     match packet.rcode() {
         RCODE::NoError | RCODE::NameError => {}
-        other => bail!("the name server answers {other:?}"),
+        other => bail!("the name server returned {other:?}"),
     }
     let found = packet.answers.iter().filter_map(|record| match &record.rdata {
         RData::SRV(srv) => {
@@ -133,7 +133,7 @@ async fn query_with_failover(settings: &Config, name: &str) -> anyhow::Result<Ve
             Err(_) => last = Some(anyhow::anyhow!("name server {server} does not answer")),
         }
     }
-    Err(last.expect("there is a name server"))
+    Err(last.expect("at least one name server is always queried"))
 }
 
 /// Queries one name server over UDP, and retries over TCP if the response is truncated.

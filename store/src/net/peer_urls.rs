@@ -40,7 +40,8 @@ async fn resolve_different(urls: &[Url], others: &[Url]) -> anyhow::Result<Vec<R
     Ok(resolved)
 }
 
-/// Whether each of `urls` shares its scheme and an address with one of `others`. One address is enough: a name may have one of each family.
+/// Returns whether each of `urls` shares its scheme and an address with one of `others`. One common address
+/// is enough, because a name may have both an IPv4 and an IPv6 address.
 fn are_among(urls: &[Resolved], others: &[Resolved]) -> bool {
     urls.iter().all(|(scheme, addresses)| {
         others.iter().any(|other| other.0 == *scheme && other.1.iter().any(|one| addresses.contains(one)))

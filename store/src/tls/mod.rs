@@ -131,7 +131,7 @@ impl ClientTls {
 #[derive(Debug)]
 struct OwnCertificate {
     files: FromFiles<Arc<CertifiedKey>>,
-    /// How often the files were loaded.
+    /// The number of times that the files have been loaded.
     version: Arc<AtomicUsize>,
 }
 
@@ -238,7 +238,7 @@ pub fn server_config(
     let (Some(cert), Some(key)) = (&tls.cert, &tls.key) else { return Ok(None) };
     let builder = ServerConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
-        .expect("the configuration leaves a suite for a version");
+        .expect("validated settings leave a cipher suite for an enabled TLS version");
     let requires_cert = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
     let trust = match &tls.trusted_ca {
         Some(ca) if requires_cert => {
@@ -294,7 +294,7 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
     };
     let builder = ClientConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
-        .expect("the configuration leaves a suite for a version")
+        .expect("validated settings leave a cipher suite for an enabled TLS version")
         .dangerous()
         .with_custom_certificate_verifier(verifier);
     let own =
@@ -362,7 +362,7 @@ pub fn is_valid_for(certificate: &CertificateDer<'_>, from: IpAddr) -> anyhow::R
                 return Ok(());
             }
             Err(anyhow::anyhow!(
-                "its certificate is not valid for {from}, where it dials from (names: {}): SAN missing; reissue it \
+                "its certificate is not valid for {from}, its source address (names: {}): SAN missing; reissue it \
                  with this address among its hosts",
                 if context.presented.is_empty() { "none".to_owned() } else { context.presented.join(", ") }
             ))
@@ -390,7 +390,7 @@ pub fn describe_client(error: &io::Error) -> String {
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match tls {
         Some(E::NoCertificatesPresented) => {
-            "it shows no certificate, which --client-cert-auth requires; give it one signed by the CA in --trusted-ca-file"
+            "it presented no certificate, which --client-cert-auth requires; give it one signed by the CA in --trusted-ca-file"
                 .to_owned()
         }
         Some(E::AlertReceived(rustls::AlertDescription::CertificateExpired)) => {
@@ -425,7 +425,7 @@ fn describe_tls(error: &rustls::Error) -> String {
     match error {
         E::InvalidCertificate(certificate) => describe_certificate(certificate),
         E::NoCertificatesPresented => {
-            "it shows no certificate; give it --peer-cert-file and --peer-key-file".to_owned()
+            "it presented no certificate; start it with --peer-cert-file and --peer-key-file".to_owned()
         }
         E::AlertReceived(alert) => {
             use rustls::AlertDescription as A;

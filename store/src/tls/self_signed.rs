@@ -32,7 +32,7 @@ pub fn ensure_self_signed(tls: &Tls, urls: &[Url]) -> anyhow::Result<Option<Floc
     let (Some(cert), Some(key), Some(validity)) = (&tls.cert, &tls.key, tls.self_signed_validity) else {
         return Ok(None);
     };
-    let dir = cert.parent().context("a directory")?;
+    let dir = cert.parent().context("the path has no parent directory")?;
     dirs::make_dirs(dir, "data-dir")?;
     let lock = dirs::lock_dir(dir)?;
     let mut hosts: Vec<&str> =

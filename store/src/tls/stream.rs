@@ -42,7 +42,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> TlsStream<S> {
     /// Performs the TLS handshake with a client.
     ///
     /// # Errors
-    /// When the connection breaks, or with the [`rustls::Error`] for which the client was refused.
+    /// Fails if the connection breaks, or with the [`rustls::Error`] for which the client was rejected.
     pub(crate) async fn accept(config: Arc<ServerConfig>, io: S) -> io::Result<Self> {
         let session = UnbufferedServerConnection::new(config).map_err(io::Error::other)?;
         let [incoming, plain, outgoing] = <[BytesMut; 3]>::default();
@@ -195,7 +195,8 @@ fn encode<D>(records: &mut BytesMut, mut data: EncodeTlsData<'_, D>) -> io::Resu
     })
 }
 
-/// Appends the output of `write` to the records, and grows the buffer as much as `write` asks for.
+/// Appends the output of `write` to `records`. If the buffer is too small, `write` returns `Err(Ok(size))`,
+/// and is called again with a buffer of that size.
 fn add(
     records: &mut BytesMut,
     mut write: impl FnMut(&mut [u8]) -> Result<usize, io::Result<usize>>,

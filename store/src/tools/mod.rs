@@ -78,7 +78,7 @@ const STATUS_FLAGS: &[Flag] = &[
         name: "output",
         kind: Kind::Value,
         default: "text",
-        help: "Output format: 'text', 'summary' (the same as JSON), or 'json' (the fields of etcdctl snapshot status).",
+        help: "Output format: 'text', 'summary' (the text fields as JSON), or 'json' (the fields of etcdctl snapshot status).",
     },
     Flag {
         name: "key",
@@ -221,7 +221,7 @@ fn dump(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write) -
         Some("json") => KeyFormat::Json,
         Some(other) => bail!("--output: {other:?} is neither text nor json"),
     };
-    let [dir] = parsed.rest() else { bail!("give one data directory after the flags: store dump DIR") };
+    let [dir] = parsed.rest() else { bail!("pass one data directory after the flags: store dump DIR") };
     let dir = Path::new(dir);
     let wal_dir = parsed.value("wal-dir").map(PathBuf::from);
     let mut out = BufWriter::new(out);
@@ -311,8 +311,8 @@ impl BackupArgs {
     fn file(&self) -> anyhow::Result<&Path> {
         match &self.files[..] {
             [file] => Ok(Path::new(file)),
-            [] => bail!("name the backup's file"),
-            several => bail!("name one file, not several: {}", several.join(" ")),
+            [] => bail!("specify the backup file"),
+            several => bail!("expected one backup file, got: {}", several.join(" ")),
         }
     }
 
@@ -448,8 +448,8 @@ mod tests {
     #[test]
     fn errors_name_the_missing_restore_argument() {
         for (line, expected) in [
-            ("--name m", "name the backup's file"),
-            ("--mark-compacted true e.db", "name one file, not several: true e.db"),
+            ("--name m", "specify the backup file"),
+            ("--mark-compacted true e.db", "expected one backup file, got: true e.db"),
         ] {
             assert_eq!(read(line).file().unwrap_err().to_string(), expected);
         }

@@ -1,4 +1,4 @@
-//! Finds out which of etcd's APIs a server has, and lists the members by either.
+//! Detects which of etcd's APIs a server supports, and lists the members through whichever is available.
 //!
 //! | server | v2 | v3 |
 //! |---|---|---|

@@ -94,7 +94,7 @@ impl Client {
         Err(refused.unwrap_or(ClientError::Unavailable { attempts }))
     }
 
-    /// As [`Client::read`], but stops at the first endpoint that may have received the request.
+    /// Works like [`Client::read`], but stops at the first endpoint that may have received the request.
     pub(super) async fn write<Q: Clone, A, F>(
         &self,
         request: Q,

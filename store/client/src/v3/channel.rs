@@ -315,6 +315,7 @@ fn protocol_mismatch(first: &[u8]) -> Option<&'static str> {
         // This is a TLS alert record.
         [0x15, 3, ..] => Some(SPEAKS_TLS),
         _ if first.ends_with(WANTS_TLS) => Some(SPEAKS_TLS),
+        // This is a SETTINGS frame (type 4), or there are too few bytes to tell.
         [_, _, _, 4, ..] | [_] | [_, _] | [_, _, _] => None,
         _ => Some(NO_HTTP2),
     }

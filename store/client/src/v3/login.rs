@@ -49,7 +49,7 @@ impl TokenLogin {
         match answer {
             Ok(answer) => {
                 let token = HeaderValue::try_from(answer.into_inner().token);
-                let mut token = token.map_err(|error| Status::internal(format!("the token: {error}")))?;
+                let mut token = token.map_err(|error| Status::internal(format!("invalid token: {error}")))?;
                 token.set_sensitive(true);
                 Ok(LoginToken::Known(token))
             }

@@ -12,16 +12,16 @@
 //! # Ok(()) }
 //! ```
 //!
-//! | file | job |
+//! | module | what it does |
 //! |---|---|
-//! | `channel` | connections, and gRPC over them |
-//! | `call` | failover and retries |
-//! | `unary` | the one code path of all unary calls |
-//! | `login` | the authentication token |
+//! | `channel` | manages HTTP/2 connections and sends gRPC requests |
+//! | `call` | implements failover and retries |
+//! | `unary` | sends all unary calls |
+//! | `login` | obtains and caches the authentication token |
 //! | `members` | lists and changes the members |
 //! | `users` | lists and changes users and roles |
-//! | `watch`, `keep_alive` | watches and lease renewal that survive a member's failure |
-//! | `apis` | which of etcd's APIs a server has |
+//! | `watch`, `keep_alive` | implement watches and lease renewals that survive a member's failure |
+//! | `apis` | detects which of etcd's APIs a server has |
 
 mod apis;
 mod call;
@@ -150,7 +150,8 @@ impl Client {
     /// Writes a key.
     ///
     /// # Errors
-    /// As [`Client::range`]; [`ClientError::Unanswered`] if it may have been carried out. This holds for every write.
+    /// Fails like [`Client::range`], or with [`ClientError::Unanswered`] if the outcome is unknown. This
+    /// applies to every write.
     pub async fn put(&self, request: PutRequest) -> Result<PutResponse, ClientError> {
         self.unary(Route::Write, "/etcdserverpb.KV/Put", &request).await
     }
@@ -169,7 +170,7 @@ impl Client {
     /// Compares keys, and then reads and writes at one revision.
     ///
     /// # Errors
-    /// As [`Client::put`], or as [`Client::range`] if it only reads.
+    /// Fails like [`Client::put`], or like [`Client::range`] if the transaction is read-only.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
         let route = if is_read_only(&request) { Route::Read } else { Route::Write };
         self.unary(route, "/etcdserverpb.KV/Txn", &request).await

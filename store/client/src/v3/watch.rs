@@ -169,6 +169,7 @@ impl Watch {
     }
 }
 
+/// A new watch stream: its responses, the sender of its requests, and the server's first response.
 type Created = (Streaming<WatchResponse>, mpsc::Sender<WatchRequest>, WatchResponse);
 
 /// Opens a stream with one watch, and waits until the server has accepted or refused it.
