@@ -4,15 +4,15 @@
 //! The kernel uses the most specific route, so an overlay subnet *shadows* any destination that this host
 //! reached through an equally or less specific route. More specific routes keep working.
 //!
-//! | what the host reaches | a new subnet for this host | the subnet it has already | another host's subnet |
+//! | what the host reaches | a new subnet for this host | this host's current subnet | another host's subnet |
 //! |---|---|---|---|
-//! | the network of an interface | must not overlap it | may contain it: containers' networks are there | must not overlap it |
-//! | a network by a route | must not overlap it | may contain it | may contain it |
+//! | the network of an interface | must not overlap it | may contain it (container networks lie inside the subnet) | must not overlap it |
+//! | a routed network | must not overlap it | may contain it | may contain it |
 //! | a member of the store | must not contain it | must not contain it | must not contain it |
 //! | its subnet of another overlay network | must not overlap it | must not overlap it | must not overlap it |
 //! | another host's subnet of another overlay network | must not overlap it | may contain it | must not overlap it |
 //!
-//! The addresses of the overlay's other hosts are protected by [`overlay::leases::lease`].
+//! The addresses of the overlay's other hosts are protected by `overlay::leases::lease`.
 //!
 //! An interface may also be in a network that is larger than the overlay network and covers it, such as
 //! 10.0.0.0/8. In that case no new subnet is leased, but an existing cluster keeps running: a host keeps its
@@ -48,7 +48,8 @@ pub struct ReachableNetwork {
 pub enum ReachedBy {
     /// The interface has an address in the network.
     Address {
-        /// Whether the interface is a bridge with the network's first address, as a containers' gateway is.
+        /// Whether the interface is a bridge that has the network's first address, like the gateway of a
+        /// container network.
         is_gateway: bool,
     },
     /// A route leads to the network, via this next hop or directly through the interface.
@@ -193,10 +194,10 @@ impl HostNetworks {
         self.taken().find(|reached| !own.contains_subnet(reached.network))
     }
 
-    /// The subnet that this host had before `own`, if a runtime's bridge still has it. Containers use it until the runtime
-    /// is restarted.
+    /// Returns the subnet that this host had before `own`, if a runtime's bridge is still configured with it.
+    /// Containers use that subnet until the runtime is restarted.
     pub fn previous_subnet(&self, own: Subnet) -> Option<Subnet> {
-        // The runtime's default network has another size, and the runtime masquerades it itself.
+        // The runtime's default network has a different size, and the runtime masquerades it itself.
         let is_ours = |network: &Subnet| network.len() == own.len() || has_size_of_slice(*network, own.len());
         let ours = self.runtime_bridge_networks().filter(is_ours);
         ours.filter_map(|network| Subnet::containing(network.base(), own.len())).find(|subnet| *subnet != own)
@@ -220,7 +221,7 @@ impl HostNetworks {
     /// Returns warnings about the host networks that the overlay `network` overlaps outside `own`, this
     /// host's subnet.
     ///
-    /// `are_assigned` means that subnets are assigned externally, as in Kubernetes. The advice then differs,
+    /// `externally_assigned` means that subnets are assigned externally, as in Kubernetes. The advice then differs,
     /// because changing the network config alone cannot move the pods. A route to one of the `peers` via that
     /// peer is a leftover of flanneld and is not reported.
     pub fn overlap_warnings(
@@ -237,7 +238,7 @@ impl HostNetworks {
                 "Otherwise give the cluster a pod network that no host uses",
             )
         } else {
-            ("no subnets are leased there", "Write a Network that no host uses to the network config")
+            ("no subnets are leased there", "Set Network in the network config to a range that no host uses")
         };
         let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { fix };
         let inside = self.covering.iter().map(|covering| {
@@ -307,7 +308,8 @@ impl HostNetworks {
         inside.or_else(|| self.overlap_with_other_overlay(subnet))
     }
 
-    /// The host's own routes into a part of a peer's subnet. The kernel prefers them to the overlay's route.
+    /// Returns the host's own routes that cover part of a peer's subnet. The kernel prefers them to the
+    /// overlay's route.
     pub fn overriding_routes<'a>(
         &'a self,
         peers: &'a BTreeMap<Subnet, Peer>,

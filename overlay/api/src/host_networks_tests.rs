@@ -1,4 +1,4 @@
-//! Tests the detection of conflicts between overlay subnets and the host's own networks. They cover each row
+//! Tests the detection of conflicts between overlay subnets and the host's own networks. The tests cover each row
 //! of the table in `host_networks.rs`, and check on random hosts that accepted peers never shadow an existing
 //! route.
 
@@ -50,7 +50,7 @@ fn host_network_that_overlaps_the_overlay_is_detected() {
         (address("192.168.31.0/24", "eth0"), false),
         (route("0.0.0.0/0", OTHER), false),
         (address("172.17.9.0/32", "flannel.1"), false),
-        // Before dockerd starts with our options, and after.
+        // `docker0` before and after dockerd has restarted with our options.
         (gateway("172.17.0.0/16", "docker0"), false),
         (gateway("172.17.5.0/24", "docker0"), false),
         (gateway("172.17.5.0/24", "br0"), false),
@@ -83,7 +83,11 @@ fn each_kind_of_network_is_protected_as_the_table_says() {
             reached("10.41.1.0/24", "flannel.2", ReachedBy::OverlayPeer),
         ],
     );
-    assert_eq!(host.taken().filter(|r| r.by == ReachedBy::Store).count(), 1, "one is in the network of eth0");
+    assert_eq!(
+        host.taken().filter(|r| r.by == ReachedBy::Store).count(),
+        1,
+        "the member inside eth0's network must not have its own entry"
+    );
     assert_eq!(host.other_overlay_subnets().collect::<Vec<_>>(), [subnet("10.41.1.0/24")]);
     for (candidate, expected) in [
         ("10.33.0.0/24", "---"),
@@ -141,7 +145,7 @@ fn aggregate_routes_and_flannel_devices_are_ignored() {
     let host = HostNetworks::new(overlay, containers);
     assert_eq!(host.shadowed_by_own(subnet(own)), None);
     assert!(!host.has_containers(subnet("10.244.6.0/24")));
-    // A network that is as large as the overlay's is no aggregate.
+    // A route of exactly the overlay network's size is not an aggregate.
     let host = HostNetworks::new(overlay, [route("10.244.0.0/16", [192, 168, 1, 9])]);
     assert_eq!(refused(&host, own), "nop");
     assert!(!host.has_containers(subnet(own)));
@@ -310,6 +314,6 @@ fn overlap_warning_in_kubernetes_mentions_leftover_flanneld_routes() {
     assert_eq!(
         warning(false),
         "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: no subnets are leased there. \
-         Write a Network that no host uses to the network config"
+         Set Network in the network config to a range that no host uses"
     );
 }

@@ -46,7 +46,7 @@ impl Tls {
         static TLS: OnceCell<Tls> = OnceCell::const_new();
         let read = async || {
             let roots = pem::system_roots().map_err(|why| {
-                format!("the system's CAs cannot be used ({why}): install the package ca-certificates")
+                format!("the system's CAs cannot be used ({why}): install the ca-certificates package")
             })?;
             let config =
                 ClientConfig::builder_with_provider(pem::provider()).with_safe_default_protocol_versions()?;
@@ -66,8 +66,8 @@ impl Tls {
     }
 }
 
-/// Connects to a server, through `proxy` if there is one. As in Go, an `https` proxy is checked with the server's `tls`, or else with the
-/// system's CAs.
+/// Connects to a server, through `proxy` if there is one. As in Go's HTTP client, an `https` proxy's
+/// certificate is verified with the server's `tls` settings, or against the system's CAs if there are none.
 pub fn connect<'a>(
     host: &'a str,
     port: u16,
@@ -82,11 +82,8 @@ pub fn connect<'a>(
                 .await
                 .map_err(|error| format!("the proxy {name}: {}", innermost(&*error)).into())
         };
-        let timeout_message = if proxy.is_some() {
-            "connecting through the proxy has timed out"
-        } else {
-            "connecting has timed out"
-        };
+        let timeout_message =
+            if proxy.is_some() { "connection through the proxy timed out" } else { "connection timed out" };
         timeout(CONNECT_TIMEOUT, Box::pin(opening)).await.map_err(|_| timeout_message)?
     })
 }
@@ -125,7 +122,7 @@ async fn connect_through_proxy(
         Some("http") => Box::new(dial(proxy_host, proxy_port).await?),
         Some("https") => {
             let mut tls = if let Some(tls) = tls { tls } else { Tls::with_system_roots().await? }.clone();
-            // The `CONNECT_TIMEOUT` request uses HTTP/1.1.
+            // The `CONNECT` request uses HTTP/1.1.
             Arc::make_mut(&mut tls.config).alpn_protocols.clear();
             Box::new(tls.handshake(proxy_host, dial(proxy_host, proxy_port).await?).await?)
         }
@@ -152,6 +149,8 @@ async fn socks(
 ) -> Result<(), Failure> {
     let length_prefixed = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
     let mut answer = [0; 2];
+    // The greeting is the version (5), the number of methods, and the methods: 0 (no authentication) and 2
+    // (password).
     tcp.write_all(if login.is_some() { &[5, 2, 0, 2] } else { &[5, 1, 0] }).await?;
     tcp.read_exact(&mut answer).await?;
     if let ([5, 2], Some((name, password))) = (answer, login) {
@@ -159,18 +158,20 @@ async fn socks(
         tcp.read_exact(&mut answer).await?;
     }
     if answer[1] != 0 {
-        return Err("it refuses the login, or does not speak SOCKS 5".into());
+        return Err("it rejected the credentials, or does not speak SOCKS 5".into());
     }
+    // The request is the version, CONNECT (1), a reserved byte, and the address type (3, a domain name).
     tcp.write_all(&[vec![5, 1, 0, 3], length_prefixed(host)?, port.to_be_bytes().to_vec()].concat()).await?;
     // The reply ends with the proxy's bound address and port. `head` includes the first byte of the address,
     // which is the length if the address is a name.
     let mut head = [0; 5];
     tcp.read_exact(&mut head).await?;
+    // The address type is 1 for IPv4, 4 for IPv6 and 3 for a name.
     let rest = match head {
         [5, 0, _, 1, _] => 3,
         [5, 0, _, 4, _] => 15,
         [5, 0, _, 3, len] => usize::from(len),
-        [_, code, ..] => return Err(format!("it does not reach the server (SOCKS error {code})").into()),
+        [_, code, ..] => return Err(format!("it cannot reach the server (SOCKS error {code})").into()),
     };
     tcp.read_exact(&mut vec![0; rest + 2]).await?;
     Ok(())

@@ -6,11 +6,11 @@
 //! | [`leases`] | parses and validates subnet leases |
 //! | [`dns`] | the DNS records in the store |
 //! | [`config`] | overlayd's flags, and the network config |
-//! | [`containers`] | the list of a host's containers, and the parser of Docker's API that fills it |
+//! | [`containers`] | the list of a host's containers, and the parser that builds it from Docker API responses |
 //! | [`host_networks`] | the host's own networks, which the overlay must not shadow |
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
 //! | [`wire`] | the formats of files, keys and messages |
-//! | [`http_client`] | single HTTP requests, with TLS and proxies |
+//! | [`http_client`] | a minimal HTTP client with TLS and proxy support |
 
 #![forbid(unsafe_code)]
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]

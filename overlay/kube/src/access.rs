@@ -68,7 +68,7 @@ impl Server {
             return Err(wrong(&"it must begin with https:// or http://"));
         };
         if address.contains('@') || path.contains(['?', '#']) {
-            return Err(wrong(&"it must have neither a login nor a query"));
+            return Err(wrong(&"it must not contain credentials or a query"));
         }
         let address = HostPort::parse(address).map_err(|why| wrong(&why))?;
         let url = format!("{scheme}://{}{}", address.without_zone(), path.trim_end_matches('/'));
@@ -150,7 +150,7 @@ impl Access {
         url: Option<&str>,
         in_cluster: Option<&str>,
     ) -> Result<Self, AccessError> {
-        let nowhere = "no API server is known: name a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
+        let nowhere = "no API server is known: specify a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
                        KUBERNETES_SERVICE_PORT";
         let server = Server::parse(url.or(in_cluster).ok_or_else(|| AccessError(nowhere.to_owned()))?)?;
         let is_pod = in_cluster.is_some() && server.is_tls;

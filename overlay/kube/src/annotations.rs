@@ -4,11 +4,11 @@
 //! | annotation | value |
 //! |---|---|
 //! | `kube-subnet-manager` | `true` |
-//! | `backend-type` | as a lease's `BackendType` |
+//! | `backend-type` | the same as a lease's `BackendType` |
 //! | `public-ip`, `public-ipv6` | the address that other hosts send to |
 //! | `backend-data`, `backend-v6-data` | `{"VNI":1,"VtepMAC":"12:c6:65:89:b4:e3"}`, `{"PublicKey":"...","Port":51820}` or `null` |
 //!
-//! Users write two more for each family: `node-public-ip` overrides `-public-ip`, and `public-ip-overwrite` replaces only what is announced.
+//! Users can set two more annotations per family: `node-public-ip` overrides `-public-ip`, and `public-ip-overwrite` replaces only what is announced.
 //!
 //! Unlike with flanneld, a Node that lacks its IPv6 subnet or annotations is still reachable over IPv4.
 
@@ -161,7 +161,7 @@ fn data_text(backend_type: &str, data: Option<&Value>, vni: Vni) -> String {
     }
 }
 
-/// The MAC address that a Node's VXLAN device of this family had last.
+/// Returns the last MAC address that a Node announced for its VXLAN device of this family.
 pub fn former_mac(node: &Node, prefix: &Prefix, family: Family) -> Option<VtepMac> {
     let backend_data = annotated_data(prefix, node, family).ok()?;
     let value = LeaseValue {

@@ -3,9 +3,9 @@
 //!
 //! | what happens to the watch | next step |
 //! |---|---|
-//! | the server ends it, its connection breaks, or it answers no ping | resume from the last version |
-//! | not even a bookmark comes, as after a restore of the cluster's store | the caller lists again |
-//! | that version is too old (410), it cannot be opened, or brings another error | the caller lists again after a pause |
+//! | the server ends it, its connection breaks, or a ping times out | resume from the last version |
+//! | no event or bookmark arrives, for example after a restore of the cluster's store | the caller lists again |
+//! | the version is too old (410), or the watch cannot be opened or reports another error | the caller lists again after a delay |
 
 use std::time::Duration;
 

@@ -134,7 +134,7 @@ impl Client {
         decode(&self.request(Method::GET, path, None).await?)
     }
 
-    /// The Node of this name, if there is one.
+    /// Returns the Node with this name, if it exists.
     ///
     /// # Errors
     /// See [`Self::get`].
@@ -210,7 +210,7 @@ impl Client {
         decode(&self.request(Method::PATCH, &path, Some(body)).await?)
     }
 
-    /// Sets these annotations of a Node at once, and removes those without a value.
+    /// Sets these annotations of a Node atomically, and removes those without a value.
     ///
     /// # Errors
     /// See [`Self::get`].
@@ -298,7 +298,8 @@ impl Client {
 fn authorization(login: &Login) -> Result<Option<HeaderValue>, AccessError> {
     let Some(token) = &login.token else { return Ok(None) };
     let text = [b"Bearer ".as_slice(), token.read()?.trim_ascii()].concat();
-    let mut value = HeaderValue::from_bytes(&text).map_err(|_| token.error("a token is one line of text"))?;
+    let mut value =
+        HeaderValue::from_bytes(&text).map_err(|_| token.error("a token must be one line of text"))?;
     value.set_sensitive(true);
     Ok(Some(value))
 }
@@ -334,7 +335,8 @@ impl<T: Watched> Watch<T> {
     /// Returns the next event, or `None` when the server has closed the watch. This method is cancel safe.
     ///
     /// # Errors
-    /// When the connection breaks or the server sends an error, which has the code 410 if the version is too old.
+    /// Fails if the connection breaks or the server sends an error. The code is 410 if the resource version
+    /// is too old.
     pub async fn next(&mut self) -> Result<Option<WatchEvent<T>>, ApiError> {
         let Some(line) = self.next_line().await? else { return Ok(None) };
         match WatchLine::parse(&line).map_err(|error| ApiError::Unreadable(error.to_string()))? {

@@ -132,8 +132,7 @@ pub(crate) async fn send(
     let tcp = connect(address.host(), port, access.proxy.as_ref(), tls.as_ref()).await?;
     let Some(tls) = tls else { return send_http1(tcp, request).await };
     let handshake = tls.handshake(address.host(), tcp);
-    let stream =
-        timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| "the TLS handshake has timed out")??;
+    let stream = timeout(CONNECT_TIMEOUT, handshake).await.map_err(|_| "the TLS handshake timed out")??;
     if stream.get_ref().1.alpn_protocol() != Some(HTTP2) {
         return send_http1(Box::new(stream), request).await;
     }

@@ -24,7 +24,7 @@ impl Access {
     /// and any other process is anonymous.
     ///
     /// # Errors
-    /// When nothing names a server, or a file cannot be used.
+    /// Fails if no server is configured, or if a kubeconfig is unreadable or invalid.
     pub fn find(search: &Search) -> Result<Self, AccessError> {
         let Search { files, context, url, in_cluster } = search;
         let mut access = if files.is_empty() {
@@ -122,7 +122,7 @@ impl Kubeconfig {
         Ok(access)
     }
 
-    /// The context, cluster or user of this name.
+    /// Returns the context, cluster or user with this name, and the directory of the file that defines it.
     fn entry(&self, kind: &str, name: &str) -> Result<(&Value, &Path)> {
         let found = self.0.iter().find_map(|(config, directory)| {
             let entry = config[format!("{kind}s")].as_array()?.iter().find(|entry| entry["name"] == name)?;
@@ -148,13 +148,13 @@ fn login(user: &Value, directory: &Path) -> Result<Login> {
         && (provider.is_object() || string(user, "username").is_some())
     {
         bail!(
-            "its user has a password or an auth-provider, and no token: give a token, a client-certificate or exec"
+            "its user has a password or an auth-provider, but no token: configure a token, a client-certificate or exec"
         );
     }
     Ok(login)
 }
 
-/// Whether the user's only token is that of an `auth-provider`, which can give a new one.
+/// Returns whether the user's only token comes from an `auth-provider` that can refresh it.
 fn is_renewable(user: &Value) -> bool {
     string(&user["auth-provider"]["config"], "refresh-token").is_some()
         && string(user, "token").or(string(user, "tokenFile")).is_none()
@@ -207,7 +207,8 @@ struct Size {
     depth: usize,
 }
 
-/// Refuses a text before the loader can exhaust the stack or the memory: it copies a value for its anchor, and again for each alias.
+/// Rejects YAML that would make the loader exhaust the stack or the memory. The loader copies a value once
+/// for its anchor, and again for each alias.
 fn check_size(text: &str) -> Result<()> {
     const EMPTY: Size = Size { bytes: size_of::<Yaml>(), depth: 0 };
     const NO_ANCHOR: usize = 0;
@@ -215,7 +216,7 @@ fn check_size(text: &str) -> Result<()> {
     let mut parser = Parser::new_from_str(text);
     let mut anchored = BTreeMap::new();
     let mut copied = 0;
-    // The lists and maps that have not ended, each with its anchor.
+    // The lists and maps that are still open, each with its anchor ID.
     let mut open: Vec<(usize, Size)> = Vec::new();
     loop {
         let (event, place) = parser.next_token().map_err(|error| invalid(&error))?;

@@ -2,20 +2,20 @@
 //! and backend data into its own Node's annotations, and watches all Nodes for those of its peers. Nothing expires: a peer
 //! lasts as long as its Node.
 //!
-//! | file | job |
+//! | file | purpose |
 //! |---|---|
-//! | `access` | where the API server is and how to log in, from a kubeconfig or a pod's service account |
+//! | `access` | the API server's address and credentials, from a kubeconfig or a pod's service account |
 //! | `kubeconfig` | reads and merges kubeconfig files |
-//! | `login` | runs a kubeconfig's `exec` program, or has kubectl renew a token |
-//! | `connection` | one HTTP request, with TLS |
+//! | `login` | runs a kubeconfig's `exec` plugin, or has kubectl renew a token |
+//! | `connection` | sends one HTTP request per connection, with TLS |
 //! | `client` | get, list, watch and patch |
 //! | `changes` | reopens watches, and decides when to relist |
 //! | `node` | parses Nodes and watch events |
-//! | [`annotations`] | a lease as flanneld's annotations |
-//! | `network` | `net-conf.json` |
+//! | [`annotations`] | converts between a subnet lease and flanneld's annotations |
+//! | `network` | parses `net-conf.json` |
 //! | [`table`] | translates Node events into lease events |
 //! | [`own_node`] | the checks and patches for this host's Node |
-//! | [`mailbox`] | the requests of `cli` to the daemons, and their answers |
+//! | [`mailbox`] | the requests of `cli` to the daemons, and their responses |
 //!
 //! Only `login`, `connection`, `client` and `changes` do I/O, and `access` and `kubeconfig` read files.
 

@@ -24,7 +24,7 @@ pub struct Node {
     /// `spec.podCIDRs`, or else `spec.podCIDR`.
     pub pod_cidrs: Vec<String>,
     pub internal_ips: Vec<IpAddr>,
-    /// Whether its kubelet has stopped reporting.
+    /// Whether the Node's kubelet has stopped reporting, so that its `Ready` condition is `Unknown`.
     pub is_silent: bool,
 }
 

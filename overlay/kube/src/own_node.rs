@@ -24,7 +24,7 @@ pub const SHARED_ADDRESS: &str = "weft/shared-address";
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NoSubnet {
     #[error(
-        "Kubernetes has no Node {0}: waiting until the kubelet registers it. If this host's Node has another name, set NODE_NAME"
+        "Kubernetes has no Node {0}: waiting until the kubelet registers it. If this host's Node has a different name, set NODE_NAME"
     )]
     NoNode(String),
     #[error(
@@ -34,7 +34,7 @@ pub enum NoSubnet {
     NoPodCidr { node: String, networks: String },
     #[error(
         "the Node {node} has no {} podCIDR for the network {network}, only {has}: turn that family off in the network config, or add \
-         the network to --cluster-cidr of kube-controller-manager and register the Node anew",
+         the network to --cluster-cidr of kube-controller-manager and register the Node again",
         network.family()
     )]
     OtherFamily { node: String, network: Subnet, has: String },
@@ -53,7 +53,7 @@ impl NoSubnet {
     }
 }
 
-/// This host's Node, and the network that it is to be in.
+/// This host's Node, and the overlay network that it joins.
 #[derive(Debug, Clone)]
 pub struct OwnNode {
     pub name: String,
@@ -72,7 +72,7 @@ pub struct Announced {
     pub name: LeaseName,
     pub value: LeaseValue,
     pub vni: Vni,
-    /// `node-public-ip` and `node-public-ipv6` as they were at the start.
+    /// The values of `node-public-ip` and `node-public-ipv6` at startup.
     pub public_ips: [Option<IpAddr>; 2],
 }
 
@@ -139,7 +139,7 @@ impl OwnNode {
         let (name, node) = match (self.subnets(node), node) {
             (Ok(name), Some(node)) => (name, node),
             (Err(why), _) if why.is_fatal() => {
-                return NodeAction::Restart(format!("the Node {} has other podCIDRs now", self.name));
+                return NodeAction::Restart(format!("the podCIDRs of the Node {} have changed", self.name));
             }
             (Err(why), _) => return NodeAction::Wait(why),
             (Ok(_), None) => return NodeAction::Wait(NoSubnet::NoNode(self.name.clone())),
@@ -152,7 +152,7 @@ impl OwnNode {
             ));
         }
         if self.public_ips(node) != announced.public_ips {
-            return NodeAction::Restart(format!("the Node {} has another public address now", self.name));
+            return NodeAction::Restart(format!("the public address of the Node {} has changed", self.name));
         }
         let wanted = annotations::from_lease(&announced.value, announced.vni, node, &self.prefix);
         let differing = wanted.into_iter().filter(|(key, value)| node.annotations.get(key) != Some(value));

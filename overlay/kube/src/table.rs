@@ -70,6 +70,8 @@ impl NodeTable {
         self.nodes.iter().filter_map(|(name, lease)| Some((name.as_str(), lease.as_ref().ok()?)))
     }
 
+    /// Returns the sort key for Nodes with the same subnet: this host's Node first, then by age, then by
+    /// name.
     fn rank<'a>(&self, name: &'a str, lease: &Lease) -> (bool, u64, &'a str) {
         (name != self.own, lease.created_index, name)
     }

@@ -181,7 +181,7 @@ fn a_kubeconfig_is_read_as_by_kubectl() {
         ("server:", "proxy-url: ftp://me:secret@host\n    server:", "proxy-url is not"),
         ("client-key: /keys/me.pem", "", "both a client-certificate and a client-key"),
         ("Y2E=", "secret!", "certificate-authority-data is not valid base64"),
-        ("https://", "https://me:secret@", "neither a login nor a query"),
+        ("https://", "https://me:secret@", "must not contain credentials or a query"),
         ("token: secret", "token: \"secret", "not valid YAML"),
         ("token: secret", "a: &a [secret, *a]", "inside its own anchor"),
         ("secret", &format!("{}{}", "[".repeat(40), "]".repeat(40)), "nested more than 32 deep"),

@@ -101,7 +101,7 @@ fn subnet_env(data: &[u8]) {
         assert!(!name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_'));
     }
     if let Previous { network: Some(network), subnet: Some(subnet) } = Previous::parse(text) {
-        let mtu = Mtu::try_from(1450).expect("a usual MTU");
+        let mtu = Mtu::try_from(1450).expect("1450 is a valid MTU");
         let env = SubnetEnv { network, subnet, ipv6: None, mtu, ip_masq: true };
         // Skip the extreme lengths: a /32 has no host address other than its base, and a /0 is not a usable
         // network.
@@ -116,7 +116,7 @@ fn subnet_env(data: &[u8]) {
 
 fn handover(data: &[u8]) {
     let Some(Ok(handover)) = text(data).map(Handover::parse) else { return };
-    assert_eq!(Handover::parse(&handover.render()).expect("what we write we read"), handover);
+    assert_eq!(Handover::parse(&handover.render()).expect("serialized output must parse"), handover);
 }
 
 /// Checks that an accepted probe request finishes before its keys expire.
@@ -124,15 +124,15 @@ fn mesh_request(data: &[u8]) {
     let Some(Ok(request)) = text(data).map(ProbeRequest::parse) else { return };
     let total = u64::from(request.count) * request.interval_ms + request.timeout_ms;
     assert!(total < mesh::TTL_S * 1000, "{total} ms");
-    let json = serde_json::to_string(&request).expect("numbers only");
+    let json = serde_json::to_string(&request).expect("the request must serialize");
     assert_eq!(ProbeRequest::parse(&json).as_ref(), Ok(&request));
 }
 
 /// Checks that a host's report for `cli ping-mesh` survives a round trip.
 fn mesh_report(data: &[u8]) {
     let Ok(report) = serde_json::from_slice::<ProbeReport>(data) else { return };
-    let json = serde_json::to_vec(&report).expect("strings and numbers");
-    assert_eq!(serde_json::from_slice::<ProbeReport>(&json).expect("what we write we read"), report);
+    let json = serde_json::to_vec(&report).expect("the value must serialize");
+    assert_eq!(serde_json::from_slice::<ProbeReport>(&json).expect("serialized output must parse"), report);
 }
 
 /// Checks that VXLAN payloads and echo datagrams survive a round trip, and that no echo reply is counted
@@ -164,7 +164,7 @@ fn datagrams(data: &[u8]) {
 
 thread_local! {
     /// An arbitrary start time. Its value does not affect the results.
-    #[allow(clippy::disallowed_methods, reason = "an Instant cannot be made up")]
+    #[allow(clippy::disallowed_methods, reason = "an Instant can only be obtained from the clock")]
     static EPOCH: Instant = Instant::now();
 }
 
@@ -174,8 +174,11 @@ fn status(data: &[u8]) {
         assert_eq!(Limits::parse(&limits.query()), Ok(limits));
     }
     if let Ok(report) = serde_json::from_slice::<DatapathReport>(data) {
-        let json = serde_json::to_vec(&report).expect("strings and numbers");
-        assert_eq!(serde_json::from_slice::<DatapathReport>(&json).expect("what we write we read"), report);
+        let json = serde_json::to_vec(&report).expect("the value must serialize");
+        assert_eq!(
+            serde_json::from_slice::<DatapathReport>(&json).expect("serialized output must parse"),
+            report
+        );
     }
 }
 
@@ -196,7 +199,7 @@ fn flags(data: &[u8]) {
 /// Checks that an accepted container list survives a round trip and contains only safe text.
 fn container_list(data: &[u8]) {
     let Ok(list) = List::parse(data) else { return };
-    assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
+    assert_eq!(List::parse(list.to_json().as_bytes()).expect("serialized output must parse"), list);
     list.containers.iter().for_each(has_only_checked_text);
 }
 
@@ -206,7 +209,7 @@ fn engine_answer(data: &[u8]) {
     if let Ok(Some(running)) = engine::parse_inspect(data, Runtime::Docker) {
         has_only_checked_text(&running.container);
         let list = List::new(vec![running.container], Vec::new());
-        assert_eq!(List::parse(list.to_json().as_bytes()).expect("what we write we read"), list);
+        assert_eq!(List::parse(list.to_json().as_bytes()).expect("serialized output must parse"), list);
     }
     for id in engine::listed_ids(data).into_iter().flatten().chain(engine::affected_container(data)) {
         assert!(
@@ -219,7 +222,7 @@ fn engine_answer(data: &[u8]) {
 }
 
 fn has_only_checked_text(container: &Container) {
-    let json = serde_json::to_string(container).expect("strings and numbers");
+    let json = serde_json::to_string(container).expect("the value must serialize");
     assert!(
         json.bytes().all(|byte| byte.is_ascii_alphanumeric() || br#"{}[]":,-_.?"#.contains(&byte)),
         "{json}"
@@ -292,8 +295,9 @@ fn node_event(data: &[u8]) {
         assert_eq!(node.subnet(lease.subnet.family()), Some(lease.subnet));
         let mut written = node.clone();
         written.annotations = from_lease(&lease.value, Vni::DEFAULT, &node, &prefix);
-        let again =
-            annotations::lease(&written, &prefix, families).expect("what we write we read").expect("a lease");
+        let again = annotations::lease(&written, &prefix, families)
+            .expect("serialized output must parse")
+            .expect("a lease");
         assert_eq!((again.name(), again.value.public_ip), (lease.name(), lease.value.public_ip));
         assert_eq!(again.value.backend_type, lease.value.backend_type);
     }

@@ -101,7 +101,7 @@ pub fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// The IPv4 address, where the caller knows that it is one; 0.0.0.0 for an IPv6 address.
+/// Returns `address` as an IPv4 address, for callers that know its family. An IPv6 address yields 0.0.0.0.
 pub fn ipv4(address: IpAddr) -> Ipv4Addr {
     match address {
         IpAddr::V4(ip) => ip,
@@ -109,7 +109,7 @@ pub fn ipv4(address: IpAddr) -> Ipv4Addr {
     }
 }
 
-/// The IPv6 address; `::` for an IPv4 address.
+/// Returns `address` as an IPv6 address. An IPv4 address yields `::`.
 pub fn ipv6(address: IpAddr) -> Ipv6Addr {
     match address {
         IpAddr::V4(_) => Ipv6Addr::UNSPECIFIED,
@@ -148,7 +148,7 @@ pub struct Subnet {
 }
 
 impl Subnet {
-    /// Every IPv4 address there is, 0.0.0.0/0.
+    /// The whole IPv4 address space, 0.0.0.0/0.
     pub const ANY: Subnet = Subnet { base: IpAddr::V4(Ipv4Addr::UNSPECIFIED), len: 0 };
 
     /// Every address of a family.
@@ -168,7 +168,7 @@ impl Subnet {
         Self::containing(base, len).filter(|subnet| subnet.base() == base)
     }
 
-    /// The network of this one address.
+    /// Returns the /32 or /128 network that contains only `address`.
     pub fn host(address: impl Into<IpAddr>) -> Self {
         let base = address.into();
         Self { base, len: Family::of(base).bits() }
@@ -225,7 +225,8 @@ impl fmt::Display for Subnet {
 impl FromStr for Subnet {
     type Err = TypeError;
 
-    /// Parses `a.b.c.d/len` or `a:b::/len`; host bits are masked away, as Go's `ParseCIDR` users do.
+    /// Parses `a.b.c.d/len` or `a:b::/len`. Host bits are cleared, as in the network that Go's `ParseCIDR`
+    /// returns.
     fn from_str(text: &str) -> Result<Self, TypeError> {
         let bad = || TypeError::Cidr(text.to_owned());
         let (address, len) = text.split_once('/').ok_or_else(bad)?;
@@ -255,7 +256,7 @@ impl<'de> Deserialize<'de> for Subnet {
 pub struct Vni(u32);
 
 impl Vni {
-    /// flannel's default network.
+    /// flannel's default VNI.
     pub const DEFAULT: Vni = Vni(1);
 
     /// The identifier as a number.
@@ -289,7 +290,7 @@ impl fmt::Display for Vni {
 pub struct VtepMac([u8; 6]);
 
 impl VtepMac {
-    /// Makes a locally administered unicast address of 48 random bits (IEEE 802: bit 1 of the first octet set,
+    /// Creates a locally administered unicast address from 48 random bits (IEEE 802: bit 1 of the first octet set,
     /// bit 0 clear).
     pub fn locally_administered(random: [u8; 6]) -> Self {
         let mut bytes = random;
@@ -523,7 +524,7 @@ impl fmt::Debug for DeviceName {
     }
 }
 
-/// The largest packet a link carries, in bytes, link header not counted.
+/// The maximum size of a packet on a link in bytes, excluding the link-layer header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mtu(u16);
 
@@ -532,7 +533,7 @@ pub struct Mtu(u16);
 pub const VXLAN_OVERHEAD_BYTES: u16 = 20 + 8 + 8 + 14;
 /// The number of bytes by which an IPv6 header exceeds an IPv4 header.
 pub const IPV6_MORE_BYTES: u16 = 40 - 20;
-const _: () = assert!(VXLAN_OVERHEAD_BYTES == 50); // what flannel takes off the uplink's MTU
+const _: () = assert!(VXLAN_OVERHEAD_BYTES == 50); // flannel subtracts this from the uplink's MTU
 
 impl Mtu {
     /// The minimum for IPv4.
@@ -572,9 +573,10 @@ impl fmt::Display for Mtu {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DatapathChoice {
     Kernel,
-    /// Our BPF programs on the kernel's device, or else a TAP device and UDP sockets.
+    /// The eBPF fast path on the kernel's device, or else the user-space data path (a TAP device and UDP
+    /// sockets).
     Rust,
-    /// The kernel if it has VXLAN devices, else a TAP device and UDP sockets.
+    /// The kernel's data path if the kernel supports VXLAN, or else the user-space data path.
     #[default]
     Auto,
 }
@@ -681,7 +683,7 @@ mod tests {
             prop_assert!(subnet.contains(address) && subnet.contains(subnet.last()));
             let mac = VtepMac::locally_administered(mac);
             prop_assert_eq!(mac.to_string().parse::<VtepMac>(), Ok(mac));
-            prop_assert_eq!(mac.octets()[0] & 3, 2, "unicast and locally administered");
+            prop_assert_eq!(mac.octets()[0] & 3, 2, "the address must be unicast and locally administered");
         }
 
         #[test]

@@ -8,7 +8,7 @@ use weft_common::flags::Parsed;
 
 use super::{UsageError, invalid_value, number, sibling_file, text};
 
-/// The highest number of a CPU that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
+/// The highest CPU number that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
 const MAX_CPU: usize = 1023;
 
 /// Obsolete flags that are still accepted but have no effect.
@@ -42,7 +42,7 @@ fn cpus(given: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
     let cpus = cpus.ok_or_else(|| wrong("must be a comma-separated list of CPU numbers from 0 to 1023"))?;
     if cpus.len() != queues {
         let why =
-            format!("names {} CPUs, and -datapath-queues is {queues}: give one for each queue", cpus.len());
+            format!("lists {} CPUs, but -datapath-queues is {queues}: pass one CPU per queue", cpus.len());
         return Err(wrong(&why));
     }
     Ok(cpus)
@@ -59,12 +59,12 @@ pub(super) fn status_socket(parsed: &Parsed) -> Option<PathBuf> {
 /// The data path options from the command line. All except `choice` apply only to the Rust data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatapathOptions {
-    /// `-datapath`; `None` leaves it to the network config.
+    /// `-datapath`: the data path to use. If it is `None`, the network config decides.
     pub choice: Option<DatapathChoice>,
     /// `-datapath-spin-us`: the maximum time that a thread busy-polls for the next packet. Zero disables busy
     /// polling.
     pub spin: Duration,
-    /// `-datapath-queues`: queues of the device, each with a thread of its own; 1 to 16.
+    /// `-datapath-queues`: the number of device queues (1 to 16), each with its own thread.
     pub queues: usize,
     /// `-datapath-cpus`: the CPU to which each thread is pinned. The list is empty or has one entry per
     /// queue.

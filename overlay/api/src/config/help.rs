@@ -1,11 +1,11 @@
-//! The text of `overlayd --help`: examples, and the [flags](super::known) in groups.
+//! The text of `overlayd --help`: examples, and the [flags](super::FLAGS) in groups.
 
 use weft_common::help::{Group, Help};
 
 use super::{ALIASES, ENV_PREFIX, FLAGS};
 
 const EXAMPLES: &[&str] = &[
-    "# With a store on this host, which has the network config",
+    "# With a local store that contains the network config",
     "overlayd --ip-masq",
     "# With a store on other hosts, over TLS",
     "overlayd --ip-masq --etcd-endpoints https://10.0.0.1:2379,https://10.0.0.2:2379 \\",

@@ -8,11 +8,11 @@ use weft_common::url::HostPort;
 
 use super::{FLAGS, UsageError, invalid_value, text};
 
-/// The flags that mean something only with `-kube-subnet-mgr`.
+/// The flags that apply only with `-kube-subnet-mgr`.
 const KUBE_ONLY_FLAGS: [&str; 5] =
     ["network-policy", "kube-api-url", "kubeconfig-file", "kube-annotation-prefix", "net-config-path"];
 
-/// How subnets are taken from Kubernetes.
+/// The options for reading subnets from Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KubeOptions {
     pub kubeconfig: Option<PathBuf>,
@@ -62,7 +62,7 @@ pub(super) fn options(
         return Err(invalid_value(
             "kube-api-url",
             &format!("...@{host}"),
-            "credentials do not go into the URL: give -kubeconfig-file",
+            "the URL must not contain credentials: pass -kubeconfig-file",
         ));
     }
     let variable = |name| env(name).filter(|value| !value.is_empty());

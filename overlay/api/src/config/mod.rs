@@ -64,7 +64,7 @@ const PARTIAL_MODES: [(&str, &[&str]); 2] = [
 
 /// Everything the daemon needs to know from its command line and environment.
 #[derive(Clone)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a flag")]
+#[allow(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub struct Config {
     /// URLs of the store's members, as given.
     pub endpoints: Vec<String>,
@@ -79,18 +79,18 @@ pub struct Config {
     pub etcd_api: EtcdApi,
     /// The Kubernetes options, if `-kube-subnet-mgr` is set. The store settings are then unused.
     pub kube: Option<KubeOptions>,
-    /// Whether to keep a blackhole route for this host's subnet.
+    /// Whether to maintain a blackhole route for this host's subnet.
     pub blackhole_route: bool,
     /// How the external interface is chosen.
     pub interface: InterfaceChoice,
     /// The addresses to advertise instead of the interface's own, by family.
     pub public_ip: Option<IpAddr>,
     pub public_ipv6: Option<IpAddr>,
-    /// Whether to keep masquerade rules.
+    /// Whether to maintain masquerade rules.
     pub ip_masq: bool,
-    /// Whether to keep FORWARD accept rules.
+    /// Whether to maintain FORWARD accept rules.
     pub forward_rules: bool,
-    /// Whether to accept the overlay's packets also where dockerd would drop them.
+    /// Whether to accept the overlay's packets even where dockerd's rules would drop them.
     pub docker_forward_rules: bool,
     /// The interval between checks of the firewall rules.
     pub iptables_resync: Duration,
@@ -102,19 +102,21 @@ pub struct Config {
     pub saved_subnet_file: Option<PathBuf>,
     /// The path of the CNI configuration for container runtimes, if one is to be written.
     pub cni_conf: Option<PathBuf>,
-    /// The directory of overlayd's own CNI list, if overlayd is unprivileged and root writes `cni_conf`.
+    /// The directory for overlayd's own copy of the CNI config list. It is used when overlayd is unprivileged
+    /// and a root process writes `cni_conf`.
     pub cni_state_dir: Option<PathBuf>,
-    /// How long before expiry the lease is renewed.
+    /// How long before expiry the subnet lease is renewed.
     pub renew_margin: Duration,
-    /// Where the health server listens, if it does.
+    /// The listen address of the health server, if it is enabled.
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
     /// The DNS options, if DNS is enabled.
     pub dns: Option<DnsOptions>,
-    /// Where the status socket is, if there is one.
+    /// The path of the status socket, if it is enabled.
     pub status_socket: Option<PathBuf>,
     pub log_level: tracing::Level,
     pub log_format: LogFormat,
+    /// All settings except the password, formatted for the startup log line.
     settings: String,
 }
 
@@ -137,7 +139,7 @@ pub struct Login {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogFormat {
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -157,7 +159,7 @@ pub enum Command {
 pub enum UsageError {
     #[error(transparent)]
     Flag(#[from] FlagError),
-    /// A flag of flanneld's that overlayd does not have.
+    /// A flanneld flag that overlayd does not support.
     #[error("flag -{name} of flanneld is not supported by overlayd: {instead}")]
     Refused { name: &'static str, instead: &'static str },
     #[error(
@@ -175,16 +177,16 @@ pub enum UsageError {
     #[error("Invalid subnet-lease-renew-margin option, out of acceptable range: {0} (1 to 1439 minutes)")]
     RenewMargin(u64),
     /// The public IP address is invalid. The message follows flanneld's.
-    #[error("invalid public IP address: {given} (flag {} wants an {family} address)", public_ip_flag(*family))]
+    #[error("invalid public IP address: {given} (flag {} requires an {family} address)", public_ip_flag(*family))]
     PublicIp { given: String, family: Family },
-    #[error("flag -{0} is for subnets from Kubernetes: add -kube-subnet-mgr, or remove it")]
+    #[error("flag -{0} applies only to Kubernetes: add -kube-subnet-mgr, or remove the flag")]
     OnlyForKubernetes(&'static str),
     #[error(
         "flag -kube-subnet-mgr needs the name of this host's Node: set the variable NODE_NAME, or in a pod POD_NAME and POD_NAMESPACE"
     )]
     NoNodeName,
     /// A certificate was given without its key, or a key without its certificate.
-    #[error("flag -{given} needs -{missing} as well: a client certificate and its key come together")]
+    #[error("flag -{given} needs -{missing} as well: a client certificate and its key must be set together")]
     TlsPair { given: &'static str, missing: &'static str },
 }
 
@@ -238,7 +240,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         return Err(invalid_value(
             "etcd-endpoints",
             "",
-            "needs the URL of a member of the store; is a variable not set?",
+            "needs the URL of a store member; check for an unset variable",
         ));
     }
     // Reject credentials here, before the endpoints are logged at startup. The error omits the password too.
@@ -246,14 +248,14 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         return Err(invalid_value(
             "etcd-endpoints",
             &format!("...@{host}"),
-            "credentials do not go into the URL: give -etcd-username and -etcd-password",
+            "the URL must not contain credentials: pass -etcd-username and -etcd-password",
         ));
     }
     if let Some(bad) = endpoints.iter().find(|e| !(e.starts_with("http://") || e.starts_with("https://"))) {
         return Err(invalid_value(
             "etcd-endpoints",
             bad,
-            "every endpoint is a URL that starts with http:// or https://",
+            "every endpoint must be a URL that starts with http:// or https://",
         ));
     }
     let margin_min = number(parsed, "subnet-lease-renew-margin", u64::MAX)?;
@@ -318,7 +320,8 @@ impl Config {
         }
     }
 
-    /// Where WireGuard's private key is kept. In Kubernetes that is flanneld's file, so that a Node can go back to flanneld.
+    /// Returns the path of WireGuard's private key. In Kubernetes this is the file that flanneld uses, so
+    /// that a Node can be rolled back to flanneld.
     pub fn key_file(&self) -> PathBuf {
         if self.kube.is_some() {
             self.subnet_file.with_file_name("wgkey")
@@ -339,7 +342,8 @@ impl Config {
     }
 }
 
-/// If `given` ends with a slash it is a directory, in which each network has a file named like its `subnet.env`.
+/// Resolves `-saved-subnet-file`. A `value` that ends with a slash is a directory, in which each network's
+/// file has the same name as its `subnet.env`.
 fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
     match subnet_file.file_name() {
         Some(name) if given.ends_with('/') => Path::new(given).join(name),

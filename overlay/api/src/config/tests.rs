@@ -13,7 +13,7 @@ fn run(line: &str, env: &[(&str, &str)]) -> Result<Command, UsageError> {
 fn config(line: &str, env: &[(&str, &str)]) -> Config {
     match run(line, env) {
         Ok(Command::Run(config)) => *config,
-        Ok(_) => panic!("{line}: not a run"),
+        Ok(_) => panic!("{line}: expected Command::Run"),
         Err(e) => panic!("{line}: {e}"),
     }
 }
@@ -101,7 +101,7 @@ fn kubernetes_needs_the_name_of_a_node() {
     assert!(error("-kube-subnet-mgr -kube-annotation-prefix=a/b/c").contains("must be a lowercase domain"));
     assert!(!error("-kube-subnet-mgr -kube-api-url=https://me:hunter2@a").contains("hunter2"));
     assert!(error("-kube-subnet-mgr -names").contains("DNS records are kept in the store"));
-    assert!(error("-kubeconfig-file=/k").contains("add -kube-subnet-mgr, or remove it"));
+    assert!(error("-kubeconfig-file=/k").contains("add -kube-subnet-mgr, or remove the flag"));
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn empty_and_default_values_are_accepted() {
     );
     assert_eq!(c.endpoints, ["http://10.0.0.1:2379"]);
     assert_eq!(config("-iface= -iface eth1", &[]).interface.names, ["eth1"]);
-    assert!(error("-etcd-endpoints=").ends_with("is a variable not set?"));
+    assert!(error("-etcd-endpoints=").ends_with("check for an unset variable"));
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn errors_name_the_flag_and_the_value() {
         ("-datapath-queues 17", "for flag -datapath-queues"),
         ("-datapath-cpus 0,x", "for flag -datapath-cpus: must be a comma-separated list of CPU numbers"),
         ("-datapath-cpus 1024", "for flag -datapath-cpus: must be a comma-separated list of CPU numbers"),
-        ("-datapath-cpus 0,1", "for flag -datapath-cpus: names 2 CPUs, and -datapath-queues is 1"),
+        ("-datapath-cpus 0,1", "for flag -datapath-cpus: lists 2 CPUs, but -datapath-queues is 1"),
         ("-log-level loud", "for flag -log-level"),
         ("-log-format xml", "for flag -log-format"),
         ("-iface", "flag needs an argument: -iface"),
@@ -228,7 +228,7 @@ fn the_password_is_not_in_the_log_line() {
     assert!(c.to_string().contains("etcd-username=u") && !c.to_string().contains("hunter2"));
     for url in ["https://u:hunter2@10.0.0.1:2379", "u:hunter2@10.0.0.1"] {
         let error = error(&format!("-etcd-endpoints http://10.0.0.2:2379,{url}"));
-        assert!(error.contains("give -etcd-username") && !error.contains("hunter2"), "{error}");
+        assert!(error.contains("pass -etcd-username") && !error.contains("hunter2"), "{error}");
     }
 }
 

@@ -11,6 +11,7 @@ use crate::wire::mesh::reach::{InvalidPort, Port, Protocol};
 pub enum Ports {
     /// All traffic, including protocols without ports.
     All,
+    /// A protocol with the first and last port of an inclusive range.
     Range(Protocol, u16, u16),
     /// The id of a set of named ports. Only a NetworkPolicy can name a port.
     Named(u64),
@@ -23,7 +24,7 @@ pub enum ClientSelector {
     Hosts,
     /// A project, a service such as `web.shop`, or a container.
     Named(Name),
-    /// Only the project of this name.
+    /// Matches only a project with this name, and never a service or container.
     Project(String),
 }
 
@@ -58,7 +59,7 @@ pub fn parse(label: &Label) -> Result<Vec<(ClientSelector, Ports)>, InvalidLabel
     label.as_str().split(',').map(str::trim).filter(|text| !text.is_empty()).map(entry).collect()
 }
 
-/// Whether overlayd can read this value of the label.
+/// Returns whether this value of the label can be parsed.
 pub fn is_readable(label: &Label) -> bool {
     parse(label).is_ok()
 }

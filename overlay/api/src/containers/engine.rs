@@ -24,6 +24,7 @@ const NEWEST: ApiVersion = ApiVersion(1, 52);
 #[error("its answer is not {0}")]
 pub struct InvalidResponse(&'static str);
 
+/// An Engine API version, as its major and minor number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(try_from = "String")]
 pub struct ApiVersion(u16, u16);
@@ -107,7 +108,8 @@ pub fn listed_names(json: &[u8]) -> Result<BTreeSet<Name>, InvalidResponse> {
     Ok(names.filter_map(|name| name.trim_start_matches('/').parse().ok()).collect())
 }
 
-/// The Compose services that the containers in the answer to `GET /containers/json` belong to or depend on.
+/// Returns the Compose services that the containers in a response to `GET /containers/json` belong to or
+/// depend on.
 ///
 /// # Errors
 /// Fails if the response has an unexpected format.
@@ -156,7 +158,7 @@ pub fn parse_kill_event(line: &[u8]) -> Option<(FullId, i32)> {
     Some((affected_container(line)?, signal(event["Actor"]["Attributes"]["signal"].as_str()?)?))
 }
 
-/// Reads `15`, `SIGTERM`, `TERM` or `SIGRTMIN+3`.
+/// Parses a signal such as `15`, `SIGTERM`, `TERM` or `SIGRTMIN+3` into its number.
 fn signal(text: &str) -> Option<i32> {
     let name = text.to_ascii_uppercase();
     let name = name.trim_start_matches("SIG");
@@ -177,7 +179,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
         ("running", Some("healthy")) => Health::Healthy,
         ("running", Some("starting")) => Health::Starting,
-        // Only podman has this state.
+        // Only podman has the `stopping` state.
         ("running" | "stopping", _) => Health::Unchecked,
         _ => return Ok(None),
     };

@@ -7,7 +7,7 @@
 //! run --name cache --network weft --network-alias kv
 //! run --name onhost --network host
 //! run --name side --network container:cache, and the same after `kill`
-//! compose up: project shop, service db with a health check, in the networks default and weft, there with the alias Orders
+//! compose up: project shop, service db with a health check, in the default and weft networks (alias Orders in weft)
 //! ```
 #![allow(clippy::unwrap_used, reason = "tests")]
 

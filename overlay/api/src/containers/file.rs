@@ -50,7 +50,7 @@ impl Writer {
             fs::create_dir_all(directory)?;
         }
         if open_if_locked(path)?.is_some() {
-            return Err(io::Error::other("another process keeps this list"));
+            return Err(io::Error::other("another process is maintaining this list"));
         }
         Ok(Self { path: path.to_owned(), _locked: None })
     }
@@ -130,6 +130,6 @@ fn is_locked(file: &File) -> io::Result<bool> {
 }
 
 fn whole_file(kind: i32) -> libc::flock {
-    let l_type = kind.try_into().expect("the kinds of locks are small numbers");
+    let l_type = kind.try_into().expect("lock type constants fit in l_type");
     libc::flock { l_type, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }

@@ -60,7 +60,7 @@ pub struct List {
     /// never to another container.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub services: BTreeSet<Name>,
-    /// The names of the containers that exist and do not run.
+    /// The names of the containers that exist but are not running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<Name>,
     /// The runtimes that have listed their services. A runtime that has not started yet is neither here nor
@@ -102,7 +102,8 @@ pub struct Container {
     /// Additional names that the runtime's embedded DNS server knows for the container.
     #[serde(flatten)]
     pub local: LocalNames,
-    /// Includes networks outside the overlay. Empty for a container that shares another's network namespace.
+    /// The container's networks, including those outside the overlay. The list is empty if the container
+    /// shares another container's network namespace.
     #[serde(default)]
     pub networks: Vec<Network>,
 }
@@ -160,10 +161,11 @@ pub enum Health {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Network {
     pub name: Text,
-    /// Empty in the networks `host` and `none`.
+    /// The container's addresses. The list is empty for the `host` and `none` networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
-    /// Excludes the aliases that runtimes add themselves: the container's name and ID, and the Compose service.
+    /// The user-defined aliases. Those that runtimes add themselves (the container's name and ID, and the
+    /// Compose service) are excluded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<Name>,
 }
@@ -262,7 +264,7 @@ impl List {
     }
 
     pub fn to_json(&self) -> String {
-        serde_json::to_string(self).expect("it has no map and no float")
+        serde_json::to_string(self).expect("a container list is always serializable as JSON")
     }
 }
 

@@ -94,7 +94,7 @@ fn list_is_valid_only_while_its_writer_exists() {
         assert_eq!(next(&mut follower).unwrap(), list);
         assert_eq!(follower.poll().unwrap(), None);
     }
-    assert_eq!(Writer::new(&path).unwrap_err().to_string(), "another process keeps this list");
+    assert_eq!(Writer::new(&path).unwrap_err().to_string(), "another process is maintaining this list");
     drop(writer);
     assert!(matches!(next(&mut follower), Err(NoList::NoWriter)));
     assert!(path.exists());

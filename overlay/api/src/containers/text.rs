@@ -23,7 +23,7 @@ pub enum InvalidText {
     Empty,
     #[error("it, or a part between dots, has more than {0} characters")]
     TooLong(usize),
-    #[error("it has other characters than letters, digits, '-', '_' and '.'")]
+    #[error("it has characters other than letters, digits, '-', '_' and '.'")]
     Character,
 }
 

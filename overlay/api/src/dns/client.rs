@@ -28,7 +28,7 @@ impl DnsClient {
         Ok(Self(socket))
     }
 
-    /// The sorted IPv4 addresses of a name; none if there is no such name.
+    /// Returns the sorted IPv4 addresses of `name`, or an empty list if the name does not exist.
     ///
     /// # Errors
     /// Fails if the server returns an error, refuses the query or does not respond.
@@ -55,7 +55,8 @@ pub fn build_query(name: &str, family: Family) -> io::Result<(u16, Vec<u8>)> {
     Ok((query.id(), query.build_bytes_vec().map_err(io::Error::other)?))
 }
 
-/// The sorted addresses in a reply. `None` if it has another ID, and an error if the server has failed or refused.
+/// Returns the sorted addresses in a reply, or `None` if the reply has a different ID. Fails if the reply is
+/// malformed, or reports an error other than NXDOMAIN.
 pub fn addresses_in(reply: &[u8], id: u16) -> io::Result<Option<Vec<IpAddr>>> {
     let reply = Packet::parse(reply).map_err(io::Error::other)?;
     if reply.id() != id {

@@ -38,6 +38,7 @@ impl Drain {
 
     /// Serializes the record. Returns `None` if nothing is drained, so that no key is needed.
     pub(super) fn value(&self) -> Option<String> {
-        (*self != Self::default()).then(|| serde_json::to_string(self).expect("it has no map and no float"))
+        (*self != Self::default())
+            .then(|| serde_json::to_string(self).expect("a drain record is always serializable as JSON"))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A host's container records expire when the host goes down. If its names were forgotten too, `db` could
 //! resolve to another project's database, and `db.shop` would be forwarded to the internet. Each host
-//! therefore also has a persistent record, without an etcd lease, that lists its names but no addresses.
+//! therefore also has a persistent record, without a v3 lease, that lists its names but no addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +15,7 @@ use crate::containers::{Container, List, MAX_SERVICES, Name, Runtime, Text};
 use crate::wire::lease::LeaseName;
 
 /// The last component of the record's key. It cannot collide with a container ID, which never contains `+`.
-/// The store lets worker hosts write this key without a lease.
+/// The store lets worker hosts write this key without a v3 lease.
 const ID: &str = "+services";
 
 /// A host's persistent record of the services (such as `db.shop`) and containers that have run in the overlay
@@ -39,7 +39,7 @@ pub struct HostServices {
     runtimes: BTreeSet<Runtime>,
 }
 
-/// The key of the record of the host with this lease.
+/// Returns the record's key for the host with this subnet lease.
 pub fn key(lease: &LeaseName) -> String {
     format!("{lease}/{ID}")
 }
@@ -64,7 +64,9 @@ impl HostServices {
 
     /// Serializes the record. Returns `None` if it is empty, so that no key is needed.
     pub fn value(&self) -> Option<String> {
-        self.all().next().map(|_| serde_json::to_string(self).expect("it has no map and no float"))
+        self.all()
+            .next()
+            .map(|_| serde_json::to_string(self).expect("a services record is always serializable as JSON"))
     }
 
     /// Returns the services, and the containers that belong to no service.

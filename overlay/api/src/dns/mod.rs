@@ -1,13 +1,14 @@
-//! The data of DNS service discovery. The server is in the daemon, and `docs/dev/dns.md` explains the design.
+//! The records and helpers for DNS service discovery. The server is in the daemon, and `docs/dev/dns.md` explains the design.
 //!
-//! | module | job | free of I/O |
+//! | module | purpose | free of I/O |
 //! |---|---|---|
 //! | [`records`] | the keys and values in the store | yes |
 //! | [`known`] | the names that exist, even while they have no address | yes |
 //! | [`drain`] | the requests of `cli drain` to a host | yes |
 //! | [`resolvers`] | the host's DNS servers and search domains | yes |
-//! | [`published`] | reads and changes the records in the store | |
-//! | [`client`] | queries a DNS server | |
+//! | [`published`] | reads and changes the records in the store | no |
+//! | [`client`] | queries a DNS server | no |
+//! | [`counts`] | a reference-counted set of names | yes |
 
 pub mod client;
 pub mod counts;
@@ -17,7 +18,8 @@ pub mod published;
 pub mod records;
 pub mod resolvers;
 
-/// The domain of all containers' names. Not `internal` itself, which Google Cloud uses.
+/// The domain of all container names. It is a subdomain of `internal`, because Google Cloud uses `internal`
+/// itself.
 pub const ZONE: &str = "weft.internal";
 
 /// The search domain for short names. It precedes the host's search domains, so that a project's `db` wins

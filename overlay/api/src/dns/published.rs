@@ -30,10 +30,10 @@ pub struct Published {
     pub drains: BTreeMap<Subnet, Drain>,
 }
 
-/// Reads what all hosts have published.
+/// Reads the DNS records of all hosts.
 ///
 /// # Errors
-/// When the store refuses or does not answer.
+/// Fails if the store rejects a request or does not respond.
 pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientError> {
     let (records, _) = list(client, &records::dir(prefix)).await?;
     let services = records.iter().filter_map(|(key, it)| Some((key.clone(), HostServices::parse(key, it)?)));
@@ -41,10 +41,11 @@ pub async fn read(client: &Client, prefix: &str) -> Result<Published, ClientErro
     Ok(Published { hosts: records::hosts(&records), services: services.collect(), drains: drains.collect() })
 }
 
-/// Applies `change` to the drain record of the host with this lease, and retries after a concurrent write.
+/// Applies `change` to the drain record of the host with this subnet lease, and retries after a concurrent
+/// write.
 ///
 /// # Errors
-/// When the store refuses or does not answer.
+/// Fails if the store rejects a request or does not respond.
 pub async fn change_drain(
     client: &Client,
     prefix: &str,
@@ -67,7 +68,7 @@ pub async fn change_drain(
 /// run on it.
 ///
 /// # Errors
-/// When the store refuses or does not answer.
+/// Fails if the store rejects a request or does not respond.
 pub async fn forget(
     client: &Client,
     prefix: &str,
@@ -93,7 +94,7 @@ pub async fn forget(
 /// Deletes the persistent records of a host that has left the cluster. The host's other records expire.
 ///
 /// # Errors
-/// When the store refuses or does not answer.
+/// Fails if the store rejects the request or does not respond.
 pub async fn forget_host(client: &Client, prefix: &str, lease: &LeaseName) -> Result<(), ClientError> {
     let keys = [known::key(lease), drain::key(lease)];
     let success = keys.map(|key| operation(&records::dir(prefix), (key, None), 0)).into();
@@ -123,6 +124,8 @@ pub async fn replace(
     Ok(client.txn(TxnRequest { compare, success, ..TxnRequest::default() }).await?.succeeded)
 }
 
+/// Converts a change into a put or delete operation. `lease` is the ID of the v3 lease to attach, or 0 for
+/// none.
 pub fn operation(dir: &str, (key, value): Change, lease: i64) -> RequestOp {
     let key = format!("{dir}{key}").into();
     let request = match value {
@@ -134,7 +137,7 @@ pub fn operation(dir: &str, (key, value): Change, lease: i64) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-/// All records, and the store's revision.
+/// Returns all records below `dir`, and the revision at which they were read.
 pub async fn list(client: &Client, dir: &str) -> Result<(Records, i64), ClientError> {
     let range_end = end_of_prefix(dir.as_bytes()).into();
     let mut page =

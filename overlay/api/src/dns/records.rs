@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `LEASE` | the host's name, how complete its list is, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
-//! | `LEASE/+services` | [the names that exist there](super::known) |
+//! | `LEASE/+services` | [the names that exist on the host](super::known) |
 //! | `LEASE/+drain` | [the containers that `cli drain` has drained](super::drain) |
 //!
 //! The last two keys are persistent, whereas the others expire when the host goes down. `LEASE` is the name
@@ -63,10 +63,10 @@ struct HostRecord {
     services: BTreeSet<Name>,
 }
 
-/// Returns the records that the host with this lease should publish.
+/// Returns the records that the host with this subnet lease should publish.
 pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Records {
     fn json(value: &impl Serialize) -> String {
-        serde_json::to_string(value).expect("it has no map and no float")
+        serde_json::to_string(value).expect("a DNS record is always serializable as JSON")
     }
     let host = HostRecord {
         hostname: Text::lossy(hostname),
@@ -80,13 +80,13 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
     containers.chain([(lease.to_string(), json(&host))]).collect()
 }
 
-/// Returns whether the record with this key is persistent, that is, has no etcd lease. Container IDs never
+/// Returns whether the record with this key is persistent, that is, has no v3 lease. Container IDs never
 /// contain `+`.
 pub fn is_persistent(key: &str) -> bool {
     key.contains("/+")
 }
 
-/// Returns the non-persistent records that the host with this lease has published.
+/// Returns the non-persistent records that the host with this subnet lease has published.
 pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
     // `0` is the next ASCII character after `/`, so the range covers all keys below the lease name.
@@ -103,7 +103,8 @@ pub fn changes(stored: &Records, wanted: &Records) -> Vec<Change> {
     deleted.chain(written.map(|(key, value)| (key.clone(), Some(value.clone())))).collect()
 }
 
-/// The container in a record, and its host's lease. `None` for any other record, and for one that fails a check.
+/// Parses a container record, and returns the name of its host's subnet lease and the container. Returns
+/// `None` for an invalid record or a different kind of record.
 pub fn container(key: &str, value: &str) -> Option<(LeaseName, Container)> {
     let (lease, id) = key.split_once('/')?;
     let container: Container = serde_json::from_str(value).ok()?;
@@ -117,7 +118,7 @@ pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
     host.into_iter().flat_map(|host| host.services).take(MAX_SERVICES)
 }
 
-/// All hosts with their containers, in the order of their subnets. Records that fail a check are left out.
+/// Returns all hosts with their containers, sorted by subnet. Invalid records are skipped.
 pub fn hosts(records: &Records) -> Vec<HostContainers> {
     let mut hosts = BTreeMap::new();
     for (key, value) in records.iter().filter(|(key, _)| !key.contains('/')) {

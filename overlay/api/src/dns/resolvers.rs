@@ -27,7 +27,7 @@ impl Resolvers {
         self.servers == [SocketAddr::from((STUB, PORT))]
     }
 
-    /// Parses a `resolv.conf`, skipping invalid lines as the C library does. The `given` servers, if any,
+    /// Parses a `resolv.conf`, skipping invalid lines as the C library does. The `upstream` servers, if any,
     /// replace those in the file. `own` is overlayd's own listening address, which is excluded. `index_of`
     /// maps an interface name to its index.
     pub fn parse(

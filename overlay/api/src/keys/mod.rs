@@ -36,7 +36,7 @@ pub enum Keys {
 }
 
 impl Keys {
-    /// Reads all leases of the network at `prefix`.
+    /// Reads all subnet leases of the network at `prefix`.
     pub async fn leases(&self, prefix: &str) -> Result<Listing, ClientError> {
         listing_or_empty(self.list(&leases_dir(prefix.trim_end_matches('/')), false).await)
     }
@@ -64,7 +64,7 @@ impl Keys {
     /// Performs a recursive quorum read of a directory, sorted by key.
     ///
     /// The v3 API does not return TTLs with the keys, so an expiring key is reported with the full TTL of a
-    /// subnet lease. `with_ttls` fetches the actual TTLs, which costs one request per lease and at most two
+    /// subnet lease. `with_ttls` fetches the actual TTLs, which costs one request per v3 lease and at most two
     /// seconds.
     ///
     /// # Errors
@@ -81,7 +81,7 @@ impl Keys {
     /// Writes a key that expires after `ttl_s` seconds, or never if `ttl_s` is `None`.
     ///
     /// # Errors
-    /// When the condition does not hold, or the store refuses or does not answer.
+    /// Fails if the condition does not hold, or if the store rejects the request or does not respond.
     pub fn put<'a>(
         &'a self,
         key: &'a str,
@@ -97,11 +97,11 @@ impl Keys {
         })
     }
 
-    /// Writes a key that always gets the same TTL. With the v3 API it reuses the etcd lease whose ID is in
+    /// Writes a key that always gets the same TTL. With the v3 API it reuses the v3 lease whose ID is in
     /// `lease` (initially 0), whereas [`Self::put`] leaves an unused lease behind on each write.
     ///
     /// # Errors
-    /// When the store refuses or does not answer.
+    /// Fails if the store rejects the request or does not respond.
     pub fn rewrite<'a>(
         &'a self,
         key: &'a str,
@@ -121,7 +121,7 @@ impl Keys {
     /// v3 API, which has no directories: there each key expires individually.
     ///
     /// # Errors
-    /// When the store refuses or does not answer.
+    /// Fails if the store rejects the request or does not respond.
     pub async fn make_dir(&self, dir: &str, ttl_s: u64) -> Result<(), ClientError> {
         match self {
             Self::V2(client) => v2::make_dir(client, dir, ttl_s).await,

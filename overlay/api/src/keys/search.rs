@@ -1,12 +1,12 @@
 //! Finds out which of the store's keyspaces holds an overlay network. etcd's v2 and v3 APIs have one each.
 //!
-//! | the network config is in | and leases are in | the network is in |
+//! | the network config is in | and subnet leases are in | the network is in |
 //! |---|---|---|
-//! | one of the two | | that one |
+//! | one keyspace | (ignored) | that keyspace |
 //! | both | v2 only | v2: the hosts that hold those leases use only v2 |
-//! | both | else | v3, the only one that flannel knows since 0.18 |
-//! | neither | one of the two | that one |
-//! | neither | else | v2, if the store has it |
+//! | both | v3, both or neither | v3, the only API that flannel has supported since 0.18 |
+//! | neither | one keyspace | that keyspace |
+//! | neither | both or neither | v2, if the store serves that API |
 //!
 //! The v2 API adds a leading slash to every key. In v3, `my/network` and `/my/network` are different prefixes, and flannel
 //! uses the one that it is given. If that has no config, overlayd also tries it with a leading slash.
@@ -32,7 +32,7 @@ pub struct FoundNetwork {
 /// Looks for the network below `prefix`.
 ///
 /// # Errors
-/// When the store does not answer, or refuses everything.
+/// Fails if the store does not respond, or denies access to both keyspaces.
 pub fn find<'a>(
     client: &'a Client,
     prefix: &'a str,
@@ -73,7 +73,8 @@ pub fn find<'a>(
     })
 }
 
-/// Whether the v3 keyspace has a config, and under which prefix: the given one, or the same with a leading slash.
+/// Returns whether the v3 keyspace has a network config, and the prefix to use: `prefix`, or `rooted` (which
+/// has a leading slash) if the config exists only there.
 async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, ClientError>, String) {
     let given = given.trim_end_matches('/');
     let found = exists(v3.get(&format!("{given}/config")).await);
@@ -94,7 +95,7 @@ fn prefers_v2(is_in_both: bool, leases: (bool, bool)) -> bool {
     }
 }
 
-/// Whether something was found. An empty v2 directory does not count.
+/// Returns whether a read found a key. An empty v2 directory is treated as absent.
 fn exists(result: Result<store_client::Response, ClientError>) -> Result<bool, ClientError> {
     match result {
         Ok(response) => Ok(response.node.is_some_and(|node| !node.dir || !node.nodes.is_empty())),
@@ -113,11 +114,11 @@ fn combine(
     match (v2, v3) {
         (Ok(v2), Ok(v3)) => Ok((v2, v3)),
         (Ok(v2), Err(error)) if refuses(&error) => {
-            debug!("the v3 keyspace is left out: {error}");
+            debug!("skipping the v3 keyspace: {error}");
             Ok((v2, false))
         }
         (Err(error), Ok(v3)) if refuses(&error) => {
-            debug!("the v2 keyspace is left out: {error}");
+            debug!("skipping the v2 keyspace: {error}");
             Ok((false, v3))
         }
         (Err(error), _) | (_, Err(error)) => Err(error),

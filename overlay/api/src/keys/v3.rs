@@ -1,7 +1,7 @@
 //! Implements [`Keys`](super::Keys), the overlay's access to the store, on etcd's v3 API. Results are
 //! converted to v2 responses and errors. Keys, values and leases are compatible with flannel 0.18 and later.
 //!
-//! Each key with a TTL is attached to its own etcd lease. As in flannel, writing the key again attaches it to
+//! Each key with a TTL is attached to its own v3 lease. As in flannel, writing the key again attaches it to
 //! a new lease, and the previous lease expires without keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -41,6 +41,7 @@ pub(super) async fn get(client: &Client, key: &str) -> Result<Response, ClientEr
 }
 
 pub(super) async fn list(client: &Client, dir: &str, with_ttls: bool) -> Result<Response, ClientError> {
+    // `0` follows `/` in ASCII, so the range covers every key below `dir`.
     let range = RangeRequest {
         key: bytes(&format!("{dir}/")),
         range_end: bytes(&format!("{dir}0")),
@@ -277,6 +278,7 @@ fn response(action: &str, etcd_index: u64) -> Response {
     Response { action: action.to_owned(), etcd_index, ..Response::default() }
 }
 
+/// Builds the v2 error with this code: 100, 101 or 105.
 fn error(code: u32, key: &str, index: u64) -> ClientError {
     let message = match code {
         100 => "Key not found",

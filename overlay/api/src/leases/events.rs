@@ -93,7 +93,7 @@ pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
     let removed = matches!(response.action.as_str(), "delete" | "expire" | "compareAndDelete");
     let dir = leases_dir(prefix);
     let Some(name) = node.key.strip_prefix(&dir).and_then(|rest| rest.strip_prefix('/')) else {
-        // The directory itself or one above it.
+        // The event concerns the lease directory itself, or one of its parents.
         return if removed { LeaseEvent::AllRemoved } else { LeaseEvent::Unrelated };
     };
     if name.contains('/') {
@@ -108,7 +108,7 @@ pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
     }
 }
 
-/// Interprets the store's answer to a listing of the leases. A missing directory gives an empty list.
+/// Parses the result of listing the subnet leases. A missing directory (error 100) yields an empty listing.
 pub fn listing_or_empty(answer: Result<Response, ClientError>) -> Result<Listing, ClientError> {
     match answer {
         Ok(response) => Ok(listing(&response)),

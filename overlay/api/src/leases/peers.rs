@@ -334,8 +334,7 @@ impl Accepted {
                 None => format!("the {id} of {}", other.subnet),
             };
             bail!(
-                "carries {whose}: one of the two hosts is a copy of the other; restart overlayd on {public_ip}, and \
-                 it takes another one"
+                "carries {whose}: one of the two hosts is a copy of the other; restart overlayd on {public_ip} so that it generates a new one"
             );
         }
         // A route to a subnet that contains a host's public IP would send underlay traffic into the overlay
@@ -349,7 +348,7 @@ impl Accepted {
         Ok(Peer { id, public_ip, port: value.port() })
     }
 
-    /// One of the accepted subnets that overlap `subnet`.
+    /// Returns the holder of an accepted subnet that overlaps `subnet`, if there is one.
     fn overlapping(&self, subnet: Subnet) -> Option<Claimant> {
         // Accepted subnets do not overlap each other, so only the last one that starts before the end of
         // `subnet` needs to be checked.

@@ -10,7 +10,8 @@ pub(crate) fn mac(n: u8) -> VtepMac {
     VtepMac::locally_administered([2, 0, 0, 0, 0, n])
 }
 
-/// Returns a lease of the host 10.0.0.`host`, created at the store index `created`.
+/// Returns a lease of the host 10.0.0.`host`, created at the store index `created`. `mac_byte` is the last
+/// byte of its VTEP MAC address.
 pub(crate) fn vxlan(subnet: &str, host: u8, mac_of: u8, created: u64) -> Lease {
     let value = LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_of));
     let subnet = subnet.parse().unwrap();
@@ -22,7 +23,7 @@ fn network() -> Subnet {
     "172.17.0.0/16".parse().unwrap()
 }
 
-/// The host 10.0.0.1.
+/// Returns the local host of these tests, 10.0.0.1.
 pub(crate) fn us() -> ThisHost {
     ThisHost {
         min_prefix_len: 18,
@@ -145,7 +146,7 @@ fn older_lease_wins_a_vtep_address_conflict() {
             skipped,
             [
                 "172.17.6.0/24 carries the VTEP address 02:00:00:00:00:06 of 172.17.9.0/24 at 10.0.0.9: one of the two \
-              hosts is a copy of the other; restart overlayd on 10.0.0.6, and it takes another one"
+              hosts is a copy of the other; restart overlayd on 10.0.0.6 so that it generates a new one"
             ]
         );
     }

@@ -135,7 +135,10 @@ mod tests {
         assert_eq!(table.evaluate(&us()), Some(SelectionChange::Other(PeerSelection::default())));
         assert_eq!(table.selection().peers.len(), 1);
         let renewed = Lease { modified_index: 900, ..good };
-        assert!(table.upsert(renewed) && table.evaluate(&us()).is_none(), "renewals change nothing");
+        assert!(
+            table.upsert(renewed) && table.evaluate(&us()).is_none(),
+            "a renewal must not change the selection"
+        );
     }
 
     #[test]

@@ -7,7 +7,7 @@ use overlay_types::Subnet;
 
 use self::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
-const RESTART_PODMAN_CONTAINERS: &str = "stop all of podman's containers in the network weft, and start them again when `cli network show` finds no fault";
+const RESTART_PODMAN_CONTAINERS: &str = "stop all of podman's containers in the weft network, and start them again when `cli network show` reports no problem";
 
 /// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
 pub const RUNTIME_BRIDGES: [&str; 6] =
@@ -25,7 +25,7 @@ pub enum Runtime {
     Docker,
     /// containerd, podman and others: they read the CNI configuration for each container.
     Cni,
-    /// podman with netavark: `cli network keep` changes its network while no container runs there.
+    /// podman with netavark. `cli network keep` updates its network while no container is attached to it.
     Podman,
     Unknown,
 }
@@ -59,7 +59,7 @@ impl Runtime {
             Self::Docker => {
                 format!("start dockerd with --mtu={mtu}, as `cli docker-opts` writes it, and recreate the containers")
             }
-            Self::Cni => "recreate the containers, and start overlayd with -cni-conf, by which their runtime learns the MTU"
+            Self::Cni => "recreate the containers, and start overlayd with -cni-conf, which passes the MTU to their runtime"
                 .to_owned(),
             Self::Podman => RESTART_PODMAN_CONTAINERS.to_owned(),
             Self::Unknown => format!("give the container runtime the MTU {mtu}, and recreate the containers"),

@@ -19,9 +19,9 @@ use crate::wire::problem::Code;
 
 /// The default bridge of dockerd.
 pub const DOCKER_BRIDGE: &str = "docker0";
-/// The bridge of Docker's network `weft`.
+/// The bridge of Docker's `weft` network.
 pub const NAMED_BRIDGE: &str = "weft0";
-/// The bridge of podman's network `weft`. It exists only while containers run there.
+/// The bridge of podman's `weft` network. It exists only while containers run there.
 pub const PODMAN_BRIDGE: &str = "weft1";
 /// On a host without docker0, this bridge holds the subnet's first address, where overlayd answers DNS. podman's own DNS
 /// server is on [`PODMAN_BRIDGE`].
@@ -64,8 +64,8 @@ impl Slices {
     }
 }
 
-/// The address range of a named network. The runtime assigns addresses from the first half, which leaves the
-/// second half for static addresses.
+/// The address range of a runtime's `weft` network. The runtime assigns addresses from the first half, which
+/// leaves the second half for static addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Slice {
     pub subnet: Subnet,
@@ -89,7 +89,8 @@ impl Slice {
         [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last()]
     }
 
-    /// The first and the last address that users may choose. The one before the broadcast address is the [`probe_address`](crate::wire::mesh::probe_address).
+    /// Returns the first and the last static address. The address just before the broadcast address is
+    /// reserved as the [`probe_address`](crate::wire::mesh::probe_address).
     pub fn fixed_range(self) -> [IpAddr; 2] {
         [self.fixed.base(), self.subnet.family().address(number(self.fixed.last()) - 2)]
     }
@@ -108,7 +109,8 @@ pub(crate) fn has_size_of_slice(network: Subnet, len: u8) -> bool {
     matches!(network.len().checked_sub(len), Some(1 | 2))
 }
 
-/// Whether the bridge `name` with these addresses is that of a named network in `subnet`.
+/// Returns whether `name` is the bridge of Docker's or podman's `weft` network, and has an address in
+/// `subnet`.
 pub fn is_named_bridge(name: &str, addresses: &[IpAddr], subnet: Subnet) -> bool {
     [NAMED_BRIDGE, PODMAN_BRIDGE].contains(&name) && addresses.iter().any(|address| subnet.contains(*address))
 }
@@ -127,8 +129,9 @@ impl ContainerBridge {
     }
 }
 
-/// Returns the problems of the `named` bridges (Docker's, then podman's), each with a message that includes
-/// the fix. `first` is the bridge that has, or should have, the subnet's first address.
+/// Returns the problems of the `named` bridges, which are those of the `weft` networks (Docker's, then
+/// podman's). Each message includes the fix. `primary` is the bridge that has, or should have, the subnet's
+/// first address.
 pub fn faults(
     subnet: Subnet,
     mtu: u16,
@@ -136,12 +139,13 @@ pub fn faults(
     named: &[Option<ContainerBridge>; 2],
 ) -> Vec<(Code, String)> {
     const SHOW_ADVICE: &str = "run `cli network show` there, which says why";
-    // If `first` has another subnet, that is reported elsewhere, and the runtime must be restarted anyway.
+    // If `primary` has a different subnet, that is reported elsewhere, and the runtime must be restarted
+    // anyway.
     let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
     if first.name.is_none() && first_network != subnet && named[0].is_none() {
         let text = format!(
-            "docker0 has only {first_network} of {subnet}, and Docker has no network weft: {SHOW_ADVICE}"
+            "docker0 has only {first_network} of {subnet}, and Docker has no weft network: {SHOW_ADVICE}"
         );
         found.push((Code::BridgeAddress, text));
     }
@@ -151,12 +155,12 @@ pub fn faults(
         if bridge.network_in(subnet).is_none() {
             let fix = if runtime == Runtime::Docker { SHOW_ADVICE } else { runtime.new_subnet_advice() };
             let text = format!(
-                "{name} has no address in {subnet}, so other hosts cannot reach the containers of the network weft: {fix}"
+                "{name} has no address in {subnet}, so other hosts cannot reach the containers in the weft network: {fix}"
             );
             found.push((Code::BridgeAddress, text));
         } else if let Some(longer) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
             let text = format!(
-                "containers of the network weft have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
+                "containers in the weft network have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
                 runtime.new_subnet_advice()
             );
             found.push((Code::ContainerMtu, text));
@@ -211,7 +215,7 @@ mod tests {
         let right = || Some(bridge("10.1.9.129/25", 1450));
         assert_eq!(found("10.1.9.1/24", [None, None]), "");
         assert_eq!(found("10.1.9.1/25", [right(), None]), "");
-        assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no network weft"));
+        assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no weft network"));
         let longer = found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]);
         assert!(longer.starts_with("container-mtu: ") && longer.ends_with("restart Docker"), "{longer}");
         let moved = found("10.1.9.1/26", [right(), Some(bridge("10.1.8.65/26", 1450))]);

@@ -101,7 +101,7 @@ impl CniNetwork {
         if self.vni == Vni::DEFAULT { "weft".to_owned() } else { format!("weft-{}", self.vni) }
     }
 
-    /// The bridge that the plugin makes for the containers.
+    /// Returns the name of the bridge that the plugin creates for the containers.
     pub fn bridge(&self) -> String {
         if self.vni == Vni::DEFAULT { "cni0".to_owned() } else { format!("cni-{}", self.vni) }
     }

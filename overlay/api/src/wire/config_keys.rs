@@ -113,7 +113,7 @@ pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
     });
     if let Some(Value::Object(backend)) = gojson::field(&top, "Backend") {
         let kind = gojson::field(backend, "Type").and_then(Value::as_str).unwrap_or_default();
-        // Without a type that we know, any backend's key may be right.
+        // If the backend type is unknown, accept the keys of all backends.
         let is_known = BACKEND_KEYS.iter().any(|(name, _)| name.eq_ignore_ascii_case(kind));
         let backends = BACKEND_KEYS.iter().filter(|(name, _)| !is_known || name.eq_ignore_ascii_case(kind));
         let known: Vec<&str> =
@@ -159,16 +159,18 @@ fn normalize(text: &str) -> String {
     text.chars().filter(char::is_ascii_alphanumeric).map(|c| c.to_ascii_lowercase()).collect()
 }
 
-/// The name that `given` most likely stands for.
+/// Returns the entry of `names` that `input` most likely stands for.
 fn closest(given: &str, names: &[&'static str]) -> Option<&'static str> {
     let given = normalize(given);
     let near = names.iter().map(|name| (strsim::osa_distance(&given, &normalize(name)), *name));
+    // Allow one edit per four characters, but at least one and at most three.
     let near = near.filter(|(distance, name)| *distance <= (name.len() / 4).clamp(1, 3)).min();
     let synonym = SYNONYMS.iter().find(|(word, name)| *word == given && names.contains(name));
     near.map(|(_, name)| name).or(synonym.map(|(_, name)| *name))
 }
 
-/// The `Backend.Type` that an unknown one most likely stands for, as `wireguard` for the `wireguard-native` of k3s.
+/// Returns the `Backend.Type` that an unknown type most likely stands for, such as `wireguard` for k3s's
+/// `wireguard-native`.
 pub(crate) fn likely_backend(given: &str) -> Option<&'static str> {
     let given = normalize(given.get(..MAX_KEY_LEN).unwrap_or(given));
     let kinds = BACKEND_KEYS.map(|(kind, _)| kind);
@@ -255,6 +257,7 @@ mod tests {
                 Ok(parsed) => format!("{parsed:?}"),
                 Err(error) => error.to_string(),
             } + &messages(rest);
+            // "115, 101, 99" is how `Debug` would print the first bytes of the decoded key.
             assert!(!shown.contains(&PSK[..8]) && !shown.contains("115, 101, 99"), "{shown}");
         }
     }

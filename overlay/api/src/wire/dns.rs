@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use overlay_types::Subnet;
 
-/// The port of DNS.
+/// The standard DNS port.
 pub const PORT: u16 = 53;
 /// The maximum number of upstream DNS servers, as in resolv.conf(5).
 pub(crate) const MAX_SERVERS: usize = 3;

@@ -40,7 +40,8 @@ pub struct SubnetEnv {
 }
 
 impl SubnetEnv {
-    /// The text of the file, without quotes. The subnet is written as its first host address, the bridge's.
+    /// Renders the file, without quoting. The subnet is written with its first host address, which the bridge
+    /// uses.
     pub fn render(&self) -> String {
         let mut text = String::new();
         for (network, subnet) in std::iter::once((self.network, self.subnet)).chain(self.ipv6) {
@@ -69,7 +70,7 @@ pub fn sibling_file(subnet_file: &Path, suffix: &str) -> PathBuf {
     subnet_file.with_file_name(name)
 }
 
-/// The variables with the network and the subnet of a family.
+/// Returns the names of the network variable and the subnet variable of `family`.
 fn variable_names(family: Family) -> [&'static str; 2] {
     match family {
         Family::V4 => ["FLANNEL_NETWORK", "FLANNEL_SUBNET"],
@@ -105,7 +106,8 @@ impl SubnetFile {
         self.get(variable_names(family)[0])
     }
 
-    /// The bridge's address, with the length of the host's subnet.
+    /// Returns the subnet variable, which holds the bridge's address and the prefix length of the host's
+    /// subnet.
     pub fn subnet(&self, family: Family) -> Variable<'_> {
         self.get(variable_names(family)[1])
     }
@@ -157,7 +159,7 @@ fn bip(value: &str) -> Option<Subnet> {
     value.split_whitespace().find_map(|word| word.strip_prefix("--bip=")?.parse().ok())
 }
 
-/// The variables of a file, without the lines that [`shell::source`] refuses.
+/// Returns the variables that a file sets, skipping the lines that [`shell::source`] rejects.
 pub fn variables(text: &str) -> BTreeMap<String, String> {
     shell::source(text, &BTreeMap::new()).variables
 }

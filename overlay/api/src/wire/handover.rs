@@ -105,7 +105,7 @@ impl Handover {
             subnet: self.subnet,
             peers: self.peers.iter().map(peer).collect(),
         };
-        serde_json::to_string(&form).expect("strings and numbers only")
+        serde_json::to_string(&form).expect("strings and numbers are always serializable")
     }
 }
 

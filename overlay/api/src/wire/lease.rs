@@ -40,7 +40,8 @@ pub struct LeaseValue {
     pub public_ip: IpAddr,
     /// The backend type, such as `vxlan` or `host-gw`. It is empty if the value has none.
     pub backend_type: String,
-    /// Backend data as found: for VXLAN an object with `VtepMAC`, for WireGuard one with `PublicKey` and `Port`.
+    /// The unparsed backend data: an object with `VtepMAC` for VXLAN, or with `PublicKey` and `Port` for
+    /// WireGuard.
     pub backend_data: Option<Value>,
     /// The IPv6 address and backend data of a dual-stack host.
     pub ipv6: Option<Ipv6Half>,
@@ -111,7 +112,7 @@ impl LeaseValue {
         self.backend_data.as_ref()?[LOST_IP_FIELD].as_str()?.parse().ok().filter(|_| self.has_no_address())
     }
 
-    /// Whether the host that it describes has lost its address.
+    /// Returns whether the holder has announced that it has lost its address.
     pub fn has_no_address(&self) -> bool {
         self.public_ip.is_unspecified() && self.host_id().is_ok_and(|id| id != HostId::Address)
     }
@@ -125,12 +126,12 @@ impl LeaseValue {
     /// Parses the value of a lease key, tolerating unknown fields.
     ///
     /// # Errors
-    /// When it is not an object, or `PublicIP` is missing or not an IPv4 address.
+    /// Fails if the text is not a JSON object, or if `PublicIP` is missing or is not an IPv4 address.
     pub fn parse(text: &str) -> Result<Self, LeaseValueError> {
         let map = gojson::object(text)?;
         let data = |name| gojson::field(&map, name).cloned();
         let ipv4 = gojson::ipv4(&map, "PublicIP")?;
-        // Go writes an address that is not set as empty text.
+        // Go writes an unset address as an empty string.
         let is_unset = data("PublicIPv6") == Some("".into());
         let ipv6 = if is_unset { None } else { gojson::ipv6(&map, "PublicIPv6")? };
         let backend_type = gojson::string(&map, "BackendType")?.unwrap_or_default();
@@ -200,7 +201,7 @@ impl LeaseValue {
     /// The VTEP address of a VXLAN lease.
     ///
     /// # Errors
-    /// When the backend data holds none, or one that is not a unicast MAC address.
+    /// Fails if the backend data has no `VtepMAC`, or if that is not a unicast MAC address.
     pub fn vtep_mac(&self) -> Result<VtepMac, LeaseValueError> {
         let bad = |why: &str| LeaseValueError::VtepMac(why.to_owned());
         let Some(Value::Object(map)) = &self.backend_data else { return Err(bad("is not an object")) };
@@ -228,12 +229,12 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// The last part of its key.
+    /// Returns the lease's name, which is the last component of its key.
     pub fn name(&self) -> LeaseName {
         LeaseName { subnet: self.subnet, rest: self.rest.clone() }
     }
 
-    /// The IPv6 half of a dual-stack host's lease, as if it were a lease of its own.
+    /// Returns the IPv6 part of a dual-stack host's lease as a separate lease.
     pub fn ipv6_half(&self) -> Option<Self> {
         let LeaseName { subnet, rest } = self.name().ipv6_half()?;
         let Ipv6Half { public_ip, backend_data } = self.value.ipv6.clone()?;
@@ -291,7 +292,7 @@ mod tests {
         );
         assert_eq!(half.value.vtep_mac().unwrap().to_string(), "22:a6:45:a8:a1:2f");
 
-        // One tunnel of WireGuard carries both families, so the host needs no IPv6 address.
+        // A single WireGuard tunnel carries both families, so the host needs no IPv6 address.
         let key = r#"{"PublicKey":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="}"#;
         let one = format!(
             r#"{{"PublicIP":"10.99.0.2","BackendType":"wireguard","BackendData":{key},"BackendV6Data":{key}}}"#

@@ -53,7 +53,7 @@ impl LeaseName {
         parse_canonical(self.rest.strip_prefix('&')?).filter(|subnet| subnet.family() == Family::V6)
     }
 
-    /// Returns a name that identifies the IPv6 half of a dual-stack lease: the IPv6 subnet, with the IPv4
+    /// Returns a name that identifies the IPv6 part of a dual-stack lease: the IPv6 subnet, with the IPv4
     /// subnet as the suffix.
     pub fn ipv6_half(&self) -> Option<Self> {
         Some(Self { subnet: self.ipv6()?, rest: format!("&{}", subnet_key(self.subnet)) })
@@ -76,7 +76,7 @@ impl fmt::Display for LeaseName {
     }
 }
 
-/// A subnet in the name of a key: `172.17.71.0-24`.
+/// Formats a subnet as it appears in a key, such as `172.17.71.0-24`.
 pub fn subnet_key(subnet: Subnet) -> String {
     format!("{}-{}", subnet.base(), subnet.len())
 }

@@ -1,4 +1,4 @@
-//! The formats that overlayd reads and writes: lease keys and values, lease refusals, `subnet.env` and its
+//! The formats that overlayd reads and writes: lease keys and values, address conflicts, `subnet.env` and its
 //! persistent copy, the CNI configuration, shell variable files, the handover file, and the messages of
 //! `cli health` and `cli ping-mesh`. These modules perform no I/O.
 //!

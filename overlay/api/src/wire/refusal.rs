@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// expires.
 pub const TTL_S: u64 = 600;
 
-/// A host without a lease.
+/// A host that got no subnet lease because another host advertises the same address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refusal {
     /// The hostname, which a cloned machine shares with its original.
@@ -44,7 +44,7 @@ pub fn refusals_dir(prefix: &str) -> String {
     format!("{}/refused", prefix.trim_end_matches('/'))
 }
 
-/// The key of the refusal of a host that advertises `public_ip`.
+/// Returns the key of the conflict record for a host that advertises `public_ip`.
 pub fn refusal_key(prefix: &str, public_ip: IpAddr) -> String {
     format!("{}/{public_ip}", refusals_dir(prefix))
 }

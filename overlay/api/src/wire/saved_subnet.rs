@@ -1,4 +1,4 @@
-//! The format in which a host persists its lease across reboots: the contents of `subnet.env`, followed by
+//! The format in which a host persists its subnet lease across reboots: the contents of `subnet.env`, followed by
 //! the lease's validity. This module performs no I/O and reads no clock.
 //!
 //! ```text

@@ -283,7 +283,7 @@ mod tests {
             assert_eq!(
                 (&*read.variables["A"], &*read.variables["C"]),
                 ("1", "3"),
-                "{line}: the others are read"
+                "{line}: the other lines must still be parsed"
             );
         }
     }

@@ -14,7 +14,7 @@ use crate::wire::gojson;
 use crate::wire::lease::{VXLAN, WIREGUARD};
 use crate::wire::mesh::keepalive::{IPIP_KEEPALIVE_INTERVAL, wireguard_keepalive_interval};
 
-/// flannel's port for the backend `udp`.
+/// flannel's default port for the `udp` backend.
 const UDP_PORT: u16 = 8285;
 
 /// A backend with its options in the network config.
@@ -25,7 +25,7 @@ pub enum BackendConfig {
     /// `host-gw`: each host is the router to its containers, so all hosts must be in one LAN.
     HostGw,
     IpIp {
-        /// `DirectRouting`: no tunnel to hosts in the same LAN.
+        /// `DirectRouting`: whether to bypass the tunnel for hosts on the same LAN.
         direct_routing: bool,
     },
     Udp {
@@ -146,7 +146,8 @@ impl BackendConfig {
     /// `None` if they need none.
     pub fn keepalive_interval(&self) -> Option<Duration> {
         match self {
-            // WireGuard's own keepalives get no answer, so nothing would show that they come often enough.
+            // WireGuard's own keepalives are not acknowledged, so they cannot show whether the interval is
+            // short enough.
             Self::WireGuard(wireguard) => wireguard_keepalive_interval(wireguard.keepalive_s),
             Self::IpIp { .. } => Some(IPIP_KEEPALIVE_INTERVAL),
             Self::Vxlan(_) | Self::Udp { .. } | Self::HostGw | Self::Alloc | Self::Cloud(_) => None,
@@ -206,9 +207,9 @@ impl BackendConfig {
 
 /// Implements [`BackendConfig::unsupported_reason`] for a backend that supports only IPv4.
 fn no_ipv6(family: Family) -> Option<&'static str> {
-    let why = "the network's backend carries no IPv6 packets: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
+    let why = "the network's backend does not support IPv6: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
     (family == Family::V6).then_some(why)
 }
 
-/// flannel's backends that overlayd refuses. The README says why.
+/// The flannel backends that overlayd does not support.
 const UNSUPPORTED_BACKENDS: [&str; 4] = ["extension", "ipsec", "ali-vpc", "tencent-vpc"];

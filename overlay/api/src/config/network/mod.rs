@@ -32,11 +32,11 @@ pub struct NetworkConfig {
     pub backend: BackendConfig,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
-    /// Whether `Backend` is missing, so that `vxlan` is only our default.
+    /// Whether the config has no `Backend`, in which case `backend` is the default, `vxlan`.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: manage the firewall rules with nftables even if `iptables` is installed.
     pub nftables: bool,
-    /// `Isolate`: a container without the label `weft.allow` admits only its own project.
+    /// `Isolate`: a container without the label `weft.allow` accepts connections only from its own project.
     pub is_isolated: bool,
 }
 
@@ -79,7 +79,7 @@ pub enum ConfigError {
     /// `SubnetMin` or `SubnetMax` is outside `Network`.
     #[error("{0} is not in the range of the Network")]
     OutsideNetwork(&'static str),
-    /// `SubnetMin` or `SubnetMax` has bits below the subnet's length.
+    /// `SubnetMin` or `SubnetMax` is not aligned to the subnet length.
     #[error("{0} is not on a SubnetLen boundary: {1}")]
     NotAligned(&'static str, IpAddr),
     /// `Backend` is not an object.
@@ -87,13 +87,14 @@ pub enum ConfigError {
     BackendNotObject(&'static str),
     #[error(transparent)]
     Backend(#[from] BackendError),
-    /// An option that flannel has and we do not.
+    /// A flannel option that overlayd does not support.
     #[error("{0} is not supported by overlayd; remove it from the network config")]
     Unsupported(&'static str),
 }
 
 impl ConfigError {
-    /// Whether waiting for a better configuration is pointless: flannel exits on these and waits on all others.
+    /// Returns whether overlayd should exit instead of waiting for a valid config. Like flannel, it exits
+    /// only on backend errors.
     pub fn is_fatal(&self) -> bool {
         matches!(self, Self::Backend(_))
     }
@@ -107,7 +108,7 @@ impl NetworkConfig {
     /// [`ConfigError::is_fatal`] tells whether to exit or to wait for a valid config.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let map = gojson::object(text)?;
-        // Go decodes the whole object before any rule is checked, so wrong types come first.
+        // Go decodes the whole object before any rule is checked, so type errors are reported first.
         let of_ipv4 = FamilyKeys::read(&map, &IPV4)?;
         let of_ipv6 = FamilyKeys::read(&map, &IPV6)?;
         let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
@@ -273,10 +274,12 @@ fn backend(map: &Map<String, Value>) -> Result<(BackendConfig, Option<DatapathCh
         .unwrap_or_default()
         .to_lowercase();
     let backend = BackendConfig::read(&kind, options)?;
+    // "the" takes the place of the backend's name in "error decoding the backend config".
     Ok((backend, options::datapath(options, "the")?))
 }
 
-/// Where subnets may be leased: bases from `min` to `max` (both included), all of prefix length `len`.
+/// The range of leasable subnets. Their base addresses run from `min` to `max` inclusive, and all have the
+/// prefix length `len`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Range {
     /// First base that may be leased, aligned to `len`.

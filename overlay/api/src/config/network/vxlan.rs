@@ -1,4 +1,4 @@
-//! The options of the backend `vxlan` in the network config.
+//! The options of the `vxlan` backend in the network config.
 
 use overlay_types::vxlan::LINUX_PORT;
 use overlay_types::{DatapathChoice, Family, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni};
@@ -10,19 +10,19 @@ use crate::wire::gojson;
 /// Options of the `vxlan` backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VxlanConfig {
-    /// `VNI`, 1 unless given.
+    /// `VNI`: the VXLAN network identifier. The default is 1.
     pub vni: Vni,
-    /// `Port`, UDP; `None` (0 or absent) leaves it to the kernel, which means 8472.
+    /// `Port`: the UDP port. `None` (0 or absent) selects the kernel's default, 8472.
     pub port: Option<u16>,
     /// `GBP`: the group based policy extension.
     pub gbp: bool,
-    /// `Learning`: let the device learn from what it receives (flannel 0.12 and later).
+    /// `Learning`: whether the device learns FDB entries from received packets (flannel 0.12 and later).
     pub learning: bool,
     /// `MTU`: overrides the MTU of the external interface, as in newer flannel versions.
     pub mtu: Option<Mtu>,
     /// `Datapath`: the data path of hosts that do not set `-datapath`.
     pub datapath: Option<DatapathChoice>,
-    /// `DirectRouting`: no tunnel to hosts in the same LAN.
+    /// `DirectRouting`: whether to bypass the tunnel for hosts on the same LAN.
     pub direct_routing: bool,
 }
 
@@ -81,7 +81,7 @@ impl VxlanConfig {
     }
 }
 
-/// The name of the encapsulation, and the bytes that its headers take.
+/// Returns the name of the encapsulation and the size of its headers in bytes.
 pub fn overhead(family: Family) -> (&'static str, u16) {
     let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
     ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)

@@ -1,4 +1,4 @@
-//! The options of the backend `wireguard` in the network config.
+//! The options of the `wireguard` backend in the network config.
 
 use overlay_types::{Family, Mtu, WireGuardKey};
 use serde_json::{Map, Value};
@@ -16,7 +16,7 @@ const PORT: u16 = 51820;
 /// flannel's default port for the IPv6 device.
 const PORT_V6: u16 = 51821;
 
-/// The options in the network config.
+/// The options of the `wireguard` backend.
 #[derive(Clone, PartialEq, Eq)]
 pub struct WireGuardConfig {
     pub port: u16,
@@ -46,7 +46,7 @@ impl WireGuardConfig {
         let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
         let text = |name| gojson::string(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
         let port = |name, usual: u16| {
-            // With 0 the kernel would choose one, which no other host could know.
+            // Port 0 would make the kernel choose a random port, which the other hosts could not know.
             let port = u16::try_from(unsigned(name)?.unwrap_or(usual.into())).ok().filter(|port| *port > 0);
             port.ok_or_else(|| wrong(&format!("{name}: must be 1 to 65535")))
         };

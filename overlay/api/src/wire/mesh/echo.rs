@@ -1,6 +1,7 @@
 //! The UDP echo requests and replies that overlayd daemons exchange for `cli ping-mesh`.
 //!
-//! A datagram has [`ECHO_BYTES`] bytes, numbers in network order. Datagrams of any other form are not answered.
+//! A datagram is [`ECHO_BYTES`] bytes long, and its numbers are in network byte order. Any other datagram
+//! gets no reply.
 //!
 //! ```text
 //! 0      4         5      6          8              16        20     24

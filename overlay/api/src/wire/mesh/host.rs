@@ -29,7 +29,7 @@ pub struct HostState {
     /// The MTU of the container bridge, if it is smaller than `mtu`. The host sends no larger probes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge_mtu: Option<u16>,
-    /// `None` where packets to other hosts are not encrypted.
+    /// The encryption state, or `None` if packets to other hosts are not encrypted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<Encryption>,
     /// The reason why the container path was not probed.
@@ -88,7 +88,7 @@ pub struct Encryption {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum Unprobed {
-    /// No bridge for containers yet: dockerd has not started.
+    /// The container bridge does not exist yet, because dockerd has not started.
     NoBridge,
     /// The bridge's addresses are outside the host's subnet, so no container is in the subnet.
     OtherAddress { bridge: String, addresses: Vec<IpAddr> },

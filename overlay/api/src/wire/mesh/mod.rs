@@ -47,7 +47,7 @@ pub const PORT: u16 = 8473;
 pub const TTL_S: u64 = 60;
 /// The longest time that a request may take; the rest of the TTL is for reading the report.
 pub const MAX_DURATION: Duration = Duration::from_secs(50);
-/// The most probes a request may ask for, to each peer.
+/// The maximum number of probes per peer in one request.
 pub const MAX_COUNT: u32 = 100;
 const STARTED: &str = "started-";
 
@@ -79,7 +79,7 @@ pub enum RequestError {
     #[error("not a request of `cli ping-mesh`: {0}")]
     Json(String),
     #[error(
-        "a request has version {0}, and overlayd knows {VERSION}: use the same release of cli and overlayd"
+        "a request has version {0}, but overlayd supports version {VERSION}: use the same release of cli and overlayd"
     )]
     Version(u32),
     #[error("count {0} is out of range (1 to {MAX_COUNT})")]
@@ -165,11 +165,11 @@ pub struct Probe {
     /// The peer's underlay address.
     pub public_ip: IpAddr,
     pub sent: u32,
-    /// Answers that came in time.
+    /// The number of replies that arrived before the timeout.
     pub received: u32,
     /// Round-trip times; `None` without an answer.
     pub rtt_us: Option<Rtt>,
-    /// Why no answer came, as far as this side knows.
+    /// The reason why no reply arrived, as far as the reporting host knows.
     pub error: Option<String>,
     /// More about the path to the peer, if the request has `containers`.
     #[serde(rename = "way", default, skip_serializing_if = "Option::is_none")]
@@ -179,7 +179,7 @@ pub struct Probe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rtt {
     pub min: u64,
-    /// With an even number of answers, the longer of the middle two.
+    /// The median. With an even number of replies, it is the larger of the two middle values.
     pub median: u64,
     pub max: u64,
 }
@@ -203,7 +203,7 @@ pub fn result_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{}", results_dir(prefix, id), subnet_key(subnet))
 }
 
-/// The key with which a daemon announces its report. Earlier releases of `cli` ignore it.
+/// The key with which a daemon announces that its report is in progress. Earlier releases of `cli` ignore it.
 pub fn started_key(prefix: &str, id: &str, subnet: Subnet) -> String {
     format!("{}/{STARTED}{}", results_dir(prefix, id), subnet_key(subnet))
 }
@@ -231,7 +231,7 @@ pub fn format_id(id: u64) -> String {
 pub struct ProbeTarget {
     /// The peer's subnet. Probes are sent to its base address.
     pub subnet: Subnet,
-    /// The subnet by which `cli` identifies the peer. For the IPv6 half of a lease, this is the IPv4 subnet.
+    /// The subnet by which `cli` identifies the peer. For the IPv6 part of a dual-stack lease, this is the IPv4 subnet.
     pub host: Subnet,
     /// The peer's underlay address.
     pub public_ip: IpAddr,

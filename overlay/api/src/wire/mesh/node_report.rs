@@ -25,9 +25,9 @@ pub const REQUEST_TTL_S: u64 = 10;
 /// The TTL of a report in seconds. It equals the lease TTL, so the report of a host that is down lasts as
 /// long as its lease.
 pub const REPORT_TTL_S: u64 = TTL_S;
-/// The final complaint of an overlayd that was told to stop.
+/// The final error message of an overlayd that was told to stop.
 pub const STOPPED: &str = "overlayd was stopped there";
-/// The prefix of the final complaint of an overlayd that exited by itself. The reason follows.
+/// The prefix of the final error message of an overlayd that exited by itself. The reason follows.
 pub const ENDED: &str = "overlayd has ended there: ";
 
 /// The status of a host, as its overlayd reports it.
@@ -37,6 +37,7 @@ pub struct NodeReport {
     /// The address that the host advertises.
     pub public_ip: IpAddr,
     pub hostname: String,
+    /// The version of overlayd.
     pub overlayd: String,
     /// The host's clock, as a Unix timestamp in seconds.
     pub time_s: i64,
@@ -53,7 +54,7 @@ pub struct NodeReport {
     /// kernel rejects, or a lost address. Each message says what to do.
     #[serde(rename = "complaints")]
     pub errors: Vec<String>,
-    /// The problem code of each complaint. Earlier releases report no codes.
+    /// The problem code of each entry in `errors`. Earlier releases report no codes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub codes: Vec<Code>,
     /// The other warnings in overlayd's log.
@@ -73,7 +74,7 @@ pub struct NodeReport {
     pub isolation: Option<IsolationStatus>,
 }
 
-/// The state of network isolation on a host. Failures to enforce it are reported as complaints.
+/// The state of network isolation on a host. Failures to enforce it are reported in [`NodeReport::errors`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IsolationStatus {
     /// The number of the host's addresses that a label or a policy protects.
@@ -97,7 +98,7 @@ impl NodeReport {
         checks.into_iter().filter_map(|(code, fails)| fails.then_some(code)).collect()
     }
 
-    /// Returns the problem codes of all complaints, faults and warnings.
+    /// Returns the problem codes of all errors, faults and warnings.
     pub fn all_codes(&self) -> Vec<Code> {
         let warnings = self.warnings.iter().filter_map(|warning| warning.code);
         self.codes.iter().copied().chain(self.faults()).chain(warnings).collect()
