@@ -47,7 +47,7 @@ impl fmt::Display for VniTaken {
         let Self { vni, network, other, holder } = self;
         match other {
             Some(other) if other == network => {
-                write!(f, "{holder} serves the network {network} on this host already: stop one of the two")
+                write!(f, "{holder} already serves the network {network} on this host: stop one of the two")
             }
             other => write!(
                 f,
@@ -221,17 +221,27 @@ mod tests {
         let vni = |number: u64| Vni::try_from(number).unwrap();
         let sockets = "0: 00000002 00000000 00010000 0001 01 7 @weft/vni/1\n0: 00000002 00000000 00010000 0001 01 8 @weft/vni/2\n";
         assert!(bridge_serves_other_network("docker0", vni(2), &interfaces, sockets));
-        assert!(!bridge_serves_other_network("docker0", vni(1), &interfaces, sockets), "it is ours");
-        assert!(!bridge_serves_other_network("docker0", vni(2), &interfaces, ""), "Docker needs a restart");
-        assert!(!bridge_serves_other_network("docker0", vni(2), &interfaces[..2], sockets), "there is none");
-        // The first network has a backend without such a device.
+        assert!(
+            !bridge_serves_other_network("docker0", vni(1), &interfaces, sockets),
+            "our own bridge must not count as another network's"
+        );
+        assert!(
+            !bridge_serves_other_network("docker0", vni(2), &interfaces, ""),
+            "the other overlayd must be running"
+        );
+        assert!(
+            !bridge_serves_other_network("docker0", vni(2), &interfaces[..2], sockets),
+            "a missing bridge must not match"
+        );
+        // The network with VNI 1 uses a backend without a `flannel.1` device, and advertises its subnet
+        // instead.
         let is_of_first = |own, subnet| {
             let sockets =
                 format!("{sockets}0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/{subnet}\n");
             bridge_serves_other_network("docker0", vni(own), &interfaces[1..], &sockets)
         };
         assert!(is_of_first(2, "172.17.5.0/24") && !is_of_first(1, "172.17.5.0/24"));
-        assert!(!is_of_first(2, "172.17.6.0/24"), "Docker needs a restart");
+        assert!(!is_of_first(2, "172.17.6.0/24"), "a bridge outside the advertised subnet must not match");
     }
 
     /// Runs in its own process, because a child forked by another test would hold copies of the sockets until

@@ -171,9 +171,9 @@ async fn remove_stale_bridge(netlink: Netlink, network: CniNetwork) {
             }
             Ok(Some(earlier)) => {
                 let impact = if earlier.blocks_new_containers() {
-                    "no new container starts on this host"
+                    "no new container can start on this host"
                 } else {
-                    "some containers have IPv6 addresses that other hosts do not reach"
+                    "some containers have IPv6 addresses that other hosts cannot reach"
                 };
                 waiting.warn(&format!(
                     "{impact} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",

@@ -15,7 +15,7 @@ pub enum HostError {
     #[error(transparent)]
     Interface(#[from] InterfaceError),
     /// The host's underlay address has changed. The daemon restarts with the new one.
-    #[error("this host has the address {} at {} now", .0.external.address, .0.external.name)]
+    #[error("this host now has the address {} on {}", .0.external.address, .0.external.name)]
     Moved(Box<Endpoint>),
     /// The store does not respond, and its name now resolves to an address that an overlay route shadows. The
     /// daemon restarts to reach the store at that address.

@@ -37,6 +37,7 @@ pub(crate) fn last_family(config: &Config) -> Family {
     let texts = files.into_iter().flatten().filter_map(|file| file::read(file, false).ok());
     let mut has_subnets =
         texts.map(|text| Family::ALL.map(|family| Previous::parse_family(family, &text).subnet.is_some()));
+    // `[false, true]` means that the file has an IPv6 subnet and no IPv4 subnet.
     if has_subnets.any(|has| has == [false, true]) { Family::V6 } else { Family::V4 }
 }
 

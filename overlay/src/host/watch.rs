@@ -1,7 +1,7 @@
-//! Monitors the host: whether it still has its underlay address, and which networks it reaches without the overlay.
-//! [`endpoint`](super::underlay::endpoint) and [`networks`](overlay_api::host_networks) evaluate the state
-//! that this module reads from the kernel. An overlay route "hides" one of the host's networks if it captures
-//! traffic meant for that network.
+//! Monitors the host: whether it still has its underlay address, and which networks it reaches without the
+//! overlay. [`endpoint`](super::underlay::endpoint) and [`host_networks`](overlay_api::host_networks)
+//! evaluate the state that this module reads from the kernel. An overlay route shadows one of the host's
+//! networks if it captures traffic meant for that network.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
@@ -56,7 +56,7 @@ pub(crate) struct HostWatch {
     last_good: Option<Instant>,
     /// The problem that is reported while the host has no usable underlay address.
     cut_off: Problems,
-    /// The problem that is reported while our own subnet hides one of the host's networks.
+    /// The problem that is reported while our own subnet shadows one of the host's networks.
     hidden: Problems,
     /// The overlaps with the overlay network. `None` until the peers are known.
     overlaps: Option<Problems>,
@@ -99,7 +99,7 @@ impl HostWatch {
                 Code::Setting,
                 &format!(
                     "{} {public_ip} is an address of this host, but packets leave from {}, and the other hosts may \
-                 drop them: give -iface {public_ip}, or leave out -iface",
+                 drop them: pass -iface {public_ip}, or omit -iface",
                     public_ip_flag(underlay),
                     external.address
                 ),
@@ -130,7 +130,7 @@ impl HostWatch {
         Ok((host_watch, endpoint))
     }
 
-    /// Removes the previous run's routes into `network` that hide a network to which the host is now connected, because the
+    /// Removes the previous run's routes into `network` that shadow a network to which the host is now connected, because the
     /// store may be there.
     pub(crate) async fn remove_shadowing_routes(&self, network: Subnet) {
         let host = match self.netlink.host_state(None, None).await {
@@ -149,7 +149,7 @@ impl HostWatch {
         for (_, subnet) in withdrawn {
             warn!(%subnet, "deleted the overlay's route to {subnet}: this host is connected to a network there");
             match self.netlink.restore_route(&host, subnet).await {
-                Ok(true) => info!(%subnet, "put back the interface's own route to {subnet}"),
+                Ok(true) => info!(%subnet, "restored the interface's own route to {subnet}"),
                 Ok(false) => {}
                 Err(error) => warn!("{error}"),
             }
@@ -188,7 +188,7 @@ impl HostWatch {
         for (device, subnet) in routes {
             match self.netlink.restore_peer(&device, subnet).await {
                 Ok(()) => {
-                    info!(%subnet, "put back the route to {subnet}: the store does not answer without it either");
+                    info!(%subnet, "restored the route to {subnet}: the store does not answer without it either");
                 }
                 Err(error) => warn!("{error}"),
             }
@@ -266,7 +266,7 @@ impl HostWatch {
     }
 
     /// If the store has not responded for a long time, checks whether it has moved to an address that a
-    /// peer's route hides.
+    /// peer's route shadows.
     ///
     /// # Errors
     /// When the store has moved to such an address.
@@ -317,9 +317,9 @@ impl HostWatch {
             }
             Some(reached) => {
                 let fix = if reached.network.contains_subnet(self.network) {
-                    "Write a Network that no host uses to the network config"
+                    "Set Network in the network config to a range that no host uses"
                 } else {
-                    "To give them another one, restart overlayd and then the container runtime"
+                    "To move them to a different subnet, restart overlayd and then the container runtime"
                 };
                 self.hidden.warn(&format!(
                     "this host's own subnet {own} overlaps {reached}, which cannot be reached while containers use the subnet. \
@@ -382,7 +382,7 @@ impl HostWatch {
         Ok(host)
     }
 
-    /// Updates the networks that the overlay must not hide: the host's own networks, the store's addresses,
+    /// Updates the networks that the overlay must not shadow: the host's own networks, the store's addresses,
     /// and the subnets of other overlay networks on this host.
     async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
         let mut others = Vec::new();

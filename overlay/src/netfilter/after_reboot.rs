@@ -54,7 +54,8 @@ pub(crate) async fn maintain_rules(
             is_divided: rule_set.is_divided,
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
-            // Without the tunnel, these rules would accept from the uplink what may only come through the tunnel.
+            // Without the tunnel, these rules would accept packets from the uplink that must arrive only
+            // through the tunnel.
             docker: config.docker_forward_rules && routing != Routing::Tunnel,
             dns: config.dns.is_some() && network == last.network,
         };

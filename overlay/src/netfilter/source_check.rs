@@ -130,12 +130,11 @@ impl State {
                 _ => "run `modprobe nf_tables`".to_owned(),
             };
             anyhow::anyhow!(
-                "anybody who reaches UDP port {port} by {family} can send packets to containers, because the source check \
-                 cannot be set in nftables: {error}; {fix}, or give -datapath-source-check=false"
+                "anybody who reaches UDP port {port} over {family} can send packets to containers, because the source check cannot be set in nftables: {error}; {fix}, or pass -datapath-source-check=false"
             )
         });
         let check = format!("the source check for {family}");
-        let repaired = format!("{check} was removed or changed: it is set again");
+        let repaired = format!("{check} was removed or changed: restored it");
         self.reporter.report(result, &repaired, &format!("{check} is set"));
     }
 
@@ -155,6 +154,7 @@ impl State {
         }));
     }
 
+    /// Renews the table if it is in sync, and rewrites it otherwise.
     fn ensure(&mut self) -> io::Result<Outcome> {
         // Try twice, because a dump may skip elements while the kernel resizes a set.
         let is_right = (0..2).any(|_| self.is_in_sync().unwrap_or(false));

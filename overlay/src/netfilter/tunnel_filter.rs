@@ -45,8 +45,8 @@ pub enum FilterError {
     Netlink(#[from] NetlinkError),
 }
 
-/// Installs the filter of the previous run, if the network was encrypted then. For `-firewall-only`, which runs before the
-/// host's network is up.
+/// Installs the filter of the previous run, if the network was encrypted then. This implements
+/// `-firewall-only`, which runs before the host's network is up.
 ///
 /// # Errors
 /// When the filter cannot be installed.
@@ -101,6 +101,7 @@ struct State {
     members: BTreeSet<IpAddr>,
     /// Whether this process is known to serve the host's one encrypted network. Until then it leaves another network's filter alone.
     is_owner: bool,
+    /// The warning that is active while `file` cannot be written.
     unsaved: Problems,
     /// The warnings about routes that the filter blocks for containers.
     gaps: Problems,
@@ -326,7 +327,7 @@ impl State {
                 continue;
             }
             let filter = format!("the filter that keeps {network} in the tunnel");
-            let repaired = format!("another program had removed or changed {filter}: it is set again");
+            let repaired = format!("another program had removed or changed {filter}: restored it");
             let result = managed.ensure().await;
             managed.reporter.report(result, &repaired, &format!("{filter} is set"));
         }

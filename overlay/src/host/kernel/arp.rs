@@ -147,8 +147,9 @@ mod tests {
     fn replies_are_distinguished_from_other_packets() {
         let request = probe(nic(1), ADDRESS);
         assert_eq!(request.len(), 42);
-        assert_eq!(reply_sender(&request, ADDRESS), None, "a request does not show who has the address");
+        assert_eq!(reply_sender(&request, ADDRESS), None, "a request must not count as a reply");
         let mut answer = request;
+        // Set the operation to "reply", and fill in the sender's IP address.
         answer[21] = 2;
         answer[28..32].copy_from_slice(&ADDRESS.octets());
         assert_eq!(reply_sender(&answer, ADDRESS), Some(nic(1)));

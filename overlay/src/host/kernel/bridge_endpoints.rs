@@ -20,6 +20,7 @@ use super::nftables::{self, PROBE_TABLE_PREFIX};
 use super::responses::{self, address, read_u32};
 use super::sysctl;
 
+/// `RTM_NEWLINK`, `RTM_GETLINK` and `RTM_GETADDR`, each with its netlink flags.
 const CHANGE_LINK: [u16; 2] = [16, REQUEST_ACK];
 const LINKS: [u16; 2] = [18, REQUEST_DUMP];
 const ADDRESSES: [u16; 2] = [22, REQUEST_DUMP];
@@ -56,10 +57,13 @@ pub(crate) struct BridgeEndpoints {
     unfiltered: BTreeMap<u32, Vec<Family>>,
 }
 
+/// The attributes of a host device that endpoint discovery needs.
 struct Link {
     index: u32,
     name: String,
+    /// The interface index of the bridge of which the device is a port.
     bridge: Option<u32>,
+    /// The ID of the network namespace that holds the device's veth peer.
     namespace: Option<u32>,
     /// The interface index of the veth peer in `namespace`.
     peer: Option<u32>,
@@ -89,6 +93,7 @@ impl BridgeEndpoints {
         let mut found =
             Self { host_addresses: host_addresses.iter().map(|it| it.1).collect(), ..Self::default() };
         let mut endpoints: BTreeMap<u32, BridgeEndpoint> = BTreeMap::new();
+        // Both collections identify a port by its container end: `(namespace ID, interface index)`.
         let mut other_ends = BTreeSet::new();
         let mut all_ports = BTreeMap::new();
         for Link { index, name, bridge, namespace, peer, unfiltered } in links {
@@ -130,6 +135,7 @@ impl BridgeEndpoints {
         Ok(found)
     }
 
+    /// Returns the ID of the endpoint that has `address`.
     pub(crate) fn holder(&self, address: IpAddr) -> Option<u32> {
         Some(self.by_address.get(&address)?.id)
     }
@@ -156,6 +162,8 @@ impl BridgeEndpoints {
     }
 }
 
+/// Parses a link message. The attributes are `IFLA_IFNAME` (3), `IFLA_LINK` (5), `IFLA_MASTER` (10) and
+/// `IFLA_LINK_NETNSID` (37), after the 16 bytes of `struct ifinfomsg`.
 fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
     let field = |kind| responses::attribute(body, 16, kind);
     let is_bridge = |info: &&[u8]| responses::attribute(info, 0, 1) == Some(b"bridge\0");
@@ -177,6 +185,7 @@ fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
 
 /// Returns the interface index and MAC address of each device in another namespace.
 fn mac_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6])>> {
+    // Attribute 46 is `IFLA_TARGET_NETNSID`, and attribute 1 is `IFLA_ADDRESS`.
     let request = [&[0; 12], &attribute(46, &namespace.to_ne_bytes())[..]].concat();
     query(socket, LINKS, 0, &request, |body| {
         Some((read_u32(body, 4)?, responses::attribute(body, 16, 1)?.try_into().ok()?))
@@ -186,6 +195,7 @@ fn mac_addresses(socket: &Socket, namespace: u32) -> io::Result<Vec<(u32, [u8; 6
 /// Returns the IP addresses in `namespace`, or in the current namespace for `None`, each with its interface
 /// index.
 fn addresses(socket: &Socket, namespace: Option<u32>) -> io::Result<Vec<(u32, IpAddr)>> {
+    // Attribute 10 is `IFA_TARGET_NETNSID`.
     let target = namespace.map(|id| attribute(10, &id.to_ne_bytes())).unwrap_or_default();
     query(socket, ADDRESSES, 0, &[&[0; 4], &target[..]].concat(), |body| {
         // If `IFA_LOCAL` is present, `IFA_ADDRESS` is the address of the remote end.

@@ -27,8 +27,8 @@ impl StaleAddress {
 }
 
 impl Netlink {
-    /// Returns a stale address of the bridge `name`: one in the family of one of this host's `subnets`, while
-    /// the bridge lacks that subnet's gateway address.
+    /// Returns a stale address of the bridge `name`, if it has one. For each address family in `subnets`, the
+    /// bridge's addresses are stale unless they include the gateway address of a current subnet.
     ///
     /// # Errors
     /// When a netlink request fails.

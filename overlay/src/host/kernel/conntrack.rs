@@ -129,6 +129,7 @@ pub(crate) fn delete(entries: Vec<Entry>) -> io::Result<()> {
     send(&entries.into_iter().map(deletion).collect::<Vec<_>>())
 }
 
+/// Returns a tuple's IP protocol number (`CTA_PROTO_NUM` in `CTA_TUPLE_PROTO`).
 fn protocol(tuple: &[u8]) -> Option<u8> {
     responses::attribute(responses::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
 }
@@ -170,6 +171,8 @@ fn parse_tuple(tuple: &[u8]) -> Option<[SocketAddr; 2]> {
     Some([end(2)?, end(3)?])
 }
 
+/// Encodes a TCP tuple: the addresses in `CTA_TUPLE_IP` (1), and the protocol and ports in `CTA_TUPLE_PROTO`
+/// (2).
 fn tuple(kind: u16, from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     // `CTA_IP_V4_SRC` or `CTA_IP_V6_SRC`. The destination attribute has the next number.
     let source = if from.is_ipv4() { 1 } else { 3 };

@@ -147,6 +147,7 @@ pub(super) fn stable_address(message: &AddressMessage) -> Option<(IpAddr, u8)> {
     local_address(message).filter(|(ip, _)| ip.is_ipv4() || !message.header.flags.intersects(unstable))
 }
 
+/// Returns whether the route is in the main routing table.
 pub(super) fn is_main(route: &RouteMessage) -> bool {
     let table = route.attributes.iter().find_map(|a| match a {
         RouteAttribute::Table(table) => Some(*table),

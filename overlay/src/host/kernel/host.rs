@@ -100,8 +100,8 @@ impl Netlink {
         Ok(state)
     }
 
-    /// Removes an earlier run's routes to those peer subnets for which `harmful` returns true. Returns the
-    /// subnets with their devices.
+    /// Removes an earlier run's routes to those peer subnets for which `harmful` returns true. Returns
+    /// the subnets with their devices.
     ///
     /// # Errors
     /// When the kernel rejects the request.

@@ -77,6 +77,7 @@ impl NetlinkError {
     }
 }
 
+/// Returns a function for `map_err` that converts an rtnetlink error, with `what` describing the request.
 pub(super) fn failed(what: impl Into<String>) -> impl FnOnce(rtnetlink::Error) -> NetlinkError {
     move |error| match error {
         rtnetlink::Error::NetlinkError(message) => {

@@ -25,7 +25,8 @@ pub(super) const ARP_OUT: u32 = 1;
 /// The hook `NF_INET_LOCAL_OUT`.
 pub(super) const OUT: u32 = 3;
 
-/// The tables with one name in all nftables families. Dropping it deletes them.
+/// A probe table, which has the same name in every nftables family. Dropping it deletes the table in all
+/// families.
 pub(super) struct ProbeTable {
     pub(super) socket: TokioSocket,
     table: String,
@@ -50,6 +51,7 @@ impl ProbeTable {
     ) -> io::Result<()> {
         let chain = format!("hook{hook}{}", device.unwrap_or_default());
         let make = |flags: u32| {
+            // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
             let table = text(1, &self.table);
             let name = text(3, &chain);
             let device = device.map_or_else(Vec::new, |device| text(3, device));

@@ -86,7 +86,7 @@ pub(super) fn family_code(family: Family) -> u8 {
 }
 
 impl DumpKind {
-    /// Encodes the dump request for `family`, with the sequence number `number`.
+    /// Encodes the dump request for `family`, with the given sequence number.
     pub(super) fn request(self, number: u32, family: Family) -> Vec<u8> {
         let (kind, family, rest): (u16, u8, &[u8]) = match self {
             Self::Routes => (LIST_ROUTES, family_code(family), &[0; 8]),
@@ -120,8 +120,9 @@ impl Requests {
     }
 
     /// Appends the request that applies `change` to an entry of the interface with index `device`. An error
-    /// response will carry the sequence number `number`. Changes to the device itself are not supported.
+    /// response will carry the same `sequence` number. Changes to the device itself are not supported.
     pub(super) fn push(&mut self, number: u32, device: u32, change: &Change) {
+        // The neighbour attributes are `NDA_DST` (1) and `NDA_LLADDR` (2).
         match change {
             Change::SetNeighbour(ip, mac) => {
                 self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
@@ -173,6 +174,7 @@ impl Requests {
         // struct nhmsg: family, scope, protocol, reserved, flags.
         self.body(&[INET, 0, PROTOCOL_BOOT, 0]);
         self.body(&ONLINK.to_ne_bytes());
+        // `NHA_ID`, `NHA_OIF` and `NHA_GATEWAY`.
         self.attributes(&[(1, &id.to_ne_bytes()), (5, &device.to_ne_bytes()), (6, &Octets::of(gateway))]);
     }
 
@@ -189,7 +191,7 @@ impl Requests {
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// `struct ndmsg`: family, 3 bytes of padding, interface, state, flags, type.
+    /// Writes a `struct ndmsg`: family, 3 bytes of padding, interface, state, flags, type.
     fn neighbour(&mut self, family: u8, device: u32, flags: u8, kind: u8) {
         self.body(&[family, 0, 0, 0]);
         self.body(&device.to_ne_bytes());
@@ -197,7 +199,9 @@ impl Requests {
         self.body(&[flags, kind]);
     }
 
-    /// `struct rtmsg`: family, lengths of destination and source, TOS, table, protocol, scope, type, flags.
+    /// Writes a `struct rtmsg` (family, lengths of destination and source, TOS, table, protocol, scope, type,
+    /// flags) and its attributes: `RTA_DST` (1), and either `RTA_NH_ID` (30) or `RTA_OIF` (4) and
+    /// `RTA_GATEWAY` (5).
     fn route(&mut self, device: u32, route: &Route) {
         let scope = if route.gateway.is_none() && route.next_hop.is_none() { SCOPE_LINK } else { 0 };
         let family = family_code(route.to.family());

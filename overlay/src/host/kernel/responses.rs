@@ -65,6 +65,7 @@ pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr
     let mut mac = None;
     let mut ip = None;
     for (kind, value) in attributes(body, 12) {
+        // `NDA_DST` and `NDA_LLADDR`.
         match kind {
             1 => ip = address(value),
             2 => mac = <[u8; 6]>::try_from(value).ok().and_then(|bytes| VtepMac::try_from(bytes).ok()),
@@ -91,6 +92,7 @@ pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
     let mut gateway = None;
     let mut next_hop = None;
     for (kind, value) in attributes(body, 12) {
+        // `RTA_DST`, `RTA_GATEWAY`, `RTA_TABLE` and `RTA_NH_ID`.
         match kind {
             1 => to = address(value)?,
             5 => gateway = address(value),
@@ -112,6 +114,7 @@ pub(super) fn interface(body: &[u8]) -> Option<u32> {
 /// Returns the ID of a nexthop object that overlayd created for the interface with index `device`. Such an
 /// object is recognized by an ID that equals its IPv4 gateway address.
 pub(super) fn next_hop(body: &[u8], device: u32) -> Option<u32> {
+    // The attributes are `NHA_ID` (1), `NHA_OIF` (5) and `NHA_GATEWAY` (6).
     let value = |wanted| attribute(body, 8, wanted);
     let id = read_u32(value(1)?, 0)?;
     let is_ours = read_u32(value(5)?, 0)? == device && address(value(6)?)? == Family::V4.address(id.into());

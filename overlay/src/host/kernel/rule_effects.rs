@@ -26,11 +26,13 @@ const HELPER: u32 = 3;
 /// the first packet of a connection.
 const SKIPPED_TABLES: [&str; 2] = ["nat", "kube-proxy"];
 
+/// The parts of the host's nftables ruleset that the fast path must take into account.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleEffects {
     /// The name and direction of each device that has an ingress or egress chain.
     pub(crate) hooked: BTreeSet<(String, TcHook)>,
-    /// The effect of each such rule, and its location as `family table chain`.
+    /// The effect of each rule that mirrors packets or assigns a helper, and its location as
+    /// `family table chain`.
     pub(crate) rules: Vec<(Effect, String)>,
 }
 
@@ -89,6 +91,7 @@ fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
     (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(|name| (text(name), side)).collect())
 }
 
+/// Returns the side effect of a rule with these encoded expressions, if it has one.
 fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
     let mut port = None;
     let mut reads_port = false;

@@ -11,9 +11,9 @@ use overlay_types::{Family, Mtu, Subnet, Vni, VtepMac, number};
 /// The desired state of the device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkSpec {
-    /// Device name, `flannel.<VNI>`.
+    /// The device's name, such as `flannel.<VNI>`.
     pub name: String,
-    /// What kind of device it is.
+    /// The device's kind, with the options for that kind.
     pub kind: KindSpec,
     pub mtu: Mtu,
     /// Ignored for kinds without a MAC address.
@@ -96,7 +96,7 @@ pub struct TapState {
     pub queue_length: u32,
 }
 
-/// The kind of a device, with the options of those we know.
+/// The kind of an existing device, with its options if overlayd uses that kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KindState {
     Vxlan(VxlanState),
@@ -140,7 +140,7 @@ pub struct Route {
     pub onlink: bool,
     /// The id of its nexthop object, if it has one.
     pub next_hop: Option<u32>,
-    /// The type of service that packets must have to take it; 0 for any.
+    /// The type of service (TOS) that a packet must have to match the route, or 0 to match all packets.
     pub tos: u8,
 }
 
@@ -175,7 +175,7 @@ impl Route {
         Self::to_network(Subnet::host(to.base()))
     }
 
-    /// Whether it is a route that [`Self::reserving`] makes.
+    /// Returns whether this route has the form of [`Self::reserving`].
     pub fn is_reserving(&self) -> bool {
         *self == Self::reserving(self.to)
     }
@@ -310,7 +310,7 @@ impl fmt::Display for Change {
             Self::SetNeighbour(ip, mac) => write!(f, "set the neighbour {ip} at {mac}"),
             Self::SetFdb(mac, ip) => write!(f, "set the FDB entry {mac} at {ip}"),
             Self::SetRoute(route) if route.is_reserving() => {
-                write!(f, "reserve {}, so that dockerd takes other networks", route.to)
+                write!(f, "reserve {}, so that dockerd chooses other networks", route.to)
             }
             Self::SetRoute(route) => write!(f, "set the route to {}", route.to),
             Self::RemoveNeighbour(ip) => write!(f, "remove the neighbour {ip}"),

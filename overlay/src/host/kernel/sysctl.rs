@@ -67,8 +67,8 @@ pub(crate) fn supports_next_hops() -> bool {
     fs::read_to_string("/proc/sys/net/ipv4/nexthop_compat_mode").is_ok_and(|text| text.trim() == "1")
 }
 
-/// Keeps `device` from taking IPv6 addresses and routes from router advertisements that come through the tunnel, as
-/// newer flannels do.
+/// Makes `device` ignore router advertisements, so that it gets no IPv6 addresses or routes through the
+/// tunnel. Newer flannel releases do the same.
 ///
 /// # Errors
 /// When the parameter cannot be written; a kernel without IPv6 does not have it.

@@ -92,7 +92,7 @@ impl Tracing {
     ) -> (T, Vec<TraceEvent>) {
         let mut events = Vec::new();
         let socket = &mut self.table.socket;
-        // Returns whether more may follow.
+        // Collects the events of one read, and returns whether the socket is worth reading again.
         let mut keep = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
             Ok((bytes, _)) => {
                 let all = messages(&bytes).filter_map(|message| parse_event(&message));

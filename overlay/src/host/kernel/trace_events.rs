@@ -17,6 +17,8 @@ pub(super) const NEIGHBOUR_DISCOVERY: [u8; 2] = [135, 136];
 
 /// Parses a trace event. Returns `None` for any other message.
 pub(super) fn parse_event(message: &ResponseMessage<'_>) -> Option<TraceEvent> {
+    // The attributes are `NFTA_TRACE_*`: table (1), chain (2), rule handle (3), type (4), verdict (5), ID
+    // (6), network header (8), transport header (9), output interface (12) and policy (16).
     let body = message.body;
     let value = |kind| attribute(body, 4, kind);
     let number = |bytes: &[u8]| bytes.first_chunk().copied().map(u32::from_be_bytes);
@@ -114,9 +116,13 @@ mod tests {
             Some(TraceEvent { id: 9, packet: Some(packet), rule: rule(handle), is_dropped })
         };
         assert_eq!(read(3, 0, 1), expected(Some(7), true));
-        assert_eq!(read(3, 3, 1), expected(Some(7), true), "a packet queued to user space counts as dropped");
+        assert_eq!(
+            read(3, 3, 1),
+            expected(Some(7), true),
+            "a packet queued to user space must count as dropped"
+        );
         assert_eq!(read(3, 1, 0), expected(Some(7), false));
-        assert_eq!(read(3, -3, 0), expected(Some(7), false), "a jump");
+        assert_eq!(read(3, -3, 0), expected(Some(7), false), "a jump must not count as a drop");
         assert_eq!(read(1, 0, 0), expected(None, true));
         assert_eq!(read(1, 0, 1), expected(None, false));
     }

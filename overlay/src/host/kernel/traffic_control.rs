@@ -54,6 +54,7 @@ impl Slot {
         Self { priority: 65_472, handle: vni.get() + 1 }
     }
 
+    /// Returns whether a filter in this slot runs after the fast path's.
     pub fn is_after_ours(self) -> bool {
         self.priority > Self::fast_path(Vni::DEFAULT).priority
     }

@@ -295,7 +295,7 @@ where
             match message.payload {
                 NetlinkPayload::InnerMessage(message) => payloads.push(message.payload),
                 NetlinkPayload::Done(_) => return Ok(payloads),
-                // Without a code it is the acknowledgement.
+                // An error message without a code is the acknowledgement.
                 NetlinkPayload::Error(error) if error.code.is_none() => return Ok(payloads),
                 NetlinkPayload::Error(error) => return Err(error.to_io()),
                 _ => {}

@@ -48,8 +48,8 @@ fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
         .map(drop)
 }
 
-/// Reads a regular file, rejecting symlinks and FIFOs. With `trusted`, the file must also belong to root or
-/// to our own user, and not be writable by anyone else.
+/// Reads a regular file, rejecting symlinks and FIFOs. With `require_trusted`, the file must also belong to
+/// root or to our own user, and not be writable by anyone else.
 ///
 /// # Errors
 /// When the file fails these checks, or a system call fails.
@@ -182,7 +182,7 @@ fn follow(directory: impl AsFd, name: &OsStr) -> io::Result<PathBuf> {
     }
     if !is_trusted(&found) {
         let why = format!(
-            "{name} is a symbolic link that belongs to user {}, and is not followed: give a path without it",
+            "{name} is a symbolic link that belongs to user {}, and is not followed: use a path without it",
             found.st_uid
         );
         return Err(io::Error::other(why));
@@ -205,6 +205,7 @@ const NOBODY: u32 = 65534;
 
 fn in_user_namespace() -> bool {
     let map = std::fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    // The initial user namespace maps all 2^32 - 1 user IDs.
     map.split_whitespace().nth(2).is_some_and(|users| users != "4294967295")
 }
 
@@ -248,7 +249,7 @@ mod tests {
         assert_eq!(fs::read_to_string(dir.path().join("real/new/subnet.env")).unwrap(), "text");
         lchown(&link, OTHER_USER, None).unwrap();
         let why =
-            "link is a symbolic link that belongs to user 4711, and is not followed: give a path without it";
+            "link is a symbolic link that belongs to user 4711, and is not followed: use a path without it";
         assert_eq!(write_atomically(&link.join("new/subnet.env"), "x").unwrap_err().to_string(), why);
         assert_eq!(remove(&link.join("new/subnet.env")).unwrap_err().to_string(), why);
         symlink("round", dir.path().join("round")).unwrap();

@@ -38,7 +38,7 @@ pub(crate) fn notify(states: &[NotifyState<'_>], files: &[BorrowedFd<'_>]) -> io
 pub(crate) fn store_fds(name: &str, files: &[BorrowedFd<'_>]) {
     // Disable polling, because BPF maps and device queues may look broken to systemd when it polls them.
     if let Err(error) = notify(&[FdStore, FdName(name), Custom("FDPOLL=0")], files) {
-        debug!("the service manager does not keep {name}: {error}");
+        debug!("cannot store {name} with the service manager: {error}");
     }
 }
 

@@ -55,6 +55,7 @@ impl Default for EndpointFlags {
 }
 
 /// A snapshot of this host's interfaces, addresses and routes.
+/// Interfaces are identified by their index.
 #[derive(Debug, Clone, Default)]
 pub struct HostInterfaces {
     pub interfaces: Vec<Interface>,
@@ -144,6 +145,7 @@ fn select_uplink(
         let is_held =
             |address: &IpAddr| interfaces.iter().any(|i| is_holder(i) && i.addresses.contains(address));
         let Some(address) = flags.public_ip.or(host.source).filter(is_held) else { return Err(error) };
+        // Try again as if each unnumbered uplink had that address.
         let mut lent = interfaces.to_vec();
         for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(flags.family)) {
             interface.addresses.push(address);

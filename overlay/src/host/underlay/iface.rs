@@ -80,14 +80,14 @@ pub enum InterfaceError {
     Mtu(String, TypeError),
     /// The address to advertise is in one of the host's connected networks, but is not assigned to the host.
     #[error(
-        "flag {}: {public_ip} is not an address of this host, and lies in {network}, the network of its interface {interface}, so packets that other hosts send to it do not arrive; give an address that this host has, or leave out the flag",
+        "flag {}: {public_ip} is not an address of this host, and lies in {network}, the network of its interface {interface}, so packets that other hosts send to it do not arrive; pass an address that this host has, or omit the flag",
         public_ip_flag(Family::of(*public_ip))
     )]
     PublicIp { public_ip: IpAddr, interface: String, network: Subnet },
 }
 
-/// Picks the interface, and its address of this family; `default` and `reach` are the indexes of the default route's interface and of the one that
-/// leads to `-iface-can-reach`.
+/// Selects the interface, and its address in `family`. `default` is the index of the default route's
+/// interface, and `reach` is the index of the interface that leads to the `-iface-can-reach` address.
 ///
 /// # Errors
 /// When no interface matches. The error lists each selector that failed.
@@ -217,7 +217,7 @@ mod tests {
         select(&choice, Family::V4, &interfaces(), Some(3), reach).map(|e| (e.name, e.address))
     }
 
-    #[allow(clippy::unnecessary_wraps, reason = "stands on the right of an assert_eq")]
+    #[allow(clippy::unnecessary_wraps, reason = "the result is compared with that of `pick`")]
     fn found(name: &str, address: [u8; 4]) -> Result<(String, IpAddr), InterfaceError> {
         Ok((name.into(), address.into()))
     }

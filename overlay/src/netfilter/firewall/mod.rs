@@ -55,6 +55,7 @@ struct FirewallReconciler {
     were_in_sync: bool,
     has_replaced_flannel: bool,
     reporter: OutcomeReporter,
+    /// The warning that bridged packets bypass netfilter while kube-proxy runs.
     bridges: Problems,
 }
 
@@ -183,8 +184,8 @@ impl Firewall {
         Ok(outcome)
     }
 
-    /// Flushes the chains that flannel left for the same network, because they masquerade by the subnet that this host had
-    /// then.
+    /// Flushes the chains that flannel left for the same network, because their masquerading rules refer to
+    /// the subnet that this host had at that time.
     async fn replace_flannel(&self) {
         let Some(program) = &self.iptables else { return };
         let network = format!(" {} ", self.wanted.network);
@@ -283,8 +284,7 @@ async fn check_iptables(
     }
     if lets_in && dockerd_drops(&filter) && should_log("dockerd drops") {
         info!(
-            "dockerd drops packets that come from outside its bridges: added a rule that accepts those that {} brings from {} \
-             to {} (to leave it out, give -docker-forward-rules=false)",
+            "dockerd drops packets that come from outside its bridges: added a rule that accepts packets arriving on {} from {} to {} (to disable it, pass -docker-forward-rules=false)",
             wanted.device, wanted.network, wanted.subnet
         );
     }

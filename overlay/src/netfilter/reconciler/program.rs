@@ -22,7 +22,7 @@ pub enum FirewallError {
     Failed { command: String, status: std::process::ExitStatus, stderr: String },
     #[error("neither nft nor iptables is installed: install nftables")]
     NoProgram,
-    #[error("another program removes it at once")]
+    #[error("another program removes the table as soon as it is written")]
     Removed,
     /// Both `nft` and the fallback to `iptables` failed.
     #[error("{0}; {1}")]

@@ -161,7 +161,7 @@ pub(crate) enum Position {
     /// At the end, but before a container runtime's rules that masquerade this subnet. Those rules exempt
     /// only traffic within the subnet, so other hosts would not see the containers' addresses.
     BeforeMasquerade(Subnet),
-    /// Before a rule that ends the chain for every packet.
+    /// Before the first catch-all rule, which drops or returns every packet.
     BeforeBarrier,
     /// Before a catch-all rule, and before any rule that returns for packets from `from` to `to` that arrive
     /// on `devices`. Rules that drop only some of those packets stay ahead of ours.
@@ -230,6 +230,7 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
     let listed = listing.rules(chain.chain);
     let is_ours = |rule: &str| chain.rules.iter().any(|ours| ours == rule);
     let is_stale = |rule: &str| !is_ours(rule) && chain.stale.has(rule);
+    // The index of the first rule that ours must precede.
     let before = match &chain.position {
         Position::BeforeMasquerade(subnet) => listed
             .iter()

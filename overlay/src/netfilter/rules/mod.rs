@@ -1,7 +1,7 @@
 //! Defines the overlay's firewall rules, and computes the steps that install them. These modules perform no
 //! I/O: [`super::reconciler`] runs `iptables` or `nft`.
 //!
-//! | file | holds |
+//! | file | contents |
 //! |---|---|
 //! | this one | the desired rules of each chain |
 //! | [`rule`], [`table`] | a rule, and a table that overlayd owns, in the syntax of both tools |
@@ -39,9 +39,9 @@
 //! POSTROUTING they go before a container runtime's rules that masquerade S. A rule that replaces one of ours takes its
 //! position.
 //!
-//! The rule with the mark leaves packets that kube-proxy has marked for masquerading to kube-proxy, which then clears the
-//! mark. A remaining mark would pass to the tunnel's outer packet, which would be masqueraded too. Newer flannels return for
-//! every marked packet, but in a chain of their own.
+//! The rule with the mark exempts packets that kube-proxy has marked, so that kube-proxy masquerades them
+//! itself and clears the mark. Otherwise the tunnel's outer packet would inherit the mark, and would be
+//! masqueraded too. Newer flannel releases return for every marked packet, but do so in their own chain.
 //!
 //! The second set has no counterpart in flannel. Its rules carry a comment that names N, to distinguish them
 //! from similar rules of other programs. The host's previous subnet gets the same rules as S while containers
@@ -88,7 +88,7 @@ use self::scope::{RuleScope, is_ingress_rule, owner_comment};
 
 /// The inputs that determine the forwarding and masquerading rules of one network and address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[expect(clippy::struct_excessive_bools, reason = "each turns a set of rules on")]
+#[expect(clippy::struct_excessive_bools, reason = "each bool enables an independent group of rules")]
 pub(crate) struct FirewallConfig {
     pub network: Subnet,
     pub subnet: Subnet,
@@ -103,9 +103,9 @@ pub(crate) struct FirewallConfig {
     pub ip_masq: bool,
     /// Whether to accept the overlay's traffic in FORWARD.
     pub forward: bool,
-    /// Whether to accept it also where dockerd would drop it.
+    /// Whether to also accept the overlay's traffic in the chains where dockerd would drop it.
     pub docker: bool,
-    /// Whether to accept DNS queries for [`crate::names`], which checks its clients itself.
+    /// Whether to accept DNS queries for [`crate::dns`], which checks its clients itself.
     pub dns: bool,
     /// Whether several bridges share the subnet. dockerd would isolate them from each other.
     pub is_divided: bool,
@@ -154,7 +154,7 @@ impl FirewallConfig {
     }
 }
 
-/// Whether dockerd's rules drop packets that arrive on other devices than its bridges.
+/// Whether dockerd's rules drop packets that arrive on devices other than its bridges.
 pub(crate) fn dockerd_drops(filter: &RuleListing<'_>) -> bool {
     filter.has("DOCKER-USER") && filter.rules("DOCKER").iter().any(|rule| rule.ends_with("-j DROP"))
 }

@@ -109,7 +109,7 @@ impl Rule {
         self.with(Condition::MarkBits(bits), true)
     }
 
-    /// Adds a condition or a statement that only `nft` has. `iptables` refuses such a rule.
+    /// Adds a condition or a statement that only `nft` has. `iptables` rejects such a rule.
     pub(crate) fn nft_only(self, words: String) -> Self {
         self.with(Condition::NftOnly(words), true)
     }

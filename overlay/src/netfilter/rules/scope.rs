@@ -121,7 +121,7 @@ fn multicast(network: Subnet) -> Subnet {
         Family::V4 => Subnet::new(Ipv4Addr::new(224, 0, 0, 0).into(), 4),
         Family::V6 => Subnet::new(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0).into(), 8),
     };
-    groups.expect("both are the first address of their prefix")
+    groups.expect("both multicast prefixes are valid")
 }
 
 fn flannel_masquerade_rules(n: Subnet, s: Subnet) -> [Rule; 4] {

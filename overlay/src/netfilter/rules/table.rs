@@ -39,6 +39,7 @@ impl Chain {
 pub(crate) struct TableListing {
     /// The rules as the tool prints them, without counters.
     pub rules: BTreeMap<String, Vec<String>>,
+    /// The number of packets that each chain has dropped.
     pub dropped: BTreeMap<String, u64>,
 }
 
@@ -137,7 +138,8 @@ impl Table {
         listed
     }
 
-    /// Whether the kernel has these chains and no others, with a rule that `is_alike` for each of ours.
+    /// Returns whether the kernel has exactly these chains, and `is_equivalent` holds for each of our rules
+    /// and the rule listed at its position.
     pub(crate) fn matches(&self, listed: &TableListing, is_alike: fn(&Rule, &str) -> bool) -> bool {
         let is_there = |Chain { name, rules, .. }: &Chain| {
             let lines = listed.rules.get(*name).filter(|lines| lines.len() == rules.len());

@@ -59,7 +59,7 @@ pub(super) fn reconcile(wanted: &FirewallConfig, table: &'static str, text: &str
         assert_eq!(
             plan_changes(chain, &RuleListing::parse(&lines.join("\n"))),
             [],
-            "a second run finds nothing"
+            "a second run must find nothing to change"
         );
     }
     lines.join("\n") + "\n"
@@ -70,20 +70,22 @@ pub(super) fn apply(chain: &str, steps: &[IptablesCall], lines: &mut Vec<String>
     for step in steps {
         match step {
             IptablesCall::Delete(rule) => {
-                let at = lines.iter().position(|l| *l == line(rule)).expect("only what is there is deleted");
+                let at = lines.iter().position(|l| *l == line(rule)).expect("a deleted rule must exist");
                 lines.remove(at);
             }
             IptablesCall::Append(rule) => lines.push(line(rule)),
             IptablesCall::Insert(number, rule) => {
                 let start = format!("-A {chain} ");
                 let places = lines.iter().enumerate().filter(|(_, l)| l.starts_with(&start));
-                let (at, _) = places.clone().nth(number - 1).expect("an insertion is before a rule");
+                let (at, _) =
+                    places.clone().nth(number - 1).expect("an insertion must precede an existing rule");
                 lines.insert(at, line(rule));
             }
         }
     }
 }
 
+/// Reconciles the `rules` of one chain in place, and returns the number of steps.
 fn run(chain: &ChainRules, rules: &mut Vec<String>) -> usize {
     let start = format!("-A {} ", chain.chain);
     let mut lines: Vec<String> = rules.iter().map(|r| format!("{start}{r}")).collect();

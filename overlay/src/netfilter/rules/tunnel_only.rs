@@ -114,9 +114,9 @@ pub(crate) struct TunnelOnly {
 /// A rule for addresses of the network, in either direction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum FilterRule {
-    /// These addresses, or all, pass on this interface.
+    /// Accepts these remote addresses, or all for `None`, on this interface.
     Pass(Option<Subnet>, String),
-    /// These addresses, or all, are dropped.
+    /// Drops these remote addresses, or all for `None`.
     Drop(Option<Subnet>),
     /// Drops packets between the first subnet, which is remote, and the second, which holds this host's
     /// containers.

@@ -63,17 +63,17 @@ fn the_hosts_own_networks_pass_and_old_routes_to_containers_do_not() {
     );
     for (what, address, interface, is_allowed) in [
         ("another host's container", "172.17.9.2", "flannel-wg", true),
-        ("the same by an old route", "172.17.9.2", "eth0", false),
-        ("the same by the previous backend", "172.17.9.2", "flannel.1", false),
-        ("the same by a route around it", "172.17.9.2", "vpn0", false),
-        ("the rest of that route", "172.17.10.2", "vpn0", true),
+        ("a remote container via a stale route", "172.17.9.2", "eth0", false),
+        ("a remote container via the previous backend's device", "172.17.9.2", "flannel.1", false),
+        ("a remote container via a wider route", "172.17.9.2", "vpn0", false),
+        ("an unleased address in the wider route", "172.17.10.2", "vpn0", true),
         ("the store", "172.17.9.77", "eth0", true),
         ("a LAN", "172.17.200.5", "eth1", true),
         ("the LAN's address elsewhere", "172.17.200.5", "eth0", false),
         ("a LAN around the whole network", "172.17.33.2", "eth0", false),
         ("a container here", "172.17.71.2", "docker0", true),
-        ("one behind another bridge", "172.17.71.130", "br-1f", true),
-        ("the next one without a bridge", "172.17.71.6", "veth20", true),
+        ("a local container on another bridge", "172.17.71.130", "br-1f", true),
+        ("a future local container without a bridge", "172.17.71.6", "veth20", true),
         ("a container's address on the wire", "172.17.71.2", "eth0", false),
     ] {
         assert_eq!(passes(&filter, address, interface), is_allowed, "{what}");
@@ -134,10 +134,10 @@ fn containers_pass_outside_the_tunnel_only_where_no_host_may_lease() {
         ("a lease in a LAN", "172.17.9.2", "eth1", false),
         ("the next lease, in a LAN", "172.17.50.2", "eth2", false),
         ("the next lease, behind a route", "172.17.80.2", "vpn0", false),
-        ("the same through the tunnel", "172.17.80.2", "flannel-wg", true),
+        ("the next lease, through the tunnel", "172.17.80.2", "flannel-wg", true),
         ("the store", "172.17.50.7", "eth2", true),
         ("a LAN outside the range", "172.17.200.2", "eth3", true),
-        ("a route outside it", "172.17.201.2", "eth0", true),
+        ("a route outside the range", "172.17.201.2", "eth0", true),
         ("a container behind another bridge", "172.17.71.130", "br-1f", true),
     ] {
         assert!(passes(&filter, address, interface), "the host, and {what}");

@@ -84,6 +84,7 @@ pub(crate) fn message(kind: u16, family: u8, attributes: &[Vec<u8>]) -> Vec<u8> 
     [&head.concat()[..], &subsystem.to_be_bytes(), &body].concat()
 }
 
+/// Encodes a netlink attribute of the type `kind`, padded to 4 bytes.
 pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
@@ -91,14 +92,17 @@ pub(crate) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Encodes an attribute that contains other attributes (`NLA_F_NESTED`).
 pub(crate) fn nested(kind: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     attribute(kind | 0x8000, &parts.concat())
 }
 
+/// Encodes a big-endian `u32` attribute.
 pub(crate) fn number(kind: u16, value: u32) -> Vec<u8> {
     attribute(kind, &value.to_be_bytes())
 }
 
+/// Encodes a NUL-terminated string attribute.
 pub(crate) fn text(kind: u16, value: &str) -> Vec<u8> {
     attribute(kind, &[value.as_bytes(), &[0]].concat())
 }

@@ -8,7 +8,7 @@ use overlay_types::{Family, Octets};
 use super::batch::{attribute, expression, match_protocol, nested, number, text};
 use crate::host::kernel::traced::UDP;
 
-/// `NFT_REG32_00`, the first of the registers of 4 bytes.
+/// `NFT_REG32_00`, the first of the 32-bit registers.
 const REGISTER: u32 = 8;
 
 /// A header field or an item of packet metadata. A rule does not match a packet that lacks one of the rule's
@@ -35,7 +35,7 @@ pub(crate) enum Field {
     PacketType,
     /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
     Family,
-    /// TCP, UDP and so on.
+    /// The transport protocol (`meta l4proto`), such as TCP or UDP.
     Protocol,
     /// The name of the input interface (`iifname`). In a `bridge` table, this is the bridge port.
     InputInterface,
@@ -53,7 +53,7 @@ pub(crate) enum Field {
 
 /// The source from which the kernel loads a field.
 enum Location {
-    /// The header (0 for Ethernet, 1 for IP, 2 for UDP), and the offset in it.
+    /// The header (0 for Ethernet, 1 for IP, 2 for the transport header), and the offset in it.
     Packet(u32, u32),
     Meta(u32),
     Conntrack(u32),
@@ -68,12 +68,13 @@ pub(crate) enum Expression<'a> {
     IsLaterFragment,
     Is(Field, Vec<u8>),
     IsNot(Field, Vec<u8>),
-    /// Both bounds are included.
+    /// Matches if the field lies in this inclusive range.
     Between(Field, Vec<u8>, Vec<u8>),
     Outside(Field, Vec<u8>, Vec<u8>),
-    /// One of these bits is set.
+    /// Matches if the field has any of these bits set.
     Has(Field, Vec<u8>),
-    /// The fields, each padded to 4 bytes if there are several, are a key of this set.
+    /// Matches if the named set contains the concatenated fields. If there are several, each is padded to 4
+    /// bytes.
     In(Vec<Field>, &'a str),
     NotIn(Vec<Field>, &'a str),
     /// Looks up the field in this verdict map, and goes to the resulting chain.
@@ -164,6 +165,8 @@ impl Expression<'_> {
         let look_up = |is_missing: bool, set| {
             expression("lookup", &[text(1, set), number(2, REGISTER), number(5, is_missing.into())])
         };
+        // The verdict codes are `NF_DROP` (0), `NF_ACCEPT` (1), `NFT_JUMP` (-3), `NFT_GOTO` (-4) and
+        // `NFT_RETURN` (-5).
         let decide = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
         let has = |mask: &[u8]| {
             let none = vec![0; mask.len()];

@@ -17,6 +17,7 @@ pub(crate) struct Layout {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Chain {
+    /// The hook and priority, if this is a base chain.
     hook: Option<(Hook, i32)>,
     /// The encoded expressions and the comment of each rule.
     rules: Vec<(Vec<u8>, String)>,
@@ -74,6 +75,7 @@ impl Layout {
         self.sets.entry(name.to_owned()).or_insert_with(set);
     }
 
+    /// Adds a verdict map. `chains` pairs each key with its target chain.
     pub(crate) fn map(&mut self, name: &str, key: Field, chains: Vec<(Vec<u8>, String)>) {
         let elements = chains.into_iter().map(|(key, chain)| (key, Some(chain))).collect();
         self.sets.insert(name.to_owned(), Set { key: vec![key], kind: SetKind::WithChains, elements });
@@ -162,6 +164,7 @@ impl ManagedTable {
         });
         if changed.is_none() {
             let nothing = Layout::default();
+            // The first `Create` keeps `Delete` from failing if the table does not exist.
             let mut changes = vec![TableChange::Create, TableChange::Delete, TableChange::Create];
             changes.extend(wanted.changes_since(&nothing));
             self.table.change(&changes)?;

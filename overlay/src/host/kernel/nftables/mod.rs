@@ -73,6 +73,7 @@ pub(crate) fn family_name(family: u8) -> Option<&'static str> {
     })
 }
 
+/// Decodes a NUL-terminated string attribute.
 pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).trim_end_matches('\0').to_owned()
 }

@@ -54,12 +54,14 @@ pub(crate) struct Element {
     pub packets: Option<u64>,
     /// The time after which the kernel removes the element.
     pub timeout: Option<Duration>,
+    /// The target chain, if the set is a verdict map.
     pub chain: Option<String>,
 }
 
+/// One operation in a transaction on a table.
 #[derive(Debug)]
 pub(crate) enum TableChange<'a> {
-    /// Does nothing if the table exists.
+    /// Creates the table, unless it already exists.
     Create,
     Delete,
     /// Creates a chain. With a hook and a priority, it is a base chain.
@@ -77,7 +79,9 @@ pub(crate) enum TableChange<'a> {
         expressions: Vec<Expression<'a>>,
         comment: &'a str,
     },
+    /// Adds elements to the named set.
     Add(&'a str, Vec<Element>),
+    /// Removes elements from the named set.
     Remove(&'a str, Vec<Element>),
     FlushSet(&'a str),
     DeleteRules(&'a str),
@@ -260,6 +264,7 @@ impl NetlinkTable {
     /// Lists the keys of a set, each with its target chain if the set is a verdict map.
     pub(super) fn chains_in(&self, set: &str) -> io::Result<BTreeMap<Vec<u8>, Option<String>>> {
         self.elements_with(set, |element| {
+            // The chain is nested in `NFTA_SET_ELEM_DATA`, `NFTA_DATA_VERDICT` and `NFTA_VERDICT_CHAIN`.
             [2, 2, 2]
                 .into_iter()
                 .try_fold(element, |outer, kind| responses::attribute(outer, 0, kind))
