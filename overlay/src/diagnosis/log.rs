@@ -1,8 +1,8 @@
 //! Sets up overlayd's logging to standard error.
 //!
-//! systemd restarts a failing daemon every 2 s, and each start would log the same lines. So under a service manager, lines
-//! are suppressed that earlier starts with the same configuration have logged in the last 30 s. `systemctl status` always
-//! shows the reason for the failure.
+//! systemd restarts a failing daemon every 2 s, and each start would log the same lines. Under a service
+//! manager, overlayd therefore suppresses the lines that earlier starts with the same configuration have
+//! logged in the last 30 s. `systemctl status` always shows the reason for the failure.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
@@ -29,7 +29,7 @@ use crate::host::system::service_manager::{self, notify};
 use crate::problem::ProblemLayer;
 
 const PROGRAM: &str = "overlayd";
-/// For how many seconds repeated lines are suppressed.
+/// The number of seconds for which repeated lines are suppressed.
 const REPEAT_S: u64 = 30;
 /// How many lines of a start are remembered.
 const MAX_LINES: usize = 200;

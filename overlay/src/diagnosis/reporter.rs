@@ -55,7 +55,7 @@ pub(crate) struct Reporter {
 }
 
 impl Reporter {
-    /// Writes a report now, whenever `asked` changes, and periodically, until the task is aborted.
+    /// Writes a report now, whenever `requests` changes, and periodically, until the task is aborted.
     pub(crate) async fn serve(self: Arc<Self>, mut asked: watch::Receiver<u64>) {
         let mut reconciled = self.reconciled.clone();
         let mut was_refused = false;
@@ -121,8 +121,8 @@ impl Reporter {
         }))
     }
 
-    /// Returns the faults of the bridges of the network `weft`. `first` is the bridge that has, or should have, the subnet's first
-    /// address.
+    /// Returns the faults of the `weft` network's bridges. `primary` is the bridge that has, or should have,
+    /// the subnet's first address.
     async fn faults_of_named_networks(
         &self,
         first: Option<&ContainerBridge>,

@@ -74,7 +74,7 @@ impl State {
         is_ready
     }
 
-    /// Records the result of a check that started at `asked`. `answer` is `None` after a timeout. Returns
+    /// Records the result of a check that started at `sent_at`. `answer` is `None` after a timeout. Returns
     /// whether the table has changed.
     fn record_result(
         &mut self,
@@ -174,7 +174,7 @@ impl LivenessChecker {
     }
 }
 
-/// Logs when a host stops responding, recovers or stays unresponsive. `before` is whether it responded before
+/// Logs when a host stops responding, recovers or stays unresponsive. `was_answering` is whether it responded before
 /// the latest check.
 fn log(claim: &Claim, before: Option<bool>, unanswered: Duration, table: &Table) {
     let host = claim.host;
@@ -261,11 +261,11 @@ mod tests {
         assert!(state.new.is_empty() && !uses(&mut state, &table, now));
         let claims = std::mem::take(&mut state.new);
         for (down, wanted, why) in [
-            (&[3][..], "10.1.2.2 10.1.3.2", "a firewall may drop the checks"),
-            (&[], "10.1.2.2 10.1.3.2", "both answer"),
-            (&[3], "10.1.2.2", "one is silent"),
-            (&[2, 3], "10.1.2.2 10.1.3.2", "one of them may only be busy"),
-            (&[2], "10.1.3.2", "one is back"),
+            (&[3][..], "10.1.2.2 10.1.3.2", "a host that has never responded must not be avoided"),
+            (&[], "10.1.2.2 10.1.3.2", "both responding hosts must be served"),
+            (&[3], "10.1.2.2", "an unresponsive host must be avoided"),
+            (&[2, 3], "10.1.2.2 10.1.3.2", "all hosts must be served if none responds"),
+            (&[2], "10.1.3.2", "a recovered host must be served again"),
         ] {
             let asked = now + CHECK_INTERVAL;
             now = asked + RESPONSE_TIMEOUT;
@@ -303,7 +303,7 @@ mod tests {
             let mut answer = String::new();
             after.send_modify(|table| {
                 let claims = table.claims("web.shop", HOST.parse().unwrap());
-                assert!(!state.mark_in_use(claims, table, asked), "the query waits for the hosts");
+                assert!(!state.mark_in_use(claims, table, asked), "the query must wait for the hosts");
                 let claims = std::mem::take(&mut state.new);
                 for claim in &claims {
                     let is_up = up.iter().any(|host| lease(*host).subnet == claim.host);
@@ -327,10 +327,14 @@ mod tests {
         restore_as_stale(&path, &after);
         assert_eq!(resolve_at(0, &[2]), "10.1.2.2");
         restore(&path, &after);
-        // In the store, records outlive their host by 24 s.
+        // In the store, records expire 24 s after their host has died. Restored records must last longer.
         for second in [12, 26, 3600, 86_400] {
             assert_eq!(resolve_at(second, &[2]), "10.1.2.2", "after {second} s");
         }
-        assert_eq!(resolve_at(90_000, &[]), "10.1.2.2 10.1.3.2", "restored records need no confirmation");
+        assert_eq!(
+            resolve_at(90_000, &[]),
+            "10.1.2.2 10.1.3.2",
+            "restored records must not need confirmation"
+        );
     }
 }

@@ -141,10 +141,10 @@ impl Listener {
             io::ErrorKind::AddrInUse => {
                 let fix = ": make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it";
                 let fix = if self.role == Role::Daemon { fix } else { "" };
-                format!("{} has that port{fix}", port_holder::find(address, self.transport))
+                format!("{} is using that port{fix}", port_holder::find(address, self.transport))
             }
             io::ErrorKind::PermissionDenied => {
-                "overlayd may not open that port: give it CAP_NET_BIND_SERVICE".to_owned()
+                "overlayd is not permitted to bind that port: grant it CAP_NET_BIND_SERVICE".to_owned()
             }
             _ => error.to_string(),
         };

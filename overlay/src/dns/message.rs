@@ -59,7 +59,8 @@ impl Query {
         if bytes.len() < HEADER_BYTES || header_buffer::has_flags_unchecked(bytes, PacketFlag::RESPONSE) {
             return Err(None);
         }
-        // An error reply is only a header, with the query's ID and opcode.
+        // An error reply is only a header. It keeps the query's ID, opcode and RD flag (mask 0x79), and sets
+        // the QR flag (0x80).
         let refusal = |code: RCODE| {
             let mut header = vec![0; HEADER_BYTES];
             header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code as u8]);
@@ -234,7 +235,7 @@ impl Query {
             let is_answer = self.name == ZONE && self.wants(TYPE::SOA);
             if is_answer { &mut packet.answers } else { &mut packet.name_servers }.push(soa_record());
         }
-        let mut reply = packet.build_bytes_vec_compressed().expect("a vector takes any length");
+        let mut reply = packet.build_bytes_vec_compressed().expect("writing to a Vec cannot fail");
         reply[self.question_end - TYPE_AND_CLASS_BYTES..self.question_end]
             .copy_from_slice(self.type_and_class());
         reply

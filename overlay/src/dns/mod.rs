@@ -2,7 +2,7 @@
 //!
 //! overlayd publishes this host's containers in the store, watches the records of all hosts, and answers DNS
 //! queries from memory. `docs/dev/dns.md` explains the design. The formats are in
-//! [`overlay_api::containers`] and [`overlay_api::names`].
+//! [`overlay_api::containers`] and [`overlay_api::dns`].
 //!
 //! | module | purpose | free of I/O |
 //! |---|---|---|
@@ -16,7 +16,7 @@
 //! | `checker` | asks other hosts whether their containers are alive | |
 //! | `listener`, `port_holder` | opens the sockets; identifies a process that occupies the port | |
 //! | `server`, `admission`, `forward` | serves queries; controls access; queries the upstream servers | |
-//! | `saved` | saves the table on disk, for a start while the store is unreachable | |
+//! | `saved` | saves the table on disk, in case overlayd starts while the store is unreachable | |
 
 mod admission;
 pub(crate) mod answer;

@@ -80,6 +80,7 @@ impl Host {
 }
 
 impl Cluster {
+    /// Applies one random event, such as a container start, a host's power loss or a store outage.
     fn step(&mut self, random: &mut StdRng) {
         let number = HOSTS[random.random_range(..HOSTS.len())];
         let service = (PROJECTS[random.random_range(..2usize)], SERVICES[random.random_range(..2usize)]);
@@ -107,7 +108,8 @@ impl Cluster {
             }
             12 => host.rotations += 1,
             13 => self.backup = self.store.clone(),
-            // Roll the leased records back. This is harsher than a real restore, which omits them.
+            // Roll back the records that have a v3 lease. This is harsher than a real restore, which omits
+            // them.
             14 => {
                 self.store.retain(|key, _| records::is_persistent(key));
                 self.store
@@ -207,7 +209,7 @@ impl Cluster {
                 let answer = resolve_a(self.hosts[&number].table.as_ref().unwrap(), &client, &asked);
                 without_address += usize::from(answer == "NoError");
                 if answer != "NoError" && !answer.split(' ').all(|address| is_harmless(self, address)) {
-                    anyhow::bail!("on host {number}, {asked} leads {client} of {project} to {answer}");
+                    anyhow::bail!("on host {number}, {asked} resolves to {answer} for {client} of {project}");
                 }
             }
         }

@@ -92,6 +92,7 @@ fn list(family: i32, transport: Transport) -> Option<Vec<OpenSocket>> {
 
 /// Parses `struct inet_diag_msg` and the attributes that follow it.
 fn parse(message: &[u8]) -> Option<OpenSocket> {
+    // The family is at offset 0, the source port at 4, the source address at 8, and the inode at 68.
     let is_ipv4 = i32::from(*message.first()?) == libc::AF_INET;
     let ip =
         if is_ipv4 { IpAddr::from(field::<4>(message, 8)?) } else { IpAddr::from(field::<16>(message, 8)?) };

@@ -115,7 +115,7 @@ impl Server {
                     continue;
                 }
                 Err(error) => {
-                    debug!("no DNS query can be received: {error}");
+                    debug!("cannot receive a DNS query: {error}");
                     thread::sleep(ERROR_DELAY);
                     continue;
                 }
@@ -148,7 +148,7 @@ impl Server {
                     tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip()));
                 }
                 Err(error) => {
-                    debug!("no DNS connection can be accepted: {error}");
+                    debug!("cannot accept a DNS connection: {error}");
                     sleep(ERROR_DELAY).await;
                 }
             }

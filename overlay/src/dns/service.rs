@@ -121,7 +121,7 @@ impl DnsService {
     }
 
     /// Returns a future that publishes this host's containers and watches those of its peers. Run it for as
-    /// long as the host holds `lease`. `peers` has one entry for each address family.
+    /// long as the host holds the subnet lease `lease`. `peers` has one entry for each address family.
     pub(crate) fn sync_with_store(
         &self,
         client: Client,
@@ -337,8 +337,8 @@ impl HostFiles {
 /// Detects that a file was written, replaced or removed. It follows symbolic links.
 struct FileWatch {
     path: PathBuf,
-    /// The file's inode, size and ctime. They are zero if the file is missing, and `None` before the first
-    /// check.
+    /// The file's inode, size and ctime (seconds and nanoseconds). They are zero if the file is missing, and
+    /// `None` before the first check.
     stamp: Option<(u64, u64, i64, i64)>,
 }
 
@@ -390,7 +390,7 @@ mod tests {
             assert_eq!((&*names.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
         }
 
-        // In the store, records outlive their host by 24 s.
+        // In the store, records expire 24 s after their host has died. Restored records must last longer.
         let endpoints = vec![format!("unix://{}", missing("store"))];
         let client = Client::new(store_client::Config { endpoints, ..store_client::Config::default() });
         let (_peers, peers) = watch::channel(Some(Vec::new()));

@@ -1,6 +1,6 @@
 //! Publishes this host's DNS [`records`] in the store, and watches the records of all hosts.
 //!
-//! The records are in the v3 keyspace even if the network uses v2. A host's keys share one etcd lease, so a
+//! The records are in the v3 keyspace even if the network uses v2. A host's keys share one v3 lease, so a
 //! single renewal keeps them all alive without any watch event, and they expire together when the host dies.
 //! Only the persistent records, which hold no addresses, have no lease.
 
@@ -88,7 +88,7 @@ fn failure_reason(dir: &str, error: &ClientError) -> String {
     } else {
         String::new()
     };
-    format!("because the store refuses keys below {dir}: {error}{fix}")
+    format!("because the store refuses keys under {dir}: {error}{fix}")
 }
 
 /// Mirrors the store's records into the table, and never returns. While the store is unreachable, the table
@@ -152,9 +152,9 @@ pub struct Publisher {
     client: Client,
     dir: String,
     host: LeaseName,
-    /// The store's lease that the records are bound to.
+    /// The ID of the v3 lease that the records are attached to.
     lease: Option<i64>,
-    /// Whether to reuse the lease of the previous overlayd process, so that other hosts do not notice a
+    /// Whether to reuse the v3 lease of the previous overlayd process, so that other hosts do not notice a
     /// restart.
     may_adopt: bool,
     /// This host's records in the store, or `None` if they have to be read again.
@@ -162,7 +162,7 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Creates a publisher for the host whose key below `prefix/subnets` is named `host`.
+    /// Creates a publisher for the host whose subnet lease under `prefix/subnets` is named `host`.
     pub fn new(client: Client, prefix: &str, host: LeaseName) -> Self {
         Self { client, dir: records::dir(prefix), host, lease: None, may_adopt: true, stored: None }
     }
@@ -214,10 +214,11 @@ impl Publisher {
         }
     }
 
-    /// Reads this host's records, and adopts or creates a lease if needed. Records bound to another lease are
+    /// Reads this host's records, and adopts or creates a v3 lease if needed. Records bound to another lease are
     /// returned with empty values, so that they are rewritten.
     async fn read(&mut self) -> Result<Records, ClientError> {
         let key = format!("{}{}", self.dir, self.host);
+        // `0` follows `/` in ASCII, so the range covers the host's own key and all keys under it.
         let range = RangeRequest {
             range_end: format!("{key}0").into(),
             key: key.clone().into(),

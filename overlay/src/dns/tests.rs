@@ -42,7 +42,7 @@ pub(super) fn replica(project: &str, service: &str, number: u32, address: &str) 
     Container { compose: Some(compose), ..container(&format!("{project}-{service}-{number}"), &[address]) }
 }
 
-/// Returns a host's lease. For example, host 2 has `10.1.2.0/24` and `fd00:2::/64`.
+/// Returns a host's subnet lease name. For example, host 2 has `10.1.2.0/24` and `fd00:2::/64`.
 pub(super) fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
 }
@@ -144,7 +144,11 @@ fn direct_client_resolves_containers_in_its_private_network() {
         assert_eq!(resolve_a(&table, "10.1.1.130", name), wanted, "{name}");
     }
     assert_eq!(resolve_a(&table, "10.1.1.131", "db.shop"), "172.19.0.4");
-    assert_eq!(resolve_a(&table, "172.19.0.4", "db.shop"), "forwarded: NameError", "it has not joined");
+    assert_eq!(
+        resolve_a(&table, "172.19.0.4", "db.shop"),
+        "forwarded: NameError",
+        "a client outside the overlay must not resolve short names"
+    );
     for client in ["10.1.1.132", "172.19.0.9"] {
         assert!(should_wait_for_list(&query("cache.weft-short.internal", TYPE::A), ip(client), &table));
     }
@@ -444,7 +448,7 @@ fn expired_records_are_served_only_if_their_host_confirms_them() {
     table.set_records(&published(2, cache()));
     table.set_records(&Records::new());
     table.set_peers(BTreeSet::new());
-    assert!(table.stale().is_empty(), "the host has left the network");
+    assert!(table.stale().is_empty(), "the stale records of a host that has left must be removed");
 }
 
 #[test]
@@ -469,6 +473,7 @@ fn names_aliases_and_host_names_last_as_long_as_their_containers() {
     host.set_local(&[lease(2).subnet], &[]);
     let web = Container { asks_overlayd: true, ..replica("shop", "web", 1, "10.1.1.2") };
     let mut client = table(&[web, container("rabbit", &["10.1.1.3"])], vec![]);
+    // Returns the names that still exist without an address, given the running and stopped containers.
     let mut lasting = |running: Vec<Container>, stopped: &[&str]| {
         let list = List::new(running, vec![]).with_stopped(stopped.iter().map(|it| it.parse().unwrap()));
         let list = list.with_services(["mq.shop".parse().unwrap()]);
@@ -488,6 +493,7 @@ fn names_aliases_and_host_names_last_as_long_as_their_containers() {
 #[test]
 fn negative_answers_carry_the_soa_and_empty_non_terminals_exist() {
     let mut table = table(&[], vec![(2, vec![replica("shop", "db", 1, "10.1.2.2")])]);
+    // Formats the response code, the number of answers, and the TTLs of the SOA records.
     let answer = |table: &Table, name, kind| {
         let Decision::Reply(reply) = decide(&query(name, kind), ip(HOST), table, &[]) else {
             panic!("{name}")
@@ -614,6 +620,8 @@ fn malformed_and_unusual_queries_get_the_correct_replies() {
         Query::parse(&bytes, Transport::Udp)
     };
     let refusal = |outcome: Result<Query, Option<Vec<u8>>>| outcome.unwrap_err().map(|reply| code(&reply));
+    // Byte 2 holds the QR flag and the opcode, byte 5 the question count, byte 12 the length of the first
+    // label, and byte 17 the query type.
     assert_eq!(refusal(changed(2, 0x80)), None);
     assert_eq!(refusal(changed(2, 5 << 3)), Some(RCODE::NotImplemented));
     assert_eq!(refusal(changed(5, 2)), Some(RCODE::FormatError));

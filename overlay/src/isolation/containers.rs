@@ -40,6 +40,7 @@ pub(super) struct Containers {
     /// The cached result of the last search for labels: the table's version, and whether any record had a
     /// label.
     searched: Option<(u64, bool)>,
+    /// The reporters for unparsable labels, labels that match nothing, and labels that are not enforced.
     faults: [Problems; 3],
 }
 

@@ -30,7 +30,7 @@ pub(super) struct Entry {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub guests: Vec<Container>,
     pub is_listed: bool,
-    /// For a local container, the ID of its [bridge endpoint](crate::host::kernel::stations::Station).
+    /// For a local container, the ID of its [bridge endpoint](crate::host::kernel::bridge_endpoints::BridgeEndpoint).
     #[serde(rename = "station")]
     endpoint: Option<u32>,
     /// The time since which a complete list has omitted the container.

@@ -103,7 +103,7 @@ pub(super) fn without_effect(list: &List) -> Vec<String> {
     let warning = |container: &Container| {
         let name = container.name.as_ref().unwrap_or(&container.id);
         format!(
-            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a container that does not run: give \
+            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a container that is not running: give \
              it a network, or remove the label"
         )
     };
@@ -130,7 +130,7 @@ pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inv
             let service = format!("{word}.{}", compose.project);
             if service.parse().is_ok_and(|service| known.contains(&id(&ClientSelector::Named(service)))) {
                 unmatched.push(format!(
-                    "the label {ALLOW} of {name} names {word}, which is no project or container: for the service, write {service}"
+                    "the label {ALLOW} of {name} names {word}, which is not a project or container: for the service, write {service}"
                 ));
             }
         }

@@ -136,7 +136,8 @@ pub(super) struct ApiPod {
     status: PodStatus,
 }
 
-/// `containers` is optional, because the API server sends `null` for it in a bookmark event.
+/// The relevant fields of a pod's spec. `containers` is optional, because the API server sends `null` for it
+/// in a bookmark event.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {

@@ -57,6 +57,7 @@ impl Cluster {
     /// Assigns each address to one pod. If several pods claim it, the one reported by the CNI plugin wins, or
     /// else the newest.
     fn pods_by_namespace(&self) -> PodsByNamespace<'_> {
+        // Each value is `(whether the CNI plugin reported the address, namespace, pod)`.
         let mut holders: BTreeMap<IpAddr, (bool, &str, &Pod)> = BTreeMap::new();
         for (key, pod) in self.pods.iter().flatten() {
             let announced = self.announced.get(key).filter(|(uid, _)| *uid == pod.uid).map(|it| &it.1);

@@ -31,6 +31,7 @@ type Holders = BTreeMap<IpAddr, Id>;
 /// The state that is saved for the next overlayd process.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 struct State {
+    /// The hash of [`HASH_CANARY`].
     sample: Id,
     /// The owners according to the last rules.
     holders: Holders,
@@ -176,7 +177,7 @@ mod tests {
         Rules { holders: [(ADDRESS, holder)].into(), ..Rules::default() }
     }
 
-    #[expect(clippy::unnecessary_wraps, reason = "as a search returns it")]
+    #[expect(clippy::unnecessary_wraps, reason = "matches the return type of a search")]
     fn nothing_of(holder: Id) -> io::Result<SearchResult> {
         Ok(SearchResult { searched: held_by(holder).holders, entries: Vec::new() })
     }

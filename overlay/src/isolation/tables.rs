@@ -32,9 +32,13 @@ const NAT_PRIORITY: i32 = 90;
 /// The bridge chains run before `br_netfilter`.
 const BRIDGE_PRIORITY: i32 = -200;
 
+/// The `related` bit of `ct state`.
 const IS_RELATED: u32 = 4;
+/// The `IPS_EXPECTED` bit of `ct status`.
 const IS_EXPECTED: u32 = 1;
+/// The `IPS_DST_NAT` bit of `ct status`.
 const HAS_DESTINATION_NAT: u32 = 0x20;
+/// The `EtherType` of ARP.
 const ARP: [u8; 2] = [8, 6];
 /// The ICMPv6 types of neighbour solicitations and advertisements.
 const NEIGHBOURS: [u8; 2] = [135, 136];
@@ -84,6 +88,7 @@ fn named(name: &str, family: Family) -> String {
 }
 
 fn is_family(family: Family) -> Expression<'static> {
+    // These are `NFPROTO_IPV4` and `NFPROTO_IPV6`.
     Is(Field::Family, vec![if family == Family::V4 { 2 } else { 10 }])
 }
 
@@ -99,6 +104,7 @@ fn has(field: Field, bits: u32) -> Expression<'static> {
     Has(field, bits.to_ne_bytes().to_vec())
 }
 
+/// Adds rules that accept these message types of ICMPv6 (IP protocol 58).
 fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
     for kind in types {
         chain.rule([is_ipv6.clone(), Is(Field::Protocol, vec![58]), Is(Field::IcmpType, vec![kind]), Accept]);
@@ -196,7 +202,9 @@ fn add_other_networks(layout: &mut Layout, rules: &Rules, networks: &[Subnet]) {
     }
 }
 
+/// Adds the base chains, which pass packets to the ingress and egress chains through the chain `judge`.
 fn add_hooks(layout: &mut Layout, rules: &Rules) {
+    // Address type 2 is `RTN_LOCAL`, and conntrack direction 1 is the reply direction.
     let is_local = Is(Field::SourceKind, 2_u32.to_ne_bytes().to_vec());
     let is_reply = Is(Field::Direction, vec![1]);
     let forward = layout.base_chain("forward", Hook::Forward, PRIORITY);
@@ -341,6 +349,7 @@ fn add_policy(
                 let of_family = rules.named_ports[&id].iter().filter(|it| Family::of(it.0) == family);
                 let elements = of_family.map(|(address, port)| {
                     let [high, low] = port.number.to_be_bytes();
+                    // nftables pads each field of a concatenated key to a multiple of four bytes.
                     [&bytes(*address)[..], &[port.protocol as u8, 0, 0, 0, high, low, 0, 0]].concat()
                 });
                 layout.set(&named_port, &key, elements);
@@ -355,6 +364,7 @@ fn set_of(kind: &str, what: &impl std::hash::Hash, family: Family) -> String {
     named(&format!("{kind}_{:x}", id(what)), family)
 }
 
+/// Returns an interface name as a set key, padded with zeros to `IFNAMSIZ` bytes.
 fn port_key(name: impl AsRef<str>) -> Vec<u8> {
     name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
 }

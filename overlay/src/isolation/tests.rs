@@ -193,7 +193,10 @@ fn unenforceable_label_fails_closed_or_is_reported() {
     for (list, endpoint) in [(Some(&[db.clone()][..]), 1), (None, 2)] {
         inventory.update_host(&host(1, list), 0);
         inventory.verify_local(subnet(1), |_| Some(endpoint), Moment::default(), || false);
-        assert!(!passes(&by_labels(&inventory, false), "2.9", "1.2", "80"), "after a restart without a list");
+        assert!(
+            !passes(&by_labels(&inventory, false), "2.9", "1.2", "80"),
+            "a restarted container must stay protected without a list"
+        );
     }
     let without_effect =
         |db: &Container| labels::without_effect(&List::new(vec![db.clone()], Vec::new())).len();

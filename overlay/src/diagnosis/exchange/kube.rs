@@ -142,7 +142,7 @@ impl Mailbox {
             match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {
                 Ok(listener) => break listener,
                 Err(error) => failing.warn(&format!(
-                    "`cli health` and `cli ping-mesh` get no reports of this Node, because its TCP port {PORT} cannot be opened: {error}"
+                    "`cli health` and `cli ping-mesh` get no reports from this Node, because its TCP port {PORT} cannot be opened: {error}"
                 )),
             }
             tokio::time::sleep(RETRY).await;
@@ -153,7 +153,7 @@ impl Mailbox {
             let answer = mailbox.requests().answer(&path, Instant::now());
             std::future::ready(response(&answer))
         };
-        crate::host::system::http::serve(listener, "server of reports", respond).await;
+        crate::host::system::http::serve(listener, "report server", respond).await;
     }
 }
 
@@ -206,7 +206,7 @@ mod tests {
         assert_eq!(requests.answer("/0000000000000002", now), done("mesh"));
         let later = now + Duration::from_secs(TTL_S);
         assert_eq!(requests.answer("/0000000000000002", later), Answer::Unknown);
-        assert!(!requests.add(PROBES, later), "an annotation that stays is no new request");
+        assert!(!requests.add(PROBES, later), "an unchanged annotation must not count as a new request");
     }
 
     #[test]

@@ -43,7 +43,7 @@ impl Exchange {
     /// Publishes this host's node report.
     ///
     /// # Errors
-    /// When the store refuses it, or does not answer.
+    /// Fails if the store rejects the report or does not respond.
     pub(crate) async fn report(&self, subnet: Subnet, json: String) -> Result<(), ClientError> {
         match self {
             Self::Store(store) => store.report(subnet, json).await,

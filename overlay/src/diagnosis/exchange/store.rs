@@ -17,8 +17,8 @@ use super::Request;
 use crate::problem::log_warn;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// How long a watch may bring no event before the requests are listed again; they live for a minute. The listing is a
-/// quorum read, which a member that hangs or is cut off cannot answer.
+/// How long a watch may be idle before the requests, which expire after a minute, are listed again. The
+/// listing is a quorum read, so it also detects a member that hangs or is partitioned.
 const RESYNC: Duration = Duration::from_secs(30);
 
 /// The v3 lease of this process's reports. The key's existing lease is not reused, because it may belong to
@@ -102,6 +102,7 @@ async fn requests(
         let (listing, second) = tokio::join!(keys.list(dir, false), timeout(RETRY, keys.get(dir)));
         let (nodes, index) = match listing {
             Ok(response) => (response.node.unwrap_or_default().nodes, response.etcd_index),
+            // Error 100 is "key not found".
             Err(ClientError::Api { code: 100, index, .. }) => (vec![], index),
             Err(error) => return Err(error),
         };
@@ -140,6 +141,7 @@ async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: S
     // must win.
     match keys.put(key, value, Some(mesh::TTL_S), Condition::Absent).await {
         Ok(_) => {}
+        // Error 105 is "key already exists".
         Err(error) if error.api_code() == Some(105) => {
             debug!(id = name, "mesh report exists already");
         }

@@ -38,14 +38,14 @@ impl OtherInterface<'_> {
             ),
             // A loose `rp_filter` would let the peer's packets in, but ours would still take that route.
             None if self.is_in_uplinks_network => (
-                format!("{peer} is in the LAN of {uplink}, but a route leads packets for it through {name}"),
+                format!("{peer} is on the LAN of {uplink}, but a route sends its packets through {name}"),
                 format!("remove that route, or exclude the LAN from the VPN: `ip route get {peer}` shows it"),
                 false,
             ),
             // The uplink is correct, but the route goes through a VPN or a second NIC.
             network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => (
                 format!(
-                    "the kernel drops what {peer} sends to {uplink}, because its own route to that host leads through {name} (rp_filter)"
+                    "the kernel drops packets from {peer} on {uplink}, because its own route to that host goes through {name} (rp_filter)"
                 ),
                 // In sysctl keys, a dot in an interface name is written as a slash.
                 format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.rp_filter=2", uplink.replace('.', "/")),

@@ -28,7 +28,7 @@ const FIX_WRONG_SOURCE: &str = "give the sending host a -public-ip that its pack
 const POLICY_PREFIXES: [&str; 6] =
     ["kube-network-policies", "KUBE-NWPLCY", "KUBE-POD-FW", "cali", "CILIUM", "WEAVE-NPC"];
 const FIX_NETWORK_POLICY: &str =
-    "change the network policy that makes this rule, unless it is meant to drop them";
+    "change the network policy that creates this rule, unless it is meant to drop these packets";
 
 /// Up to this many peers get one command each. More peers get a single command for their common network.
 const FEW_HOSTS: usize = 4;
@@ -122,8 +122,8 @@ pub(crate) fn fault(
 /// A drop for an individual container counts only if the rule names its address, as dockerd's rules do.
 /// Otherwise it is taken as intentional, like a Kubernetes network policy.
 ///
-/// If there is no probe endpoint, `tried` lists the probed addresses, one of which is unused. A rule that
-/// dropped the probes to all of them affects all containers. `stages` may hold further addresses, because
+/// If there is no probe endpoint, `probed` lists the probed addresses, one of which is unused. A rule that
+/// dropped the probes to all of them affects all containers. `kinds` may hold further addresses, because
 /// other hosts send probes too.
 pub(crate) fn relevant_stages(
     rule: &Rule,
@@ -143,13 +143,13 @@ pub(crate) fn relevant_stages(
 
 fn describe_traffic(stage: Stage, more: usize) -> String {
     match stage {
-        Stage::Arriving => "what other hosts send through the tunnel".to_owned(),
-        Stage::Leaving => "what this host sends through the tunnel".to_owned(),
+        Stage::Arriving => "tunnel packets from other hosts".to_owned(),
+        Stage::Leaving => "tunnel packets from this host".to_owned(),
         Stage::Tcp => "TCP between containers of different hosts".to_owned(),
         Stage::Arp => "ARP or neighbour discovery for containers".to_owned(),
         Stage::Containers => "packets between containers of different hosts".to_owned(),
-        Stage::Container(to) if more == 0 => format!("what other hosts' containers send to {to}"),
-        Stage::Container(to) => format!("what other hosts' containers send to {to} and {more} more"),
+        Stage::Container(to) if more == 0 => format!("packets from other hosts' containers to {to}"),
+        Stage::Container(to) => format!("packets from other hosts' containers to {to} and {more} more"),
         Stage::Echoes => "the probes of other hosts".to_owned(),
     }
 }
@@ -179,7 +179,7 @@ fn fix(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: T
             Encapsulation::Udp(port) => format!("UDP port {port}"),
             _ => "IP protocol 4".to_owned(),
         };
-        return format!("before that rule, let in {packets} from the address of each other host");
+        return format!("before that rule, allow {packets} from the address of each other host");
     }
     command_for(rule, stages, wanted, tunnel)
 }
@@ -378,7 +378,7 @@ mod tests {
         assert_eq!(senders("-s 10.0.0.1/32 -j DROP", &peers), "10.0.0.1/32");
         let mut apart = peers;
         apart[0] = [198, 51, 100, 7];
-        assert!(fix("-j DROP", &apart).starts_with("before that rule, let in UDP port 8472 from"));
+        assert!(fix("-j DROP", &apart).starts_with("before that rule, allow UDP port 8472 from"));
     }
 
     #[test]
@@ -395,7 +395,7 @@ mod tests {
         assert_eq!(
             messages(&kept, &[Stage::Arriving]),
             [
-                "iptables drops what other hosts send through the tunnel: `FORWARD -j DROP` in table raw",
+                "iptables drops tunnel packets from other hosts: `FORWARD -j DROP` in table raw",
                 "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
             ]
         );
@@ -432,7 +432,7 @@ mod tests {
         assert_eq!(
             counts("-j DROP", Some(&[ip(2)])),
             [Stage::Containers],
-            "another host has tried the other one"
+            "drops of another host's probes must not change the result"
         );
     }
 

@@ -12,7 +12,7 @@ use crate::problem::stats::{REPAIRS, Stats};
 
 /// A per-peer metric: its name, help text and accessor.
 type PeerMetric = (&'static str, &'static str, fn(&PeerReport) -> u64);
-/// The drop counter comes last, because it is not always available.
+/// The per-peer metrics. The drop counter comes last, because it is not always available.
 const PEER_METRICS: [PeerMetric; 5] = [
     ("peer_sent_packets_total", "Packets sent to each peer.", |peer| peer.counters.sent_frames),
     ("peer_sent_bytes_total", "Bytes sent to each peer.", |peer| peer.counters.sent_bytes),

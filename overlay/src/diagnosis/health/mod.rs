@@ -33,7 +33,7 @@ impl Health {
     /// Binds the address.
     ///
     /// # Errors
-    /// When the address is in use or not one of this host's.
+    /// Fails if the address is in use, or does not belong to this host.
     pub(crate) async fn bind(address: SocketAddr) -> io::Result<Self> {
         Ok(Self { listener: TcpListener::bind(address).await? })
     }

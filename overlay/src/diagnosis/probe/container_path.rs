@@ -26,7 +26,7 @@ use crate::host::system::mutex::lock;
 
 /// The minimum time allowed for probing the containers' path. The path MTU search takes this long.
 const MIN_PROBE_TIME: Duration = Duration::from_millis(1300);
-/// How much later than this host another may see a request.
+/// The maximum time by which another host may receive a request later than this host.
 const DELAY: Duration = Duration::from_secs(1);
 /// How many peers are probed again, with tracing, after a loss.
 const EXAMINED: usize = 3;
@@ -157,6 +157,7 @@ impl Prober {
                     None => probe.sent == 0 || probe.received == 0 || heard(peer) == 0,
                 }
         };
+        // The sort key is `(whether the path works, replies received)`, so the worst peers come first.
         let outcome = |target: &&ProbeTarget| {
             let index = probes.binary_search_by_key(&target.subnet, |probe| probe.subnet);
             index.map_or((false, 0), |index| (!is_lost(&probes[index]), probes[index].received))

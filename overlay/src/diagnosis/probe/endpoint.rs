@@ -1,8 +1,8 @@
 //! The probe endpoint: an emulated container with which `cli ping-mesh` tests the containers' path.
 //!
 //! It is a TAP device on the container bridge, behind which overlayd has its own MAC and IP address
-//! ([`crate::diagnosis::rounds::frames`]). It needs no network namespace, and disappears however the process
-//! exits.
+//! ([`crate::diagnosis::rounds::frames`]). It needs no network namespace, and disappears when the process
+//! exits for any reason.
 //!
 //! Concurrent requests share one endpoint. It also answers other hosts' echoes, so it stays until those hosts
 //! have had time to finish the last request.
@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const LAST_REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long to wait for the previous endpoint's device to disappear.
 const REMOVAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// The buffer size for the largest frame.
+/// The buffer size for the largest frame: a 64 KiB packet with an Ethernet header and a VLAN tag.
 const FRAME_BYTES: usize = 65_536 + 18;
 
 /// The bridge to which a probe endpoint is attached.
@@ -130,7 +130,7 @@ impl Attachment {
             return docker0.zip(slice).ok_or(Unprobed::NoBridge);
         }
         match choose(&bridges, me.subnet, &me.bridge) {
-            // The network `weft` is missing, so there is no route to the subnet's last address.
+            // The `weft` network is missing, so there is no route to the subnet's last address.
             Ok(bridge) if slice.is_some() && bridge.name == DOCKER_BRIDGE => Err(Unprobed::NoBridge),
             Err(other @ Unprobed::OtherAddress { .. }) => {
                 let interfaces = netlink.interfaces().await.map_err(failed)?;
@@ -163,7 +163,7 @@ impl ProbeEndpoint {
         time: Duration,
     ) -> Result<Self, Unprobed> {
         let address = EndpointAddress::for_subnet(subnet).ok_or_else(|| {
-            failed(format_args!("{} has no address left for a probe beside those of containers", me.subnet))
+            failed(format_args!("{} has no address left for a probe besides those of containers", me.subnet))
         })?;
         let name = attachment.device(me);
         let tap = open(&name).await.map_err(failed)?;
@@ -175,7 +175,7 @@ impl ProbeEndpoint {
         let bridge = netlink.attach(&name, port, bridge).await.map_err(failed)?;
         #[expect(
             deprecated,
-            reason = "its successor is unsafe, for files that are closed too early; this one stays"
+            reason = "the replacement is unsafe because a file could be closed too early, but this one stays open"
         )]
         let tap = AsyncFd::new(tap).map_err(failed)?;
         let state = EndpointState { until: Some(now() + time), ..EndpointState::default() };
@@ -356,7 +356,7 @@ impl ProbeEndpoint {
     }
 
     /// Probes the remote endpoints until the results are complete or `time` has passed. `send` transmits one
-    /// echo, given its destination, ID and length. `full` is the containers' MTU.
+    /// echo, given its destination, ID and length. `mtu` is the containers' MTU.
     pub(super) async fn probe(
         &self,
         id: u64,
@@ -414,7 +414,7 @@ fn now() -> Instant {
     Instant::now()
 }
 
-#[expect(clippy::needless_pass_by_value, reason = "for map_err")]
+#[expect(clippy::needless_pass_by_value, reason = "`map_err` passes the error by value")]
 fn failed(error: impl ToString) -> Unprobed {
     Unprobed::Failed { error: error.to_string() }
 }

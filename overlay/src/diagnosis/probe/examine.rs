@@ -58,7 +58,7 @@ pub(super) struct Findings {
     pub(super) faults: Vec<Fault>,
     /// Whether only the echoes addressed to overlayd itself are dropped.
     pub(super) drops_echoes: bool,
-    /// Whether all probes were sent and answered. Without that, an empty list of faults shows nothing.
+    /// Whether all probes were sent and answered. Without that, an empty list of faults is inconclusive.
     pub(super) has_passed: bool,
 }
 
@@ -208,7 +208,8 @@ impl Prober {
         endpoint: Option<&ProbeEndpoint>,
         max_containers: usize,
     ) -> Lost {
-        // No request has an id below 65536. Each id selects a port of its own.
+        // Request IDs are random 64-bit numbers, so these 16-bit IDs do not collide with them. Each ID
+        // selects its own source port.
         let [host, leaving, arriving, to_containers] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let to: BTreeMap<Subnet, IpAddr> =
@@ -223,6 +224,7 @@ impl Prober {
             let Some(endpoint) = endpoint else { return false };
             endpoint.announce();
             for peer in to.values() {
+                // Use a random source port in the dynamic range.
                 endpoint.connect(*peer, 0xc000 | rand::random::<u16>());
             }
             let leaves = endpoint.probe_paths(leaving, min_length, &to, REPLY_TIMEOUT);
@@ -308,8 +310,8 @@ impl Prober {
         None
     }
 
-    /// Checks for a route to one of these peers that leaves through another interface than overlayd's. Prefers a certain
-    /// fault to a guess.
+    /// Checks whether a route to one of these peers leaves through an interface other than overlayd's.
+    /// Prefers a definite fault to a guess.
     async fn check_underlay_routes(&self, peers: &[ProbeTarget]) -> Option<Fault> {
         let netlink = self.me.netlink().ok()?;
         let mut found = Vec::new();
@@ -320,7 +322,7 @@ impl Prober {
     }
 
     /// Reports the rules that dropped packets at the earliest stage of their path. If there is no probe
-    /// endpoint, `tried` lists the probed container addresses.
+    /// endpoint, `probed` lists the probed container addresses.
     async fn check_trace(
         &self,
         drops: &BTreeMap<RuleId, BTreeSet<Stage>>,

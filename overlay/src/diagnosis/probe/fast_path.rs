@@ -36,7 +36,7 @@ impl Prober {
         false
     }
 
-    /// Records in `crossings` whether full-size packets return over the fast path. Tests only the remote
+    /// Records in `paths` whether full-size packets return over the fast path. Tests only the remote
     /// endpoints from which they returned over the slow path.
     pub(super) async fn probe_fast_path(
         &self,

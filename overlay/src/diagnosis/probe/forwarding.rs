@@ -20,7 +20,7 @@ use crate::host::kernel::sysctl;
 /// Returns the fault to report when IP forwarding is disabled.
 pub(super) fn not_forwarding(family: Family) -> Fault {
     let parameter = sysctl::forwarding(family);
-    let what = format!("it forwards no packets of containers: {parameter} is 0");
+    let what = format!("it does not forward container packets: {parameter} is 0");
     Fault::new(Code::IpForward, what, format!("{UNTIL_BOOT}run: sysctl -w {parameter}=1"))
 }
 

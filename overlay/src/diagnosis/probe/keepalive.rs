@@ -13,7 +13,7 @@ use super::{Prober, echoes};
 use crate::diagnosis::rounds::keepalive::{ID, STEP};
 use crate::host::system::mutex::lock;
 
-/// Five echoes 50 ms apart, so that a lossy network is not taken for a firewall. Answers may take 2 s.
+/// Five echoes 50 ms apart, so that a lossy network is not mistaken for a firewall. Answers may take 2 s.
 const KEEPALIVE: ProbeRequest = ProbeRequest::new(5, 50, 2000);
 
 /// Sends keepalives until the task is aborted, if the backend needs them.

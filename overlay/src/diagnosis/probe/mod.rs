@@ -81,9 +81,9 @@ const RETRY: Duration = Duration::from_secs(1);
 /// This host in one address family, as its reports describe it.
 #[derive(Debug, Clone)]
 pub(crate) struct Identity {
-    /// Our subnet; its base is the address to bind.
+    /// This host's subnet. The echo sockets are bound to its base address.
     pub subnet: Subnet,
-    /// Our address on the underlay.
+    /// This host's address on the underlay.
     pub public_ip: IpAddr,
     pub hostname: String,
     /// The overlay network. Only echoes from it are answered.
@@ -96,7 +96,9 @@ pub(crate) struct Identity {
     pub is_encrypted: bool,
     /// The MTU that containers are to use.
     pub mtu: Mtu,
-    /// The bridge that is expected to get our subnet. [`Bridge::for_subnet`](crate::host::kernel::bridge::Bridge::of_containers) finds the one that really has it.
+    /// The bridge that is expected to get this host's subnet.
+    /// [`Bridge::for_subnet`](crate::host::kernel::bridge::Bridge::for_subnet) finds the bridge that actually
+    /// has it.
     pub bridge: String,
 }
 
@@ -179,9 +181,9 @@ pub(crate) struct ProbeContext {
     /// This host's address on the uplink.
     pub address: IpAddr,
     /// Whether the tunnel between two hosts is a single UDP flow, as with WireGuard. The kernel cannot see
-    /// the probes inside it. See [`crate::backend::Backend::is_one_flow`].
+    /// the probes inside it.
     pub is_one_flow: bool,
-    /// See [`crate::backend::Backend::keepalive_turn`].
+    /// The interval between the tunnel's keepalives, if the backend uses any.
     pub keepalive_turn: Option<Duration>,
     pub routing: Routing,
     /// The leases of the other hosts, `None` until they are known.
@@ -189,7 +191,7 @@ pub(crate) struct ProbeContext {
 }
 
 /// Serves the requests of `cli` until the task is aborted. A dual-stack network has a second prober, for IPv6. The number of
-/// each request for a [`overlay_api::wire::mesh::node_report`] is sent to `asked`.
+/// each request for a [`overlay_api::wire::mesh::node_report`] is sent to `report_requests`.
 pub(crate) async fn serve(
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
@@ -224,7 +226,9 @@ pub(crate) async fn serve(
             }
             while running.try_join_next().is_some() {}
             if running.len() >= ACCEPTED {
-                log_warn(&format!("ignoring a request of `cli ping-mesh`: {ACCEPTED} others are under way"));
+                log_warn(&format!(
+                    "ignoring a request from `cli ping-mesh`: {ACCEPTED} others are under way"
+                ));
                 continue;
             }
             running.spawn(handle_request(Arc::clone(&server), id, text));
@@ -275,7 +279,7 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
         Ok(ProbeRequest { only: Some(subnet), .. }) if subnet != me.subnet => return,
         Ok(ProbeRequest { only: Some(_), .. }) => {
             if should_log("alive") {
-                info!(id = name, "telling the store that this host is alive, because another one asks");
+                info!(id = name, "telling the store that this host is alive, because another host has asked");
             }
             vec![]
         }
@@ -394,7 +398,7 @@ async fn probe(
             if let Err(error) = send(&socket, &mut round, &echo, *to).await {
                 round.failed(*to, describe_send_error(&error));
             }
-            // Without a tunnel, a host with flanneld has no address in the overlay but that of its bridge.
+            // Without a tunnel, the only overlay address of a host that runs flanneld is that of its bridge.
             if !is_overlay_device(me.device.as_str()) {
                 let _ = send(&socket, &mut round, &echo, ProbeRound::bridge_of(*to)).await;
             }
@@ -419,7 +423,7 @@ fn take_refusals(socket: &UdpSocket, round: &mut ProbeRound) -> bool {
     refusals.map(|(to, echo)| round.refused(to, &echo, Instant::now())).count() > 0
 }
 
-/// Receives until `deadline`, or until everything is answered when `stop_early`.
+/// Receives replies until `deadline`. If `stop_early` is set, returns as soon as all probes are answered.
 async fn gather(
     socket: &UdpSocket,
     round: &mut ProbeRound,

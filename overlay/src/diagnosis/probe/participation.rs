@@ -17,7 +17,7 @@ use super::{CONCURRENT, Prober};
 use crate::host::system::mutex::lock;
 
 const TICK: Duration = Duration::from_millis(50);
-/// A longer stall can make a peer's probe time out.
+/// The longest tolerated stall. A longer one can make a peer's probe time out.
 const MAX_STALL: Duration = Duration::from_millis(500);
 
 /// The open sessions of `cli`, oldest first.

@@ -138,7 +138,7 @@ async fn answer(
 /// addresses to public addresses. Returns whether each port is open, omitting inconclusive results.
 ///
 /// # Errors
-/// When the host's address is gone.
+/// Fails if the host's address has been removed.
 pub(super) async fn probe_ports(
     me: Tester,
     hosts: &BTreeMap<IpAddr, IpAddr>,

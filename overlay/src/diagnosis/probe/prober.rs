@@ -16,7 +16,7 @@ use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
 
-/// How many peers [`choose`] selects.
+/// How many peers [`sample_peers`] selects.
 const SAMPLE_SIZE: usize = 3;
 
 /// Probes the paths to other hosts in one address family.
@@ -27,7 +27,7 @@ pub(crate) struct Prober {
     pub(super) status: Arc<dyn Source>,
     /// The main probe endpoint, which emulates a container.
     pub(super) endpoint: EndpointSlot,
-    /// A second probe endpoint on docker0, used if the main one is on the bridge of the network `weft`.
+    /// A second probe endpoint on docker0, used if the main one is on the bridge of the `weft` network.
     pub(super) docker0_endpoint: EndpointSlot,
     pub(super) listeners: Listeners,
     /// The number of echo requests received from each sender.
@@ -41,7 +41,7 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Creates a prober. `first` is the prober of the other address family, if it already exists.
+    /// Creates a prober. `other_family` is the prober of the other address family, if it already exists.
     pub(crate) fn new(
         me: Identity,
         context: ProbeContext,

@@ -43,7 +43,7 @@ pub(super) fn knock(own: IpAddr, hosts: impl Iterator<Item = IpAddr>, port: u16)
 /// processes.
 ///
 /// # Errors
-/// When this process may not ping (`CAP_NET_RAW`).
+/// Fails if this process lacks `CAP_NET_RAW`.
 pub(super) async fn ping(hosts: &BTreeSet<IpAddr>, id: u16) -> io::Result<BTreeSet<IpAddr>> {
     let (ipv4, ipv6) = hosts.iter().partition(|host| host.is_ipv4());
     let (ipv4, ipv6) = tokio::try_join!(ping_by(Family::V4, ipv4, id), ping_by(Family::V6, ipv6, id))?;

@@ -138,10 +138,18 @@ mod tests {
     #[test]
     fn fast_path_is_blamed_only_if_the_slow_path_loses_nothing() {
         assert_eq!(run(|_, is_known| !is_known), (Some(false), 23));
-        assert_eq!(run(|n, is_known| !is_known || n == 11).0, Some(false), "a second has passed");
-        assert_eq!(run(|n, _| n == 0).0, None, "the peer has gone");
-        assert_eq!(run(|n, _| n % 3 == 0).0, Some(true), "a bad link");
-        assert_eq!(run(|n, is_known| !is_known && n != 0).0, None, "the whole flow is lost");
+        assert_eq!(
+            run(|n, is_known| !is_known || n == 11).0,
+            Some(false),
+            "one revalidated echo must not hide a broken fast path"
+        );
+        assert_eq!(run(|n, _| n == 0).0, None, "a peer that stops replying must be inconclusive");
+        assert_eq!(run(|n, _| n % 3 == 0).0, Some(true), "a lossy link must not be blamed on the fast path");
+        assert_eq!(
+            run(|n, is_known| !is_known && n != 0).0,
+            None,
+            "a flow that is lost entirely must be inconclusive"
+        );
     }
 
     #[test]

@@ -91,6 +91,7 @@ impl EndpointAddress {
         match self.ip {
             IpAddr::V4(own) => self.arp([own, own], None),
             IpAddr::V6(own) => {
+                // This is the source link-layer address option: type 1, with a length of one 8-byte unit.
                 let option = [&[1, 1][..], &self.mac].concat();
                 self.discovery([own, ALL_ROUTERS], None, Icmpv6Type::RouterSolicitation, &option)
             }
@@ -146,7 +147,7 @@ impl EndpointAddress {
         self.echo_with_ttl(bridge, to, echo, length, DEFAULT_TTL)
     }
 
-    /// Builds an echo like [`Self::echo`], with a TTL of `hops`.
+    /// Builds an echo like [`Self::echo`], with the given TTL.
     pub(crate) fn echo_with_ttl(
         &self,
         bridge: [u8; 6],
@@ -233,6 +234,7 @@ impl EndpointAddress {
                 let solicited = !from.is_unspecified();
                 let (to, mac) = if solicited { (from, Some(mac)) } else { (ALL_NODES, None) };
                 let kind = NeighborAdvertisementHeader { router: false, solicited, r#override: true };
+                // The target address is followed by the target link-layer address option (type 2, length 1).
                 let body = [&own.octets()[..], &[2, 1], &self.mac].concat();
                 let answer = self.discovery([own, to], mac, Icmpv6Type::NeighborAdvertisement(kind), &body);
                 Some(ReceivedFrame::Solicitation { answer })
@@ -318,7 +320,7 @@ mod tests {
                 let echo = Echo { reply: false, id: 7, sequence: u32::from(length) };
                 let frame = here.echo(BRIDGE, there.ip, &echo, length);
                 assert_eq!(frame.len(), usize::from(length) + 14);
-                assert!(family == Family::V6 || frame[20] & 0x40 == 0x40, "the DF bit");
+                assert!(family == Family::V6 || frame[20] & 0x40 == 0x40, "the DF bit must be set");
                 assert_eq!(
                     there.parse_frame(&frame),
                     Some(ReceivedFrame::Echo { from: here.ip, echo, length })
@@ -328,7 +330,7 @@ mod tests {
                 assert_eq!(
                     there.parse_frame(&here.echo(BRIDGE, there.ip, &other, length)),
                     None,
-                    "another length"
+                    "an echo with the wrong length must be ignored"
                 );
             }
         }
@@ -349,9 +351,17 @@ mod tests {
         let echo = Echo { reply: false, id: 7, sequence: u32::from(MIN_LENGTH) };
         let (own, port) = ports(here, there, echo);
         assert_eq!(port, PORT);
-        assert_eq!(ports(there, here, Echo { reply: true, ..echo }), (port, own), "its answer");
-        assert_ne!(ports(there, here, echo), (port, own), "the other host's echo");
-        assert_ne!(ports(here, there, Echo { id: 8, ..echo }), (own, port), "the next request's");
+        assert_eq!(
+            ports(there, here, Echo { reply: true, ..echo }),
+            (port, own),
+            "a reply must swap the ports"
+        );
+        assert_ne!(ports(there, here, echo), (port, own), "the peer's echo must not look like a reply");
+        assert_ne!(
+            ports(here, there, Echo { id: 8, ..echo }),
+            (own, port),
+            "each request must use its own port"
+        );
     }
 
     #[test]
@@ -364,8 +374,12 @@ mod tests {
             };
             assert_eq!((&answer[..6], &answer[6..12]), (&to[..], &here.mac[..]));
             assert_eq!(asker.parse_frame(&answer), Some(ReceivedFrame::Duplicate));
-            assert_eq!(here.parse_frame(&answer), None, "our own answer");
-            assert_eq!(here.parse_frame(&endpoint(family, 6).dad_probe()), None, "a question for another");
+            assert_eq!(here.parse_frame(&answer), None, "the endpoint must ignore its own reply");
+            assert_eq!(
+                here.parse_frame(&endpoint(family, 6).dad_probe()),
+                None,
+                "a probe for another address must be ignored"
+            );
         }
         let asker = EndpointAddress { mac: BRIDGE, ..endpoint_v4(5) };
         assert_eq!(asker.parse_frame(&endpoint_v4(5).announcement()), Some(ReceivedFrame::Duplicate));

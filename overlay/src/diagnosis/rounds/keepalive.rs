@@ -17,7 +17,7 @@ use overlay_api::wire::mesh::{Probe, ProbeTarget};
 
 /// The request ID that marks an echo as a keepalive.
 pub(crate) const ID: u64 = 0;
-/// How often the caller asks what is due, and passes the tunnel's counters.
+/// How often the caller polls for due keepalives and passes in the tunnel's counters.
 pub(crate) const STEP: Duration = Duration::from_millis(500);
 /// The tolerance for the idle time. The counters show the peer's keepalive one step late, which shortens the
 /// measured idle time.

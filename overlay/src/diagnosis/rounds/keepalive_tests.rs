@@ -175,7 +175,7 @@ fn short_firewall_timeout_and_its_fix_are_detected() {
         pair.echo(7, 1);
         pair.run(3, &[0, 1]);
     }
-    assert_eq!(pair.seen()[0], None, "the verdict has expired");
+    assert_eq!(pair.seen()[0], None, "the open verdict must expire");
 }
 
 #[test]
@@ -187,9 +187,9 @@ fn container_traffic_neither_proves_a_path_open_nor_clears_a_closed_verdict() {
     pair.run_busy(CLOSED_TTL.as_secs() - 20, 128);
     assert_eq!(pair.seen()[0], Some(false));
     pair.run_busy(40, 128);
-    assert_eq!(pair.seen()[0], None, "the firewall may have been fixed since");
+    assert_eq!(pair.seen()[0], None, "the closed verdict must expire");
     pair.run_busy(40, EMPTY_PACKET_BYTES);
-    assert_eq!(pair.seen()[0], Some(true), "WireGuard's own keepalives hold it open");
+    assert_eq!(pair.seen()[0], Some(true), "WireGuard's own keepalives must not count as traffic");
 }
 
 #[test]

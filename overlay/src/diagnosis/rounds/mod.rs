@@ -1,7 +1,7 @@
 //! Decides which diagnostic probes to send, and evaluates the replies. This module performs no I/O:
 //! [`super::probe`] owns the sockets and passes in the current time.
 //!
-//! | file | tests |
+//! | module | what it tests |
 //! |---|---|
 //! | [`round`], [`heard`] | the path between two daemons, and which direction fails |
 //! | [`path_mtu`], [`frames`] | the path of containers' packets, between probe endpoints (emulated containers) |

@@ -24,12 +24,12 @@ const SEARCHES: usize = 8;
 
 #[derive(Debug, Default)]
 struct PeerState {
-    /// When each length was sent last, until it is answered.
+    /// The time at which each unanswered packet size was last sent.
     waiting: BTreeMap<u16, Instant>,
     rtt_us: Option<u64>,
     tries: u32,
     full_tries: u32,
-    /// The longest packet that came back; 0 if none did.
+    /// The size of the largest packet that was answered, or 0 if none was.
     passed: u16,
     /// The smallest size above `passed` that was unanswered when the next round was due, or 0 if there is
     /// none.
@@ -44,7 +44,7 @@ pub(crate) struct PathMtuProbe {
 }
 
 impl PathMtuProbe {
-    /// Creates a measurement for these remote endpoints. `full` is the containers' MTU.
+    /// Creates a measurement for these remote endpoints. `mtu` is the containers' MTU.
     pub(crate) fn new(full: u16, remotes: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = remotes.into_iter().map(|remote| (remote, PeerState::default())).collect();
         Self { full, peers }
@@ -182,7 +182,7 @@ mod tests {
         assert!(!crossings.is_complete());
         crossings.received(PEER, min_packet_length(Family::V4), now);
         crossings.packet_too_big(PEER, 1354);
-        assert!(!crossings.is_complete(), "larger packets may be dropped before that router");
+        assert!(!crossings.is_complete(), "an error for a smaller packet must not end the search");
         crossings.packet_too_big(PEER, 1450);
         assert!(crossings.is_complete());
         assert_eq!(crossings.finish()[&PEER].longest, 1450);

@@ -31,12 +31,13 @@ pub(crate) struct PortProbe {
 
 impl PortProbe {
     pub(crate) fn encode(&self) -> Vec<u8> {
+        // The sequence field carries the address length in bits, which identifies the family.
         let sequence = u32::from(Family::of(self.from).bits());
         let echo = Echo { reply: self.reply, id: self.id, sequence };
         [&echo.encode()[..], &number(self.from).to_be_bytes()].concat()
     }
 
-    /// Reads a datagram; `None` for anything that is not exactly one of ours.
+    /// Parses a datagram. Returns `None` unless it is a well-formed probe or reply.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
         let (echo, from) = bytes.split_at_checked(ECHO_BYTES)?;
         let echo = Echo::decode(echo)?;

@@ -169,16 +169,22 @@ mod tests {
         }
         round.failed(nine, "network is unreachable".into());
         assert!(round.received(five, &reply(7, 0), at(300)));
-        assert!(!round.received(five, &reply(7, 0), at(301)), "a duplicate");
-        assert!(!round.received(five, &reply(8, 1), at(301)), "another round's");
-        assert!(!round.received(five, &reply(7, 9), at(301)), "never sent");
-        assert!(!round.received(five, &round.echo(1), at(301)), "our own");
-        assert!(!round.received([10, 0, 0, 1].into(), &reply(7, 1), at(301)), "an unknown sender");
-        assert!(!round.refused(five, &reply(7, 2), at(100)), "we have sent no answer");
+        assert!(!round.received(five, &reply(7, 0), at(301)), "a duplicate must be ignored");
+        assert!(!round.received(five, &reply(8, 1), at(301)), "another round's reply must be ignored");
+        assert!(!round.received(five, &reply(7, 9), at(301)), "a reply to an unsent probe must be ignored");
+        assert!(!round.received(five, &round.echo(1), at(301)), "a request must not count as a reply");
+        assert!(
+            !round.received([10, 0, 0, 1].into(), &reply(7, 1), at(301)),
+            "an unknown sender must be ignored"
+        );
+        assert!(!round.refused(five, &reply(7, 2), at(100)), "a refused reply must be ignored");
         let last = Echo { reply: false, id: 7, sequence: 2 }.encode();
-        assert!(!round.refused([172, 17, 5, 2].into(), &last, at(100)), "a container");
-        assert!(round.refused([172, 17, 5, 1].into(), &last, at(100)), "the bridge");
-        assert!(!round.refused(five, &last, at(100)), "answered already");
+        assert!(
+            !round.refused([172, 17, 5, 2].into(), &last, at(100)),
+            "a container's refusal must be ignored"
+        );
+        assert!(round.refused([172, 17, 5, 1].into(), &last, at(100)), "the bridge's refusal must count");
+        assert!(!round.refused(five, &last, at(100)), "an answered probe must not count again");
         assert!(!round.is_complete());
         let probes = round.finish();
         assert_eq!(probes.iter().map(|p| (p.sent, p.received)).collect::<Vec<_>>(), [(3, 2), (0, 0), (3, 0)]);

@@ -32,7 +32,7 @@ pub(crate) mod doubles {
         }
     }
 
-    /// Answers with the same report each time.
+    /// A fake status source that always returns the same report.
     pub(crate) struct Fixed {
         pub(crate) report: Report,
         pub(crate) capture: Option<Arc<Capture>>,

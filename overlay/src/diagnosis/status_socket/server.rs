@@ -72,7 +72,7 @@ pub struct StatusServer {
 
 /// A running server. Dropping it stops the server, with all connections and captures, and removes the socket.
 #[derive(Debug)]
-#[must_use = "dropping it ends the server"]
+#[must_use = "dropping it stops the server"]
 pub struct Serving {
     task: JoinHandle<()>,
     _socket_file: SocketFile,
@@ -97,7 +97,7 @@ impl StatusServer {
     pub fn bind(path: &Path) -> Result<Self, StatusError> {
         let failed =
             |doing| move |error: io::Error| StatusError::System { path: path.to_owned(), doing, error };
-        let (directory, name) = Directory::create_parent(path).map_err(failed("making its directory"))?;
+        let (directory, name) = Directory::create_parent(path).map_err(failed("creating its directory"))?;
         match occupant(path).map_err(failed("checking for a running server"))? {
             Occupant::Nobody => {}
             Occupant::Dead => {
@@ -173,7 +173,7 @@ fn stream_socket() -> nix::Result<OwnedFd> {
 fn listen(path: &Path) -> nix::Result<OwnedFd> {
     let address = UnixAddr::new(path)?;
     let listener = stream_socket()?;
-    // Linux makes the file with the mode of the socket itself (unix_bind), so nobody can connect before it is 0600.
+    // Linux creates the file with the mode of the socket itself (unix_bind), so nobody can connect before it is 0600.
     fchmod(&listener, MODE)?;
     socket::bind(listener.as_raw_fd(), &address)?;
     socket::listen(&listener, Backlog::new(16)?)?;
@@ -279,7 +279,7 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
         path => {
             let right = "GET /v1/datapath, GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N, \
                          and POST /v1/datapath/pause?ms=N";
-            text(StatusCode::NOT_FOUND, format!("nothing is at {path}; there are {right}"))
+            text(StatusCode::NOT_FOUND, format!("{path} was not found; the endpoints are {right}"))
         }
     };
     (answer, Duration::ZERO)
@@ -287,7 +287,7 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
 
 /// Builds a 405 response that names `method` as the allowed one.
 fn method_not_allowed(method: &'static str, request: &Request<Incoming>) -> Answer {
-    let message = format!("{} is not possible here: use {method}", request.method());
+    let message = format!("{} is not allowed here: use {method}", request.method());
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, message);
     answer.headers_mut().insert(ALLOW, HeaderValue::from_static(method));
     answer

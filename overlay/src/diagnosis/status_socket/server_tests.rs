@@ -180,7 +180,7 @@ async fn file_that_is_not_a_socket_is_left_untouched() {
     assert!(matches!(StatusServer::bind(&path), Err(StatusError::NotASocket(_))));
     assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
     let below = StatusServer::bind(&path.join("overlayd.sock")).unwrap_err();
-    assert!(below.to_string().contains("file/overlayd.sock: making its directory: "), "{below}");
+    assert!(below.to_string().contains("file/overlayd.sock: creating its directory: "), "{below}");
     let long = folder.path().join("x".repeat(120));
     let too_long = StatusServer::bind(&long).unwrap_err();
     assert!(too_long.to_string().contains(": listening: "), "{too_long}");
@@ -201,13 +201,17 @@ async fn a_successors_socket_is_not_removed() {
 async fn invalid_requests_get_helpful_errors() {
     let bench = Fixture::new();
     for (line, status, text) in [
-        ("GET / HTTP/1.1", "404 Not Found", "there are GET /v1/datapath, GET /v1/datapath/pcap?packets=N"),
-        ("GET /v1/datapath/ HTTP/1.1", "404 Not Found", "nothing is at /v1/datapath/; "),
+        (
+            "GET / HTTP/1.1",
+            "404 Not Found",
+            "the endpoints are GET /v1/datapath, GET /v1/datapath/pcap?packets=N",
+        ),
+        ("GET /v1/datapath/ HTTP/1.1", "404 Not Found", "/v1/datapath/ was not found; "),
         ("POST /v1/datapath HTTP/1.1", "405 Method Not Allowed", "allow: GET"),
         (
             "DELETE /v1/datapath/pcap HTTP/1.1",
             "405 Method Not Allowed",
-            "DELETE is not possible here: use GET",
+            "DELETE is not allowed here: use GET",
         ),
         ("GET /v1/datapath?x=1 HTTP/1.1", "400 Bad Request", "/v1/datapath takes no parameters"),
         (
@@ -215,11 +219,7 @@ async fn invalid_requests_get_helpful_errors() {
             "400 Bad Request",
             "packets=many: must be a number from 1 to 1000000 (default 1000)",
         ),
-        (
-            "GET /v1/datapath/pcap?for=ever HTTP/1.1",
-            "400 Bad Request",
-            "\"for\" is no parameter of a capture",
-        ),
+        ("GET /v1/datapath/pcap?for=ever HTTP/1.1", "400 Bad Request", "\"for\" is not a capture parameter"),
         ("GET /v1/datapath/pause?ms=1 HTTP/1.1", "405 Method Not Allowed", "allow: POST"),
         ("POST /v1/datapath/pause HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
         ("POST /v1/datapath/pause?ms=-1 HTTP/1.1", "400 Bad Request", "a number from 0 to 3600000"),
@@ -252,7 +252,7 @@ async fn capture_streams_and_stops_at_its_limit() {
     assert!(bench.capture.is_on());
     bench.offer(60);
     bench.offer(70_000);
-    assert_eq!(scan(&mut stream, 2).await.packets, 2, "before it is over");
+    assert_eq!(scan(&mut stream, 2).await.packets, 2, "packets must arrive before the capture ends");
     match bench.capture("").await {
         Err(ClientError::Refused { status: 409, text, .. }) => {
             assert!(text.starts_with("another capture is running"), "{text}");

@@ -86,7 +86,7 @@ impl Index {
     }
 
     pub(super) fn remove(&mut self, key: &str, container: &Container) {
-        /// Returns whether it has removed the last value.
+        /// Keeps the values under `at` that satisfy `keep`. Returns whether the last value was removed.
         fn retain<K: Ord, V>(map: &mut BTreeMap<K, Vec<V>>, at: &K, stays: impl Fn(&V) -> bool) -> bool {
             let Some(values) = map.get_mut(at) else { return false };
             values.retain(stays);

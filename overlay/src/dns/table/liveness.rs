@@ -1,6 +1,6 @@
 //! Decides which addresses of remote containers may appear in DNS answers. This module performs no I/O.
 //!
-//! The store only shows what a host last published, and that the host still renews its lease. So overlayd
+//! The store only shows what a host last published, and that the host still renews its v3 lease. So overlayd
 //! also sends the host a liveness check for each container whose name was recently queried here.
 //!
 //! | container's record | result of the check | the address is |
@@ -8,8 +8,8 @@
 //! | any | the container does not have the address | never served |
 //! | in the store | confirmed or inconclusive | served |
 //! | in the store | no response from a host that has responded before | served only if the name has no better one |
-//! | stale: expired with its host's lease, or saved before a reboot | confirmed | served |
-//! | stale | anything else | not served. [`known`](overlay_api::names::known) says whether the name still exists |
+//! | stale: expired with its host's v3 lease, or saved before a reboot | confirmed | served |
+//! | stale | anything else | not served. [`known`](overlay_api::dns::known) says whether the name still exists |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -116,7 +116,7 @@ impl Table {
             .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
     }
 
-    /// Returns the containers on other hosts that have this host name in the project of `own`.
+    /// Returns the containers on other hosts that have this host name in the project of `requester`.
     fn with_hostname(&self, name: &str, own: &LocalClient) -> impl Iterator<Item = &Target> + use<'_> {
         let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
         key.and_then(|key| self.remote.hostnames.get(&key))

@@ -79,6 +79,7 @@ struct LocalClient {
     compose: Option<Compose>,
     /// Whether the container queries overlayd directly, bypassing its runtime's DNS server.
     asks_overlayd: bool,
+    /// The container's links, as `(alias, target container)`.
     links: BTreeSet<(Name, Name)>,
     /// The container's networks in the overlay.
     joined: BTreeSet<NetworkId>,
