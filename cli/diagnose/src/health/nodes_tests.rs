@@ -108,7 +108,7 @@ fn bridges_of_other_runtimes_are_checked() {
         render_fresh(&[lease(1, 80_000)], vec![large]),
         "hosts: 1 of 1 report, 1 problem\n  \
          [container-mtu] web1 (10.0.0.1): containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: recreate the containers, and \
-         start overlayd with -cni-conf, by which their runtime learns the MTU\n"
+         start overlayd with -cni-conf, which passes the MTU to their runtime\n"
     );
 }
 

@@ -414,7 +414,7 @@ cluster is healthy
 
     #[test]
     fn tls_failure_does_not_suggest_replacing_the_member() {
-        let why = "TLS: the server refuses us: our client certificate is revoked (alert CertificateRevoked)";
+        let why = "TLS: the server rejected the connection: our client certificate is revoked (alert CertificateRevoked)";
         let mut out = Vec::new();
         print_text(&mut out, &[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }], true)
             .unwrap();
@@ -481,7 +481,7 @@ cluster is healthy
             String::from_utf8(out).unwrap()
         };
         let own = render(&unhealthy().member.id);
-        assert!(own.contains("[alarm] free space") && !own.contains("majority"), "{own}");
+        assert!(own.contains("[alarm] free space") && !own.contains("quorum"), "{own}");
         assert!(
             render("9").contains("[member-unhealthy]"),
             "another member's alarm must not hide the problem"
