@@ -172,7 +172,11 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
         assert_eq!(allowed(Settings { allow_external: 1, ..settings() }), [true, true]);
         assert_eq!(allowed(settings()), [out, inward], "from {from} to {to}");
-        assert_eq!(allowed(Settings::default()), [false, false], "a family that the network does not have");
+        assert_eq!(
+            allowed(Settings::default()),
+            [false, false],
+            "flows of an unconfigured address family must not be allowed"
+        );
     }
 }
 
@@ -314,7 +318,10 @@ fn redirect_peer_is_only_for_small_tcp_packets_and_not_right_after_a_sample() {
     let redirects_peer = |tcp, payload, now| {
         learned_entry(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).can_redirect_peer(now)
     };
-    assert!(redirects_peer(Some(ack_header()), 0, NOW), "after a handshake");
+    assert!(
+        redirects_peer(Some(ack_header()), 0, NOW),
+        "bpf_redirect_peer must be allowed right after a handshake"
+    );
     let cases = [(100, true, NOW + 2), (100, true, NOW + 1), (100, false, NOW + 2), (1400, true, NOW + 2)];
     assert_eq!(
         cases.map(|(payload, is_tcp, now)| redirects_peer(is_tcp.then(ack_header), payload, now)),
@@ -378,7 +385,10 @@ fn peer_entry_is_limited_by_sampled_size_and_validity() {
     let cases = [(&short, NOW), (&long, NOW), (&short, NEXT_PERIOD)];
     assert_eq!(cases.map(|(packet, now)| peer.can_tunnel(packet, &settings(), now)), [true, false, false]);
     peer.learn_outer_headers(&outer_headers(&[]), 3, short.max_len);
-    assert!(!peer.can_tunnel(&short, &settings(), NOW), "one of the two may be a copy");
+    assert!(
+        !peer.can_tunnel(&short, &settings(), NOW),
+        "a changed uplink must not be used yet, because the sample may be a mirrored copy"
+    );
 }
 
 #[test]
@@ -478,7 +488,10 @@ fn only_well_formed_packets_of_this_tunnel_are_decapsulated() {
     blank[30..34].fill(0);
     blank[36..38].fill(0);
     blank[42..50].fill(0);
-    assert!(!Vtep::default().matches_inbound(&blank, 100), "there is no tunnel");
+    assert!(
+        !Vtep::default().matches_inbound(&blank, 100),
+        "no packet may match when no tunnel is configured"
+    );
 }
 
 #[test]
@@ -552,6 +565,7 @@ proptest! {
         segment in 0_u32..70_000,
     ) {
         let (mut bytes, ip_bytes) = outgoing(80).nth(which).unwrap();
+        // The offset and the value of the IP header's length field.
         let stated = if ip_bytes == 20 { (2, length) } else { (4, length.saturating_sub(40)) };
         write_at(&mut bytes, stated.0, u16::try_from(stated.1).unwrap().to_be_bytes());
         for (offset, byte) in changes {

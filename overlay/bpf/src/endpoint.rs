@@ -31,6 +31,7 @@ impl Endpoint {
     /// neither IP nor ARP.
     pub fn set_to_sender(&mut self, ether_type: u16, frame: &[u8; FRAME_BYTES], port: u32) -> Option<u8> {
         let word = |offset| u32::from_ne_bytes(read_at(frame, offset));
+        // The source MAC address is at offset 6. The offsets below are those of the sender's IP address.
         self.mac = read_at(frame, 6);
         self.port = port;
         match ether_type {

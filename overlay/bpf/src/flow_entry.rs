@@ -1,4 +1,4 @@
-//! The entries of the eBPF fast path's flow cache, and the decision which path a packet takes.
+//! Defines the entries of the eBPF fast path's flow cache, and decides which path a packet takes.
 //!
 //! A [`FlowEntry`] records what the slow path (the kernel's bridge, netfilter and routing) did with a sampled
 //! packet. It is valid for about a second, and then the flow is sampled again.

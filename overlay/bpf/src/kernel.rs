@@ -144,6 +144,7 @@ impl Skb {
         helper!(34, fn(self => *mut Self) -> u32)
     }
 
+    /// Sets the flow hash (`bpf_set_hash`).
     pub fn set_hash(&mut self, hash: u32) {
         helper!(48, fn(self => *mut Self, hash => u32) -> i64);
     }
@@ -282,7 +283,7 @@ pub struct Map<K, V>(u8, PhantomData<fn(K) -> V>);
 impl<K, V> Map<K, V> {
     /// Looks up a value, which stays valid until the program returns. Other CPUs may access it concurrently,
     /// so it must consist of integers for which a lost or late update is harmless.
-    #[allow(clippy::mut_from_ref, reason = "the value is the kernel's")]
+    #[allow(clippy::mut_from_ref, reason = "the kernel owns the value")]
     pub fn get(&self, key: &K) -> Option<&mut V> {
         let value = helper!(1, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K) -> *mut V);
         // SAFETY: the kernel returns null or a value of this map.
@@ -295,6 +296,7 @@ impl<K, V> Map<K, V> {
         helper!(2, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K, ptr::from_ref(value) => *const V, 0 => u64) -> i64);
     }
 
+    /// Removes an entry, if it exists (`bpf_map_delete_elem`).
     pub fn remove(&self, key: &K) {
         helper!(3, fn(ptr::from_ref(self).cast() => *const c_void, ptr::from_ref(key) => *const K) -> i64);
     }

@@ -24,7 +24,7 @@
 #![cfg_attr(not(test), no_std)]
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 #![deny(unsafe_code)]
-#![allow(missing_docs, reason = "a comment that repeats a name says nothing")]
+#![allow(missing_docs, reason = "self-explanatory items need no doc comment")]
 
 pub mod endpoint;
 pub mod fast_path;

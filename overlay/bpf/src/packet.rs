@@ -169,6 +169,7 @@ impl Packet {
                 flow.ttl = head[8];
                 flow.version = 4;
                 self.is_fragment = be_u16(6) & FRAGMENT != 0;
+                // 0x45 means IPv4 with a 20-byte header, that is, without options.
                 if head[0] == 0x45 && !self.is_fragment {
                     self.parse_transport(&head[IPV4_BYTES..], 20, be_u16(2).into(), size);
                 }

@@ -1,4 +1,4 @@
-//! The key and value types of the `MAX_PEERS` map, in which the eBPF programs count the VXLAN traffic to and from
+//! The key and value types of the `PEERS` map, in which the eBPF programs count the VXLAN traffic to and from
 //! each peer (another host of the overlay). overlayd adds the peers and reads the counters.
 
 /// The maximum number of peers in the map.

@@ -48,6 +48,8 @@ impl Vtep {
     /// Returns whether `outer` encapsulates an IPv4 packet of `inner_len` bytes with this tunnel's port and
     /// VNI.
     pub fn matches(&self, outer: &OuterHeaders, inner_len: u32) -> bool {
+        // The outer IP length exceeds `inner_len` by 50 bytes (IPv4, UDP, VXLAN and Ethernet headers), and
+        // the UDP length by 30.
         let be_u16 = |offset| u16::from_be_bytes(read_at(outer, offset));
         outer[IP_OFFSET + 9] == UDP
             && read_at(outer, UDP_OFFSET + 2) == self.port

@@ -50,8 +50,8 @@ drops! {
     /// A unicast frame to a MAC address that belongs to no peer. This is briefly normal when a peer restarts
     /// or its lease expires. If it persists, the device's neighbour entries disagree with the leases.
     UnknownDestination = "unknown_destination", "no peer has this VTEP MAC: compare `ip neigh show dev flannel.1` with the leases";
-    /// A broadcast or multicast frame that is not answered locally. The overlay is routed and floods nothing, as with
-    /// flannel; DHCP, mDNS and IPv6 router solicitations of the host are dropped here.
+    /// A broadcast or multicast frame. As with flannel, the overlay is routed and floods nothing, so the
+    /// host's DHCP, mDNS and IPv6 router solicitations are dropped here.
     Flood = "flood", "broadcast and multicast do not cross the overlay: harmless unless an application needs them";
     /// The TAP delivered a frame with a GSO type that was not enabled, or failed to deliver a frame. The
     /// cause is a kernel bug, or another process that changed the device's offloads.
@@ -183,7 +183,7 @@ macro_rules! counters {
         #[serde(default)]
         pub struct Snapshot {
             $($(#[doc = $doc])+ pub $field: counters!(@plain $kind),)+
-            /// Frames dropped, by [`DropReason::name`]; every reason is there, also those that never occurred.
+            /// The dropped frames by [`DropReason::name`]. Every reason is listed, even if its count is zero.
             pub drops: BTreeMap<String, u64>,
         }
 
@@ -234,27 +234,27 @@ counters! {
     encap: traffic,
     /// From the underlay to the device.
     decap: traffic,
-    /// ARP requests answered locally.
+    /// ARP requests answered locally. This is always zero, and remains because the JSON names are stable.
     answered_arp: count,
-    /// Neighbour solicitations answered locally.
+    /// Neighbour solicitations answered locally. This is always zero, like `answered_arp`.
     answered_nd: count,
     /// "Fragmentation needed" and "packet too big" messages written to the device.
     too_big_signalled: count,
-    /// Reads of the TAP, those that found nothing included.
+    /// Reads from the TAP, including those that returned no frame.
     tap_reads: count,
     /// Writes to the TAP.
     tap_writes: count,
     /// `sendmmsg` calls; a repeated call after a refused message does not count.
     sends: count,
-    /// Super-frames that were injected, each with one write.
+    /// Injected super-frames. This is always zero, like `answered_arp`.
     injects: count,
-    /// `recvmmsg` calls, those that found nothing included.
+    /// `recvmmsg` calls, including those that returned no datagram.
     receives: count,
     /// `poll` calls: times the worker went to sleep.
     polls: count,
-    /// `poll` calls that ended because packets were there, not because of the timeout.
+    /// `poll` calls that have returned, because packets arrived or another thread woke the worker.
     wakeups: count,
-    /// Polls without a packet after which the worker polled again instead of sleeping.
+    /// Busy-poll iterations that found no packet.
     spins: count,
     /// Time spent polling, in nanoseconds, without the time for moving packets.
     spin_ns: count,

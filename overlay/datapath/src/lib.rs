@@ -2,7 +2,7 @@
 //! eBPF programs that [`kernel`] loads. A host without BPF or VXLAN support uses the user-space data path
 //! instead, in which worker threads move packets between a TAP device and UDP sockets.
 //!
-//! | folder | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`packet`] | packet code without I/O: which peer a frame goes to, VXLAN encapsulation and decapsulation, segmentation |
 //! | [`kernel`] | the loader of the BPF programs, TAP devices, sockets and system calls |
@@ -14,7 +14,7 @@
 //! [`counters`].
 //!
 //! Terms: a *super-frame* is a TCP or UDP frame of up to 64 KiB that the kernel has left unsegmented (a GSO packet). A
-//! *burst* is a run of datagrams of equal length to one peer, sent in one message that the kernel splits
+//! *burst* is a series of datagrams of equal length to one peer, sent in one message that the kernel splits
 //! (`UDP_SEGMENT`).
 
 #![deny(unsafe_code)]

@@ -12,7 +12,7 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// Allows this many events a second, from `now` on.
+    /// Creates a limiter that allows `per_second` events per second. Its first window starts at `now`.
     pub fn new(per_second: u32, now: Instant) -> Self {
         Self { per_second, window_start: now, used: 0 }
     }

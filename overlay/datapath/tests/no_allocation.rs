@@ -40,7 +40,7 @@ static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 static ALLOCATOR: Counting = Counting;
 
 // SAFETY: every call is passed on to the system's allocator as it is; counting touches nothing but an atomic.
-#[allow(unsafe_code, reason = "an allocator cannot be written without; only for this test")]
+#[allow(unsafe_code, reason = "implementing GlobalAlloc requires unsafe code")]
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
@@ -75,7 +75,7 @@ fn allocations(body: impl FnOnce()) -> u64 {
 
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const PEER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
-/// This host's address on the underlay, and the peer's.
+/// The underlay addresses as `[this host, peer]`, for IPv4 and for IPv6.
 const ENDS: [[&str; 2]; 2] = [["127.0.0.1", "127.0.0.2"], ["::1", "fd99::2"]];
 
 fn table(peer: IpAddr) -> ForwardingTable {
@@ -105,7 +105,11 @@ fn traffic() -> Vec<Packet> {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn once_warm_nothing_is_allocated() {
-    assert_eq!(allocations(|| drop(std::hint::black_box(Box::new(1)))), 1, "it counts");
+    assert_eq!(
+        allocations(|| drop(std::hint::black_box(Box::new(1)))),
+        1,
+        "the allocator must count allocations"
+    );
     encapsulation();
     decapsulation();
     for ends in ENDS {
@@ -136,7 +140,7 @@ fn encapsulation() {
         datagrams = encap.bursts().iter().map(|burst| usize::from(burst.datagrams)).sum();
     };
     batch();
-    assert_eq!(allocations(|| (0..10).for_each(|_| batch())), 0, "encapsulation");
+    assert_eq!(allocations(|| (0..10).for_each(|_| batch())), 0, "encapsulation must not allocate");
     assert!(datagrams > 130, "{datagrams}");
 }
 
@@ -171,7 +175,7 @@ fn decapsulation() {
         writes = decap.writes().len();
     };
     batch();
-    assert_eq!(allocations(|| (0..10).for_each(|_| batch())), 0, "decapsulation");
+    assert_eq!(allocations(|| (0..10).for_each(|_| batch())), 0, "decapsulation must not allocate");
     assert!(writes > 10, "{writes}");
 }
 
@@ -227,6 +231,7 @@ fn real_worker([local, remote]: [IpAddr; 2]) {
                 ..Packet::default()
             };
             let mut frame = packet.frame();
+            // Set the destination address and port, and clear the UDP checksum.
             frame[30..34].copy_from_slice(&[10, 5, 1, 0]);
             frame[36..38].copy_from_slice(&7777u16.to_be_bytes());
             frame[40..42].fill(0);
@@ -245,17 +250,17 @@ fn real_worker([local, remote]: [IpAddr; 2]) {
             }
         }
         for _ in 0..30 + 12 {
-            peer.recv_from(&mut buffer).expect("a datagram at the peer");
+            peer.recv_from(&mut buffer).expect("the peer must receive the datagram");
         }
         for datagram in &inbound {
             peer.send_to(datagram, (local, 8472)).unwrap();
         }
         for _ in &inbound {
-            app.recv_from(&mut buffer).expect("a datagram behind the device");
+            app.recv_from(&mut buffer).expect("the application must receive the datagram");
         }
     };
     (0..20).for_each(|_| round());
-    assert_eq!(allocations(|| (0..50).for_each(|_| round())), 0, "a worker at {local}");
+    assert_eq!(allocations(|| (0..50).for_each(|_| round())), 0, "the worker at {local} must not allocate");
 
     assert!(engine.is_running());
     let counters = engine.counters();

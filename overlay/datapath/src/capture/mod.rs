@@ -1,4 +1,4 @@
-//! Captures packets for `cli overlay datapath --pcap`, within limits.
+//! Captures packets for `cli overlay datapath --pcap`, with bounded memory use.
 //!
 //! Workers call [`Capture::frame`] for every frame. While no capture runs, that is one relaxed atomic load. During a
 //! capture the worker copies at most `snaplen` bytes into a bounded queue. A frame that does not fit into the queue is
@@ -52,8 +52,9 @@ struct Session {
 /// The queue's fill level, which both ends update.
 #[derive(Debug, Default)]
 struct QueueLevel {
+    /// The number of frame bytes in the queue.
     queued: AtomicUsize,
-    /// Frames that did not fit since the last one that did.
+    /// The number of frames that were lost since the last one was queued.
     missing: AtomicU64,
 }
 
@@ -221,7 +222,7 @@ mod tests {
     #[test]
     fn nothing_is_copied_and_no_clock_is_read_while_it_is_off() {
         let capture = Capture::new();
-        capture.frame(Direction::Inbound, || unreachable!("the clock"), &[&[0; 60]]);
+        capture.frame(Direction::Inbound, || unreachable!("the clock must not be read"), &[&[0; 60]]);
         assert!(!capture.is_on());
     }
 
@@ -246,7 +247,11 @@ mod tests {
         capture.frame(Direction::Inbound, at(1), &[b"x"]);
         first.stop();
         assert!(!capture.is_on());
-        assert_eq!(capture.start(100).unwrap_err(), Busy, "its queue is still being read");
+        assert_eq!(
+            capture.start(100).unwrap_err(),
+            Busy,
+            "the capture must stay busy until its reader is dropped"
+        );
         assert!(next(&mut first).await.is_some());
         assert!(next(&mut first).await.is_none());
         drop(first);
@@ -262,7 +267,7 @@ mod tests {
         for _ in 0..7 {
             capture.frame(Direction::Inbound, at(1), &[&quarter]);
         }
-        assert_eq!(reader.missing(), 3, "four quarters fit");
+        assert_eq!(reader.missing(), 3, "only four of the seven frames must fit");
         next(&mut reader).await.unwrap();
         capture.frame(Direction::Inbound, at(2), &[b"small"]);
         let mut rest = Vec::new();

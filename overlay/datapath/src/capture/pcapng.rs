@@ -1,7 +1,7 @@
 //! The file format of captures, pcapng (draft-ietf-opsawg-pcapng), which tcpdump and Wireshark read.
 //!
 //! The older pcap format has no field for three things: the direction of a frame (`epb_flags`), the number of frames
-//! lost before it (`epb_dropcount`), and an end that tells a complete capture from one that was cut off. A file is one
+//! lost before it (`epb_dropcount`), and a final block that shows that the capture is complete. A file is one
 //! section with one interface:
 //!
 //! ```text
@@ -128,6 +128,8 @@ pub fn packet(
 pub fn packet_bytes(captured: usize, missing: u64, comment: &str) -> usize {
     let dropcount = if missing > 0 { 12 } else { 0 };
     let comment = if comment.is_empty() { 0 } else { 4 + truncate(comment).len().next_multiple_of(4) };
+    // The terms are the block header, the fixed fields, the data, `epb_flags`, the two optional options, the
+    // end of options, and the trailing length.
     8 + 20 + captured.next_multiple_of(4) + 8 + dropcount + comment + 4 + 4
 }
 
@@ -142,7 +144,8 @@ pub fn end(out: &mut Vec<u8>, time: Duration, delivered: u64, missing: u64) {
     });
 }
 
-/// How many bytes [`end`] appends.
+/// The number of bytes that [`end`] appends: the block header, the fixed fields, two options, the end of
+/// options, and the trailing length.
 pub const END_BYTES: usize = 8 + 12 + 12 + 12 + 4 + 4;
 
 fn block(out: &mut Vec<u8>, kind: u32, body: impl FnOnce(&mut Vec<u8>)) {
@@ -163,7 +166,7 @@ fn timestamp(out: &mut Vec<u8>, time: Duration) {
 }
 
 fn push_option(out: &mut Vec<u8>, code: u16, value: &[u8]) {
-    debug_assert!(value.len() <= 255, "no option of ours is longer");
+    debug_assert!(value.len() <= 255, "an option value must not exceed 255 bytes");
     out.extend(code.to_le_bytes());
     out.extend(u16::try_from(value.len()).unwrap_or(u16::MAX).to_le_bytes());
     out.extend_from_slice(value);
@@ -257,6 +260,7 @@ impl Scanner {
         match read_u32(block, 0) {
             Some(ENHANCED_PACKET) => {
                 self.packets += 1;
+                // The captured length is at offset 20, and the frame starts at offset 28.
                 let captured = read_u32(block, 20)
                     .and_then(|captured| usize::try_from(captured).ok())
                     .unwrap_or(usize::MAX);
@@ -386,7 +390,10 @@ mod tests {
         begin(&mut out, &"ü".repeat(200), "", "", 0);
         let mut scanner = Scanner::default();
         scanner.feed(&out, &mut Vec::new()).unwrap();
-        assert!(out.windows(4).any(|w| w == [4, 0, 254, 0]), "127 letters of two bytes");
+        assert!(
+            out.windows(4).any(|w| w == [4, 0, 254, 0]),
+            "the name must be truncated to 127 two-byte characters"
+        );
     }
 
     proptest! {

@@ -232,7 +232,7 @@ impl Recording {
     }
 }
 
-#[expect(clippy::disallowed_methods, reason = "the end of a capture says when it was")]
+#[expect(clippy::disallowed_methods, reason = "the final block of a capture has a timestamp")]
 fn now() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
@@ -346,10 +346,10 @@ mod tests {
         let capture = Arc::new(Capture::new());
         let mut recording = recording(&capture, "seconds=3600");
         let mut bytes = recording.next().await.unwrap();
-        assert_eq!(scan(&bytes).packets, 0, "the beginning comes before any frame");
+        assert_eq!(scan(&bytes).packets, 0, "the first chunk must contain only the file header");
         capture.frame(Direction::Outbound, || UNIX_EPOCH, &[&[1; 60]]);
         bytes.extend(recording.next().await.unwrap());
-        assert_eq!(scan(&bytes).packets, 1, "a frame comes at once");
+        assert_eq!(scan(&bytes).packets, 1, "a frame must be delivered immediately");
         for _ in 0..100 {
             capture.frame(Direction::Outbound, || UNIX_EPOCH, &[&[1; 60]]);
         }

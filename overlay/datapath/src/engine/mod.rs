@@ -44,9 +44,9 @@ pub struct EngineSettings {
     pub cpus: Vec<usize>,
     /// Whether frames must come from a known VTEP's MAC address and that VTEP's underlay address.
     pub source_check: bool,
-    /// Whether the sockets split bursts (`UDP_SEGMENT`).
+    /// Whether the sockets support UDP GSO (`UDP_SEGMENT`).
     pub split_bursts: bool,
-    /// Whether the TAP takes UDP super-frames.
+    /// Whether the TAP accepts UDP super-frames (GSO packets).
     pub udp_super_frames: bool,
 }
 
@@ -87,7 +87,7 @@ impl Engine {
     /// Starts a worker for each queue.
     ///
     /// # Errors
-    /// No threads or file descriptors are left.
+    /// Fails if a thread or an eventfd cannot be created.
     pub fn start(
         settings: &EngineSettings,
         queues: Vec<Queue>,
@@ -138,7 +138,8 @@ impl Engine {
         Ok(engine)
     }
 
-    /// Stops and joins the workers. Returns their queues, which buffer packets from now on; none if a worker has failed.
+    /// Stops and joins the workers, and returns their queues, which buffer packets from now on. The result is
+    /// empty if any worker has failed.
     pub fn stop(&mut self) -> Vec<Queue> {
         self.stop.store(true, Ordering::Relaxed);
         for worker in &self.workers {

@@ -12,8 +12,8 @@ pub trait TapQueue {
     /// Reads one frame, preceded by its virtio-net header. Returns `None` if no frame is waiting.
     ///
     /// # Errors
-    /// `EINVAL`: the header cannot express how to segment the frame, and the kernel has dropped it. Any other: the
-    /// device was removed.
+    /// `EINVAL` means that the kernel has dropped a frame whose segmentation the header cannot express. Any
+    /// other error means that the device was removed.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<Option<usize>>;
 
     /// Writes one frame, its virtio-net header first.
@@ -34,7 +34,7 @@ pub trait Underlay {
     /// The socket is broken.
     fn receive(&mut self, buffers: &mut [Box<[u8]>], out: &mut Vec<Received>) -> io::Result<usize>;
 
-    /// Returns how many datagrams (or coalesced runs) were lost so far because the receive buffer was full, modulo 2^32.
+    /// Returns how many datagrams (a GRO batch counts as one) were lost so far because the receive buffer was full, modulo 2^32.
     fn overflows(&self) -> u32;
 
     /// Sends through one socket. Returns the number of messages that were sent, and the error for the next

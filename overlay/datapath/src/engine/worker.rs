@@ -80,7 +80,7 @@ pub(crate) struct Worker<T, U> {
     outbox: Outbox,
     slices: Vec<IoSlice<'static>>,
     too_big: RateLimit,
-    /// Frames in a row that could not be read.
+    /// The number of consecutive read errors.
     read_errors: u32,
     /// Whether receiving failed the last time.
     receive_failed: bool,
@@ -221,8 +221,9 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
         Ok(frames > 0 || lost)
     }
 
-    /// Returns whether a read error concerns only one frame, which is lost then: the kernel returns `EINVAL` for a segmentation
-    /// that the virtio-net header cannot express (`virtio_net_hdr_from_skb`).
+    /// Counts a read error, and returns whether it is recoverable because only one frame was lost. The kernel
+    /// returns `EINVAL` for a GSO frame that the virtio-net header cannot express
+    /// (`virtio_net_hdr_from_skb`).
     fn concerns_one_frame(&mut self, error: &io::Error) -> bool {
         self.read_errors += 1;
         let is_recoverable = error.raw_os_error() == Some(libc::EINVAL) && self.read_errors < MAX_READ_ERRORS;

@@ -17,6 +17,7 @@ use crate::kernel::wait::{Ready, wait};
 use crate::packet::split::Splitter;
 use crate::packets::{self, Packet, VNET_BYTES, tcp, udp};
 
+/// The VXLAN header for VNI 1.
 const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: u16 = 1450;
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -142,7 +143,7 @@ impl Underlay for FakeIo {
                 return (done, error);
             }
         }
-        unreachable!("a message has an end")
+        unreachable!("the loop must return at the end of the message")
     }
 }
 
@@ -289,6 +290,7 @@ fn a_super_frame_leaves_as_datagrams_to_its_peer() {
         (SocketAddr::new([192, 0, 2, 2].into(), 8472), Some(1462), 2)
     );
     let snapshot = harness.counters.snapshot();
+    // Each of the 8 segments has 54 bytes of Ethernet, IPv4 and TCP headers.
     let bytes = 10_000 + 8 * 54;
     assert_eq!((snapshot.encap.frames, snapshot.encap.super_frames, snapshot.encap.bytes), (8, 1, bytes));
     let peer = harness.table.current().entry(0).counters.snapshot();
@@ -344,7 +346,10 @@ fn every_flow_keeps_its_order_through_many_batches_both_ways() {
     let snapshot = harness.counters.snapshot();
     assert_eq!((snapshot.encap.frames, snapshot.decap.frames, snapshot.dropped_total()), (600, 600, 0));
     // Each spin is a call too, and the machine's speed decides how many there are.
-    assert!(snapshot.sends < 200 && snapshot.receives < 300 + snapshot.spins, "batched: {snapshot:?}");
+    assert!(
+        snapshot.sends < 200 && snapshot.receives < 300 + snapshot.spins,
+        "system calls must be batched: {snapshot:?}"
+    );
 }
 
 #[test]
@@ -355,6 +360,7 @@ fn oversized_packet_is_dropped_and_answered_with_icmp() {
     assert_eq!(written.len(), 1);
     assert_eq!(written[0][..VNET_BYTES], [0; VNET_BYTES]);
     assert_eq!(written[0][VNET_BYTES..][..6], LOCAL_MAC);
+    // ICMP type 3, code 4 is "fragmentation needed".
     assert_eq!(written[0][VNET_BYTES + 34..][..2], [3, 4]);
     assert!(harness.sent().is_empty());
     let snapshot = harness.counters.snapshot();
@@ -543,7 +549,10 @@ fn every_frame_is_forwarded_or_counted_as_dropped() {
         ]
     );
     let peer = harness.table.current().entry(0).counters.snapshot();
-    assert_eq!(peer.dropped, 3, "spoofed source, ECN mismatch and invalid GSO size");
+    assert_eq!(
+        peer.dropped, 3,
+        "the spoofed source, the ECN mismatch and the invalid GSO size must count for the peer"
+    );
 }
 
 #[test]
@@ -559,11 +568,15 @@ fn a_new_table_takes_effect_with_the_next_batch() {
     assert_eq!(harness.sent()[0].to, "[2001:db8::1]:8472".parse().unwrap());
     harness.peer_sends([inbound(udp(9)).frame()]);
     assert!(harness.written().is_empty());
-    assert_eq!(harness.dropped(DropReason::SpoofedSource), 1, "sent from the peer's old address");
+    assert_eq!(
+        harness.dropped(DropReason::SpoofedSource),
+        1,
+        "a frame from the peer's old address must be dropped"
+    );
     assert_eq!(
         harness.table.current().entry(0).counters.snapshot().sent_frames,
         2,
-        "the peer keeps its counters"
+        "the peer must keep its counters"
     );
 }
 

@@ -181,6 +181,7 @@ fn probe_kernel(map: &Map<u32, Settings>, probe: BorrowedFd<'_>) -> io::Result<S
     let tick = clock_getres(ClockId::CLOCK_MONOTONIC_COARSE)?.tv_nsec().max(1);
     let mut base_settings =
         Settings { validity_jiffies: u32::try_from(VALIDITY_NS / tick).unwrap_or(0), ..Settings::default() };
+    // A minimal test frame: two MAC addresses, the IPv4 ether type, and the first byte of an IPv4 header.
     let frame = [&[2; 12][..], &[8, 0, 0x45], &[0; 113]].concat();
     // Try the least preferred flags first, so that better ones replace them.
     for (encap_flags, decap_flags) in Settings::ENCAP_FLAGS.into_iter().zip(Settings::DECAP_FLAGS).rev() {

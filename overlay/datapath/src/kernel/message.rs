@@ -18,7 +18,7 @@ pub const MAX_MESSAGE_BYTES: usize = 65_507;
 /// The maximum number of slices in one message or one write (`UIO_MAXIOV`).
 pub const MAX_SLICES: usize = 1024;
 
-/// One datagram to send, or a run of datagrams of equal length to one peer.
+/// One datagram to send, or a series of datagrams of equal length to one peer.
 #[derive(Debug, Clone, Copy)]
 pub struct Message<'a> {
     /// The peer's address, in the socket's address family.

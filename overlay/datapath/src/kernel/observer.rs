@@ -23,7 +23,7 @@ const OUTGOING: u8 = 4;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The buffer size for the largest GSO frame.
 const FRAME_BYTES: usize = 65_536 + 22;
-/// More frames than a socket holds with the kernel's default buffer.
+/// The maximum number of frames to discard after `bind`. It exceeds what the default socket buffer holds.
 const EARLY_FRAMES: usize = 1024;
 
 /// Starts a thread that copies all frames at the device into `capture`, until the capture ends.

@@ -72,7 +72,8 @@ mod tests {
     #[test]
     fn compiled_programs_are_up_to_date() {
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../bpf/build");
-        let checked = std::process::Command::new(script).arg("--check").output().expect("the script");
+        let checked =
+            std::process::Command::new(script).arg("--check").output().expect("the build script must run");
         assert!(checked.status.success(), "{}", String::from_utf8_lossy(&checked.stderr));
     }
 }

@@ -197,16 +197,18 @@ mod tests {
     #[ignore = "needs root: tests/run"]
     fn maps_can_be_fetched_from_any_remaining_process() {
         let port = (Family::V4, 8);
-        let vni = |vni: u64| Vni::try_from(vni).expect("a VNI");
+        let vni = |vni: u64| Vni::try_from(vni).expect("the VNI must be valid");
         let mut first = SharedPort::create(port).expect("BPF (these tests need root)");
-        assert!(SharedPort::find(port, TIMEOUT).expect("nobody to ask").is_none());
-        first.register(vni(1), &[]).expect("a name");
-        let mut second = SharedPort::find(port, TIMEOUT).expect("an answer").expect("the maps");
-        second.register(vni(2), &[]).expect("a name");
+        assert!(SharedPort::find(port, TIMEOUT).expect("the lookup must succeed").is_none());
+        first.register(vni(1), &[]).expect("registration must succeed");
+        let mut second = SharedPort::find(port, TIMEOUT)
+            .expect("the lookup must succeed")
+            .expect("the maps must be offered");
+        second.register(vni(2), &[]).expect("registration must succeed");
         let again = second.register(vni(2), &[]).expect_err("only one data path can have a VNI");
         assert_eq!(again.kind(), ErrorKind::AddrInUse);
         drop(first);
-        assert!(SharedPort::find(port, TIMEOUT).expect("an answer").is_some());
+        assert!(SharedPort::find(port, TIMEOUT).expect("the lookup must succeed").is_some());
     }
 
     #[test]
@@ -214,11 +216,12 @@ mod tests {
     fn descriptors_of_the_wrong_type_are_rejected() {
         let made = SharedPort::create((Family::V4, 8472)).expect("BPF (these tests need root)");
         let [numbers, sockets] = made.maps();
-        let files =
-            |of: [BorrowedFd<'_>; 2]| Vec::from(of.map(|file| file.try_clone_to_owned().expect("a file")));
+        let files = |of: [BorrowedFd<'_>; 2]| {
+            Vec::from(of.map(|file| file.try_clone_to_owned().expect("cannot duplicate the descriptor")))
+        };
         assert!(SharedPort::validate_maps(files([numbers, sockets])).is_ok());
         assert!(SharedPort::validate_maps(files([sockets, numbers])).is_err());
-        let file = tempfile::tempfile().expect("a file");
+        let file = tempfile::tempfile().expect("cannot create a temporary file");
         assert!(SharedPort::validate_maps(files([file.as_fd(), sockets])).is_err());
         assert!(SharedPort::validate_maps(Vec::new()).is_err());
     }

@@ -34,7 +34,7 @@ impl SharedFiles {
     /// Starts sending `files` to each trusted client that connects to the socket `name`.
     ///
     /// # Errors
-    /// `AddrInUse` when another process has the name.
+    /// Returns `AddrInUse` if another process has bound this name.
     pub(super) fn offer(name: &str, files: Vec<OwnedFd>) -> io::Result<Self> {
         let listener = Arc::new(UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?);
         let acceptor = Arc::clone(&listener);

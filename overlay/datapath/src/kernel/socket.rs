@@ -232,7 +232,7 @@ impl ReceiveSocket {
     }
 
     fn from_bound(socket: Socket) -> io::Result<Self> {
-        // The kernel doubles what is asked for, and reports that.
+        // The kernel doubles the requested size, and reports the doubled value.
         let queue_bytes = socket.recv_buffer_size()? / 2;
         let coalescing = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
         let dropped_before = sys::drop_count(socket.as_fd()).unwrap_or(0);
@@ -442,7 +442,7 @@ fn open_port(
                 .and_then(|()| register(shared, vni, &sockets));
             match registered {
                 Ok(shared) => Ok((sockets, Some(shared))),
-                Err(source) if source.kind() == ErrorKind::AddrInUse => Err(taken), // by a data path with our VNI
+                Err(source) if source.kind() == ErrorKind::AddrInUse => Err(taken), // another data path has our VNI
                 Err(source) => Err(SocketError::Kernel { address, call: "sharing the port", source }),
             }
         }
@@ -454,7 +454,7 @@ fn open_port(
 /// with a process.
 ///
 /// # Errors
-/// [`SocketError::PortTaken`] when a process has it.
+/// Returns [`SocketError::PortTaken`] if a process has bound the port.
 pub fn check_for_device(port: u16) -> Result<(), SocketError> {
     match socket_holder::of_udp_port(port, Family::V4) {
         holder @ SocketHolder::Process { .. } => Err(SocketError::PortTaken { port, holder }),

@@ -167,6 +167,7 @@ mod tests {
 
     #[test]
     fn control_messages_are_read_as_they_were_written() {
+        // The two messages are `SOL_UDP`/`UDP_SEGMENT` and `IPPROTO_IP`/`IP_TOS`.
         let mut control = ControlMessages::EMPTY;
         let first = control.push(0, 17, 103, &1450_u16.to_ne_bytes());
         let len = control.push(first, 0, 1, &2_i32.to_ne_bytes());

@@ -6,7 +6,7 @@
 //!   its own segment size and ECN bits; and a call must not allocate.
 //! * `IP_MTU_DISCOVER` and `IPV6_MTU_DISCOVER`, which allow fragmentation: neither `nix` nor `socket2` has it.
 //! * descriptors from another process: `nix` returns them as raw, unowned numbers.
-//! * [`bpf`]: loads and attaches programs, and fills their maps. ADR 10 says why no crate does that.
+//! * [`bpf`]: loads and attaches programs, and fills their maps. ADR 10 (`docs/adr`) explains why no library is used.
 //!
 //! Everything else (`read`, `writev`, `ppoll`, eventfd, affinity, the other socket options) comes from the standard
 //! library, `nix` and `socket2`.
@@ -158,15 +158,16 @@ pub(super) fn drop_count(socket: BorrowedFd<'_>) -> io::Result<u32> {
     Ok(numbers[MEMINFO_DROPS])
 }
 
-/// Allows only this user, and processes with `CAP_NET_ADMIN`, to attach to the device. `EINVAL`: this user namespace
-/// has no such user.
+/// Allows only this user, and processes with `CAP_NET_ADMIN`, to attach to the device. Fails with `EINVAL` if
+/// the user is not mapped in this user namespace.
 pub(super) fn tun_set_owner(tun: BorrowedFd<'_>, user: u32) -> io::Result<()> {
     // SAFETY: TUNSETOWNER takes a number, no pointer.
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETOWNER, libc::c_ulong::from(user)) }).map(drop)
 }
 
-/// Lets the kernel and routers fragment what the socket sends (no DF bit, no path MTU kept), as the kernel's VXLAN
-/// device does. IPv6 has no routers that fragment, so there the kernel keeps to the path's MTU.
+/// Lets the kernel and routers fragment the socket's datagrams (no DF bit and no path MTU discovery), as the
+/// kernel's VXLAN device does. IPv6 routers never fragment, so with IPv6 the kernel fragments to the path MTU
+/// itself.
 pub(super) fn allow_fragments(socket: BorrowedFd<'_>, family: Family) -> io::Result<()> {
     let (level, option, value) = match family {
         Family::V4 => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_DONT),
@@ -221,8 +222,8 @@ impl Sender {
         Self(CallBuffers::new())
     }
 
-    /// Sends messages in one system call, the first [`BATCH`] of them at most; returns how many the kernel took. An
-    /// error concerns the first message; `EINTR` is retried.
+    /// Sends up to [`BATCH`] messages in one system call, and returns how many the kernel accepted. An error
+    /// applies to the first message. `EINTR` is retried.
     pub(super) fn send(&mut self, socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> io::Result<usize> {
         let CallBuffers { headers, names, controls } = &mut self.0;
         let slots = headers.iter_mut().zip(names.iter_mut().zip(controls.iter_mut()));
@@ -338,7 +339,7 @@ fn describe(header: &libc::mmsghdr, name: &RawAddress, control: &ControlMessages
     let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
     let len = if is_complete { header.msg_len as usize } else { 0 };
     let mut received = Received { len, from, segment: None, ecn: 0 };
-    #[allow(clippy::unnecessary_cast, reason = "u32 with musl")]
+    #[allow(clippy::unnecessary_cast, reason = "the field is a u32 with musl")]
     let controls = header.msg_hdr.msg_controllen as usize;
     for (level, kind, data) in control.iter(controls) {
         let Some(value) = parse_int(data) else { continue };

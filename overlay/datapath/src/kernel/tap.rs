@@ -2,7 +2,7 @@
 //! earlier process left, with one descriptor per queue.
 //!
 //! The device is persistent: it stays, with its addresses and routes, when the daemon restarts. It is always created
-//! with `IFF_MULTI_QUEUE`, which cannot be changed later, so that a restart can use another number of queues. Each
+//! with `IFF_MULTI_QUEUE`, which cannot be changed later, so that a restart can use a different number of queues. Each
 //! frame is preceded by the virtio-net header of 10 bytes ([`HEADER_BYTES`]), little endian.
 //!
 //! The kernel returns at most 64 KiB in one frame (`gso_max_size` of a TAP), which fits into [`FRAME_BUFFER_BYTES`]. A
@@ -256,7 +256,7 @@ pub(super) fn is_queue(file: BorrowedFd<'_>, name: &str) -> bool {
 /// device.
 ///
 /// # Errors
-/// See [`TapError`]; also when there is a device of this name.
+/// See [`TapError`]. This also fails if a device with this name already exists.
 pub fn open_short_lived(name: &str) -> Result<File, TapError> {
     let file = open_file(name)?;
     let flags = u16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_TUN_EXCL);
@@ -379,7 +379,7 @@ pub fn usable() -> io::Result<()> {
 /// with a number. Returns the actual name and the file.
 ///
 /// # Errors
-/// When there is no `/dev/net/tun`, or the kernel refuses.
+/// Fails if `/dev/net/tun` is missing, or the kernel cannot create the device.
 pub fn create_tun(name: &str) -> io::Result<(String, AsyncFd<File>)> {
     let device = tun_tap::Iface::without_packet_info(name, tun_tap::Mode::Tun)?;
     let name = device.name().to_owned();
@@ -420,7 +420,7 @@ mod tests {
             let text = attach_error("flannel.1", io::Error::from_raw_os_error(code)).to_string();
             assert!(text.contains("flannel.1") && text.contains(words), "{text}");
         }
-        // Capabilities do not open a file of mode 0600.
+        // `CAP_NET_ADMIN` does not grant access to a file with mode 0600, so the message must not suggest it.
         let text = open_error("flannel.1", io::Error::from_raw_os_error(libc::EACCES)).to_string();
         assert!(text.contains("chmod 0666 /dev/net/tun") && !text.contains("CAP_NET_ADMIN"), "{text}");
     }

@@ -206,7 +206,7 @@ mod tests {
         let frame = [&[2, 0, 0, 0, 0, to][..], &[2, 0, 0, 0, 0, from], &[8, 0, 0x45], &[0; 59]].concat();
         let mut out = vec![0; frame.len()];
         let (result, _) = test_run(program.as_fd(), &frame, &mut out).unwrap();
-        assert_eq!(out, frame, "a packet is left as it is");
+        assert_eq!(out, frame, "the program must not modify the packet");
         result
     }
 

@@ -78,7 +78,7 @@ pub fn wait(
     Ok(Ready { tap: any(&files[0]), socket: any(&files[1]), woken: any(&files[2]) })
 }
 
-/// Sleeps until one of the files can be read, or `timeout` is over.
+/// Sleeps until one of the files is readable, or `timeout` expires.
 ///
 /// # Errors
 /// Fails if `ppoll` runs out of memory.

@@ -101,7 +101,7 @@ impl FrameAssembler {
         self.pending = pending; // keeps its allocation
     }
 
-    /// Adds a frame, and returns the number of packets in it. `inner` is the segment size if it is a UDP
+    /// Adds a frame, and returns the number of packets in it. `udp_gso_size` is the segment size if it is a UDP
     /// super-frame.
     pub(crate) fn push_frame<B: AsRef<[u8]>>(
         &mut self,
@@ -161,6 +161,7 @@ impl FrameAssembler {
         is_partial: bool,
     ) {
         let frame = at.slice(buffers);
+        // The source, offset and length of the payload.
         let body = (SliceSource::Buffer(at.buffer), at.start + run.layout.payload_at, run.payload);
         let same = |p: &Pending| p.run.same_flow(p.first.slice(buffers), frame, &run.layout);
         if let Some(n) = self.pending.iter().position(same) {

@@ -11,6 +11,7 @@ pub enum SliceSource {
     Arena,
 }
 
+/// The slice index that marks the end of a chain.
 const END: u32 = u32::MAX;
 
 #[derive(Debug, Clone, Copy)]
@@ -70,7 +71,7 @@ impl Chains {
     /// Appends a slice to a chain; an empty one adds nothing.
     ///
     /// # Panics
-    /// When an offset does not fit 32 bits: buffers are 64 KiB.
+    /// Panics if an offset does not fit into 32 bits, which cannot happen with 64 KiB buffers.
     pub fn push(&mut self, chain: &mut Chain, source: SliceSource, start: usize, bytes: usize) {
         if bytes == 0 {
             return;

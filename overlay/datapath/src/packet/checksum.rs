@@ -15,7 +15,7 @@
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Sum(u64);
 
-/// Bytes per round of the wide loop: sixteen 32-bit words.
+/// The number of bytes per iteration (round) of the vectorized loop in `sum_wide`: sixteen 32-bit words.
 const ROUND: usize = 64;
 
 impl Sum {
@@ -60,7 +60,7 @@ impl Sum {
     #[inline]
     #[allow(clippy::cast_possible_truncation, reason = "folded until it fits")]
     pub fn fold(self) -> u16 {
-        let sum = add_halves(add_halves(self.0)); // 32 bits, and at most one more after the first time
+        let sum = add_halves(add_halves(self.0)); // the first fold leaves up to 33 bits, and the second 32
         let sum = (sum >> 16) + (sum & 0xffff);
         let sum = (sum >> 16) + (sum & 0xffff);
         u16::from_be(((sum >> 16) + (sum & 0xffff)) as u16)
@@ -111,8 +111,9 @@ pub fn pseudo_v4(src: [u8; 4], dst: [u8; 4], protocol: u8, l4_len: u32) -> Sum {
         .add_u32(l4_len)
 }
 
-/// The sum of the pseudo-header of TCP, UDP or ICMPv6 over IPv6 (RFC 8200 section 8.1). `next` is the protocol of the
-/// transport header itself, whatever extension headers stand before it; `l4_len` as for [`pseudo_v4`].
+/// Returns the sum of the pseudo-header of TCP, UDP or ICMPv6 over IPv6 (RFC 8200 section 8.1). `next` is the
+/// transport protocol, regardless of any extension headers. `l4_len` is the length of the transport header
+/// and its payload.
 #[must_use]
 #[inline]
 pub fn pseudo_v6(src: [u8; 16], dst: [u8; 16], next: u8, l4_len: u32) -> Sum {

@@ -62,7 +62,7 @@ fn no_number_of_additions_overflows() {
         sum = sum.add(&full[..64]).add_u32(u32::MAX).add_u16(u16::MAX);
     }
     assert_eq!(sum.add(&full).fold(), 0xffff);
-    assert_eq!(Sum(u64::MAX).add(&full).add_u32(1).fold(), 1); // whatever was there before
+    assert_eq!(Sum(u64::MAX).add(&full).add_u32(1).fold(), 1); // even from the largest possible state
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! Software GRO for the user-space data path: decides which received packets of a flow can be coalesced into
-//! one GSO packet (a super-frame), so that the host's network stack handles one frame instead of forty.
+//! one GSO packet (a super-frame), so that the host's network stack handles one frame instead of forty. Such a series of packets is called a [`Run`].
 //!
 //! Segmenting the coalesced frame again must reproduce exactly the packets that arrived. Therefore:
 //!
@@ -150,6 +150,7 @@ impl Run {
         }
         let a = &first[ours.network_at..];
         let b = &frame[ours.network_at..];
+        // Compare the flags, TTL and ID in IPv4, or the traffic class, flow label and hop limit in IPv6.
         let network = if ours.network == Network::V4 {
             let fragment_field = be16(a, 6);
             let expected = usize::from(be16(a, 4)) + self.packets;

@@ -62,10 +62,10 @@ fn only_valid_data_packets_without_ip_options_start_a_run() {
     assert_eq!(begin(&Packet { payload: vec![], ..udp() }.frame()), None);
     let mut wrong = tcp().frame();
     wrong[24] ^= 1;
-    assert_eq!(begin(&wrong), None, "IPv4 checksum");
+    assert_eq!(begin(&wrong), None, "a bad IPv4 checksum must prevent coalescing");
     let mut shorter = udp().frame();
     shorter[39] -= 1;
-    assert_eq!(begin(&shorter), None, "UDP length");
+    assert_eq!(begin(&shorter), None, "a wrong UDP length must prevent coalescing");
     let mut options = tcp().frame();
     options.splice(34..34, [1, 1, 1, 0]);
     options[14] = 0x46;
@@ -74,7 +74,7 @@ fn only_valid_data_packets_without_ip_options_start_a_run() {
     let sum = !packets::ones_sum(&[&options[14..38]]);
     options[24..26].copy_from_slice(&sum.to_be_bytes());
     assert_eq!(Frame::parse(&options).unwrap().transport, Transport::Tcp);
-    assert_eq!(begin(&options), None, "IPv4 options");
+    assert_eq!(begin(&options), None, "IPv4 options must prevent coalescing");
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn tcp_packets_coalesce_only_if_contiguous_with_equal_headers() {
         let others = [
             ("length", Packet { payload: vec![3; 101], ..next.clone() }),
             ("gap", Packet { sequence: next.sequence + 1, ..next.clone() }),
-            ("again", first.clone()),
+            ("duplicate", first.clone()),
             ("acknowledgment", Packet { acknowledgment: 8, ..next.clone() }),
             ("window", Packet { window: 513, ..next.clone() }),
             ("timestamp", Packet { options: vec![1, 1, 8, 10, 0, 0, 0, 2, 0, 0, 0, 2], ..next.clone() }),
@@ -111,7 +111,7 @@ fn ip_ids_must_be_consecutive_only_without_df() {
         {
             let first = Packet { id: 0xffff, dont_fragment: df, ..first.clone() };
             let next = Packet { sequence: first.sequence + 100, id, ..first.clone() };
-            assert_eq!(coalesces(&first, &next), expected, "DF {df}, {id:#x} behind 0xffff");
+            assert_eq!(coalesces(&first, &next), expected, "DF {df}, {id:#x} after 0xffff");
         }
         let next = Packet {
             sequence: first.sequence + 100,
@@ -119,7 +119,7 @@ fn ip_ids_must_be_consecutive_only_without_df() {
             dont_fragment: false,
             ..first.clone()
         };
-        assert!(!coalesces(&first, &next), "DF on one only");
+        assert!(!coalesces(&first, &next), "packets with different DF bits must not coalesce");
     }
 }
 

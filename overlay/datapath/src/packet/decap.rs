@@ -37,7 +37,7 @@ pub struct DecapSettings {
     pub mac: VtepMac,
     /// Whether frames must come from a known VTEP's MAC address and that VTEP's underlay address.
     pub source_check: bool,
-    /// Whether the TAP takes UDP super-frames (Linux 6.2 and later).
+    /// Whether the TAP accepts UDP super-frames (Linux 6.2 and later).
     pub udp_super_frames: bool,
 }
 
@@ -242,8 +242,8 @@ fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
     }
 }
 
-/// Writes a type of service. IPv4's checksum is updated, not recomputed, so that a wrong one stays wrong
-/// (RFC 1624).
+/// Sets the TOS byte or traffic class. The IPv4 checksum is updated incrementally (RFC 1624), so that an
+/// invalid checksum stays invalid.
 fn set_tos(frame: &mut [u8], layout: &Frame, tos: u8) {
     let ip = &mut frame[layout.network_at..];
     if layout.network == Network::V6 {

@@ -1,5 +1,6 @@
 //! Tests VXLAN decapsulation in the user-space data path: coalescing, super-frames (GSO packets), ECN, the
-//! source check, and drop reasons.
+//! source check, and drop reasons. A *run* is a series of consecutive packets of one flow that can be
+//! coalesced.
 
 use overlay_types::{VtepMac, VxlanPeer};
 use proptest::prelude::*;
@@ -9,6 +10,7 @@ use crate::packets::{
     self, ACK, CWR, FIN, PSH, Packet, SYN, VNET_BYTES, be16, header_checksum, normalize, payload, tcp, udp,
 };
 
+/// The VXLAN header for VNI 1.
 const HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 const MTU: usize = 1450;
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 0xfe];
@@ -83,13 +85,17 @@ impl Harness {
         let checked_bytes = |write: &TapWrite| {
             let slices: Vec<&[u8]> = self.decap.chains().slices(write.chain, &self.buffers).collect();
             assert!(slices.len() <= 1024, "{} slices", slices.len());
-            assert!(slices[0].len() >= VNET_BYTES, "the header is in the first slice");
+            assert!(
+                slices[0].len() >= VNET_BYTES,
+                "the first slice must contain the whole virtio-net header"
+            );
             let bytes = slices.concat();
             assert_eq!(bytes.len(), write.chain.bytes);
             packets::assert_counted(&bytes, write.packets, write.bytes);
             let packets = write.packets;
             let network = bytes.len() - VNET_BYTES - packets::network_at(&bytes[VNET_BYTES..]);
             assert!(packets == 1 || network <= 65_535, "{network} bytes of IP");
+            // Byte 1 is the GSO type, and 5 means UDP.
             assert!(bytes[1] != 5 || packets <= 64, "{packets} datagrams");
             bytes
         };
@@ -126,7 +132,7 @@ fn frames(packets: &[Packet]) -> Vec<Vec<u8>> {
     packets.iter().map(Packet::frame).collect()
 }
 
-/// Offset of the transport header and of its checksum field.
+/// Returns the offsets of the transport header and of its checksum field.
 fn transport(packet: &Packet) -> (usize, usize) {
     let (_, start, offset) = packet.with_partial_checksum();
     (start, start + offset)
@@ -281,7 +287,8 @@ mod offloads {
         harness.push_coalesced(&run);
         let expected: Vec<_> = run.iter().map(|frame| [&[0; VNET_BYTES][..], frame].concat()).collect();
         assert_eq!(harness.writes(), expected);
-        // A super-frame without a checksum is not segmented either, because there is no way to tell how.
+        // A UDP super-frame without a checksum also passes unchanged, because only frames with a valid or
+        // partial checksum are marked for segmentation.
         let mut harness = Harness::new(settings());
         let giant = without_checksum(udp(5000));
         harness.push(vxlan(&giant), Some(1000), underlay(1), 0);
@@ -295,6 +302,7 @@ mod offloads {
         let mut harness = Harness::new(settings());
         harness.push_coalesced(&frames(&run));
         let sizes = |writes: &[Vec<u8>]| writes.iter().map(Vec::len).collect::<Vec<_>>();
+        // Each write has 64 bytes of virtio-net, Ethernet, IPv4 and TCP headers.
         assert_eq!(sizes(&harness.writes()), [64 + 4000, 64 + 5000]);
 
         let run = flow(&tcp(0), &[1000, 1000, 400, 400, 1000]);
@@ -340,7 +348,7 @@ mod passes_untouched {
             check(&frame);
         }
         let mut frame = tcp(100).frame();
-        frame[24] ^= 1; // of the IPv4 header
+        frame[24] ^= 1; // the IPv4 header checksum
         check(&frame);
     }
 
@@ -379,8 +387,8 @@ mod passes_untouched {
 mod ecn {
     use super::*;
 
-    /// RFC 6040, figure 4: outgoing field by incoming inner (rows) and outer (columns: Not-ECT, ECT(1), ECT(0), CE,
-    /// which is the order of their numbers). 9 is "drop".
+    /// Figure 4 of RFC 6040: the ECN field after decapsulation, indexed by the inner and then the outer
+    /// codepoint. The order is Not-ECT, ECT(1), ECT(0), CE. The value 9 means that the packet is dropped.
     const TABLE: [[u8; 4]; 4] = [[0, 0, 0, 9], [1, 1, 1, 3], [2, 1, 2, 3], [3, 3, 3, 3]];
 
     #[test]
@@ -689,8 +697,8 @@ fn flows() -> impl Strategy<Value = Vec<Packet>> {
     })
 }
 
-/// Coalesces datagrams as UDP GRO does: they must have the same sender and length, except that the last may
-/// be shorter.
+/// Coalesces `(sender, datagram)` pairs as UDP GRO does: they must have the same sender and length, except
+/// that the last may be shorter. Returns the sender, bytes and segment size of each receive buffer.
 fn udp_gro(datagrams: &[(u8, Vec<u8>)], max_datagrams: usize) -> Vec<(u8, Vec<u8>, Option<u16>)> {
     let mut runs: Vec<(u8, Vec<u8>, Option<u16>)> = Vec::new();
     let mut count = 0;

@@ -62,7 +62,11 @@ impl Harness {
                     && self.encap.chains().slices(burst.chain, &self.buffers).count() <= 1024
             );
             let datagrams: Vec<&[u8]> = bytes.chunks(burst.segment.into()).collect();
-            assert_eq!(datagrams.len(), usize::from(burst.datagrams), "only the last may be shorter");
+            assert_eq!(
+                datagrams.len(),
+                usize::from(burst.datagrams),
+                "only the last datagram of a burst may be shorter"
+            );
             let inner = datagrams.iter().map(|datagram| {
                 assert_eq!(datagram[..8], VXLAN_OF_NETWORK_1);
                 datagram[8..].to_vec()
@@ -168,7 +172,7 @@ proptest! {
                 prop_assert_eq!(burst.ecn, [0, 1, 2, 2][usize::from(tos & 3)]);
                 prop_assert_eq!(burst.peer, u32::from(frame[5]) - 2);
                 let socket = socket_by_flow.entry(packets::key(&frame)).or_insert(burst.socket);
-                prop_assert_eq!(*socket, burst.socket, "a flow has one socket");
+                prop_assert_eq!(*socket, burst.socket, "a flow must always use the same socket");
             }
         }
         packets::assert_same_flows(&harness.frames(), &expected);
@@ -350,6 +354,7 @@ fn undeliverable_frames_are_dropped_with_their_reason() {
 #[test]
 fn super_frame_with_mismatched_gso_header_is_dropped() {
     let mut harness = Harness::new(settings());
+    // Byte 1 is the GSO type: 4 is TCP over IPv6, and 5 is UDP.
     let mut as_v6 = tcp(3000).super_frame(1000);
     as_v6[1] = 4;
     let mut as_udp = tcp(3000).super_frame(1000);
@@ -422,8 +427,12 @@ mod mtu {
         assert_eq!(harness.push(&packet.partial()), PushOutcome::TooBig);
         let reply = harness.encap.reply();
         assert_eq!(reply[..6], packet.source);
-        assert_eq!(reply[26..30], [10, 5, 1, 0], "the VTEP of the peer");
-        assert_eq!((reply[34], reply[35], be16(reply, 40)), (3, 4, 1450), "fragmentation needed");
+        assert_eq!(reply[26..30], [10, 5, 1, 0], "the source must be the peer's VTEP");
+        assert_eq!(
+            (reply[34], reply[35], be16(reply, 40)),
+            (3, 4, 1450),
+            "the reply must be ICMP fragmentation needed, with the overlay's MTU"
+        );
     }
 
     #[test]

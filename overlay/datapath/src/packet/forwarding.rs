@@ -16,6 +16,7 @@ use overlay_types::{Subnet, VtepMac, VxlanPeer};
 
 use crate::counters::PeerCounters;
 
+/// The addresses and counters of one peer.
 #[derive(Debug, Clone)]
 pub struct Entry {
     /// The peer's leased subnet, which identifies the peer.
@@ -56,7 +57,8 @@ pub struct ForwardingTable {
     recent: Part,
 }
 
-/// Some entries, with a map from MAC to index in the whole table.
+/// A consecutive part of the table's entries, with a map from each MAC address to its index in the whole
+/// table.
 #[derive(Debug, Default, Clone)]
 struct Part {
     entries: Vec<Entry>,
@@ -193,7 +195,10 @@ impl Hasher for MacHasher {
         // The factor is 2^64 / golden ratio, made odd. The map takes the bucket from the hash's low bits and a tag from its
         // high bits. Combining both halves of the product makes every bit depend on the whole key.
         let product = u128::from(self.0 ^ key) * 0x9e37_79b9_7f4a_7c15;
-        #[allow(clippy::cast_possible_truncation, reason = "the two halves")]
+        #[allow(
+            clippy::cast_possible_truncation,
+            reason = "the casts split the product into its two 64-bit halves"
+        )]
         let (high, low) = ((product >> 64) as u64, product as u64);
         self.0 = high ^ low;
     }

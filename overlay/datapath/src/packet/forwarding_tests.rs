@@ -133,13 +133,14 @@ fn refresh_replaces_the_table_only_after_a_publish() {
     assert!(!shared.refresh(&mut seen, &mut table));
     shared.publish(build(&[], &table));
     shared.publish(build(&[(1, peer(1)), (2, peer(2))], &table));
-    assert_eq!(table.len(), 1, "a worker's copy does not change before it refreshes");
+    assert_eq!(table.len(), 1, "a worker's copy must not change before it refreshes");
     assert!(shared.refresh(&mut seen, &mut table));
     assert_eq!((table.len(), seen), (2, 2));
     assert!(!shared.refresh(&mut seen, &mut table));
 }
 
-/// The table of round `n` has `n` peers. A reader never goes back and never sees less than the generation it read.
+/// The table of generation `n` has `n` peers, so a reader can check that its table never shrinks and is never
+/// older than the generation that it read.
 #[test]
 fn concurrent_readers_never_see_an_older_table() {
     const ROUNDS: u32 = 300;

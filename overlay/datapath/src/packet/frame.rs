@@ -146,12 +146,13 @@ impl Frame {
         for _ in 0..MAX_EXTENSION_HEADERS {
             let rest = &frame[self.transport_at..self.end];
             let length = match self.protocol {
-                // With a routing header that has segments left, the checksum covers another destination than
+                // With a routing header that has segments left, the checksum covers a destination other than
                 // the one in the IP header (RFC 8200 section 8.1). So the transport header must not be
                 // touched.
                 43 if rest.len() >= 8 && rest[3] > 0 => break,
                 // hop by hop, routing, destination options: RFC 8200 section 4
                 0 | 43 | 60 if rest.len() >= 8 => (usize::from(rest[1]) + 1) * 8,
+                // 44 is the fragment header.
                 44 if rest.len() >= 8 => {
                     self.fragment |= be16(rest, 2) & 0xfff9 != 0; // an offset, or more fragments
                     8
@@ -224,8 +225,8 @@ fn ethernet(frame: &[u8]) -> Option<(u16, usize)> {
     Some((be16(frame, at - 2), at))
 }
 
-/// Spreads flows over a few sockets; it does not resist deliberate collisions. A multiplication carries only upwards,
-/// so the high bits are folded down after each.
+/// Computes the hash that spreads flows over the sockets. It does not resist deliberate collisions. A
+/// multiplication propagates bits only upwards, so the high bits are folded down after each one.
 fn hash(seed: u32, bytes: &[u8]) -> u32 {
     let mut state = u64::from(seed) ^ 0x9e37_79b9_7f4a_7c15;
     for chunk in bytes.chunks_exact(4) {

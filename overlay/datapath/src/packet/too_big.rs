@@ -64,6 +64,7 @@ fn build_error(frame: &[u8], mtu: u16, local_mac: VtepMac, from: IpAddr, out: &m
                 IpAddr::V6(from) => from.octets(),
             };
             ethernet(out, sender, local_mac.octets(), head);
+            // ICMPv6 type 2 is "packet too big".
             let mut message = [2, 0, 0, 0, 0, 0, 0, 0];
             message[4..].copy_from_slice(&u32::from(mtu).max(1280).to_be_bytes());
             let quote = &packet[..packet.len().min(ERROR_V6_MAX_BYTES - IPV6_HEADER_BYTES - message.len())];
@@ -101,8 +102,8 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
     let quote = &packet[..packet.len().min(ERROR_V4_MAX_BYTES - 28)];
     #[allow(clippy::cast_possible_truncation, reason = "at most 576")]
     let total = (28 + quote.len()) as u16;
-    // Precedence "internetwork control" (RFC 1812 section 4.3.2.5). Not to be fragmented, so it needs no
-    // identification.
+    // The precedence is "internetwork control" (RFC 1812 section 4.3.2.5). DF is set, so the packet needs no
+    // IP ID.
     let mut header = [0x45, 0xc0, 0, 0, 0, 0, 0x40, 0, 64, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     header[2..4].copy_from_slice(&total.to_be_bytes());
     header[12..16].copy_from_slice(&from);
@@ -110,6 +111,7 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
     let checksum = Sum::default().add(&header).checksum();
     header[10..12].copy_from_slice(&checksum.to_be_bytes());
 
+    // ICMP type 3, code 4 is "fragmentation needed".
     let mut message = [3, 4, 0, 0, 0, 0, 0, 0];
     message[6..].copy_from_slice(&mtu.to_be_bytes());
     let checksum = Sum::default().add(&message).add(quote).checksum();
@@ -135,6 +137,9 @@ fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
     let mut next = packet[6];
     let mut at = IPV6_HEADER_BYTES;
     while let Some(head) = packet.get(at..) {
+        // The extension headers are hop-by-hop (0), routing (43), fragment (44), authentication (51),
+        // destination options (60), mobility (135), HIP (139) and Shim6 (140). ICMPv6 types below 128 are
+        // errors.
         let length = match (next, head) {
             (0 | 43 | 60 | 135 | 139 | 140, [_, length, ..]) => (usize::from(*length) + 1) * 8,
             (44, [_, _, high, low, ..]) if u16::from_be_bytes([*high, *low]) & 0xfff8 == 0 => 8,

@@ -35,7 +35,7 @@ fn tagged(frame: &[u8], tags: &[u8]) -> Vec<u8> {
 
 /// Asserts that the frame has these VLAN tags, and removes them.
 fn untagged(frame: &[u8], tags: &[u8]) -> Vec<u8> {
-    assert_eq!(frame[12..][..tags.len()], *tags, "the reply has the tags of the original frame");
+    assert_eq!(frame[12..][..tags.len()], *tags, "the reply must have the VLAN tags of the original frame");
     [&frame[..12], &frame[12 + tags.len()..]].concat()
 }
 
@@ -226,7 +226,7 @@ fn no_error_about_an_icmp_error() {
     }
 }
 
-/// RFC 4443 section 2.4 (e).
+/// Covers the cases in which RFC 4443 section 2.4 (e) forbids an error.
 #[test]
 fn no_error_about_these_ipv6_packets() {
     let udp = |source, destination| v6(17, &[0; 1400], source, destination);
@@ -235,11 +235,11 @@ fn no_error_about_these_ipv6_packets() {
     let loopback = Ipv6Addr::LOCALHOST.octets();
     let to_mac = |mac: [u8; 6]| [&mac, &udp(HOST6, FAR6)[6..]].concat();
     let cases = [
-        ("to a group", udp(HOST6, group)),
+        ("to a multicast address", udp(HOST6, group)),
         ("sent to a link-layer multicast address", to_mac([0x33, 0x33, 0, 0, 0, 1])),
         ("sent to the link-layer broadcast address", to_mac(BROADCAST)),
-        ("from no address", udp([0; 16], FAR6)),
-        ("from a group", udp(group, FAR6)),
+        ("from the unspecified address", udp([0; 16], FAR6)),
+        ("from a multicast address", udp(group, FAR6)),
         ("from the loopback address", udp(loopback, FAR6)),
         ("ICMPv6 without a type", v6(58, &[], HOST6, FAR6)),
         ("an extension header that is cut off", v6(60, &[58, 1, 0, 0, 0, 0, 0, 0], HOST6, FAR6)),
@@ -253,7 +253,7 @@ fn no_error_about_these_ipv6_packets() {
 /// Chains of extension headers before an error, an echo request and UDP.
 #[test]
 fn errors_are_found_behind_extension_headers() {
-    /// The chain up to a header of this kind.
+    /// Builds a chain of extension headers that is followed by the given protocol.
     type Chain<'a> = &'a dyn Fn(u8) -> Vec<u8>;
     let options = |next: u8| vec![next, 0, 1, 4, 0, 0, 0, 0];
     let routing = |next: u8| vec![next, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -307,8 +307,8 @@ fn check_any(frame: &[u8], reply: &[u8]) {
         }
         other => panic!("{other:?} for {frame:02x?}"),
     }
-    assert_eq!(reply[0] & 1, 0, "to one host");
-    assert_eq!(reply[6] & 1, 0, "from one host");
+    assert_eq!(reply[0] & 1, 0, "the destination MAC must be unicast");
+    assert_eq!(reply[6] & 1, 0, "the source MAC must be unicast");
 }
 
 /// Returns whether the frame gets an error. Asserts that the error is well-formed, and would not get an error
@@ -316,7 +316,7 @@ fn check_any(frame: &[u8], reply: &[u8]) {
 fn check(frame: &[u8]) -> bool {
     let Some(reply) = icmp_error(frame) else { return false };
     check_any(frame, &reply);
-    assert_eq!(icmp_error(&reply), None, "an error about an error");
+    assert_eq!(icmp_error(&reply), None, "an ICMP error must not trigger another error");
     true
 }
 
@@ -359,7 +359,8 @@ proptest! {
         check(&parts.concat());
     }
 
-    /// Valid frames with a few bytes changed, cut or padded: most still reach deep into the code.
+    /// Corrupts a few bytes of valid frames, or truncates them. Unlike random input, most of these pass the
+    /// early checks.
     #[test]
     fn damaged_frames_are_harmless(
         frame in prop::sample::select(examples()),

@@ -129,7 +129,7 @@ mod tests {
 
     #[test]
     fn layout_matches_a_header_from_the_kernel() {
-        // As recorded from a TAP: a TCP super-frame over IPv4, 20 bytes of options.
+        // As recorded from a TAP: a TCP super-frame over IPv4, 12 bytes of TCP options.
         let bytes = [1, 1, 0x42, 0, 0x82, 0x05, 0x22, 0, 0x10, 0];
         let meaning = Vnet {
             needs_csum: true,

@@ -15,6 +15,7 @@ use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 
 use crate::packets;
 
+/// The VTEP MAC address and underlay address of each host in the recordings.
 const SENDER: ([u8; 6], Ipv4Addr) = ([2, 0x97, 0, 0, 0, 1], Ipv4Addr::new(10, 98, 0, 1));
 const RECEIVER: ([u8; 6], Ipv4Addr) = ([2, 0x97, 0, 0, 0, 2], Ipv4Addr::new(10, 98, 0, 2));
 const MTU: u64 = 1450;
@@ -28,7 +29,7 @@ fn pcap(file: &[u8]) -> (u32, Vec<&[u8]>) {
     while at < file.len() {
         let kept = word(at + 8) as usize;
         let length = word(at + 12) as usize;
-        assert_eq!(kept, length, "cut off");
+        assert_eq!(kept, length, "the recorded packet is truncated");
         packets.push(&file[at + 16..at + 16 + kept]);
         at += 16 + kept;
     }
@@ -38,6 +39,7 @@ fn pcap(file: &[u8]) -> (u32, Vec<&[u8]>) {
 /// Returns the recorded frames as a TAP would deliver them, each with its virtio-net header.
 fn device(file: &'static [u8]) -> Vec<&'static [u8]> {
     let (link, packets) = pcap(file);
+    // 147 is `LINKTYPE_USER0`.
     assert_eq!(link, 147);
     packets
 }
@@ -61,8 +63,12 @@ fn underlay(file: &'static [u8]) -> Vec<Sent> {
     let sent = |packet: &'static [u8]| {
         let ip = &packet[14..];
         assert_eq!((ip[0], ip[9], &ip[12..16]), (0x45, 17, &SENDER.1.octets()[..]));
-        assert_eq!(packets::be16(ip, 6), 0, "neither DF nor a fragment");
-        assert_eq!((packets::be16(ip, 22), packets::be16(ip, 26)), (8472, 0), "port, no checksum");
+        assert_eq!(packets::be16(ip, 6), 0, "the outer packet must not have DF or be a fragment");
+        assert_eq!(
+            (packets::be16(ip, 22), packets::be16(ip, 26)),
+            (8472, 0),
+            "the outer UDP header must have port 8472 and no checksum"
+        );
         Sent { tos: ip[1], bytes: &ip[28..] }
     };
     packets.into_iter().map(sent).collect()
@@ -145,7 +151,7 @@ fn check(device_file: &'static [u8], underlay_file: &'static [u8]) -> (Vec<&'sta
     let sent = underlay(underlay_file);
     let ours = encapsulated(&frames);
     for (_, datagram) in &ours {
-        assert_eq!(datagram[..8], sent[0].bytes[..8], "the VXLAN header");
+        assert_eq!(datagram[..8], sent[0].bytes[..8], "the VXLAN headers differ");
     }
     let ours: Vec<_> = ours.into_iter().map(|(ecn, datagram)| [&datagram[8..], &[ecn]].concat()).collect();
     let theirs: Vec<_> = sent.iter().map(Sent::inner).collect();
@@ -171,7 +177,8 @@ macro_rules! recorded {
     };
 }
 
-/// Counts the frames with this `gso_type` in their virtio-net header.
+/// Counts the frames with this `gso_type` in their virtio-net header: 1 is TCP over IPv4, 4 is TCP over IPv6,
+/// 5 is UDP, and 0x80 is the ECN flag.
 fn count(frames: &[impl AsRef<[u8]>], gso: u8) -> usize {
     frames.iter().filter(|frame| frame.as_ref()[1] == gso).count()
 }
@@ -183,7 +190,7 @@ fn tcp_over_ipv4_matches_the_kernel() {
     assert_eq!(super_frames.len(), 2);
     assert!(
         super_frames.iter().all(|frame| writes.iter().any(|write| write == **frame)),
-        "coalescing restores the original super-frames"
+        "coalescing must restore the original super-frames"
     );
 }
 
@@ -194,7 +201,7 @@ fn tcp_over_ipv6_matches_the_kernel() {
     assert_eq!(super_frames.len(), 2);
     assert!(
         super_frames.iter().all(|frame| writes.iter().any(|write| write == **frame)),
-        "coalescing restores the original super-frames"
+        "coalescing must restore the original super-frames"
     );
 }
 

@@ -5,7 +5,7 @@
 #![allow(
     dead_code,
     unreachable_pub,
-    reason = "used by several test programs, each of which needs another part"
+    reason = "used by several test programs, each of which needs a different part"
 )]
 
 use etherparse::{
@@ -237,7 +237,7 @@ pub fn vnet(gso: u8, hdr_len: usize, size: usize, start: usize, offset: usize, f
     out
 }
 
-/// Adds 16-bit words as RFC 1071 has it, one by one.
+/// Computes the one's complement sum of RFC 1071, one 16-bit word at a time.
 pub fn ones_sum(parts: &[&[u8]]) -> u16 {
     let mut sum = 0u64;
     for part in parts {
@@ -300,8 +300,8 @@ pub fn network_at(frame: &[u8]) -> usize {
 /// Returns the frames that the kernel would send for a frame with a virtio-net header, after completing
 /// checksums and segmenting. Panics where the kernel would return `EINVAL`.
 ///
-/// The rules are those of Linux' `tcp_gso_segment`, `__udp_gso_segment` and `inet_gso_segment`: identifications count
-/// up; FIN and PSH stay on the last segment, CWR on the first.
+/// The rules are those of Linux's `tcp_gso_segment`, `__udp_gso_segment` and `inet_gso_segment`: IP IDs
+/// increment, only the last segment keeps FIN and PSH, and only the first keeps CWR.
 pub fn on_the_wire(bytes: &[u8]) -> Vec<Vec<u8>> {
     let (head, frame) = bytes.split_at(VNET_BYTES);
     let field = |at: usize| usize::from(u16::from_le_bytes([head[at], head[at + 1]]));
@@ -332,12 +332,12 @@ pub fn on_the_wire(bytes: &[u8]) -> Vec<Vec<u8>> {
         other => panic!("EINVAL: gso type, IPv6, checksum offset {other:?}"),
     };
     let headers_bytes = start + if tcp { usize::from(frame[start + 12] >> 4) * 4 } else { 8 };
-    assert_eq!(hdr_len, headers_bytes, "hdr_len is exact when written");
+    assert_eq!(hdr_len, headers_bytes, "hdr_len must be exact in a written frame");
     let (headers, payload) = frame.split_at(headers_bytes);
     assert_eq!(
         be16(frame, start + offset),
         pseudo_sum(frame, at, start),
-        "the field holds the pseudo-header's sum"
+        "the checksum field must hold the pseudo-header's sum"
     );
     let parts: Vec<&[u8]> = payload.chunks(size).collect();
     let segment = |(n, part): (usize, &&[u8])| {
@@ -412,7 +412,7 @@ pub fn assert_valid(frame: &[u8]) {
     };
     let found = match transport {
         TransportSlice::Udp(udp) => {
-            assert_ne!(udp.checksum(), 0, "zero means none");
+            assert_ne!(udp.checksum(), 0, "the UDP checksum must not be zero, which means no checksum");
             udp.checksum()
         }
         TransportSlice::Tcp(tcp) => tcp.checksum(),

@@ -5,7 +5,11 @@
 //! header tell the test to write the address of a known peer or a valid checksum, which a fuzzer would rarely find by
 //! chance.
 
-#![allow(dead_code, unreachable_pub, reason = "used by several programs, each of which needs another part")]
+#![allow(
+    dead_code,
+    unreachable_pub,
+    reason = "used by several programs, each of which needs a different part"
+)]
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -31,7 +35,7 @@ fn table() -> ForwardingTable {
     ForwardingTable::build((2..5).map(peer), &ForwardingTable::default())
 }
 
-/// The address of a peer. The third one has IPv6.
+/// Returns the underlay address of a peer. Peer 3 has an IPv6 address.
 fn underlay(peer: u8) -> IpAddr {
     if peer == 3 {
         [0xfd, 0x99, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 3].into()
@@ -78,6 +82,7 @@ pub fn encap(mut data: &[u8]) {
         Encap::new(EncapSettings { vni: Vni::DEFAULT, mtu: mtu(mtu_index), mac, sockets, segments });
     let table = table();
     let mut buffers: Vec<Vec<u8>> = Vec::new();
+    // The frames by peer index and socket.
     let mut expected: BTreeMap<(u32, u32), Vec<Vec<u8>>> = BTreeMap::new();
     while !data.is_empty() && buffers.len() < ENTRIES && engine.has_capacity() {
         let [kind, length @ ..] = take::<4>(&mut data);
@@ -100,7 +105,7 @@ pub fn encap(mut data: &[u8]) {
             let destination = (peer, Frame::parse(frame).unwrap().flow_hash % sockets);
             expected.entry(destination).or_default().extend(sent(&given));
         } else if !matches!(pushed, PushOutcome::Dropped(_)) {
-            assert!(Frame::parse(engine.reply()).is_some(), "the ICMP error is a valid frame");
+            assert!(Frame::parse(engine.reply()).is_some(), "the ICMP error must be a valid frame");
         }
     }
     let mut found: BTreeMap<(u32, u32), Vec<Vec<u8>>> = BTreeMap::new();
@@ -288,7 +293,7 @@ pub fn decap(mut data: &[u8]) {
         let normal = |frames: &[Vec<u8>]| frames.iter().map(|f| packets::normalize(f)).collect::<Vec<_>>();
         packets::assert_same_flows(&normal(&found), &normal(&expected));
     } else {
-        assert!(found.len() <= expected.len(), "marks may drop, never add");
+        assert!(found.len() <= expected.len(), "ECN marks may drop packets, but must never add any");
     }
 }
 
@@ -312,7 +317,7 @@ fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got
     ours.flat_map(|datagram| packets_in(settings, &datagram[8..], if is_single { size } else { 0 })).collect()
 }
 
-/// Returns the wire packets that a frame represents. `inner` is its segment size if it is a UDP super-frame.
+/// Returns the wire packets that a frame represents. `udp_gso_size` is its segment size if it is a UDP super-frame.
 fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8>> {
     let layout = Frame::parse(frame).unwrap();
     if layout.transport == Transport::Other {

@@ -63,6 +63,7 @@ impl ForeignConfig {
     /// Returns the features that the device has beyond the kernel's defaults. `lower` are the devices to
     /// which it passes packets. GSO limits that it has inherited from them are not conflicts.
     pub(super) fn conflicts(&self, device: &LinkInfo, lower: &[&LinkInfo]) -> Vec<Conflict> {
+        // `kind` indexes `gso_limits`: 0 is `gso_max_size`, and 1 is `gso_max_segs`.
         let is_lowered = |kind: usize| {
             lower
                 .iter()

@@ -173,7 +173,7 @@ fn device_with_disabled_offloads_or_lowered_gso_limits_is_not_bypassed() {
     assert_eq!(
         limited(&[UPLINK, DEVICE, BRIDGE, PORT]),
         limited(&[]),
-        "an inherited limit is not a conflict"
+        "an inherited limit must not be a conflict"
     );
 }
 
@@ -185,6 +185,7 @@ fn helper_and_mirror_rules_exclude_their_ports_or_block_the_fast_path() {
         })
     };
     let helpers = |count: u16| with((0..count).map(|n| Effect::Helper(Some(2100 + n))).collect());
+    // The 12 default ports leave space for 12 more.
     assert!(helpers(12).blocker.is_none() && helpers(12).helper_ports != helpers(11).helper_ports);
     for found in [helpers(13), with(vec![Effect::Helper(None)]), with(vec![Effect::Copies])] {
         assert!(found.blocker.is_some_and(|why| why.ends_with("`nft list chain ip raw OUTPUT`")));

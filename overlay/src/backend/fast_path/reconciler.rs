@@ -34,8 +34,8 @@ use crate::problem::log_info;
 /// How often the reconciler polls the state for which the kernel sends no notifications, and sends the
 /// programs a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// How often all devices are checked without a notification: soon while a port waits or something has failed, otherwise
-/// rarely.
+/// The intervals at which all devices are checked even without a notification. The short one applies while a
+/// port waits for its container, or after a failure.
 const RECONCILE_SOON: Duration = Duration::from_secs(1);
 const RECONCILE_LATER: Duration = Duration::from_secs(60);
 /// How long to wait after a change, so that a burst of changes is handled at once.
@@ -121,6 +121,7 @@ impl Reconciler {
     async fn poll(&mut self) -> io::Result<bool> {
         let points = self.polled.devices.iter().flat_map(|device| TcHook::BOTH.map(|side| (*device, side)));
         let is_ours = |point| matches!(self.attached.get(&point), Some((_, Some(_))));
+        // Pair each attach point with the number of our own TCX links there.
         let ours: Vec<_> = points.map(|point| (point, u32::from(is_ours(point)))).collect();
         // These queries block while any device is being reconfigured.
         let query = spawn_blocking(move || {

@@ -38,6 +38,7 @@ impl UnattachedPorts {
         let counts = read();
         for (port, before) in &self.last {
             if let Some(now) = counts.get(port) {
+                // The host's end of the port receives what the container sends, and vice versa.
                 self.sent += on_wire(now.received, before.received);
                 self.received += on_wire(now.sent, before.sent);
             }

@@ -168,6 +168,7 @@ fn store_headers(skb: &mut Skb, headers: &[u8], rewrite: &Rewrite) -> Result<(),
     skb.write(headers)?;
     let mut update_checksum = |delta: u16, in_pseudo_header| {
         let is_udp = rewrite.to.protocol == UDP;
+        // The checksum is 2 bytes after the ports in UDP, and 12 bytes after them in TCP.
         let offset = headers.len() + if is_udp { 2 } else { 12 };
         if delta == 0 { Ok(()) } else { skb.update_l4_checksum(offset, delta, is_udp, in_pseudo_header) }
     };

@@ -346,6 +346,7 @@ impl<K: Pod, V: Pod> Map<K, V> {
 
     /// Inserts a value. Returns `AlreadyExists` if the key is present.
     pub(in crate::kernel) fn set_new(&self, key: K, mut value: V) -> io::Result<()> {
+        // The flag is `BPF_NOEXIST`.
         self.call(MAP_UPDATE, key, Some(&mut value), 1)
     }
 
