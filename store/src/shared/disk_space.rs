@@ -3,7 +3,7 @@
 //!
 //! - Below [`LOW_SPACE`], the alarm is raised: this member rejects client writes except deletes, and
 //!   transfers leadership. It continues as a follower, whose log still needs some space. The [checkpoint
-//!   thread](crate::server::threads::image) frees what it can.
+//!   thread](crate::server::threads::checkpoint) frees what it can.
 //! - When a log write runs out of space, the reserve file is deleted first. After that, the Raft thread
 //!   blocks in the write and acknowledges nothing. The other members continue as if this member's disk had
 //!   stalled, and non-quorum reads are still served from memory.
@@ -265,15 +265,15 @@ mod tests {
         let space = Arc::new(Mutex::new(space));
         let status = Arc::clone(space.lock().status());
         let mut should_retry = when_full(&space);
-        assert!(should_retry(), "deleting the reserve frees space");
+        assert!(should_retry(), "the write must be retried after the reserve file is deleted");
         assert!(!reserve.exists() && status.alarm().unwrap().contains("no space"));
-        assert!(should_retry(), "the write is retried after a delay");
+        assert!(should_retry(), "the write must be retried after a delay");
         status.stop();
         assert!(!should_retry());
         // The disk is not really full, so once a write has succeeded, the alarm clears and the reserve is
         // recreated.
         space.lock().measure();
-        assert!(status.is_low() && !reserve.exists(), "the write still waits");
+        assert!(status.is_low() && !reserve.exists(), "the alarm must stay while the write is blocked");
         status.record_write_succeeded();
         space.lock().measure();
         assert!(!status.is_low() && reserve.exists());
@@ -290,12 +290,12 @@ mod tests {
         assert!(status.refuses(&Command::Sync { now_ns: 1 }).is_some());
         assert_eq!(status.refuses(&delete), None);
         space.record_disk_full();
-        assert!(status.refuses(&delete).is_some(), "the delete would block on the full disk");
+        assert!(status.refuses(&delete).is_some(), "a delete must be refused when the disk is full");
         space.measure();
-        assert!(status.refuses(&delete).is_some(), "a write still waits");
+        assert!(status.refuses(&delete).is_some(), "a delete must be refused while a write is blocked");
         status.record_write_succeeded();
         space.measure();
-        assert_eq!(status.refuses(&delete), None, "writes succeed again");
+        assert_eq!(status.refuses(&delete), None, "a delete must be accepted once writes succeed again");
     }
 
     /// Uses a file system that reports free bytes but has no free inodes, which resembles an exceeded quota.
@@ -309,7 +309,7 @@ mod tests {
             assert!(space.has_reserve);
             let status = Arc::clone(space.status());
             let space = Arc::new(Mutex::new(space));
-            assert!(when_full(&space)(), "deleting the reserve frees an inode");
+            assert!(when_full(&space)(), "the write must be retried after the reserve file is deleted");
             let files = [disk.join("a"), disk.join("b")];
             for file in &files {
                 std::fs::write(file, "x").unwrap();
@@ -317,7 +317,7 @@ mod tests {
             status.record_write_succeeded();
             for _ in 0..3 {
                 space.lock().measure();
-                assert!(status.is_low(), "there are bytes, and no inodes");
+                assert!(status.is_low(), "the alarm must stay while there are no free inodes");
             }
             std::fs::remove_file(&files[0]).unwrap();
             space.lock().measure();

@@ -136,13 +136,13 @@ impl DiskStatus {
         self.alarm().is_some()
     }
 
-    /// Wakes all threads that wait for free space, because this member stops.
+    /// Wakes all threads that wait for free space, because this member is stopping.
     pub fn stop(&self) {
         *self.stopping.lock() = true;
         self.stopped.notify_all();
     }
 
-    /// Sleeps for `time`. Returns `false` if this member stops.
+    /// Sleeps for `time`. Returns `false` if this member is stopping.
     pub fn wait(&self, time: Duration) -> bool {
         let mut stopping = self.stopping.lock();
         if !*stopping {
@@ -208,7 +208,10 @@ mod tests {
     #[test]
     fn snapshot_that_does_not_fit_raises_the_alarm_independently() {
         let status = DiskStatus::default();
-        assert!(status.set_snapshot_alarm(Some("no room for it".into())), "new");
+        assert!(
+            status.set_snapshot_alarm(Some("no room for it".into())),
+            "the alarm must be reported as new"
+        );
         assert!(!status.set_snapshot_alarm(Some("still none".into())));
         assert_eq!(status.alarm().as_deref(), Some("still none"));
         status.reasons.lock().low = Some("full".into());

@@ -103,8 +103,8 @@ impl QueuedEvent {
     }
 }
 
-/// Whether another event of `more` bytes may be queued for a watcher that has `events` with `bytes` waiting. Both are limited, but a
-/// single event may have any size.
+/// Returns whether an event of `new_bytes` bytes may be added to a watcher's queue, which already holds
+/// `events` events of `bytes` bytes in total. Both are limited, but a single event may have any size.
 pub(crate) fn fits(events: usize, bytes: usize, more: usize) -> bool {
     events == 0 || (events < WATCHER_BACKLOG && bytes + more <= WATCHER_BACKLOG_BYTES)
 }
@@ -275,7 +275,7 @@ pub(crate) mod tests {
         assert!(!queue.push(&unread, &third(4)));
         let queue = EventQueue::default();
         for index in 0..1000 {
-            assert!(queue.push(&unread, &third(index)), "popping an event frees capacity");
+            assert!(queue.push(&unread, &third(index)), "popping an event must free capacity");
             queue.pop();
         }
     }
@@ -312,7 +312,7 @@ pub(crate) mod tests {
             assert!(watcher.push(&unread, event));
         }
         let held = events.iter().filter(|event| Arc::strong_count(event) > 1).count();
-        assert_eq!(held, 2, "only two events fit into the limit");
+        assert_eq!(held, 2, "exactly two events must fit into the limit");
         assert!(watchers[..18].iter().all(|watcher| matches!(next(watcher), NextEvent::TooSlow)));
         assert!(watchers[18..].iter().all(|watcher| matches!(next(watcher), NextEvent::Event(_))));
     }

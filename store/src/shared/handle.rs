@@ -46,7 +46,7 @@ pub fn request_timeout(election: Duration) -> Duration {
 }
 
 impl MemberHandle {
-    /// Creates a handle. `start` must be chosen at random on every start, so that request IDs never repeat.
+    /// Creates a handle. `incarnation` must be chosen at random on every start, so that request IDs never repeat.
     pub fn new(
         shared: Arc<SharedState>,
         inputs: SyncSender<Input>,
@@ -263,6 +263,7 @@ impl MemberHandle {
 
     fn timed_out(&self, begun: Instant) -> ApiError {
         let (leadership, since) = *self.shared.leadership.borrow();
+        // Assume that the previous leader failed two election timeouts before the current one took over.
         let lost = since.checked_sub(2 * self.election).unwrap_or(since);
         ApiError::raft(if leadership.leader != 0 && begun > lost && begun < since {
             "etcdserver: request timed out, possibly due to previous leader failure"
@@ -356,7 +357,7 @@ mod tests {
         let put = || v3::request::V3Op::Put(etcd_proto::etcdserverpb::PutRequest::default());
         assert_eq!(refusal(put(), Some("")).as_deref(), Some(CORRUPT));
         assert_eq!(refusal(v3::request::V3Op::RenewLease(1), Some("")), None);
-        assert_eq!(refusal(put(), None), None, "internal writes are still accepted");
+        assert_eq!(refusal(put(), None), None, "internal writes must still be accepted");
     }
 
     #[test]
@@ -375,6 +376,6 @@ mod tests {
         group.serve();
         assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
         drop(queue);
-        assert!(late.has_changed().is_err(), "the read fails when the raft thread stops");
+        assert!(late.has_changed().is_err(), "the read must fail when the raft thread stops");
     }
 }

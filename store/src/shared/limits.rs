@@ -34,17 +34,17 @@ pub(crate) const UNCOUNTED_BYTES: usize = 16 << 10;
 /// quarter for their decoded form. The two pools are separate because a request holds the first while it
 /// waits for the second.
 pub(crate) const REQUEST_MEMORY: usize = 256 << 20;
-/// The memory budget for unsent responses and events, as the largest response and the total for each of two
-/// size classes. The classes keep a list of a thousand keys from waiting for a client that fetches
-/// everything.
+/// The memory budget for unsent responses and events, in two size classes. Each pair is
+/// `(largest response, total budget)`. Separate classes ensure that a listing of a thousand keys does not
+/// wait for a client that fetches everything.
 pub(crate) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
 /// The minimum time that the response to a completed write waits for [`RESPONSE_MEMORY`], before it is
 /// charged to [`REQUEST_MEMORY`] instead.
 pub(crate) const MIN_RESPONSE_WAIT: Duration = Duration::from_millis(500);
 /// A response to GET up to this size is encoded by the task that serves the client, in less than a millisecond.
 pub(crate) const INLINE_GET_BYTES: usize = 64 << 10;
-/// The concurrency limits for encoding larger GET responses, as the maximum size and the limit for each size
-/// class.
+/// The concurrency limits for encoding larger GET responses, in two size classes. Each pair is
+/// `(largest response, concurrent responses)`.
 pub(crate) const LARGE_GETS: [(usize, usize); 2] = [(RESPONSE_MEMORY[0].0, 2), (usize::MAX, 1)];
 /// The size of the pieces in which a large response is sent.
 pub(crate) const PIECE_BYTES: usize = 64 << 10;

@@ -108,13 +108,13 @@ pub struct SharedState {
     is_stalled: AtomicBool,
     /// See [`SharedState::set_unwritten_bytes`].
     unwritten: AtomicU64,
-    /// The earliest lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
+    /// The earliest v3 lease expiry, or `i64::MAX` for none. See [`SharedState::next_lease_expiry`].
     next_lease_expiry: AtomicI64,
     /// The time of the last lease checkpoint, or 0 for none.
     lease_checkpoint: AtomicI64,
     /// When the next key expires, in nanoseconds of Unix time; `i64::MAX` for never: see [`SharedState::next_expiry`].
     next_expiry: AtomicI64,
-    /// The current leader, and the time at which it took over.
+    /// The current leader and term, and the time at which the leader last changed.
     pub leadership: watch::Sender<(Leadership, Instant)>,
     /// The certificates that this member refuses.
     pub revoked: Arc<RevocationList>,
@@ -142,7 +142,7 @@ impl SharedState {
             member_id: identity.member_id,
             cluster_id: identity.cluster_id,
             cluster_header: HeaderValue::from_str(&format!("{:x}", identity.cluster_id))
-                .expect("hex digits fit into a header"),
+                .expect("hex digits are a valid header value"),
             name,
             started: wall_clock(),
             reads_wait: AtomicBool::new(false),
@@ -266,7 +266,7 @@ impl SharedState {
         now_ns().saturating_add(self.leader_ahead_ns.load(Ordering::Relaxed))
     }
 
-    /// Returns the earliest lease expiry on the leader's monotonic clock, if there are leases.
+    /// Returns the earliest v3 lease expiry on the leader's monotonic clock, if there are leases.
     pub fn next_lease_expiry(&self) -> Option<i64> {
         Some(self.next_lease_expiry.load(Ordering::Acquire)).filter(|at| *at < i64::MAX)
     }

@@ -67,8 +67,9 @@ const KINDS: [(OperationKind, &str); 7] = [
 /// the whole cluster.
 #[derive(Debug, Default)]
 pub struct StoreStats {
+    /// The numbers of successes and failures for each entry of [`KINDS`].
     counts: [[AtomicU64; 2]; KINDS.len()],
-    /// The reads that were recursive.
+    /// The numbers of successful and failed recursive reads.
     recursive: [AtomicU64; 2],
     expired: AtomicU64,
 }
@@ -177,7 +178,7 @@ impl RecentAppends {
         self.0.push_back((now, bytes));
     }
 
-    #[expect(clippy::cast_precision_loss, reason = "a rate needs no more digits")]
+    #[expect(clippy::cast_precision_loss, reason = "a rate does not need full precision")]
     fn rate(&self, now: Instant) -> Rate {
         let (Some((first, before)), Some((last, after))) = (self.0.front(), self.0.back()) else {
             return Rate::default();

@@ -32,6 +32,7 @@ pub(crate) enum InboxItem {
     Change(V3Change),
     /// The changes up to this revision are not queued; watches must read them from the history.
     Skip(i64),
+    /// A request from the stream with this number.
     Request(u64, StreamRequest),
 }
 
@@ -276,6 +277,7 @@ pub(crate) struct StreamOutbox {
 
 #[derive(Debug, Default)]
 struct NotificationQueue {
+    /// The notifications, each with the number of bytes that it adds to `bytes`.
     notifications: VecDeque<(Notification, usize)>,
     bytes: usize,
     /// Whether a notification was rejected because the queue was full.

@@ -64,8 +64,8 @@ impl ConsistencyChecks {
         self.changed = true;
     }
 
-    /// Applies a check: compares with `leader`, the leader's mark from an earlier check, and keeps `here`,
-    /// the mark of this one.
+    /// Applies a check: compares with `leader`, the leader's mark from an earlier check, and keeps
+    /// `own_mark`, this member's mark for the current check.
     pub(super) fn check(&mut self, leader: Option<StateMark>, here: StateMark) -> Comparison {
         let verdict = leader.map_or(Comparison::Unknown, |leader| self.compare(leader));
         match verdict {

@@ -99,7 +99,11 @@ fn a_learner_stays_one_until_it_is_promoted() {
         (Some(MembershipState::Learner), vec![])
     );
     let promote = MemberChange::Promote { id: 7 };
-    assert_eq!(cluster.change(promote.clone()), Err(MemberRefusal::NotReady), "it has never started");
+    assert_eq!(
+        cluster.change(promote.clone()),
+        Err(MemberRefusal::NotReady),
+        "a learner that has never started must not be promoted"
+    );
     cluster.publish(7);
     // Changing its peer URL keeps the member a learner.
     cluster.change(MemberChange::Update { id: 7, peer_urls: url(8) }).unwrap();
@@ -137,7 +141,7 @@ fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
     assert_eq!(
         cluster.change(MemberChange::Keep { id }),
         Err(MemberRefusal::NotFound),
-        "no removal is pending"
+        "`Keep` must fail if no removal is pending"
     );
     cluster.change(MemberChange::Remove { id }).unwrap();
     cluster.change(MemberChange::Keep { id }).unwrap();
@@ -150,7 +154,7 @@ fn a_removal_can_be_withdrawn_until_raft_has_followed_it() {
     assert_eq!(
         cluster.change(MemberChange::Keep { id }),
         Err(MemberRefusal::NotFound),
-        "the removal is complete"
+        "`Keep` must fail once the removal is complete"
     );
 }
 

@@ -94,7 +94,7 @@ fn first_u64(digest: &[u8]) -> u64 {
     digest.iter().take(8).fold(0, |id, &byte| id << 8 | u64::from(byte))
 }
 
-/// The cluster version while a member may still run the first release, which has no v3 API.
+/// The cluster version while a member may still run a release that predates the v3 API.
 pub const V2_VERSION: &str = "3.2.0";
 
 /// The APIs that all members can serve, according to the cluster version.

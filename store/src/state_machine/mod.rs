@@ -67,7 +67,7 @@ pub struct Machine {
 pub struct Applied {
     /// The request that proposed the entry. Its member is 0 if no client waits.
     pub id: RequestId,
-    /// The command's name: see [`Command::name`]. `None` for a change of raft's configuration.
+    /// The command's API and name: see [`Command::name`]. It is `None` for a change of raft's configuration.
     pub name: Option<(&'static str, &'static str)>,
     /// The effect of the command, or the rule that it violated.
     pub result: Result<CommandEffect, TreeError>,
@@ -175,7 +175,7 @@ impl Machine {
                 expires_ns: None,
                 in_order: false,
             };
-            tree.apply(&op).expect("the keys of a new tree are free");
+            tree.apply(&op).expect("a new tree has no member keys yet");
         }
         // The names are known from --initial-cluster, but are shown only once a member has started and
         // published itself.
@@ -203,8 +203,7 @@ impl Machine {
     }
 
     /// Like [`Machine::digest`], but includes the v3 keyspace. The two are equal while the v3 keyspace is
-    /// unused, so that members running the first release, which has no v3 API, can take part in consistency
-    /// checks.
+    /// unused, so that members whose release predates the v3 API can take part in consistency checks.
     pub fn full_digest(&self) -> Digest {
         let digest = self.digest();
         if self.keyspace.is_untouched() {
@@ -319,8 +318,8 @@ impl Machine {
                 Ok(CommandEffect::Checked(self.checks.check(leader, here)))
             }
             Command::Alarm { member, kind, raise: raised, text } => {
-                // The command was proposed twice because the first was slow to be applied, or the member is
-                // no longer in the cluster.
+                // Ignore the command if it was proposed twice because the first one was slow to be applied,
+                // or if the member is no longer in the cluster.
                 let changes = self.alarms.get(member, kind).is_some() != raised;
                 if !changes || self.membership.member(member).is_none() {
                     return Ok(CommandEffect::Ignored);

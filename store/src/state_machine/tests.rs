@@ -74,9 +74,9 @@ fn write(key: &str, value: &str) -> Command {
     Command::V2(set(format!("/1/{key}"), value.to_owned()))
 }
 
-/// Applies a check to the machines of some members; returns each one's verdict.
+/// Applies the leader's next consistency check to all `members`, and returns the result of each.
 fn check(members: &mut [Machine], leader: usize) -> Vec<Comparison> {
-    let command = members[leader].checks.next().expect("there is something to compare");
+    let command = members[leader].checks.next().expect("a consistency check must be due");
     let verdicts = members.iter_mut().map(|machine| match apply(machine, command.clone()).result {
         Ok(CommandEffect::Checked(verdict)) => verdict,
         other => panic!("{other:?}"),
@@ -108,8 +108,10 @@ fn consistency_check_detects_divergence_without_false_alarms() {
     let Comparison::Differs(mismatch) = found[1] else { panic!("{found:?}") };
     assert!(mismatch.own != mismatch.leader && mismatch.index + 1 == members[0].applied.index);
     let me = members[1].membership.ids()[1];
-    let pending_alarm =
-        members[1].checks.pending_alarm(me, &members[1].alarms).expect("the diverged member raises an alarm");
+    let pending_alarm = members[1]
+        .checks
+        .pending_alarm(me, &members[1].alarms)
+        .expect("the diverged member must raise an alarm");
     assert!(members[0].checks.pending_alarm(me, &members[0].alarms).is_none());
     apply_all(&mut members, &pending_alarm);
     for machine in &members {
@@ -117,7 +119,7 @@ fn consistency_check_detects_divergence_without_false_alarms() {
     }
     assert!(
         members[1].checks.pending_alarm(me, &members[1].alarms).is_none(),
-        "the alarm is proposed only once"
+        "the alarm must be proposed only once"
     );
 }
 
@@ -143,7 +145,7 @@ fn a_difference_in_the_v3_keys_is_found_too() {
 #[test]
 fn checks_end_when_the_last_change_has_been_compared() {
     let mut members = three_members();
-    assert!(members[0].checks.next().is_none(), "nothing has happened");
+    assert!(members[0].checks.next().is_none(), "no check may be due before the first change");
     apply_all(&mut members, &write("k", "v"));
     assert_eq!(check(&mut members, 0), [Comparison::Unknown; 3]);
     assert_eq!(check(&mut members, 0), [Comparison::Equal; 3]);
@@ -165,7 +167,11 @@ fn a_restarted_member_compares_from_its_first_check_on() {
     members[2] = Machine::from_snapshot(&members[0].snapshot()).unwrap();
     apply_all(&mut members, &write("k", "w"));
     assert_eq!(check(&mut members, 0), [Comparison::Equal, Comparison::Equal, Comparison::Unknown]);
-    assert_eq!(check(&mut members, 2), [Comparison::Equal; 3], "also when it leads");
+    assert_eq!(
+        check(&mut members, 2),
+        [Comparison::Equal; 3],
+        "the comparison must also work when the restarted member is the leader"
+    );
 }
 
 #[test]
@@ -177,7 +183,7 @@ fn an_alarm_stays_until_its_member_was_restarted_and_is_equal_again() {
     apply_all(&mut members, &raise);
     assert!(
         matches!(apply(&mut members[0], raise.clone()).result, Ok(CommandEffect::Ignored)),
-        "raised already"
+        "raising the alarm again must be ignored"
     );
     apply(&mut members[1], raise.clone());
     apply(&mut members[2], raise);
@@ -185,14 +191,17 @@ fn an_alarm_stays_until_its_member_was_restarted_and_is_equal_again() {
         Some(StateMark { index: 7, digest: Digest::default() }),
         StateMark { index: 8, digest: members[1].digest() },
     );
-    assert!(members[1].checks.pending_alarm(me, &members[1].alarms).is_none(), "nothing has been compared");
+    assert!(
+        members[1].checks.pending_alarm(me, &members[1].alarms).is_none(),
+        "the alarm must stay until the states have been compared"
+    );
     check(&mut members, 0);
     apply_all(&mut members, &write("k", "v"));
     check(&mut members, 0);
     let pending_alarm = members[1]
         .checks
         .pending_alarm(me, &members[1].alarms)
-        .expect("the states are equal after the restart");
+        .expect("the member must clear its alarm once the states are equal");
     apply_all(&mut members, &pending_alarm);
     assert!(members.iter().all(|machine| machine.alarms.is_empty()));
     let unknown_member =

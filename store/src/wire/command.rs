@@ -56,8 +56,8 @@ pub enum Command {
         /// The leader's clock, in nanoseconds of Unix time.
         now_ns: i64,
     },
-    /// A consistency check: members compare their state with the leader's digest at an earlier check, or
-    /// `None` if the leader has applied none.
+    /// A consistency check, in which members compare their state with the leader's. It holds the leader's
+    /// digest from an earlier check, or `None` if the leader has not applied a check yet.
     Check(Option<StateMark>),
     /// Raises or clears an alarm of a member.
     Alarm {
@@ -78,7 +78,7 @@ pub enum Command {
         most: u32,
     },
     /// Changes the member list. This is only allowed in a cluster that serves the v3 API, because members
-    /// running the first release stop when they encounter it.
+    /// whose release predates that API stop when they encounter it.
     Members(MemberChange),
     /// A request to the v3 keyspace.
     #[serde(skip)]
@@ -104,6 +104,7 @@ impl Command {
     }
 }
 
+/// The kind of an alarm. The kinds are the same as in etcd.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AlarmKind {
     /// Either the member's disk is full and it accepts no writes, or its v3 keyspace exceeds the quota

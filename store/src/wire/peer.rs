@@ -96,12 +96,12 @@ pub enum HelloReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The other side does not speak this protocol.
-    #[error(
-        "the other side does not speak Weft's peer protocol (an etcd cannot be a member of this cluster)"
-    )]
+    #[error("the other side does not speak Weft's peer protocol (an etcd member cannot join this cluster)")]
     Magic,
     /// Another version of the protocol.
-    #[error("the other side speaks version {0} of the peer protocol, this one {VERSION}")]
+    #[error(
+        "the other side speaks version {0} of the peer protocol, but this member speaks version {VERSION}"
+    )]
     Version(u8),
     /// The purpose of the hello is unknown.
     #[error("unknown connection purpose {0} in the peer handshake")]
@@ -248,17 +248,17 @@ impl HelloReply {
         match self {
             HelloReply::Welcome => "accepted",
             HelloReply::OtherVersion => {
-                "it speaks another version of the peer protocol; upgrade the older member"
+                "the peer speaks a different version of the peer protocol; upgrade the older member"
             }
             HelloReply::OtherCluster => {
-                "it belongs to another cluster; compare --initial-cluster and --initial-cluster-token"
+                "the peer belongs to another cluster; compare --initial-cluster and --initial-cluster-token"
             }
-            HelloReply::UnknownMember => "it does not know this member; compare --initial-cluster",
+            HelloReply::UnknownMember => "the peer does not know this member; compare --initial-cluster",
             HelloReply::NotMe => {
                 "another member answers at this URL; compare the peer URLs in --initial-cluster"
             }
             HelloReply::AlreadyBootstrapped => {
-                "this member has already been bootstrapped, but comes with an empty data directory"
+                "this member has already been bootstrapped, but has an empty data directory"
             }
             HelloReply::BadCertificateName => {
                 "the other side refuses our certificate: it is not valid for the address that this member dials from (SAN missing), or it does not belong to this member; see the peer's log. Reissue --peer-cert-file with the host of this member's peer URL as a SAN"

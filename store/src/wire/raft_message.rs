@@ -62,7 +62,8 @@ pub fn set_level(message: &mut Message, level: u64) {
     message.mut_unknown_fields().add_varint(LEVEL_FIELD, level);
 }
 
-/// The sender's feature level, which says which commands it can apply; 0 for the first release.
+/// Returns the sender's feature level, which determines the commands that it can apply. Releases that predate
+/// the v3 API send no level, and have level 0.
 pub fn level(message: &Message) -> u64 {
     let values = message.get_unknown_fields().get(LEVEL_FIELD);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)
@@ -81,6 +82,8 @@ const MESSAGE: &Shape = &Shape(&[(7, FLAT), (9, &Shape(&[(2, &Shape(&[(1, FLAT)]
 fn check(mut rest: &[u8], shape: &Shape) -> Option<()> {
     while !rest.is_empty() {
         let tag = u32::try_from(varint(&mut rest)?).ok()?;
+        // The wire types are 0 (varint), 1 (64-bit), 5 (32-bit) and 2 (length-delimited). Types 3 and 4
+        // delimit groups.
         let length = match tag & 7 {
             0 => {
                 varint(&mut rest)?;
@@ -138,7 +141,7 @@ mod tests {
 
     #[test]
     fn groups_are_refused_at_every_depth() {
-        // Deep enough to exhaust the stack of this thread many times over.
+        // These start-group tags nest deeply enough to exhaust the stack of this thread many times over.
         let group = vec![0x0b; 1 << 20];
         assert_eq!(decode(&group), Err(MessageError::Malformed));
         let within = |field: u8, inner: &[u8]| {

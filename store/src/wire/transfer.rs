@@ -12,7 +12,7 @@
 //! The bytes of a snapshot come from [`crate::storage::snapshot`] and are the same on every member. They are
 //! identified by `index` and `term` (the state's position), `total` (the number of bytes) and `crc` (their
 //! checksum). So a receiver that has kept the beginning can resume, also after a restart of either side and
-//! with another leader. `message` is raft's `MsgSnapshot` without data, which the receiver steps once it has
+//! with another leader. `message` is raft's `MsgSnapshot` without data, which the receiver passes to raft once it has
 //! the whole snapshot.
 //!
 //! A chunk's `crc` covers its offset and its data. All checksums are CRC-32 as in IEEE 802.3. The receiver
@@ -36,6 +36,7 @@ pub struct SnapshotId {
     pub index: u64,
     /// Raft term of that index.
     pub term: u64,
+    /// The size of the snapshot in bytes.
     pub total: u64,
     /// CRC-32 of the whole snapshot.
     pub crc: u32,
@@ -45,7 +46,7 @@ pub struct SnapshotId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Offer {
     pub id: SnapshotId,
-    /// The encoded raft message that the receiver steps once it has the snapshot.
+    /// The encoded raft message that the receiver passes to raft once it has the snapshot.
     pub message: Vec<u8>,
 }
 
@@ -77,16 +78,16 @@ pub enum SnapshotRefusal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// The frame's length is wrong for its kind.
-    #[error("a frame of the transfer has a wrong length")]
+    #[error("a frame of the transfer has the wrong length")]
     Length,
     /// The chunk was corrupted in transit.
     #[error(
         "the chunk of the snapshot at byte {offset} is damaged: its checksum is {found:08x}, not {wanted:08x}"
     )]
     Checksum {
-        /// The offset in the chunk.
+        /// The offset in the chunk's header.
         offset: u64,
-        /// The checksum in the chunk.
+        /// The checksum in the chunk's header.
         wanted: u32,
         /// The checksum of the bytes that arrived.
         found: u32,

@@ -66,9 +66,12 @@ fn a_sender_waits_when_the_window_is_full_and_refuses_impossible_offsets() {
     assert!(!window.is_open());
     assert_eq!(window.record_acknowledged(101), Ok(true));
     assert!(window.is_open());
-    assert!(window.record_acknowledged(100).is_err(), "the offset went backwards");
-    assert!(window.record_acknowledged(sent + 1).is_err(), "the offset exceeds the bytes sent");
-    assert!(Window::open(10, 11).is_err(), "the offset exceeds the snapshot size");
+    assert!(window.record_acknowledged(100).is_err(), "an offset that goes backwards must be rejected");
+    assert!(
+        window.record_acknowledged(sent + 1).is_err(),
+        "an offset beyond the bytes sent must be rejected"
+    );
+    assert!(Window::open(10, 11).is_err(), "an offset beyond the snapshot size must be rejected");
     assert!(Window::open(10, 10).is_ok());
 }
 
@@ -101,7 +104,7 @@ fn delivery() -> impl Strategy<Value = Delivery> {
     ]
 }
 
-/// One connection: sends chunks from the receiver's offset until a frame is refused.
+/// Simulates one connection, which sends chunks from the receiver's offset until a frame is refused.
 fn connection(
     bytes: &[u8],
     step: usize,
@@ -138,7 +141,7 @@ fn connection(
             let before = into.have();
             let Ok(chunk) = SnapshotChunk::decode(&frame) else { return };
             if into.add_chunk(&chunk).is_err() {
-                assert_eq!(into.have(), before, "a rejected chunk changes nothing");
+                assert_eq!(into.have(), before, "a rejected chunk must change nothing");
                 return;
             }
             held.extend_from_slice(chunk.data);

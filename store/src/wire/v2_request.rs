@@ -130,7 +130,7 @@ impl RequestParameters {
     }
 
     /// A boolean parameter; `None` if absent. Values that Go does not accept as a boolean are an error, which
-    /// names the parameter as `shown`.
+    /// names the parameter as `display_name`.
     fn flag(&self, name: &str, shown: impl std::fmt::Display) -> Result<Option<bool>, ApiError> {
         let invalid = || ApiError::new(209, format!("invalid value for {shown}"));
         self.get(name).map(|text| parse_bool(text).ok_or_else(invalid)).transpose()

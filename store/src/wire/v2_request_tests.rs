@@ -96,7 +96,7 @@ fn the_body_takes_precedence_over_the_query_and_the_first_value_counts() {
     assert_eq!(value(op(Method::Put, "value=q", "value=b&value=c")), "b");
     assert_eq!(value(op(Method::Put, "value=q+1%2B", "")), "q 1+");
     let TreeOp::Delete { recursive, .. } = op(Method::Delete, "", "recursive=true") else { panic!() };
-    assert!(!recursive, "a DELETE body is ignored");
+    assert!(!recursive, "a DELETE body must be ignored");
 }
 
 #[test]

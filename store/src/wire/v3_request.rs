@@ -188,7 +188,7 @@ mod tests {
         assert_eq!(
             parsed_bytes(path, &many, 1 << 20),
             Ok(PART_BYTES << 20),
-            "a higher --max-txn-ops raises the limit"
+            "a higher --max-txn-ops must raise the limit"
         );
         assert_eq!(parsed_bytes(path, &ops(32_768).encode_to_vec(), 128), Ok(PART_BYTES * 32_768));
         let large = PutRequest { value: vec![8; 1 << 20].into(), ..PutRequest::default() };

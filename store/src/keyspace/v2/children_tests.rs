@@ -126,7 +126,7 @@ fn a_change_copies_one_chunk_and_shares_the_others() {
         children.insert(&format!("{n:05}"), node(0));
     }
     let clone = children.clone();
-    assert!(Arc::ptr_eq(&children.chunks, &clone.chunks), "a clone copies nothing");
+    assert!(Arc::ptr_eq(&children.chunks, &clone.chunks), "a clone must copy nothing");
     *children.get_mut("00100").unwrap() = node(1);
     children.remove("00600");
     children.insert("00700+", node(1));

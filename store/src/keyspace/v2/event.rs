@@ -179,6 +179,7 @@ mod tests {
     /// could not read existing checkpoints.
     #[test]
     fn event_size_accounting_is_stable() {
+        // Each case is the size of the values, and the expected index of the oldest event that remains.
         for (value_bytes, first) in [(130_836, 89), (130_837, 90), (130_580, 88), (130_581, 89)] {
             let mut history = EventHistory::new(1000);
             for index in 1..=600 {
@@ -200,10 +201,14 @@ mod tests {
             history.push(event(index, 1 << 20));
         }
         let bytes: usize = history.iter().map(|event| event.bytes()).sum();
-        assert_eq!((history.bytes, history.iter().count()), (bytes, 31), "the last 31 of 2 MiB each");
+        assert_eq!(
+            (history.bytes, history.iter().count()),
+            (bytes, 31),
+            "only the last 31 events of 2 MiB each must remain"
+        );
         assert_eq!(history.scan("/1/k", false, 1599, 1600).unwrap().unwrap().index(), 1599);
-        assert!(history.scan("/1/k", false, 1569, 1600).is_err(), "dropped events are an error");
+        assert!(history.scan("/1/k", false, 1569, 1600).is_err(), "a request for a dropped event must fail");
         history.push(event(1601, HISTORY_BYTES));
-        assert_eq!(history.first_index(), Some(1601), "the last event is kept whatever its size");
+        assert_eq!(history.first_index(), Some(1601), "the last event must be kept whatever its size");
     }
 }

@@ -18,7 +18,7 @@ pub struct FrozenTree {
 }
 
 /// The stored form of a node, without its children. This is the borrowed equivalent of
-/// [`super::image::StoredNode`].
+/// [`super::checkpoint::StoredNode`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
 pub struct StoredRef<'a> {
     /// Index of the creation.
@@ -113,8 +113,9 @@ pub struct ListedNode<'a> {
 }
 
 impl Tree {
-    /// Reads the node at `path`. A directory shows its visible children, with `recursive` the whole visible
-    /// subtree. Costs only the search for the node, because the copy shares everything below it.
+    /// Reads the node at `path`. A directory lists its visible children, or its whole visible subtree if
+    /// `recursive` is set. The only cost is the lookup of the node, because the copy shares everything below
+    /// it.
     ///
     /// # Errors
     /// [`TreeErrorCode::KeyNotFound`](super::TreeErrorCode::KeyNotFound) with the deepest missing path,
@@ -150,11 +151,13 @@ impl<'a> ListedNode<'a> {
         })
     }
 
-    /// The number of children that [`ListedNode::children`] visits, including hidden ones.
+    /// Returns the number of children that [`ListedNode::children`] examines, including the hidden ones that
+    /// it skips.
     pub fn entries(self) -> usize {
         self.below().map_or(0, |(_, children)| children.len())
     }
 
+    /// Returns the children to list, and the depth to which each of them is listed.
     fn below(self) -> Option<(Depth, &'a Children<Node>)> {
         let depth = match self.depth {
             Depth::Node => return None,

@@ -172,8 +172,9 @@ fn hash_node(path: &str, node: &Node) -> Digest {
     hash(path, [node.created, node.modified], node.expires_ns, node.value())
 }
 
-/// Hashes a node. A directory has no `value`. The fixed-size fields come first and the path is preceded
-/// by its length, so two different nodes never give the same bytes.
+/// Hashes a node. `indexes` holds its created and modified index, and a directory has no `value`. The
+/// fixed-size fields come first and the path is preceded by its length, so two different nodes never yield
+/// the same bytes.
 fn hash(path: &str, indexes: [u64; 2], expires_ns: Option<i64>, value: Option<&str>) -> Digest {
     let mut hasher = Hasher::default();
     hasher.write_u64(u64::from(value.is_some()) | u64::from(expires_ns.is_some()) << 1);

@@ -1,11 +1,11 @@
 //! The v2 keyspace: a tree of directories and files, with a global modification index, expiry times and a
 //! history of recent events.
 //!
-//! Everything here is a pure function of the operations applied: no clock, no socket, no file. The same operations in
-//! the same order give the same tree, index and events on every member. The rules are those of etcd's v2 store,
-//! including the order of its checks, because the error that a client sees depends on it.
+//! This module performs no I/O and reads no clock. Applying the same operations in the same order yields the
+//! same tree, index and events on every member. The rules are those of etcd's v2 store, including the order
+//! of its checks, because that order determines which error a client sees.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`path`] | cleaning and splitting of key paths |
 //! | [`node`] | files and directories, and the view of them that responses show |
@@ -15,6 +15,7 @@
 //! | [`hash`] | a hash of all nodes, updated with each change |
 //! | [`ops`] | the operations: set, create, update, compare-and-swap, delete, expire |
 //! | [`watch`] | the watchers, and which events each of them gets |
+//! | [`users`] | the users, roles and permission checks of the v2 API |
 //! | [`checkpoint`] | the tree as a list of stored nodes, for checkpoints and snapshots |
 
 pub mod checkpoint;
@@ -120,6 +121,7 @@ pub struct Tree {
     /// Number of nodes without the root.
     len: usize,
     sum: hash::TreeHash,
+    /// The expiry time and path of each node that has a TTL, earliest first.
     expiries: BTreeSet<(i64, String)>,
     history: EventHistory,
     /// The paths that have changed since the last checkpoint. [`Tree::take_dirty`] drains the set.

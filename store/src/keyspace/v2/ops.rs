@@ -33,7 +33,7 @@ pub enum TreeOp {
         value: String,
         /// When it expires, in nanoseconds of Unix time; `None` if it does not.
         expires_ns: Option<i64>,
-        /// Name the key by the new index, with 20 digits.
+        /// Use the new index, padded to 20 digits, as the name of the key.
         in_order: bool,
     },
     /// Changes an existing file, or the expiry time of a directory.
@@ -148,7 +148,7 @@ impl Tree {
 
     /// Removes nodes that have expired at `now_ns`, earliest first, until at least `limit` are removed. Each
     /// expired node has an index and an event of its own. A directory is removed with everything below it in
-    /// one event, which may exceed `limit`. The rest is still [due](Tree::next_expiry).
+    /// one event, which may exceed `limit`. The other expired nodes remain [due](Tree::next_expiry).
     pub fn expire(&mut self, now_ns: i64, limit: usize) -> Vec<OpOutcome> {
         let mut outcomes = Vec::new();
         let mut removed_count = 0;
@@ -240,7 +240,8 @@ impl Tree {
         Err(self.error(TreeErrorCode::CompareFailed, cause))
     }
 
-    /// Puts a new node at `path` at the next index, and creates missing parent directories.
+    /// Inserts a new node at `path` with the next index, and creates missing parent directories. Returns the
+    /// new node and the node that it replaces, if any.
     fn insert_node(
         &mut self,
         path: &str,

@@ -47,10 +47,11 @@ fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
     view(node.path(), node.listing())
 }
 
+/// Applies an operation that must fail, and returns the error's code and cause.
 fn failure(tree: &mut Tree, op: &TreeOp) -> (u32, String) {
     let before = (tree.index(), tree.stored_nodes());
     let error = tree.apply(op).unwrap_err();
-    assert_eq!((tree.index(), tree.stored_nodes()), before, "a failed operation changes nothing");
+    assert_eq!((tree.index(), tree.stored_nodes()), before, "a failed operation must change nothing");
     assert_eq!(error.index, tree.index());
     (error.code.number(), error.cause)
 }
@@ -217,7 +218,11 @@ fn hidden_nodes_are_left_out_of_listings_but_can_be_read() {
     assert_eq!(view_of(&tree, "/1", true).nodes.len(), 1);
     assert!(view_of(&tree, "/1", true).nodes[0].nodes.is_empty());
     assert_eq!(view_of(&tree, "/1/_h", false).nodes.len(), 1);
-    assert_eq!(tree.get("/1", true).unwrap().listing().entries(), 2, "the count includes the hidden node");
+    assert_eq!(
+        tree.get("/1", true).unwrap().listing().entries(),
+        2,
+        "the count must include the hidden node"
+    );
 }
 
 #[test]
@@ -270,7 +275,7 @@ fn watchers_get_each_matching_event_once() {
     }
     for op in [
         set("/1/d/x", "1"),  // 1
-        set("/1/d/_h", "1"), // 2: hidden from above
+        set("/1/d/_h", "1"), // 2: hidden from watchers of its ancestors
         TreeOp::Set {
             path: "/1/d/x".into(),
             dir: false,
@@ -285,7 +290,7 @@ fn watchers_get_each_matching_event_once() {
     }
     let seen: Vec<Vec<u64>> = logs.iter().map(|log| log.lock().unwrap().clone()).collect();
     assert_eq!(seen, [vec![1, 4, 5], vec![5], vec![1, 4, 5], vec![2, 5], vec![1], vec![4, 5], vec![1, 4, 5]]);
-    assert_eq!(hub.len(), 6, "the one-shot watcher was removed");
+    assert_eq!(hub.len(), 6, "the one-shot watcher must be removed");
 }
 
 #[test]

@@ -63,8 +63,9 @@ pub struct Permissions {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyPermissions {
+    /// The patterns of the keys that may be read.
     pub read: Option<BTreeSet<String>>,
-    /// Paths of the keys that may be written.
+    /// The patterns of the keys that may be written.
     pub write: Option<BTreeSet<String>>,
 }
 
@@ -433,7 +434,7 @@ fn role_path(name: &str) -> Option<String> {
 }
 
 fn json(value: &impl Serialize) -> String {
-    serde_json::to_string(value).expect("it has only strings and lists")
+    serde_json::to_string(value).expect("strings and lists always serialize to JSON")
 }
 
 fn create(path: String, value: &impl Serialize) -> TreeOp {
@@ -509,7 +510,10 @@ mod tests {
         );
         assert!(may("u", "/a/b", false, true) && !may("u", "/a/c", false, true));
         assert!(may("root", "/", true, true) && may("root", "/", false, false));
-        assert!(!users.permits(None, of_key("/")), "no guests yet");
+        assert!(
+            !users.permits(None, of_key("/")),
+            "a guest must be refused while the guest role does not exist"
+        );
     }
 
     #[test]
@@ -533,7 +537,7 @@ mod tests {
         assert_eq!(json(&changed), r#"{"user":"u","password":"x","roles":["gone","r","s"]}"#);
         assert!(!is_new);
         tree.apply(&grant).unwrap();
-        tree.apply(&grant).expect_err("the user was modified concurrently");
+        tree.apply(&grant).expect_err("a stale update of the user must fail");
 
         for op in V2Users(&tree).enable().unwrap() {
             tree.apply(&op).unwrap();

@@ -19,6 +19,7 @@ pub fn range(request: &RangeRequest) -> Result<(), V3Refusal> {
     if request.key.is_empty() {
         return Err(V3Refusal::NoKey);
     }
+    // These are the valid values of the protobuf enums `SortOrder` and `SortTarget`.
     if !(0..=2).contains(&request.sort_order) || !(0..=4).contains(&request.sort_target) {
         return Err(V3Refusal::InvalidSort);
     }

@@ -82,7 +82,7 @@ impl Keyspace {
     /// ignored.
     ///
     /// # Errors
-    /// [`V3Refusal`]: a revision that cannot be read.
+    /// Returns a [`V3Refusal`] if the revision cannot be read.
     pub fn open_range(&self, request: &RangeRequest) -> Result<RangeCursor, V3Refusal> {
         let at = self.resolve_revision(request.revision)?;
         let count = self.index.count(KeyRange::new(&request.key, &request.range_end), at);
@@ -104,7 +104,7 @@ impl Keyspace {
     /// index order.
     ///
     /// # Errors
-    /// [`V3Refusal`]: a revision that cannot be read.
+    /// Returns a [`V3Refusal`] if the revision cannot be read.
     pub fn open_if_large(
         &self,
         request: &RangeRequest,

@@ -323,7 +323,7 @@ impl KeyIndex {
         keys.into_iter().flatten().flat_map(unreadable)
     }
 
-    /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `keys` keys.
+    /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `max_keys` keys.
     /// Returns `false` if pruning was already complete.
     pub(super) fn prune(&mut self, compacted: i64, keys: usize, mut removed: impl FnMut(Revision)) -> bool {
         let Some(from) = self.pruning.take() else { return false };

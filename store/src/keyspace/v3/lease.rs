@@ -69,6 +69,7 @@ impl V3Lease {
 #[derive(Debug, Clone, Default)]
 pub struct V3Leases {
     by_id: BTreeMap<i64, V3Lease>,
+    /// The expiry time and ID of each lease, earliest first.
     by_expiry: BTreeSet<(i64, i64)>,
     /// The sum of the hashes of all leases.
     sum: u64,
@@ -104,7 +105,7 @@ impl V3Leases {
         self.by_expiry.first().map(|(ends_ns, _)| *ends_ns)
     }
 
-    /// Returns the time of the last lease checkpoint, if any. The clock of every lease has reached at least
+    /// Returns the time of the last lease checkpoint, if any. The timer of every lease has run at least until
     /// this time.
     pub fn checkpoint(&self) -> Option<i64> {
         self.checkpoint_ns

@@ -4,10 +4,10 @@
 //! a client can read the past and watch from there. The rules are etcd's, including the order of its checks, because the error that a
 //! client sees depends on it.
 //!
-//! Everything here is a function of the requests applied: no clock, no socket, no thread. The same requests in the same order
-//! give the same responses, revisions and events on every member.
+//! This module uses no clocks, sockets or threads. Applying the same requests in the same order yields the
+//! same responses, revisions and events on every member.
 //!
-//! | module | holds |
+//! | module | contents |
 //! |---|---|
 //! | [`index`] | the in-memory index of the revisions at which each key changed |
 //! | `counts` | fast key counts for any range of the index |
@@ -251,7 +251,7 @@ impl Keyspace {
         }
     }
 
-    /// Removes compacted revisions from at most `keys` keys. Returns the number of revisions removed, or
+    /// Removes compacted revisions from at most `max_keys` keys. Returns the number of revisions removed, or
     /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
     /// to readers.
     pub fn prune(&mut self, keys: usize) -> Option<usize> {

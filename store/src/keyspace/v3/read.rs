@@ -150,13 +150,13 @@ impl Keyspace {
     /// Finds the records that a range request asks for.
     ///
     /// # Errors
-    /// [`V3Refusal`]: no key, or a revision that cannot be read.
+    /// Returns a [`V3Refusal`] if the key is empty or the revision cannot be read.
     pub fn select(&self, request: &RangeRequest) -> Result<Selection, V3Refusal> {
         if request.key.is_empty() {
             return Err(V3Refusal::NoKey);
         }
         let at = self.resolve_revision(request.revision)?;
-        // One more than the limit, to find out whether there are more.
+        // Select one more record than the limit, to find out whether the response must set `more`.
         let max_rows = match usize::try_from(request.limit) {
             _ if request.count_only => 0,
             Ok(limit) if limit > 0 && !needs_full_scan(request) => limit.saturating_add(1),

@@ -2,8 +2,8 @@
 //! [`Archive`].
 //!
 //! ```text
-//! write --> recent --take_unwritten--> writing --written--> archive
-//! read  <----- the first of them that has it -------------------+
+//! write --> recent --take_unwritten--> writing --forget_written--> archive
+//! read  <----- the first of the three that has the record -------------+
 //! ```
 //!
 //! In a running member, the archive is on disk ([`crate::storage::segments`]). It is written asynchronously,

@@ -72,7 +72,11 @@ mod tests {
         let made: Vec<Option<i64>> = (0..6i32)
             .map(|n| compactor.next(start + hour * n.unsigned_abs(), 10 * i64::from(n) + 2, 12))
             .collect();
-        assert_eq!(made, [None, None, None, None, None, Some(22)], "2 and 12 are compacted already");
+        assert_eq!(
+            made,
+            [None, None, None, None, None, Some(22)],
+            "revisions 2 and 12 are already compacted, and must be skipped"
+        );
     }
 
     #[test]

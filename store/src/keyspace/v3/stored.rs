@@ -1,7 +1,8 @@
 //! Serializes the v3 keyspace for the disk and for snapshots, and restores it from that form.
 //!
-//! Pruning may lag behind a compaction, differently on each member. So the stored form depends only on the last compaction: for each
-//! key, its value then and its changes since. Two members with the same state produce the same records.
+//! Pruning may lag behind a compaction by a different amount on each member. The stored form therefore
+//! depends only on the last compaction: it holds each key's value at that revision, and its changes since
+//! then. Two members with the same state produce the same records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,15 +24,15 @@ use crate::keyspace::v2::Digest;
 pub struct KeyspaceSummary {
     /// The Raft index of the last entry applied to the keyspace.
     pub index: u64,
-    /// [`Keyspace::revision`].
+    /// The revision of the last write.
     pub revision: i64,
-    /// [`Keyspace::compacted`].
+    /// The revision of the last compaction.
     pub compacted: i64,
-    /// [`Keyspace::digest`].
+    /// The value of [`Keyspace::digest`].
     pub digest: Digest,
-    /// The value of [`V3Leases::checkpoint`]. Segments store it after the other fields, where earlier
-    /// releases ignore it. Snapshots omit it, because the leader's next lease checkpoint follows within
-    /// seconds.
+    /// The time of the last lease checkpoint ([`V3Leases::checkpoint`]). Segments store it after the other
+    /// fields, where releases without lease checkpoints ignore it. Snapshots omit it, because the leader's
+    /// next lease checkpoint follows within seconds.
     #[serde(skip)]
     pub lease_checkpoint: Option<i64>,
 }

@@ -270,19 +270,29 @@ fn revisions_that_are_skipped_count_as_compacted() {
     }
     assert!(keyspace.changes_since(1003, 9).unwrap().is_empty());
     assert_eq!(apply(&mut keyspace, V3Op::Put(put("b", "1"))).changes[0].at.main, 1004);
-    assert_eq!(keyspace.bump_revision(i64::MAX - 1004), None, "no revisions would remain for later writes");
+    assert_eq!(
+        keyspace.bump_revision(i64::MAX - 1004),
+        None,
+        "a bump that leaves no revisions for later writes must fail"
+    );
 }
 
 /// One step of the model-based test.
 #[derive(Debug, Clone)]
 enum KeyspaceStep {
+    /// Puts a key (the first field) with a value (the second).
     Put(u8, u8),
+    /// Deletes a range, given as its first key and its length.
     Delete(u8, u8),
+    /// Puts two keys with the same value in one transaction.
     PutTwo(u8, u8, u8),
     /// Puts and deletes a key in the same revision.
     PutAndDelete(u8, u8),
+    /// Compacts at this many revisions before the current one.
     Compact(u8),
+    /// Prunes this many keys.
     Prune(u8),
+    /// Writes the records to the archive.
     Write,
 }
 

@@ -127,7 +127,7 @@ impl Keyspace {
         })
     }
 
-    /// Runs `changing` with the next revision, which is used up only if something changes.
+    /// Runs `make_changes` with the next revision, which is used up only if something changes.
     fn write<T>(
         &mut self,
         changes: &mut Vec<V3Change>,

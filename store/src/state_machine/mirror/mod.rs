@@ -15,8 +15,8 @@
 //! | absent | changed or unchanged | as in the two rows above with the sides swapped, except that a v2 copy that expired while no member mirrored is recreated |
 //! | changed | changed | the two are [in conflict](MirroredKey::winner) |
 //!
-//! A v3 copy has a lease whose ID marks it as the mirror's ([`is_mirror_lease`]), and the v2 original determines when
-//! it expires. A v3 key with any other lease is an original, and determines when its v2 copy expires. A
+//! A v3 copy has a v3 lease whose ID marks it as the mirror's ([`is_mirror_lease`]), and the v2 original determines when
+//! it expires. A v3 key with any other v3 lease is an original, and determines when its v2 copy expires. A
 //! copy's TTL is slightly longer than its original's, and the copy is deleted with the original.
 //!
 //! The mirror deletes a v2 key by making it expire immediately. That can be conditional on the key's index,
@@ -49,17 +49,17 @@ pub use self::write::MirrorWrite;
 const SECOND_NS: i64 = 1_000_000_000;
 /// The key of the network configuration below the prefix.
 const CONFIG: &str = "config";
-/// The directory of the leases below the prefix.
+/// The directory of the subnet leases below the prefix.
 const SUBNETS: &str = "subnets";
-/// The upper half of the ids of the mirror's leases.
+/// The upper 32 bits ("weft" in ASCII) of the ID of each v3 lease that the mirror grants.
 const MIRROR_LEASE_TAG: i64 = 0x7765_6674;
 
-/// Builds the ID of a new mirror lease from a random number.
+/// Builds the ID for one of the mirror's v3 leases from a random number.
 pub fn mirror_lease_id(random: u32) -> i64 {
     MIRROR_LEASE_TAG << 32 | i64::from(random)
 }
 
-/// Whether a lease is one that the mirror has granted.
+/// Returns whether the mirror has granted this v3 lease.
 pub fn is_mirror_lease(lease: i64) -> bool {
     lease >> 32 == MIRROR_LEASE_TAG
 }
@@ -83,9 +83,10 @@ pub struct V2Key {
 pub struct V3Key {
     value: String,
     revision: i64,
-    /// The id of its lease; 0 for none.
+    /// The ID of the key's v3 lease, or 0 for none.
     lease: i64,
-    /// The lease's remaining and granted time to live, in nanoseconds; `None` if it does not expire.
+    /// The remaining and the granted TTL of the v3 lease, in nanoseconds, or `None` if the key does not
+    /// expire.
     time: Option<(i64, i64)>,
 }
 
@@ -131,39 +132,39 @@ pub enum MirrorStep {
         value: String,
         /// The time to live; `None` for no expiry.
         ttl_ns: Option<i64>,
-        /// The key's present index; `None` if it does not exist.
+        /// The key's current index; `None` if it does not exist.
         index: Option<u64>,
     },
     /// Extend the v2 key's time to live, without notifying watchers.
     ExtendV2 {
         /// The new time to live.
         ttl_ns: i64,
-        /// The key's present index.
+        /// The key's current index.
         index: u64,
     },
     /// Let the v2 key expire at once.
     DeleteV2 {
-        /// The key's present index.
+        /// The key's current index.
         index: u64,
         why: DeleteReason,
     },
     /// Write the v3 key.
     WriteV3 {
         value: Bytes,
-        /// The time to live of its new lease; `None` for no lease.
+        /// The TTL of the key's new v3 lease, or `None` for no lease.
         ttl_s: Option<i64>,
-        /// The key's present revision; 0 if it does not exist.
+        /// The key's current revision; 0 if it does not exist.
         revision: i64,
-        /// The key's present lease; 0 for none.
+        /// The key's current lease; 0 for none.
         old_lease: i64,
     },
-    /// Renew one of the mirror's leases.
+    /// Renew one of the mirror's v3 leases.
     ExtendV3 { lease: i64 },
     /// Delete the v3 key.
     DeleteV3 {
-        /// The key's present revision.
+        /// The key's current revision.
         revision: i64,
-        /// The key's present lease; 0 for none.
+        /// The key's current lease; 0 for none.
         lease: i64,
         why: DeleteReason,
     },
@@ -184,7 +185,8 @@ pub enum DeleteReason {
 
 impl OverlayKeys {
     /// Returns the next step for each key that is out of sync. The configuration is mirrored before the
-    /// leases, because a conflict between two configurations is decided by which side has leases.
+    /// subnet leases, because a conflict between two configurations is decided by which side has subnet
+    /// leases.
     pub fn steps(&self) -> Vec<(String, MirrorStep)> {
         let forgotten = self.reset_if_side_is_empty();
         if !forgotten.is_empty() {
@@ -272,8 +274,8 @@ impl MirroredKey {
     /// applies:
     ///
     /// 1. v2, if the v3 key is the mirror's copy;
-    /// 2. if both are leases of one host, the one that expires later, because it was written later;
-    /// 3. `preferred`: v2, or for the configuration v3 if there are leases in v3 only.
+    /// 2. if both are subnet leases of one host, the one that expires later, because it was written later;
+    /// 3. `preferred`: v2, or for the configuration v3 if there are subnet leases in v3 only.
     fn winner(v2: &V2Key, v3: &V3Key, preferred: KeyspaceVersion) -> KeyspaceVersion {
         // The margin by which a v2 copy may outlive its original.
         const SLACK_NS: i64 = 3 * SECOND_NS;
@@ -378,7 +380,7 @@ impl ParsedLease {
     }
 }
 
-/// Returns whether two subnet leases belong to the same host, or `None` if either value is not a lease. Hosts
+/// Returns whether two subnet leases belong to the same host, or `None` if either value is not a subnet lease. Hosts
 /// match by public IP or, because that may have changed, by the MAC address of the VTEP.
 fn is_same_host(one: &str, other: &str) -> Option<bool> {
     if one == other {

@@ -58,7 +58,7 @@ impl BothKeyspaces {
         let _ = self.tree.apply(&TreeOp::Delete { path, dir: false, recursive: false });
     }
 
-    /// Writes a v3 key with a new lease, as flannel does.
+    /// Writes a v3 key with a new v3 lease, as flannel does.
     fn set_v3(&mut self, name: &str, value: &str, ttl_s: Option<i64>) -> i64 {
         self.leases += 1;
         let id = ttl_s.map_or(0, |_| i64::from(self.leases));
@@ -172,7 +172,7 @@ fn keys_are_copied_in_both_directions_with_their_ttl() {
     world.assert_both("subnets/172.17.7.0-24", &lease(3), false);
     world.wait(DAY_S + 1);
     world.converge();
-    assert_eq!(world.contents().map(|side| side.len()), [2, 2], "leases expire on both sides");
+    assert_eq!(world.contents().map(|side| side.len()), [2, 2], "subnet leases must expire on both sides");
 }
 
 #[test]
@@ -281,7 +281,11 @@ fn v2_host_wins_a_subnet_conflict_and_the_loser_sees_a_deletion() {
     world.assert_both(SUBNET, &lease(3), true);
     let path = world.prefix.v2_path(SUBNET);
     let deleted = world.tree.history().scan(&path, false, before + 1, 0).unwrap().unwrap();
-    assert_eq!(deleted.action, crate::keyspace::v2::Action::Expire, "flanneld 0.10 understands this action");
+    assert_eq!(
+        deleted.action,
+        crate::keyspace::v2::Action::Expire,
+        "the action must be one that flanneld 0.10 understands"
+    );
 }
 
 #[test]
@@ -410,14 +414,15 @@ fn a_prefix_is_a_clean_path() {
     assert!(Prefix::parse(&"/a".repeat(300)).is_err());
 }
 
-/// One step of the randomized test. Keys are indexes into `NAMES`.
+/// One step of the randomized test. Keys are indexes into `NAMES`. The `Set` variants hold the key, the
+/// number of the host, and the TTL in seconds.
 #[derive(Debug, Clone)]
 enum MirrorEvent {
     SetV2(usize, u8, Option<i64>),
     SetV3(usize, u8, Option<i64>),
     DeleteV2(usize),
     DeleteV3(usize),
-    /// All leases are renewed, as a new leader would do.
+    /// All v3 leases are renewed, as a new leader would do.
     Renew,
     Wait(i64),
     /// The mirror runs a pass, and is interrupted after this many commands.

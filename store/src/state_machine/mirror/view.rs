@@ -67,6 +67,7 @@ impl Prefix {
 
     /// Returns the range of the v3 keys with this prefix.
     pub fn v3_range(&self) -> (Bytes, Bytes) {
+        // `0` follows `/` in ASCII, so `PREFIX0` is the first key after all that begin with `PREFIX/`.
         (self.v3_key(""), format!("{}0", self.0).into())
     }
 
@@ -82,9 +83,9 @@ impl Prefix {
 #[derive(Debug)]
 pub struct OverlaySelection {
     prefix: Prefix,
-    /// The configuration, and the directory of the leases.
+    /// The configuration, and the directory of the subnet leases.
     keys: [Option<FrozenNode>; 2],
-    /// The sync records of the configuration and of the leases.
+    /// The sync records of the configuration and of the subnet leases.
     sync_records: [Option<FrozenNode>; 2],
     ranges: [(RangeRequest, Selection); 2],
 }
@@ -167,7 +168,7 @@ fn is_network<A: FromStr>(text: &str, bits: u8) -> bool {
     })
 }
 
-/// Calls `visit` for the configuration, and for each child of the directory of the leases.
+/// Calls `visit` for the configuration, and for each child of the directory of the subnet leases.
 fn for_each_key(nodes: &[Option<FrozenNode>; 2], mut visit: impl FnMut(&str, &Node)) {
     let [config, subnets] = nodes;
     if let Some(config) = config {
@@ -179,9 +180,9 @@ fn for_each_key(nodes: &[Option<FrozenNode>; 2], mut visit: impl FnMut(&str, &No
 }
 
 impl OverlayKeys {
-    /// Returns the value if the key can be mirrored, and otherwise records why it is skipped. Invalid leases
-    /// must not be copied, because they make flanneld before 0.18 stop watching, and current flanneld forget
-    /// all leases.
+    /// Returns the value if the key can be mirrored, and otherwise records why it is skipped. Invalid subnet
+    /// leases must not be copied: they cause flanneld before 0.18 to stop watching, and current flanneld to
+    /// forget all subnet leases.
     fn check(&mut self, name: &str, value: &[u8]) -> Option<String> {
         let text = str::from_utf8(value).ok();
         let why = match text {
@@ -213,7 +214,7 @@ impl OverlayKeys {
                 v2.left_ns = v2.expires_ns.map(|at| at.saturating_sub(wall_ns).max(0));
             }
             if let Some(v3) = key.v3.as_mut().filter(|v3| v3.lease != 0) {
-                // If the lease has been removed since the selection, its key has no time left.
+                // If the v3 lease has been removed since the selection, its key has no time left.
                 let (ends_ns, ttl_s) =
                     leases.get(v3.lease).map_or((steady_ns, 0), |lease| (lease.ends_ns, lease.ttl_s));
                 let granted_ns = ttl_s.saturating_mul(SECOND_NS);

@@ -20,8 +20,8 @@ pub enum MirrorWrite {
 }
 
 impl MirrorStep {
-    /// The writes that carry out the step for the key `name`, in order. `lease` is the id for a new lease, if one is needed, and
-    /// `now_ns` the wall clock.
+    /// Returns the writes that carry out the step for the key `name`, in order. `lease` is the ID for a new
+    /// v3 lease, if one is needed, and `now_ns` is the wall clock.
     pub fn writes(self, prefix: &Prefix, name: &str, lease: i64, now_ns: i64) -> Vec<MirrorWrite> {
         let path = prefix.v2_path(name);
         let expires = |ttl_ns: Option<i64>| ttl_ns.map(|ttl_ns| now_ns.saturating_add(ttl_ns));
@@ -92,7 +92,7 @@ fn guarded(key: Bytes, revision: i64, request: Request) -> MirrorWrite {
     MirrorWrite::V3(V3Op::Txn(TxnRequest { compare: vec![compare], success, failure: vec![] }))
 }
 
-/// Returns the write that revokes a lease which no longer has a key, if the mirror granted it.
+/// Returns the write that revokes a v3 lease which no longer has a key, if the mirror granted it.
 fn revoke(lease: i64) -> Option<MirrorWrite> {
     is_mirror_lease(lease).then_some(MirrorWrite::V3(V3Op::RevokeLease(lease)))
 }

@@ -129,7 +129,7 @@ impl V3Watch {
     }
 }
 
-/// Pairs of a watch and the index of a change that it matches.
+/// Pairs of a watch's slot number and the index of a change that the watch matches.
 type Matches = Vec<(usize, usize)>;
 
 fn find_matches(ranges: &IntervalTree, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
@@ -210,7 +210,7 @@ impl<S: NotificationSink> Watches<S> {
         let connection = opened.sink.connection();
         let held = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
         // A watch can live forever, so requests do not wait for memory. Instead, the last eighth of the
-        // budget is reserved for connections that use little.
+        // budget is reserved for connections that use at most 1/64 of that reserve.
         let reserved = self.max_bytes / 8;
         let is_full = self.bytes + bytes > self.max_bytes - if held > reserved / 64 { reserved } else { 0 };
         let id = opened.allocate_id(request.watch_id);
@@ -337,11 +337,11 @@ impl<S: NotificationSink> Watches<S> {
         }
     }
 
-    /// Dispatches newly applied changes, which must be complete revisions, to the synced watches. `before`
+    /// Dispatches newly applied changes, which must be complete revisions, to the synced watches. `prev_kv`
     /// looks up the value that a key had before a change.
     ///
     /// # Errors
-    /// Returns the first error from `before`.
+    /// Returns the first error from `prev_kv`.
     pub fn dispatch(
         &mut self,
         changes: Vec<V3Change>,

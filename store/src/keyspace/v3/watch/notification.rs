@@ -90,6 +90,7 @@ pub trait NotificationSink {
 impl WatchEvent {
     /// Returns the approximate size of the event on the wire.
     pub fn bytes(&self, form: EventOptions) -> usize {
+        // The 32 bytes approximate the metadata and the protobuf framing.
         let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
         bytes(self.change.kv()) + self.prev_kv.as_ref().filter(|_| form.prev_kv).map_or(0, bytes)
     }

@@ -77,7 +77,7 @@ impl IntervalTree {
         IntervalTree { root: None, rng_state: seed }
     }
 
-    /// Adds the range of the watch `number`.
+    /// Adds the range of the watch in `slot`.
     pub(super) fn insert(&mut self, span: &Span, number: usize) {
         if let Some(node) = find(&mut self.root, span) {
             node.watches.insert(number);
@@ -90,7 +90,7 @@ impl IntervalTree {
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 
-    /// Removes the range of the watch `number`.
+    /// Removes the range of the watch in `slot`.
     pub(super) fn remove(&mut self, span: &Span, number: usize) {
         let Some(node) = find(&mut self.root, span) else { return };
         node.watches.remove(&number);
@@ -99,7 +99,7 @@ impl IntervalTree {
         }
     }
 
-    /// Calls `found` with the number of every watch whose range contains `key`.
+    /// Calls `on_match` with the slot number of every watch whose range contains `key`.
     pub(super) fn containing(&self, key: &[u8], mut found: impl FnMut(usize)) {
         visit(&self.root, key, &mut found);
     }

@@ -36,7 +36,7 @@ impl NotificationSink for TestClient {
     }
 }
 
-/// A keyspace with its watches, one client, and a log of all changes.
+/// A keyspace with its watches, one client (on stream 7), and a log of all changes.
 struct WatchedKeyspace {
     keyspace: Keyspace,
     changes: Vec<V3Change>,
@@ -201,7 +201,7 @@ fn progress_waits_until_all_watches_are_synced() {
         world.received.iter().any(|notice| matches!(notice.content, NotificationContent::Progress))
     };
     world.drain();
-    assert!(!has_progress(&world), "four puts did not fit into the queue");
+    assert!(!has_progress(&world), "progress must wait for the four puts that did not fit into the queue");
     world.finish();
     let last = world.received.last().unwrap();
     assert!(
