@@ -14,7 +14,7 @@ const RUNNING: &str = "docker inspect --format '{{.Name}} {{range .NetworkSettin
 type Event = fn(&mut Application<'_>) -> Result<()>;
 
 /// Runs an event during which requests may fail. None may reach the other project's database, and they must succeed again afterwards.
-#[expect(clippy::print_stdout, reason = "a test's output")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 fn survives(app: &mut Application<'_>, what: &str, event: Event) -> Result<Outcome> {
     let outcome = app.under_load(event).context(what.to_owned())?;
     println!("{what}: {outcome:?}");
@@ -176,7 +176,7 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a test's output")]
+#[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Guide)?;
@@ -237,7 +237,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     survives(app, "another data path", |app| {
         app.run("cli cluster up --datapath kernel --yes")?.ok().map(drop)
     })?;
-    ensure!(hosts_with_fast_path(app)? == 0, "a host keeps the data path rust");
+    ensure!(hosts_with_fast_path(app)? == 0, "a host still uses the rust data path");
     stream_flows(app)?;
     ensure!(started(app)? == before, "a container was restarted");
 
@@ -248,7 +248,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     expect_stdout(&asked, "containers are stopped only if --restart-docker")?;
     app.run("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker")?
         .ok()?;
-    ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host keeps the data path kernel");
+    ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host still uses the kernel data path");
     let address = app.machine(1)?.run(
         "docker inspect --format '{{.NetworkSettings.GlobalIPv6Address}}' $(docker run --detach --label weft.allow=pinger busybox busybox sleep 9999)",
     )?;
@@ -259,7 +259,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     let mtu = on_web1("docker exec pinger busybox cat /sys/class/net/eth0/mtu")?;
     ensure!(mtu == "1330\n", "the MTU is {mtu}");
     let ping = format!("docker exec pinger busybox ping -6 -c 1 -w 1 {}", address.ok()?.trim());
-    wait_for("an echo by IPv6", TIMEOUT, || on_web1(&ping))?;
+    wait_for("an IPv6 echo reply", TIMEOUT, || on_web1(&ping))?;
     on_web1("docker rm --force pinger")?;
     app.wait_for_both_replicas()?;
     expect_stdout(&app.run("cli cluster up --ipv6-network fd00:17::/48 --metrics --yes")?, "nothing to do")

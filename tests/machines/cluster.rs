@@ -133,7 +133,10 @@ fn cluster_up_installs_a_cluster_on_fresh_hosts() -> Result<()> {
         expect_stdout(&asked, "These come back with new addresses: old-api")?;
         // After each kill, also cut the power of the host that ran the last step.
         site.run_interrupted_with(&format!("{up} --restart-docker"), &mut |address| {
-            let at = HOSTS.iter().position(|host| *host == address).context("one of the hosts")?;
+            let at = HOSTS
+                .iter()
+                .position(|host| *host == address)
+                .context("the last step ran on an unknown host")?;
             let machine = cut_power(machines.remove(at), &site.disks[at], &site.fabric.hosts[at].ns)?;
             machines.insert(at, machine);
             Ok(())
@@ -170,7 +173,7 @@ fn containers_survive_a_restore_certificate_renewal_and_an_upgrade() -> Result<(
         let certificate = || machines[0].run("cat /etc/weft/ssl/server.pem");
         let before = certificate()?;
         expect_stdout(&site.run_confirmed("cli cluster renew")?, "cluster is healthy")?;
-        ensure!(certificate()?.ok()? != before.ok()?, "the certificate is the old one");
+        ensure!(certificate()?.ok()? != before.ok()?, "the certificate was not renewed");
         let lost = site.run_confirmed("rm -r ~/.config/weft; cli cluster renew")?;
         expect_stdout(&lost, "the key of the cluster's CA is not on this machine")?;
         site.run_interrupted("cli cluster renew --new-ca")?;
@@ -235,7 +238,7 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         let has_service = || anyhow::Ok(machines[0].run("cli containers")?.ok()?.contains("db.shop"));
         ensure!(has_service()?, "web2 has no service");
         site.run_interrupted("cli cluster remove web2 --restart-docker")?;
-        ensure!(!has_service()?, "the service of web2 is left");
+        ensure!(!has_service()?, "the service record of web2 was not removed");
         has_nothing_left(&machines[1])?;
         let rules = machines[1].run("ufw show added")?;
         expect_stdout(&rules, "ufw allow 2379/tcp comment 'mine'")?;
@@ -277,7 +280,7 @@ fn restores_a_backup(web1: &Machine, site: &Site<'_>) -> Result<()> {
     web1.run("docker exec hello hostname")?.ok().map(drop)
 }
 
-/// Enables authentication in both APIs. The guide's last commands check that the cluster still works.
+/// Enables authentication in both APIs. The last documented commands check that the cluster still works.
 fn enables_authentication(site: &Site<'_>) -> Result<()> {
     let v3 = block("docs/guides/authentication.md#enabling-authentication-for-the-v3-api", 0)?;
     let v2 = block("docs/guides/authentication.md#enabling-authentication-for-the-v2-api", 0)?
@@ -306,7 +309,10 @@ fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
     client.run("systemctl stop overlayd")?.ok()?;
     finds_it_in("bridge")?;
     client.run("systemctl is-active overlayd-names && systemctl start overlayd")?.ok()?;
-    ensure!(client.run("systemctl is-active overlayd-names")?.code == Some(3), "both units want the port");
+    ensure!(
+        client.run("systemctl is-active overlayd-names")?.code == Some(3),
+        "overlayd-names must stop when overlayd starts"
+    );
     finds_it_in("bridge")
 }
 
@@ -397,13 +403,13 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     expect_stdout(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
     expect_stdout(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")?;
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
-    ensure!(has_filter()?, "there is no filter");
+    ensure!(has_filter()?, "the tunnel's firewall rules are missing");
     let ended = site.run(
         "mkdir alone; cd alone; cli cluster up root@192.168.31.65 --yes; cli cluster down --restart-docker --yes",
     )?;
     ended.ok()?;
     expect_stdout(&ended, "there is no cluster any more")?;
-    ensure!(!has_filter()?, "the filter is still there");
+    ensure!(!has_filter()?, "the tunnel's firewall rules were not removed");
     // Nothing reinstalls the rules at the next boot either.
     let units =
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;

@@ -21,14 +21,14 @@ use super::package::{PLUGINS, start_pod};
 const HELLO: &str = "docker run --detach --restart always --stop-timeout 0 --name hello busybox sleep 9999";
 const ENCRYPTED: &str = "packets were seen encrypted on 2 of 2 paths";
 
-/// The workstation of the guide's reader, and three hosts. The last two run containers.
+/// The operator's workstation, and three hosts. The last two hosts run containers.
 struct Site<'f> {
     reader: Operator<'f>,
     machines: Vec<Machine>,
 }
 
 impl Site<'_> {
-    /// Runs commands on the reader's machine. All must succeed.
+    /// Runs commands on the operator's machine. All must succeed.
     fn run(&self, lines: impl Display) -> Result<Output> {
         let path = programs::directory()?.display();
         let done = self.reader.run(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
@@ -83,7 +83,7 @@ impl Site<'_> {
     }
 }
 
-/// Creates the reader's source directory, with a prebuilt package.
+/// Creates the operator's source directory, with a prebuilt package.
 fn source(reader: &Operator<'_>) -> Result<()> {
     let file = |path: &str| reader.directory().join(path);
     fs::create_dir_all(file("packaging"))?;
@@ -223,9 +223,9 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
         );
         site.run(get).is_err()
     };
-    ensure!(!is_refused(), "the key does not work to begin with");
+    ensure!(!is_refused(), "the key was rejected before it was revoked");
     site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 0)?)?;
-    ensure!(is_refused(), "the revoked key works");
+    ensure!(is_refused(), "the revoked key is still accepted");
     site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 1)?)?;
     site.wait_healthy()?;
     ensure!(!is_refused(), "the new key does not work");

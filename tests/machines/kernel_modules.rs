@@ -88,7 +88,7 @@ with_interval() {
     start a; start b -public-ip=10.99.0.3; leased
 }
 says() { ip netns exec a cli ping-mesh --timeout-ms 12000 --total-timeout 60s | tee /mesh; grep -q "$1" /mesh; }
-# Probes refresh the NAT mapping, so only an idle period is conclusive. The command promises its verdict after 90 s, and mostly has it sooner.
+# Probes refresh the NAT mapping, so only an idle period is conclusive. The result takes at most 90 s, and usually less.
 when_idle() { sleep $1; says "$2" || { sleep 90; says "$2"; }; }
 
 # A NAT mapping that would expire before WireGuard's own keepalive is held open. One that expires even sooner is reported.
@@ -173,7 +173,7 @@ sleep 12; grep 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.0/24, which
 ip -n b route del 10.50.1.0/24 via 10.99.0.9
 sleep 12; test -n "$(peer_route)"
 
-# DNS records have a lease of 24 s. They survive a longer outage, locally and in the store, without being rewritten.
+# DNS records have a v3 lease of 24 s. They survive a longer outage, locally and in the store, without being rewritten.
 record() { ip netns exec a cli kv get /coreos.com/network/names/10.50.2.0-24 -w json | grep -oE '"(mod_revision|lease)":[0-9]+'; }
 before=$(wait_for 'the record' $TIMEOUT record)
 kill -9 $member; wait $member || true

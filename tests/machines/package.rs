@@ -138,7 +138,10 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
         &command::run(Command::new(&program).arg("--list"))?,
         "debug_symbols_are_in_a_file_of_their_own",
     )?;
-    ensure!(program.metadata()?.len() < built.metadata()?.len() * 3 / 4, "the program is as large as before");
+    ensure!(
+        program.metadata()?.len() < built.metadata()?.len() * 3 / 4,
+        "stripping did not shrink the binary enough"
+    );
     let read = |what: &str, file: &Path| -> Result<String> {
         Ok(command::run(Command::new("readelf").arg(what).arg(file))?.ok()?.to_owned())
     };
@@ -449,7 +452,7 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     let verified = machine.run(older)?;
     ensure!(verified.ok()?.lines().all(|line| line.contains("deprecated")), "{verified}");
     expect_output(&machine.run(HEALTH)?, "cluster is healthy")?;
-    ensure!(docker_subnet(&machine)? == subnet, "another subnet with the other unit");
+    ensure!(docker_subnet(&machine)? == subnet, "the subnet changed with the units for older systemd");
     machine.run("rm /etc/systemd/system/store.service /etc/systemd/system/overlayd*.service; systemctl daemon-reload")?.ok()?;
     machine.run("systemctl restart store overlayd")?.ok()?;
 
@@ -460,7 +463,7 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     machine.run("sed -i s/vxlan/wireguard/ /var/lib/weft/overlay/overlayd.config.json")?.ok()?;
     machine.power_off()?;
     let machine = root.boot(&network)?;
-    ensure!(docker_subnet(&machine)? == subnet, "another subnet than before the reboot");
+    ensure!(docker_subnet(&machine)? == subnet, "the subnet changed across the reboot");
     start_pod(&machine, &subnet, 4)?;
     let taken = machine.run("ls /var/lib/cni/networks/weft | grep -c ^172")?;
     ensure!(taken.ok()? == "1\n", "the pod from before the reboot still has its address");
@@ -561,7 +564,7 @@ fn blocking_rule_is_reported(machine: &Machine, network: &Namespace, subnet: &st
         let words = format!(
             "{program} drops packets between containers of different hosts: `FORWARD -o flannel.1 -j DROP`"
         );
-        wait_for("the rule to be named", TIMEOUT, || {
+        wait_for("the rule to be reported", TIMEOUT, || {
             expect_output(&machine.run("journalctl -u overlayd")?, &words)
         })?;
         machine.run(&format!("{program} -D FORWARD -o flannel.1 -j DROP"))?.ok()?;
@@ -577,7 +580,7 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     // Create the directory with the mode that containerd uses.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {}; rm {dir}/*", use_cni()?))?.ok()?;
     let is_back = || {
-        wait_for("the list to come back", TIMEOUT, || {
+        wait_for("the CNI config to be restored", TIMEOUT, || {
             expect_output(
                 &machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/* | xargs"))?,
                 "710 root weft-overlay 644 root root",
@@ -590,7 +593,7 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
         .ok()?;
     is_back()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
-    wait_for("the missing list to be named", TIMEOUT, || {
+    wait_for("the missing CNI config to be reported", TIMEOUT, || {
         expect_output(&machine.run(HEALTH)?, "10-weft.conflist is missing")
     })?;
     machine.run(&format!("rmdir {dir}; mkdir -m 700 {dir}"))?.ok()?;
@@ -636,7 +639,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(&commands.to_string())?.ok()?;
-    wait_for("two tunnels at the port", TIMEOUT, || {
+    wait_for("two VXLAN devices on the same port", TIMEOUT, || {
         // Debian 11's `ip` does not print the port of such a device. A second one can be up only if they share it.
         let found = machine.run("ip -brief link show up type vxlan | wc -l")?;
         ensure!(found.ok()? == "2\n", "{found}: {}", machine.run("journalctl -u overlayd-blue -n 20")?);
@@ -644,7 +647,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     })?;
     let list = "/etc/cni/net.d/20-blue.conflist";
     machine.run(&format!("rm {list}"))?.ok()?;
-    wait_for("its list to come back", TIMEOUT, || {
+    wait_for("the second network's CNI config to be restored", TIMEOUT, || {
         expect_output(
             &machine.run(&format!("cat {list} /var/lib/weft/cni{list}"))?,
             "\"bridge\": \"cni-2\"",

@@ -212,7 +212,7 @@ fn nothing_is_lost(machines: &[Machine], stage: &str) -> Result<()> {
                 let last = *arrived.last().filter(|last| **last > sent + 10).context("no more arrive")?;
                 let lost: Vec<usize> = (0..last).filter(|number| !arrived.contains(number)).collect();
                 ensure!(lost.is_empty(), "{} of {last} are lost: {lost:?}", lost.len());
-                println!("{stage}: `{container}` on web{host} has all of {}", arrived.len());
+                println!("{stage}: `{container}` on web{host} received all {} numbers", arrived.len());
                 Ok(())
             })?;
         }
@@ -227,8 +227,12 @@ fn no_key_is_lost(run: &impl Fn(&str) -> Result<Output>) -> Result<()> {
         let stored = run(&format!("./client {list}"))?;
         let confirmed: BTreeSet<&str> = confirmed.ok()?.lines().collect();
         let lost = &confirmed - &stored.ok()?.lines().collect::<BTreeSet<_>>();
-        ensure!(confirmed.len() >= 10 && lost.is_empty(), "{api}: of {} lost: {lost:?}", confirmed.len());
-        println!("{api}: the store has all of {} confirmed keys", confirmed.len());
+        ensure!(
+            confirmed.len() >= 10 && lost.is_empty(),
+            "{api}: {} keys were acknowledged, and these are lost: {lost:?}",
+            confirmed.len()
+        );
+        println!("{api}: the store has all {} confirmed keys", confirmed.len());
     }
     println!("failed writes: {}", run("wc -l <failed; cat errors")?.ok()?);
     Ok(())

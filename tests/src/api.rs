@@ -32,7 +32,7 @@ impl Api {
     /// Sends the request for an operation on `key`, and waits for the response.
     ///
     /// # Errors
-    /// [`NoResponse`].
+    /// Returns [`NoResponse`] if the request could not be sent or was not answered.
     pub fn send(
         self,
         connection: &mut KeepAliveConnection<'_>,

@@ -30,7 +30,7 @@ use crate::{prepared, programs};
 const PROJECT: &str = "docs/start/application.md#the-example-project";
 /// The interval between two requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-/// The line of the guide's `nginx.conf` that lets nginx turn to another replica quickly.
+/// The line of the example's `nginx.conf` that makes nginx fail over to another replica quickly.
 const SHORT_TIMEOUT: &str = "proxy_connect_timeout 1s;";
 /// The application counts as stable after this many consecutive successful requests.
 const STABLE_SUCCESSES: usize = 30;
@@ -41,10 +41,10 @@ const BLOG: &str = "name: blog
 services:
   cache: {image: redis, container_name: redis, command: /usr/bin/redis-server --protected-mode no --dbfilename blog.rdb, restart: always}";
 
-/// How the application differs from the guide's.
+/// How the application differs from the documented example.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variant {
-    /// The guide's configuration: nginx tries the other replica after a second.
+    /// The documented configuration: nginx tries the other replica after a second.
     Guide,
     /// nginx waits for a dead replica, as it does by default.
     Benchmark,
@@ -167,7 +167,7 @@ impl<'f> Application<'f> {
         let shop = operator.directory().join("shop");
         let blog = operator.directory().join("blog");
         let nginx = manual::file(PROJECT, "nginx")?;
-        ensure!(nginx.contains(SHORT_TIMEOUT), "the guide's nginx.conf lacks `{SHORT_TIMEOUT}`");
+        ensure!(nginx.contains(SHORT_TIMEOUT), "the documented nginx.conf lacks `{SHORT_TIMEOUT}`");
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
         fs::write(shop.join("compose.yaml"), manual::file(PROJECT, "yaml")?)?;
         fs::write(shop.join("nginx.conf"), nginx.replace(SHORT_TIMEOUT, variant.nginx_directives()))?;
@@ -185,7 +185,7 @@ impl<'f> Application<'f> {
     /// Runs shell commands as the operator, and stops at the first failure.
     ///
     /// # Errors
-    /// When they do not end in time.
+    /// When the commands time out.
     pub fn run(&self, lines: &str) -> Result<Output> {
         let path = programs::directory()?.display();
         // Group the lines into one command, or `ssh` would consume the following lines from stdin.
@@ -200,7 +200,7 @@ impl<'f> Application<'f> {
         self.machines[at].as_ref().context("the machine is off")
     }
 
-    /// Creates a Weft cluster, and starts both projects as the guide does.
+    /// Creates a Weft cluster, and starts both projects with the documented commands.
     ///
     /// # Errors
     /// When a command fails.
@@ -322,7 +322,7 @@ impl<'f> Application<'f> {
     pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         // The start time of each request, and its result once it has finished.
         let requests: Mutex<Vec<(Instant, Option<RequestResult>)>> = Mutex::default();
-        let all = || requests.lock().expect("no request panics");
+        let all = || requests.lock().expect("a request thread panicked");
         let is_over = AtomicBool::new(false);
         let outside = &self.fabric.outside;
         let timeout = self.variant.request_timeout();
@@ -339,6 +339,7 @@ impl<'f> Application<'f> {
                 }
             });
         };
+        // Waits for a streak of successful requests, and returns the index of its first request.
         let steady = || {
             let from = all().len();
             wait_for("requests that succeed", TIMEOUT, || {
@@ -354,7 +355,7 @@ impl<'f> Application<'f> {
             let load = scope.spawn(|| outside.enter(send));
             let done = steady().and_then(|first| event(self).and_then(|()| steady()).map(|_| first));
             is_over.store(true, Ordering::Relaxed);
-            load.join().expect("no request panics").and(done)
+            load.join().expect("a request thread panicked").and(done)
         })?;
         let requests = all().split_off(first);
         let failures: Vec<(Duration, &String)> = requests

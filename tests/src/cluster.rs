@@ -78,8 +78,8 @@ pub struct Member<'f> {
 }
 
 impl<'f> Cluster<'f> {
-    /// Configures one TLS member on each of the fabric's hosts, with the flags of the tutorial's unit.
-    /// `certs` holds `ca.pem`, `server.pem` and `server-key.pem`. Nothing is started yet.
+    /// Configures one TLS member on each of the fabric's hosts, with the flags from the manual installation
+    /// guide. `certs` holds `ca.pem`, `server.pem` and `server-key.pem`. Nothing is started yet.
     ///
     /// # Errors
     /// When the program is missing.
@@ -180,7 +180,7 @@ impl<'f> Cluster<'f> {
     /// leader immediately despite the timeout. Nothing is started yet.
     ///
     /// # Errors
-    /// As [`Self::on_loopback`].
+    /// See [`Self::on_loopback`].
     pub fn standalone() -> Result<Self> {
         let mut cluster = Self::on_loopback(Server::Weft, 1)?;
         cluster.members[0].push_flag(LONGEST_TIMEOUTS);
@@ -190,7 +190,7 @@ impl<'f> Cluster<'f> {
     /// Starts a member of our store on loopback for each volume, with its data there.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn on_volumes(volumes: &[Volume]) -> Result<Self> {
         let mut cluster = Self::on_loopback(Server::Weft, volumes.len())?;
         cluster.keep_data_on(volumes)?;
@@ -201,7 +201,7 @@ impl<'f> Cluster<'f> {
     /// Gives each member a volume for its data, before its first start.
     ///
     /// # Errors
-    /// As [`Member::set_flag`].
+    /// See [`Member::set_flag`].
     pub fn keep_data_on(&mut self, volumes: &[Volume]) -> Result<()> {
         for (member, volume) in self.members.iter_mut().zip(volumes) {
             let data_dir = volume.path().join("data");
@@ -222,7 +222,7 @@ impl<'f> Cluster<'f> {
         self.wait_healthy()
     }
 
-    /// Starts up to three members of our store, with a leader that stays in office even if a member stalls
+    /// Starts up to three members of our store, with a leader that keeps its role even if a member stalls
     /// for several seconds. Returns the leader's index.
     ///
     /// A long election timeout on all members would also delay the first election. So the first member keeps
@@ -230,7 +230,7 @@ impl<'f> Cluster<'f> {
     /// second member, which it cannot depose because the others refuse to vote.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_with_stable_leader(&mut self) -> Result<usize> {
         let first: Vec<usize> = (0..self.members.len().min(3)).collect();
         let members = &mut self.members[..first.len()];
@@ -244,7 +244,7 @@ impl<'f> Cluster<'f> {
         self.wait_leader(&first)
     }
 
-    /// Transfers the leadership from the leader of the members in `among` to the member `to`.
+    /// Transfers the leadership from the current leader of the members at `indexes` to the member `to`.
     ///
     /// # Errors
     /// When `to` does not become leader in time.
@@ -262,7 +262,7 @@ impl<'f> Cluster<'f> {
     /// Waits until every running member is healthy.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn wait_healthy(&mut self) -> Result<()> {
         // A member serves once it has published its name and URLs. The second pass ensures that the first
         // members have applied what the last ones published.
@@ -274,7 +274,7 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
-    /// Waits until the running members in `among` agree on a leader, and returns its index.
+    /// Waits until the running members at `indexes` agree on a leader, and returns its index.
     ///
     /// # Errors
     /// When they do not agree in time.
@@ -428,7 +428,7 @@ impl<'f> Member<'f> {
     /// Kills the member with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When the member is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.process = None;
@@ -441,7 +441,7 @@ impl<'f> Member<'f> {
     /// When it exits or does not become healthy in time. The error includes the end of its log.
     pub fn wait_healthy(&mut self, limit: Duration) -> Result<()> {
         let endpoint = MemberEndpoint { ns: self.ns, address: self.plaintext_address };
-        self.process()?.wait_until("a healthy answer", limit, |_| endpoint.healthy())
+        self.process()?.wait_until("the member to become healthy", limit, |_| endpoint.healthy())
     }
 
     /// Copies the member's log into `directory`.
@@ -465,7 +465,7 @@ impl<'f> Member<'f> {
 /// # Errors
 /// When the wait times out.
 pub fn wait_peer_disconnected(member: &MemberEndpoint<'_>) -> Result<()> {
-    wait_for("the lost link", TIMEOUT, || {
+    wait_for("the member to report a disconnected peer", TIMEOUT, || {
         let metrics = member.get("/metrics")?.text();
         let mut links = metrics.lines().filter(|line| line.starts_with("weft_store_peer_linked{"));
         ensure!(links.any(|line| line.ends_with(" 0")), "{metrics}");
@@ -485,7 +485,7 @@ pub fn set_clock(command: &mut Command, ahead_s: i64) -> Result<()> {
 /// Returns the environment variables that freeze a program's wall clock. Its timers run as usual.
 ///
 /// # Errors
-/// As [`set_clock`].
+/// See [`set_clock`].
 pub fn stopped_clock() -> Result<Vec<(&'static str, String)>> {
     let now = SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
     Ok([fake_clock(now.to_string())?, vec![("FAKETIME_FMT", "%s".to_owned())]].concat())

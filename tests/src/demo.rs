@@ -43,7 +43,7 @@ impl DemoFixture {
     /// Records the machine's state. The demo will run as the test's user.
     ///
     /// # Errors
-    /// When the kernel's lists cannot be read or no directory can be made.
+    /// When `/proc` cannot be read, or a directory cannot be created.
     pub fn new() -> Result<Self> {
         // All programs that create named namespaces share this directory, so none of them removes it.
         fs::create_dir_all("/run/netns")?;
@@ -57,7 +57,7 @@ impl DemoFixture {
         })
     }
 
-    /// As [`DemoFixture::new`], but the demo runs as [`NOBODY`].
+    /// Like [`DemoFixture::new`], but the demo runs as [`NOBODY`].
     ///
     /// # Errors
     /// When not root, or the programs cannot be copied.
@@ -111,7 +111,7 @@ impl DemoFixture {
         self.start_with(&[])
     }
 
-    /// As [`DemoFixture::start`], with options.
+    /// Starts `cli demo` with additional options.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -156,13 +156,13 @@ impl DemoFixture {
     /// exits.
     ///
     /// # Errors
-    /// When there is none, or it does not end.
+    /// When there is no inner process, or it does not exit in time.
     pub fn kill_stage(&self) -> Result<()> {
         let all = self.processes();
         let stage = all.iter().find(|(_, line)| line.contains(STAGE));
         let (pid, _) = stage.with_context(|| format!("no inner process: {all:?}"))?;
         kill(Pid::from_raw(*pid), Signal::SIGKILL).context("kill -9 of the demo's inner process")?;
-        wait_for("the inner process to have ended", TIMEOUT, || {
+        wait_for("the inner process to exit", TIMEOUT, || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
             // A zombie has already exited. The state follows the name, in field 3 (see proc(5)).
             let state = stat.rsplit_once(") ").map_or("", |(_, rest)| rest);
@@ -252,7 +252,7 @@ impl KeptDemo<'_> {
                 _ => bail!("the test does not know the printed line `{line}`"),
             };
             let out = self.run_in_shell(&line)?;
-            ensure!(out.ok()?.contains(shown), "no `{shown}` shown by {out}");
+            ensure!(out.ok()?.contains(shown), "`{shown}` is missing from {out}");
             seen.push(what);
         }
         ensure!(seen == ["addresses", "routes", "ping", "health", "mesh", "logs"], "printed: {seen:?}");
@@ -289,7 +289,7 @@ impl KeptDemo<'_> {
     /// Runs a printed line in a shell, as its user would.
     ///
     /// # Errors
-    /// When it does not end.
+    /// When the command times out.
     pub fn run_in_shell(&self, line: &str) -> Result<Output> {
         let mut shell = self.fixture.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");

@@ -1,4 +1,5 @@
-//! Starts a `dockerd` on a host of the fabric, with the tutorial's unit. It shares nothing with the machine's own.
+//! Starts a private `dockerd` on a host of the fabric, with the unit from the manual installation guide. It
+//! shares nothing with the test machine's own Docker.
 //!
 //! It runs in a PID namespace, so the kernel always kills its descendants (containerd, shims, containers)
 //! when it dies. It uses the `/run` and `/var/lib` of its simulated host; see [`Installation`].
@@ -17,15 +18,17 @@ use crate::wait::{LONG, TIMEOUT, wait_for};
 /// The name of the image made by [`Dockerd::import_busybox`].
 pub const IMAGE: &str = "weft-busybox";
 
+/// A running `dockerd`. Dropping it removes its containers and kills it.
 #[derive(Debug)]
 pub struct Dockerd {
     process: Process,
     socket: PathBuf,
+    /// The PID of dockerd, which is the init process of its PID namespace.
     init: Option<u32>,
 }
 
 impl Dockerd {
-    /// Runs the `ExecStart` command of the tutorial's `docker.service`, with `DOCKER_NETWORK_OPTIONS` from
+    /// Runs the `ExecStart` command of the documented `docker.service`, with `DOCKER_NETWORK_OPTIONS` from
     /// the file that `docker-opts` wrote, and waits until dockerd responds.
     ///
     /// # Errors
@@ -41,7 +44,7 @@ impl Dockerd {
         let process = Process::spawn(&format!("dockerd on {}", on.host.address), command, log)?;
         let mut dockerd = Self { process, socket: on.file("/run/docker.sock"), init: None };
         let client = dockerd.client()?;
-        dockerd.process.wait_until("an answer of dockerd", TIMEOUT, |_| {
+        dockerd.process.wait_until("dockerd to respond", TIMEOUT, |_| {
             let mut version = Command::new(&client.0);
             command::run(version.args(["-H", &client.1, "version"]))?.ok().map(|_| ())
         })?;
@@ -49,6 +52,7 @@ impl Dockerd {
         Ok(dockerd)
     }
 
+    /// Returns the path of the `docker` client and the URL of the daemon's socket.
     fn client(&self) -> Result<(PathBuf, String)> {
         Ok((programs::tool("docker")?, format!("unix://{}", self.socket.display())))
     }
@@ -83,7 +87,7 @@ impl Dockerd {
         let mut pack = Command::new("tar");
         pack.arg("-C").arg(root.path()).arg("-cf").arg(&tar).arg("bin");
         command::run(&mut pack)?.ok()?;
-        let path = tar.to_str().context("temporary path is not text")?;
+        let path = tar.to_str().context("the temporary path is not valid UTF-8")?;
         self.docker(&["import", path, IMAGE])?;
         Ok(())
     }
@@ -110,7 +114,7 @@ impl Dockerd {
     /// Opens the network namespace of a container, for `setns`.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When the container is not running.
     pub fn network_namespace(&self, container: &str) -> Result<std::fs::File> {
         let init = self.init.context("dockerd has no process")?;
         let pid = self.docker(&["inspect", "-f", "{{.State.Pid}}", container])?;
@@ -120,11 +124,11 @@ impl Dockerd {
     /// Returns dockerd's command line, as `ps` would show it.
     ///
     /// # Errors
-    /// When it has ended.
+    /// When dockerd has exited.
     pub fn command_line(&self) -> Result<String> {
         let init = self.init.context("dockerd has no process")?;
         let line = std::fs::read(format!("/proc/{init}/cmdline"))?;
-        ensure!(!line.is_empty(), "dockerd has ended");
+        ensure!(!line.is_empty(), "dockerd has exited");
         Ok(String::from_utf8_lossy(&line).trim_end_matches('\0').replace('\0', " "))
     }
 }
@@ -139,7 +143,7 @@ impl Drop for Dockerd {
         }
         self.process.kill9().ok();
         if let Some(init) = self.init {
-            let gone = wait_for("dockerd's processes to end", TIMEOUT, || {
+            let gone = wait_for("dockerd's processes to exit", TIMEOUT, || {
                 ensure!(!Path::new("/proc").join(init.to_string()).exists(), "process {init} is still there");
                 Ok(())
             });

@@ -66,7 +66,7 @@ impl<'a> Etcdctl<'a> {
     /// Runs a command, and returns its standard output.
     ///
     /// # Errors
-    /// When the command fails or does not end in time.
+    /// When the command fails or times out.
     pub fn run(&self, args: &[&str]) -> Result<String> {
         self.run_with_input(args, &[])
     }
@@ -74,7 +74,7 @@ impl<'a> Etcdctl<'a> {
     /// Runs a command with this standard input, and returns its standard output.
     ///
     /// # Errors
-    /// When the command fails or does not end in time.
+    /// When the command fails or times out.
     pub fn run_with_input(&self, args: &[&str], input: &[u8]) -> Result<String> {
         let output = command::run_with(&mut self.command(args)?, input, TIMEOUT)?;
         Ok(output.ok()?.to_owned())

@@ -28,7 +28,7 @@ use crate::wait::{ONE_TRY, SOON, wait_for};
 /// The underlay's router, which is the bridge itself.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
 
-/// The three hosts of the tutorial.
+/// The addresses of the three hosts in the manual installation guide.
 pub const HOSTS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
 
@@ -104,7 +104,7 @@ impl Fabric {
     /// Builds the underlay with one host per address, MTU 1500.
     ///
     /// # Errors
-    /// When not root, or a device cannot be made.
+    /// When not root, or a device cannot be created.
     pub fn new(addresses: &[Ipv4Addr]) -> Result<Self> {
         Self::with_mtu(addresses, 1500)
     }
@@ -112,7 +112,7 @@ impl Fabric {
     /// Builds the underlay with an MTU of `mtu` bytes on every device.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn with_mtu(addresses: &[Ipv4Addr], mtu: u32) -> Result<Self> {
         let outside = Namespace::new("fabric")?;
         outside.ip(&format!("link add br0 mtu {mtu} type bridge forward_delay 0"))?;
@@ -136,15 +136,16 @@ impl Fabric {
         Ok(Self { hosts, outside })
     }
 
-    /// Builds the underlay with the tutorial's three hosts.
+    /// Builds the underlay with the three [`HOSTS`].
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn tutorial() -> Result<Self> {
         Self::new(&HOSTS)
     }
 
-    /// Gives every host an IPv6 address as well: `fd99::63` to 192.168.31.63. The router has `fd99::1`.
+    /// Adds an IPv6 address to every host. For example, 192.168.31.63 gets `fd99::63`. The router gets
+    /// `fd99::1`.
     ///
     /// # Errors
     /// When `ip` fails or forwarding cannot be turned on.
@@ -262,10 +263,10 @@ impl Host {
     /// Docker.
     ///
     /// # Errors
-    /// As [`Self::add_container`].
+    /// See [`Self::add_container`].
     pub fn add_container_at(&self, label: &str, bip: &str, mtu: u32, address: Ipv4Addr) -> Result<Container> {
         let (gateway, length) =
-            bip.split_once('/').with_context(|| format!("{bip}: not an address/length"))?;
+            bip.split_once('/').with_context(|| format!("{bip} is not in CIDR notation"))?;
         let [a, b, c, d] = address.octets();
         let ns = Namespace::new(label)?;
         let veth = format!("veth{}", address.octets()[3]);
@@ -319,7 +320,8 @@ impl Host {
     /// # Errors
     /// When `ip` fails or `bip` is not `address/len`.
     pub fn add_ipv6(&self, container: &mut Container, bip: &str) -> Result<()> {
-        let (gateway, length) = bip.split_once('/').with_context(|| format!("{bip}: no address/length"))?;
+        let (gateway, length) =
+            bip.split_once('/').with_context(|| format!("{bip} is not in CIDR notation"))?;
         let address = Ipv6Addr::from(u128::from(gateway.parse::<Ipv6Addr>()?) + 1);
         self.ns.ip(&format!("address add {bip} dev docker0"))?;
         container.ns.ip(&format!("address add {address}/{length} dev eth0"))?;
@@ -342,7 +344,7 @@ pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Resu
 /// [`SOON`].
 ///
 /// # Errors
-/// As [`ping`].
+/// See [`ping`].
 pub fn ping_with_long_timeout(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
     ping_within(from, to.into(), payload_bytes, SOON.as_secs())
 }
@@ -387,7 +389,7 @@ pub fn tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -
 /// applies to a connection that began before the rule existed, so only a new connection can succeed.
 ///
 /// # Errors
-/// As [`tcp_exchange`].
+/// See [`tcp_exchange`].
 pub fn try_tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -> Result<IpAddr> {
     exchange_within(client, server, address, ONE_TRY)
 }

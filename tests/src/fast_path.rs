@@ -22,7 +22,7 @@ pub fn in_a_second() -> Instant {
     Instant::now() + Duration::from_secs(1)
 }
 
-/// Runs `traffic`, and repeats it at a low pace until [`in_a_second`].
+/// Runs `traffic`, and repeats it at a low rate until [`in_a_second`].
 ///
 /// # Errors
 /// When it fails.
@@ -92,7 +92,7 @@ pub fn status(node: &Node<'_>) -> Result<Value> {
 /// # Errors
 /// When the wait times out.
 pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
-    wait_for(&format!("{port} among the {list}"), SOON, || {
+    wait_for(&format!("{port} to be listed in {list}"), SOON, || {
         let status = status(node)?;
         ensure!(status[list].as_array().is_some_and(|names| names.iter().any(|it| it == port)), "{status}");
         Ok(())
@@ -182,6 +182,7 @@ pub fn has_programs(ns: &Namespace, device: &str) -> Result<bool> {
 /// When there is no such device.
 pub fn tcx_programs(ns: &Namespace, device: &str) -> Result<Option<u32>> {
     const PROG_QUERY: libc::c_long = 16;
+    /// The attach types `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
     const INGRESS_AND_EGRESS: [u32; 2] = [46, 47];
     /// The word index of `count` in the `query` of `union bpf_attr`, which starts with the device and the
     /// attach type.

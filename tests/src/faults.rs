@@ -1,4 +1,4 @@
-//! Injects faults into a running cluster, one round after another, in an order that follows from a seed.
+//! Injects faults into a running cluster, one round after another, in an order that is determined by a seed.
 
 use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;

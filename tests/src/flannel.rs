@@ -1,5 +1,5 @@
 //! Checks that overlayd creates the same state as flanneld v0.10 (`subnet.env`, device, leases, routes and
-//! firewall rules) on the tutorial's two overlay hosts, which have the indexes 1 and 2.
+//! firewall rules) on the two overlay hosts of the manual installation guide, which have the indexes 1 and 2.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -87,7 +87,7 @@ pub fn check_both_hosts(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[Subn
     check_peer_entries(fabric, 2, &[(1, &envs[0])])
 }
 
-/// Checks that the leases in the store have flannel's key, its order of JSON fields, and a TTL of one day.
+/// Checks that the subnet leases in the store have flannel's key, its order of JSON fields, and a TTL of one day.
 ///
 /// # Errors
 /// When a lease is missing or differs.
@@ -174,8 +174,8 @@ pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> 
     Ok(())
 }
 
-/// Checks connectivity between containers, from a host to the other host's bridge (the guide's last check),
-/// and from a container to the external network.
+/// Checks connectivity between containers, from a host to the other host's bridge, and from a container to
+/// the external network.
 ///
 /// # Errors
 /// When a path fails, or the receiver sees the wrong source address.
@@ -196,8 +196,9 @@ pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Re
     }
     let other_bridge: Ipv4Addr = envs[1].bip.split('/').next().unwrap_or_default().parse()?;
     ping_with_long_timeout(&fabric.hosts[1].ns, other_bridge, 56)
-        .context("the guide's ping of the other host's docker0")?;
-    let seen = tcp_exchange(&a.ns, &fabric.outside, ROUTER).context("from a container to the outside")?;
-    ensure!(seen == IpAddr::V4(fabric.hosts[1].address), "ip-masq: the outside sees {seen}");
+        .context("pinging the other host's docker0")?;
+    let seen = tcp_exchange(&a.ns, &fabric.outside, ROUTER)
+        .context("connecting from a container to the external network")?;
+    ensure!(seen == IpAddr::V4(fabric.hosts[1].address), "not masqueraded: the external server sees {seen}");
     Ok(())
 }

@@ -61,14 +61,14 @@ impl Http2Frame {
     /// Returns the error code of an `RST_STREAM` or `GOAWAY` frame.
     ///
     /// # Errors
-    /// When it is another frame.
+    /// When the frame has a different type.
     pub fn code(&self) -> Result<u32> {
         let at = match self.kind {
             RST_STREAM => 0,
             GOAWAY => 4,
             kind => bail!("a frame of kind {kind} has no code"),
         };
-        let code = self.payload.get(at..at + 4).context("a short frame")?;
+        let code = self.payload.get(at..at + 4).context("the frame is truncated")?;
         Ok(u32::from_be_bytes(code.try_into()?))
     }
 
@@ -81,15 +81,16 @@ impl Http2Frame {
         // An update of the table's size may come first.
         let field = self.payload.iter().position(|byte| byte >> 5 != 1).context("no field")?;
         let field = &self.payload[field..];
+        // 0x88 encodes entry 8 of the static table as an indexed field.
         if let Some(known) = field[0].checked_sub(0x88).and_then(|at| STATUSES.get(usize::from(at))) {
             return Ok(*known);
         }
         // A literal whose name is field 8 of the static table, with or without indexing.
         ensure!(matches!(field[0], 0x48 | 0x08 | 0x18), "{field:x?}");
         let length = usize::from(field[1] & 0x7f);
-        let value = field.get(2..2 + length).context("a short field")?;
+        let value = field.get(2..2 + length).context("the field is truncated")?;
         let digits = if field[1] & 0x80 == 0 { value.to_vec() } else { huffman_digits(value) };
-        String::from_utf8(digits)?.parse().context("a status")
+        String::from_utf8(digits)?.parse().context("the status is not a number")
     }
 }
 
@@ -144,6 +145,7 @@ impl H2 {
         }
         let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
         bytes.extend(frame(SETTINGS, 0, 0, &settings));
+        // Flag 1 is ACK. This acknowledges the server's settings in advance.
         bytes.extend(frame(SETTINGS, 1, 0, &[]));
         h2.send(&bytes)?;
         Ok(h2)
@@ -174,6 +176,7 @@ impl H2 {
         let mut parts: Vec<&[u8]> = block.chunks(MAX_FRAME_SIZE).collect();
         let last = parts.pop().unwrap_or_default();
         let mut bytes = Vec::new();
+        // The type and the flags of the next frame.
         let mut kind = (HEADERS, u8::from(end) * END_STREAM);
         for part in parts {
             bytes.extend(frame(kind.0, kind.1, stream, part));
@@ -194,7 +197,7 @@ impl H2 {
     /// Like [`Self::call`], but never finishes the body.
     ///
     /// # Errors
-    /// As [`Self::call`].
+    /// See [`Self::call`].
     pub fn begin_call(&mut self, path: &str, body: &[u8]) -> Result<u32> {
         self.send_call(path, body, 0)
     }
@@ -221,7 +224,7 @@ impl H2 {
     /// 64 KiB of `--max-request-bytes`.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub fn hold_request_slot(&mut self) -> Result<u32> {
         let grpc = [("content-type", "application/grpc")];
         let (stream, bytes) = self.request("POST", "/etcdserverpb.KV/RangeStream", &grpc, false);
@@ -229,10 +232,10 @@ impl H2 {
         Ok(stream)
     }
 
-    /// Sends a GET with a header of that length.
+    /// Sends a GET with a header value of `length` bytes.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub fn get_with_header(&mut self, path: &str, length: usize) -> Result<u32> {
         let value = "x".repeat(length);
         let (stream, bytes) = self.request("GET", path, &[("x-long", &value)], true);
@@ -243,12 +246,13 @@ impl H2 {
     /// Opens streams and resets them at once, all in one write.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub fn open_and_reset(&mut self, path: &str, count: usize) -> Result<()> {
         let mut bytes = Vec::new();
         for _ in 0..count {
             let (stream, request) = self.request("GET", path, &[], true);
             bytes.extend(request);
+            // Error code 8 is CANCEL.
             bytes.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
         }
         self.send(&bytes)
@@ -257,7 +261,7 @@ impl H2 {
     /// Enlarges the flow-control window of a stream, or of the connection if `stream` is 0.
     ///
     /// # Errors
-    /// As [`Self::get`].
+    /// See [`Self::get`].
     pub fn send_window_update(&mut self, stream: u32, bytes: u32) -> Result<()> {
         self.send(&frame(WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes()))
     }

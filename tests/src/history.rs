@@ -61,6 +61,7 @@ pub fn outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
                 },
             }
         }
+        // etcd's error codes: 100 is "Key not found", 101 is "Compare failed", 105 is "Key already exists".
         (404, Some(100)) => KeyResponse::Absent,
         (412, Some(101)) => KeyResponse::Mismatch,
         (412, Some(105)) => KeyResponse::Exists,
@@ -179,6 +180,7 @@ fn line(record: &Record) -> String {
 /// When two requests contradict each other. The error shows both.
 pub fn check_indices(history: &[Record]) -> Result<()> {
     let mut changes: BTreeMap<u64, &Record> = BTreeMap::new();
+    // Each entry holds the response time, the index that the response proves, and the request.
     let mut ends: Vec<(u64, u64, &Record)> = Vec::new();
     for record in history {
         let RequestOutcome::Answered(answer, store) = record.outcome else { continue };

@@ -32,12 +32,12 @@ impl Reply {
         self.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v.as_str())
     }
 
-    /// The body as text, invalid UTF-8 replaced.
+    /// Returns the body as text, with invalid UTF-8 replaced.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The body as JSON.
+    /// Parses the body as JSON.
     ///
     /// # Errors
     /// When the body is not JSON. The error includes the status and the body.
@@ -49,13 +49,13 @@ impl Reply {
 
 #[derive(Debug, Clone, Default)]
 pub struct Request<'a> {
-    /// Method; empty is GET.
+    /// The method. An empty string means GET.
     pub method: &'a str,
     /// Request target, sent as it is.
     pub target: &'a str,
     /// Content type and body.
     pub body: Option<(&'a str, &'a str)>,
-    /// Further header lines.
+    /// Additional headers, as pairs of name and value.
     pub headers: &'a [(&'a str, &'a str)],
 }
 
@@ -75,7 +75,7 @@ pub fn send(
 /// Sends `request` over a Unix socket, and reads the whole response.
 ///
 /// # Errors
-/// As [`send`]; each read may take `limit`.
+/// See [`send`]. `limit` applies to each read separately.
 pub fn send_unix(path: &Path, request: &Request<'_>, limit: Duration) -> Result<Reply> {
     let mut stream =
         UnixStream::connect(path).with_context(|| format!("connecting to {}", path.display()))?;
@@ -148,7 +148,8 @@ impl Exchange {
         Ok(())
     }
 
-    /// Waits for status and headers: a watch is registered once they are there.
+    /// Waits for the status line and the headers. Once they have arrived, the server has registered the
+    /// watch.
     ///
     /// # Errors
     /// When they do not come within `limit`.
@@ -222,7 +223,7 @@ pub(crate) fn message(
 /// When it is not HTTP/1 or is cut short.
 pub fn parse(bytes: &[u8], bodiless: bool) -> Result<Reply> {
     let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").context("no end of headers")?;
-    let head = std::str::from_utf8(&bytes[..end]).context("headers are not text")?;
+    let head = std::str::from_utf8(&bytes[..end]).context("the headers are not valid UTF-8")?;
     let mut lines = head.split("\r\n");
     let status_line = lines.next().unwrap_or_default();
     let status = status_line.split(' ').nth(1).and_then(|s| s.parse().ok());

@@ -39,7 +39,7 @@ impl<'a> KeepAliveConnection<'a> {
     /// request reconnects.
     ///
     /// # Errors
-    /// [`NoResponse`].
+    /// Returns [`NoResponse`] if the request could not be sent or was not answered.
     pub fn send(&mut self, request: &Request<'_>, limit: Duration) -> Result<Reply, NoResponse> {
         let deadline = Instant::now() + limit;
         let mut stream = match self.stream.take() {
@@ -104,7 +104,7 @@ fn is_complete(bytes: &[u8]) -> bool {
     if let Some((_, length)) = header("content-length") {
         return length.trim().parse().is_ok_and(|length: usize| body.len() >= length);
     }
-    // Neither a chunk of JSON nor its length line ends like this: it is the last chunk.
+    // Only the final chunk can end with these bytes. Neither JSON data nor a chunk's length line does.
     header("transfer-encoding").is_some() && (body == b"0\r\n\r\n" || body.ends_with(b"\r\n0\r\n\r\n"))
 }
 

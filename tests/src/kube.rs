@@ -66,7 +66,7 @@ impl<'f> ApiServer<'f> {
     /// Starts the API server again after [`Self::kill9`], and waits until it is ready.
     ///
     /// # Errors
-    /// When it ends or is not ready in time.
+    /// When it exits or is not ready in time.
     pub fn start(&mut self) -> Result<()> {
         let program = prepared::directory("kubernetes")?.join("bin/kube-apiserver");
         let flags = format!(
@@ -107,7 +107,7 @@ impl<'f> ApiServer<'f> {
     /// Kills the API server with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When it is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.running = None;
@@ -142,7 +142,8 @@ impl<'f> ApiServer<'f> {
         Ok(serde_json::from_str(&self.send(method, path, &text(body))?)?)
     }
 
-    /// Sends many requests in parallel as the administrator, and discards the responses.
+    /// Sends many requests in parallel as the administrator, and discards the responses. Each request
+    /// consists of a method, a path and a body.
     ///
     /// # Errors
     /// When a request fails.
@@ -181,7 +182,7 @@ impl<'f> ApiServer<'f> {
     /// Registers a Node, as a kubelet at this address does, with these podCIDRs.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub fn add_node(&self, name: &str, address: Ipv4Addr, pod_cidrs: &[&str]) -> Result<()> {
         let node = json!({
             "metadata": {"name": name},
@@ -194,7 +195,7 @@ impl<'f> ApiServer<'f> {
     /// Invalidates the pods' service account token, and issues a new one.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub fn change_token(&self) -> Result<()> {
         self.request("DELETE", &format!("{ACCOUNTS}/flannel"), &Value::Null)?;
         self.add_account()
@@ -229,10 +230,11 @@ impl<'f> ApiServer<'f> {
         self.request("POST", &format!("{RBAC}/clusterrolebindings"), &binding).map(drop)
     }
 
-    /// Gives the daemons' account what `--network-policy` needs beyond flannel's role.
+    /// Grants overlayd's service account the permissions that `--network-policy` needs in addition to
+    /// flannel's role.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub fn let_daemons_read_policies(&self) -> Result<()> {
         const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles/flannel";
         let mut role = self.request("GET", ROLE, &Value::Null)?;
@@ -247,7 +249,7 @@ impl<'f> ApiServer<'f> {
     /// namespace.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub fn add_namespace(&self, name: &str, labels: &Value) -> Result<Value> {
         let namespace = json!({"metadata": {"name": name, "labels": labels}});
         let namespace = self.request("POST", "/api/v1/namespaces", &namespace)?;
@@ -260,7 +262,7 @@ impl<'f> ApiServer<'f> {
     /// Nothing is started yet.
     ///
     /// # Errors
-    /// As [`Self::request`].
+    /// See [`Self::request`].
     pub fn pod(&self, host: usize, node: &str, net_conf: &str) -> Result<Pod<'f>> {
         let spec = json!({"nodeName": node, "serviceAccountName": "flannel", "containers": [{"name": "flannel", "image": "weft"}]});
         self.request(
@@ -306,7 +308,7 @@ impl Pod<'_> {
     /// Like [`Self::start`], but runs another program, such as flanneld.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_program(&self, program: &Path, flags: &[&str]) -> Result<Process> {
         let mut command = self.host.ns.command(programs::tool("unshare")?)?;
         command
@@ -330,7 +332,7 @@ impl Pod<'_> {
     /// directly on the host, with `kubeconfig`.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn start_with_fast_path(&self, kubeconfig: &Path, flags: &[&str]) -> Result<Process> {
         let mut command = self.host.ns.command(programs::ours("overlayd")?)?;
         command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--datapath=rust"]);

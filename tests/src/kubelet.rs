@@ -99,6 +99,7 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         } else if image.ends_with(":crashes") && is_last && is_daemon {
             ended(Some(1))
         } else if image.ends_with(":evicted") && is_last && !is_daemon {
+            // 137 is the exit code after SIGKILL.
             ended(Some(137))
         } else {
             if !self.running.contains_key(name) {
@@ -109,7 +110,8 @@ impl<'a, 'f> Kubelets<'a, 'f> {
                 };
                 self.running.insert(name.to_owned(), started);
             }
-            let (process, inside) = self.running.get_mut(name).context("it has just started")?;
+            let (process, inside) =
+                self.running.get_mut(name).context("the pod is missing although it was just started")?;
             addresses.extend(inside.as_ref().map(|it| json!({"ip": it.address})));
             if process.is_running()? {
                 json!({"running": {"startedAt": null}})

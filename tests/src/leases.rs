@@ -116,7 +116,7 @@ impl Client<'_> {
         Ok(())
     }
 
-    /// Returns the first two events of a key, each as whether it is a deletion, and its revision.
+    /// Returns the first two events of a key as `(is_deletion, revision)`.
     fn watch(&mut self, key: &str, from: u64) -> Result<Vec<(bool, u64)>> {
         let endpoint = &self.endpoints[self.rng.index(self.endpoints.len())];
         let body = json!({"create_request": {"key": key, "start_revision": from}}).to_string();

@@ -14,7 +14,7 @@
 //! | [`http`] | an HTTP client that sends exactly the bytes it is given |
 //! | [`raw`], [`h2`] | low-level TCP and HTTP/2 clients that can violate the protocol |
 //! | [`relay`] | a TCP relay that stalls in the middle of a transfer |
-//! | [`ports`] | free ports, each for one server |
+//! | [`ports`] | allocation of free ports for test servers |
 //! | [`v2`] | the handful of v2 key calls that tests make |
 //! | [`api`] | v2 and v3 requests and responses for linearizability tests |
 //! | [`etcdctl`] | runs etcd's own `etcdctl` |
@@ -25,10 +25,10 @@
 //! | [`faults`], [`rng`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
 //! | [`tutorial`], [`systemd`] | the files of the manual installation guide, and the commands that systemd would run for them |
-//! | [`nodes`] | overlay hosts with any flags and one store, for the data path's tests and measurements |
-//! | [`kube`] | a kube-apiserver on our store, and overlayd as in flannel's pod |
+//! | [`nodes`] | configurable overlay hosts that share one store, for data path tests and benchmarks |
+//! | [`kube`] | a kube-apiserver backed by our store, and overlayd configured like flannel's pod |
 //! | [`leases`] | clients that check the revisions in the responses about v3 leases |
-//! | [`kubelet`] | runs the pods of that API server's DaemonSet |
+//! | [`kubelet`] | a fake kubelet that runs the pods of a DaemonSet |
 //! | [`testbed`] | running overlay hosts with connected containers |
 //! | [`trips`] | Services, published ports and the other traffic paths to and from a container |
 //! | [`fast_path`] | checks whether packets take a host's eBPF fast path |
@@ -43,8 +43,8 @@
 //! | [`operator`] | a simulated administrator with ssh access to booted machines |
 //! | [`manual`] | code blocks extracted from the manual |
 //! | [`demo`] | runs `cli demo` and checks for leftovers |
-//! | [`pki`] | certificates for any hosts, by `cli pki` |
-//! | [`prepared`] | artifacts that are built once for all tests: Debian roots, clients, the package |
+//! | [`pki`] | test certificates, issued with `cli pki` |
+//! | [`prepared`] | artifacts that are built once for all tests: Debian root file systems, clients, the package |
 //! | [`notify`] | the receiving end of `sd_notify` |
 
 pub mod api;

@@ -1,7 +1,7 @@
 //! The workload of the linearizability tests: concurrent clients that read and write a few keys through all
 //! members, and record a [history](crate::history).
 
-#![expect(clippy::disallowed_methods, reason = "the times of a history are real")]
+#![expect(clippy::disallowed_methods, reason = "a history records real timestamps")]
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -77,7 +77,7 @@ impl Load {
     pub fn wait_answers(&self, members: &[usize], more: usize, limit: Duration) -> Result<()> {
         let now = |member: usize| self.answered[member].load(Ordering::Relaxed);
         let goals: Vec<usize> = members.iter().map(|&member| now(member) + more).collect();
-        wait_for("answers of every member", limit, || {
+        wait_for("responses from every member", limit, || {
             for (&member, &goal) in members.iter().zip(&goals) {
                 ensure!(now(member) >= goal, "member {member}: {} of {goal}", now(member));
             }
@@ -90,7 +90,7 @@ impl Load {
         std::mem::take(&mut *self.history.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Runs one client until [`Self::stop`]. If `home` is set, the client is pinned to that member, like a
+    /// Runs one client until [`Self::stop`]. If `pinned_member` is set, the client is pinned to that member, like a
     /// client on the member's host. Otherwise it picks members at random, and temporarily avoids those that
     /// do not respond.
     ///
@@ -129,6 +129,7 @@ struct LoadClient<'a> {
     rng: Rng,
     home: Option<usize>,
     connections: Vec<KeepAliveConnection<'a>>,
+    /// For each member, the number of further requests for which this client avoids it.
     avoid: Vec<u64>,
     /// The last value that this client saw for each key.
     last: BTreeMap<String, SeenValue>,

@@ -29,6 +29,7 @@ pub struct Root {
 #[derive(Debug)]
 pub struct Machine {
     nspawn: Process,
+    /// The PID of the machine's systemd.
     init: String,
     // This field is dropped last, because the group's processes must have exited.
     group: ControlGroup,
@@ -46,7 +47,10 @@ struct ControlGroup {
 impl ControlGroup {
     fn new(root: &Root) -> Result<Self> {
         let all = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
-        let all = all.iter().find(|dir| dir.join("cgroup.procs").exists()).context("control groups")?;
+        let all = all
+            .iter()
+            .find(|dir| dir.join("cgroup.procs").exists())
+            .context("no cgroup v2 hierarchy is mounted")?;
         let path = all.join(root.dir.path().file_name().unwrap_or_default());
         std::fs::create_dir(&path).with_context(|| format!("{}", path.display()))?;
         Ok(Self { path, was_waited_for: false })
@@ -68,7 +72,7 @@ impl Drop for ControlGroup {
         let _ = std::fs::write(self.path.join("cgroup.kill"), "1");
         let mut remove = Command::new("find");
         remove.arg(&self.path).args(["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"]);
-        let _ = wait_for("the end of a machine", TIMEOUT, || {
+        let _ = wait_for("the machine's processes to exit", TIMEOUT, || {
             command::run(&mut remove)?.ok()?;
             Ok(())
         });
@@ -87,7 +91,7 @@ impl Root {
     /// Creates a disk from this recipe of `tests/tools/prepare`.
     ///
     /// # Errors
-    /// As [`Root::new`].
+    /// See [`Root::new`].
     pub fn prepared(recipe: &str) -> Result<Self> {
         programs::require_root()?;
         let from = prepared::directory(recipe)?;
@@ -115,7 +119,7 @@ impl Root {
     /// Runs a shell script on the disk, as root, without booting.
     ///
     /// # Errors
-    /// When it cannot be started or does not end.
+    /// When it cannot be started or times out.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut nspawn = Command::new(programs::tool("systemd-nspawn")?);
         nspawn.args(["--quiet", "--register=no", "--keep-unit", "--pipe", "--as-pid2", "--directory"]);
@@ -194,7 +198,7 @@ impl Machine {
     /// Runs a shell script as root.
     ///
     /// # Errors
-    /// When it cannot be started or does not end.
+    /// When it cannot be started or times out.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut nsenter = Command::new(programs::tool("nsenter")?);
         nsenter.args(["--all", "--target", &self.init, "--", "/usr/bin/env", "-i"]);
@@ -205,7 +209,7 @@ impl Machine {
     /// Turns the machine off, as an operator does.
     ///
     /// # Errors
-    /// When it does not end in time.
+    /// When it does not power off in time.
     pub fn power_off(mut self) -> Result<()> {
         self.run("systemctl --no-block poweroff")?.ok()?;
         self.nspawn.wait_exit(TIMEOUT)?;

@@ -7,7 +7,7 @@ use std::{fmt, fs};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 
-/// A fenced block of a page.
+/// A fenced code block from a page of the manual.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
     /// The page and the heading above the block, as in a link from the root of the repository.

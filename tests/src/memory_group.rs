@@ -16,14 +16,15 @@ impl MemoryGroup {
     /// Creates a cgroup whose processes may use `bytes` of memory in total.
     ///
     /// # Errors
-    /// When this is not root, or control groups cannot be changed here.
+    /// When the process is not root, or cgroups cannot be modified.
     pub fn new(bytes: u64) -> Result<Self> {
         let version_1 = Path::new("/sys/fs/cgroup/memory");
         let (parent, file) = if version_1.exists() {
             (version_1, "memory.limit_in_bytes")
         } else {
             let root = Path::new("/sys/fs/cgroup");
-            fs::write(root.join("cgroup.subtree_control"), "+memory").context("control groups")?;
+            fs::write(root.join("cgroup.subtree_control"), "+memory")
+                .context("enabling the memory controller")?;
             (root, "memory.max")
         };
         let group = parent.join(format!("weft-test-{}", std::process::id()));
@@ -52,6 +53,6 @@ impl MemoryGroup {
 impl Drop for MemoryGroup {
     fn drop(&mut self) {
         // It may take a moment until the last process is gone.
-        let _ = wait_for("the end of a group", TIMEOUT, || Ok(fs::remove_dir(&self.0)?));
+        let _ = wait_for("the cgroup to become empty", TIMEOUT, || Ok(fs::remove_dir(&self.0)?));
     }
 }

@@ -126,7 +126,7 @@ impl Node<'_> {
     /// Attaches a container to `docker0` at this IPv4 address.
     ///
     /// # Errors
-    /// As [`Self::container`].
+    /// See [`Self::container`].
     pub fn container_at(&self, label: &str, address: Ipv4Addr) -> Result<Container> {
         self.host.add_container_at(label, &self.env.bip, self.env.mtu, address)
     }
@@ -143,7 +143,7 @@ impl Node<'_> {
     /// Kills overlayd with SIGKILL.
     ///
     /// # Errors
-    /// When it does not run.
+    /// When it is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.running = None;
@@ -163,7 +163,7 @@ impl Node<'_> {
     /// Starts overlayd again after [`Self::kill9`] or [`Self::stop`], with the same flags and files, and waits until it is ready.
     ///
     /// # Errors
-    /// As [`Overlay::node`].
+    /// See [`Overlay::node`].
     pub fn start(&mut self) -> Result<()> {
         let (process, env) = start(self.host, &self.dir, &self.flags, &self.manager)?;
         self.running = Some(process);
@@ -181,10 +181,10 @@ impl Node<'_> {
         Ok(())
     }
 
-    /// [`Self::start`] with other flags.
+    /// Like [`Self::start`], but with different flags.
     ///
     /// # Errors
-    /// As [`Overlay::node`].
+    /// See [`Overlay::node`].
     pub fn start_with(&mut self, flags: &[&str]) -> Result<()> {
         self.flags = all_flags(&self.dir, flags);
         self.start()
@@ -194,7 +194,7 @@ impl Node<'_> {
     /// during a restart then never expire.
     ///
     /// # Errors
-    /// As [`Self::stop`] and [`Self::start`].
+    /// See [`Self::stop`] and [`Self::start`].
     pub fn stop_clock(&mut self) -> Result<()> {
         self.stop()?;
         self.flags.extend(stopped_clock()?.iter().map(|(name, value)| format!("{name}={value}")));
@@ -213,7 +213,7 @@ impl Node<'_> {
 /// Returns the data path status of the daemon at this status socket.
 ///
 /// # Errors
-/// As [`Node::datapath_status`].
+/// See [`Node::datapath_status`].
 pub fn datapath_status(socket: &Path) -> Result<Value> {
     let request = http::Request { target: "/v1/datapath", ..Default::default() };
     let reply = http::send_unix(socket, &request, TIMEOUT)?;

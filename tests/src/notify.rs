@@ -92,7 +92,7 @@ impl NotifySocket {
     fn catch_up(&self) -> Result<()> {
         let before = self.state.barriers.load(Ordering::Relaxed);
         UnixDatagram::unbound()?.send_to(BARRIER.as_bytes(), &self.path)?;
-        wait_for("the messages of a daemon", TIMEOUT, || {
+        wait_for("the daemon's notifications to be processed", TIMEOUT, || {
             ensure!(self.state.barriers.load(Ordering::Relaxed) != before);
             Ok(())
         })
@@ -102,7 +102,7 @@ impl NotifySocket {
     /// previous instance stored.
     ///
     /// # Errors
-    /// When there is no `bash`, or no file can be opened.
+    /// When `bash` is missing, or a descriptor cannot be duplicated.
     pub fn service(&self, mut command: Command) -> Result<Command> {
         self.catch_up()?;
         self.state.is_ready.store(false, Ordering::Relaxed);
@@ -112,6 +112,7 @@ impl NotifySocket {
         let mut moves = String::new();
         for (index, (name, file)) in self.state.fd_store().iter().enumerate() {
             let aside = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(FIRST_TEMPORARY_FD))?;
+            // Passed descriptors start at 3 (`SD_LISTEN_FDS_START`).
             let _ = write!(moves, "exec {}<&{aside} {aside}<&-; ", index + 3);
             // SAFETY: the kernel has just opened this file for this process, and nobody else knows its number.
             files.push(unsafe { OwnedFd::from_raw_fd(aside) });

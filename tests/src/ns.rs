@@ -19,7 +19,7 @@ use crate::wait::TIMEOUT;
 /// Every name starts with this prefix, followed by the PID of the process that created the namespace.
 const PREFIX: &str = "weft-t";
 
-/// A named network namespace, loopback up.
+/// A named network namespace whose loopback device is up.
 #[derive(Debug)]
 pub struct Namespace {
     name: String,
@@ -70,7 +70,7 @@ impl Namespace {
     /// Runs a system tool in the namespace. `args` is split at whitespace.
     ///
     /// # Errors
-    /// When it is missing, cannot be started or does not end.
+    /// When it is missing, cannot be started or times out.
     pub fn run(&self, tool: &str, args: &str) -> Result<Output> {
         let mut command = self.command(programs::tool(tool)?)?;
         command::run(command.args(args.split_ascii_whitespace()))

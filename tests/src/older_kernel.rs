@@ -12,7 +12,7 @@ use nix::libc::{
     SECCOMP_RET_USER_NOTIF, sock_filter, sock_fprog,
 };
 
-/// The command of the system call `bpf` that loads a program.
+/// The `BPF_PROG_LOAD` command of the `bpf` system call.
 const PROG_LOAD: u32 = 5;
 /// `BPF_PROG_TYPE_SCHED_CLS`. Other types stay allowed, because the user-space data path needs one to share
 /// its port among its worker threads.

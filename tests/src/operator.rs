@@ -46,8 +46,10 @@ sys.exit(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]))
 const INTERRUPTING_SSH: &str = include_str!("cuts.py");
 /// The number of steps after which a command is first killed. It doubles with each further run.
 const STEPS: usize = 8;
+/// The exit code that a shell reports for a process that was killed by SIGKILL.
 const SIGKILL: i32 = 128 + 9;
 
+/// The simulated administrator, whose commands run in the underlay's router namespace.
 #[derive(Debug)]
 pub struct Operator<'f> {
     fabric: &'f Fabric,
@@ -58,7 +60,7 @@ impl<'f> Operator<'f> {
     /// Creates an operator with a new home directory and ssh key.
     ///
     /// # Errors
-    /// When the key cannot be made.
+    /// When the key cannot be generated.
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let file = |path: &str| dir.path().join(path);
@@ -92,7 +94,7 @@ impl<'f> Operator<'f> {
     /// Runs a script in the operator's shell.
     ///
     /// # Errors
-    /// When it does not end within `limit`.
+    /// When it does not finish within `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<Output> {
         command::run_with(&mut self.shell()?, script.as_bytes(), limit)
     }
@@ -146,7 +148,7 @@ impl<'f> Operator<'f> {
     /// Runs a command on a terminal, and types each answer when its prompt is seen.
     ///
     /// # Errors
-    /// When it does not end within `limit`.
+    /// When it does not finish within `limit`.
     pub fn run_interactive(
         &self,
         command: &str,

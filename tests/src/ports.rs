@@ -1,5 +1,5 @@
-//! Free ports of the loopback address. Each is held until the process ends, so that no other test or program
-//! gets it before its server starts, or while that is down.
+//! Allocates free loopback ports. Each port stays reserved until the process exits, so that no other test or
+//! program can take it before its server starts, or while that server is down.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -11,7 +11,7 @@ use crate::process::raise_file_limit;
 /// Returns `N` loopback addresses with reserved ports.
 ///
 /// # Errors
-/// When there are no more.
+/// When no port is free.
 pub fn free_addresses<const N: usize>() -> Result<[SocketAddr; N]> {
     let mut free = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); N];
     fill(&mut free)?;
@@ -21,7 +21,7 @@ pub fn free_addresses<const N: usize>() -> Result<[SocketAddr; N]> {
 /// Like [`free_addresses`], for a count that is known only at run time.
 ///
 /// # Errors
-/// As [`free_addresses`].
+/// See [`free_addresses`].
 pub fn free_list(count: usize) -> Result<Vec<SocketAddr>> {
     let mut free = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); count];
     fill(&mut free)?;

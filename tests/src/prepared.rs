@@ -1,4 +1,4 @@
-//! Locates the artifacts that `tests/tools/prepare` builds once for all tests: Debian roots, a kernel,
+//! Locates the artifacts that `tests/tools/prepare` builds once for all tests: Debian root file systems, a kernel,
 //! clients from `PyPI`, and the package.
 
 use std::ffi::OsStr;
@@ -14,7 +14,7 @@ use crate::{command, programs};
 /// it.
 ///
 /// # Errors
-/// When it cannot be made.
+/// When it cannot be built.
 pub fn directory(name: &str) -> Result<PathBuf> {
     run(prepare()?.arg(name))
 }
@@ -37,7 +37,7 @@ pub struct Package {
 /// Returns the Debian package and the tarball, and builds them if necessary.
 ///
 /// # Errors
-/// When they cannot be made.
+/// When they cannot be built.
 pub fn package() -> Result<Package> {
     let dir = run(prepare()?.arg("package").env(programs::BIN_DIR_VARIABLE, programs::directory()?))?;
     let file = |extension: &str| -> Result<PathBuf> {

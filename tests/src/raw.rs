@@ -93,7 +93,7 @@ impl RawConnection {
     /// Reads one response's status line and headers.
     ///
     /// # Errors
-    /// As [`Self::read_until`].
+    /// See [`Self::read_until`].
     pub fn head(&mut self, limit: Duration) -> Result<String> {
         let received = self.read_until(limit, |received| received.windows(4).any(|w| w == b"\r\n\r\n"))?;
         Ok(String::from_utf8_lossy(&received).into_owned())

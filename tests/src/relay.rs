@@ -188,7 +188,7 @@ mod tests {
         client.write_all(&[8])?;
         // Shorter than `SILENCE`, which would be most of this test's time.
         server.set_read_timeout(Some(Duration::from_millis(100)))?;
-        ensure!(server.read(&mut got).is_err(), "more than was allowed has passed");
+        ensure!(server.read(&mut got).is_err(), "the relay exceeded its budget");
         server.write_all(&[9])?;
         client.read_exact(&mut got[..1])?;
         relay.open();

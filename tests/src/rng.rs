@@ -5,9 +5,10 @@
 pub struct Rng(u64);
 
 impl Rng {
-    /// A generator whose numbers depend on `seed` alone; neighbouring seeds give unrelated ones.
+    /// Creates a generator whose output depends only on `seed`. Adjacent seeds produce unrelated sequences.
     pub fn new(seed: u64) -> Self {
-        // The finaliser of splitmix64 spreads the seed; 0 would stay 0 for ever.
+        // Mix the seed with the splitmix64 finalizer. The state must not be 0, because xorshift never leaves
+        // it.
         let mut x = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,5 +1,5 @@
-//! Parses systemd units and environment files, as far as the tutorial's units need, so that tests can run the
-//! commands that systemd would run.
+//! Parses the subset of systemd's unit and environment file syntax that the manual installation guide uses,
+//! so that tests can run the commands that systemd would run.
 //!
 //! Rules from systemd.service(5) and systemd.exec(5): a trailing backslash joins lines, `${NAME}` is replaced
 //! inside a word, `$NAME` as a word of its own is split at blanks, an environment file holds `NAME=value` lines
@@ -15,7 +15,7 @@ pub type Environment = BTreeMap<String, String>;
 /// Reads an environment file.
 ///
 /// # Errors
-/// A line that is neither blank, comment nor assignment.
+/// When a line is not blank, a comment or an assignment.
 pub fn environment(text: &str) -> Result<Environment> {
     let mut variables = Environment::new();
     for line in text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with(['#', ';'])) {

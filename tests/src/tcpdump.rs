@@ -1,4 +1,4 @@
-//! Captures packets with tcpdump, and reads what it saw.
+//! Captures packets with tcpdump, and returns its output.
 
 use anyhow::{Context, Result, ensure};
 use tempfile::TempDir;

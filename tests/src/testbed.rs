@@ -90,7 +90,7 @@ impl<'f> Testbed<'f> {
     /// Like [`Self::new`], with IPv6 in both the overlay and the underlay.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn dual_stack(fabric: &'f Fabric, flags: &[&[&str]]) -> Result<Self> {
         fabric.add_ipv6()?;
         Self::start(Overlay::new(fabric, DUAL_STACK)?, flags)
@@ -100,7 +100,7 @@ impl<'f> Testbed<'f> {
     /// config.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
         fabric.add_ipv6()?;
         fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
@@ -110,7 +110,7 @@ impl<'f> Testbed<'f> {
     /// Like [`Self::with_docker`], with IPv4 only.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn ipv4_with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
         fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
         Self::start(Overlay::new(fabric, &NETWORK_CONFIG.replace(VXLAN, backend))?, flags)
@@ -124,7 +124,10 @@ impl<'f> Testbed<'f> {
             wait_for("the data path", SOON, || {
                 let status = node.datapath_status()?;
                 let flag = format!("-datapath={}", status["datapath"].as_str().unwrap_or_default());
-                ensure!(flags.contains(&flag.as_str()), "{flags:?} has become {flag}: {status}");
+                ensure!(
+                    flags.contains(&flag.as_str()),
+                    "overlayd was started with {flags:?}, but uses {flag}: {status}"
+                );
                 Ok(())
             })?;
             testbed.containers.push(node.container(&format!("box{host}"))?);
@@ -156,7 +159,8 @@ impl<'f> Testbed<'f> {
         iter::once(path).chain(ipv6)
     }
 
-    /// Starts a flow of each family from [`A`] to [`B`], then of each back, and waits until they take the fast path through both hosts.
+    /// Starts one flow per address family from [`A`] to [`B`], and then from [`B`] to [`A`]. Waits until all
+    /// of them take the fast path through both hosts.
     ///
     /// # Errors
     /// When they do not.

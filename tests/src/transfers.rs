@@ -31,11 +31,13 @@ struct Accounts {
 impl Accounts {
     /// Parses the responses of a transaction that reads both accounts, and checks the invariant.
     fn read(answers: &Value) -> Result<Self> {
+        // Returns an account's balance and its `mod_revision`.
         let account = |n: usize| {
             let found = &answers[n]["response_range"]["kvs"][0];
             Some((decoded(&found["value"])?.parse::<u64>().ok()?, number(&found["mod_revision"])?))
         };
-        let (a, b) = account(0).zip(account(1)).with_context(|| format!("both accounts: {answers}"))?;
+        let (a, b) =
+            account(0).zip(account(1)).with_context(|| format!("an account is missing: {answers}"))?;
         ensure!(a.1 == b.1 && a.0 + b.0 == TOTAL, "a transfer was applied partially: {answers}");
         Ok(Self { amounts: [a.0, b.0], revision: a.1 })
     }
@@ -63,7 +65,7 @@ pub fn open(endpoint: &MemberEndpoint<'_>) -> Result<()> {
 }
 
 /// Runs transfers through random members until `stopped` returns true. Counts the acknowledged transfers in
-/// `moved`.
+/// `completed`.
 ///
 /// # Errors
 /// When a transfer is partially visible, an acknowledged one is lost, or one is refused without a conflict.
@@ -83,7 +85,7 @@ pub fn client(
         let connection = &mut connections[rng.index(endpoints.len())];
         let Some(found) = transact(connection, &json!({"success": reads})) else { continue };
         let found = Accounts::read(&found["responses"])?;
-        ensure!(found.revision >= newest, "revision {newest} was acknowledged, and is gone: {found:?}");
+        ensure!(found.revision >= newest, "revision {newest} was acknowledged, but is lost: {found:?}");
         newest = found.revision;
 
         let from = usize::from(found.amounts[0] == 0);
@@ -100,7 +102,10 @@ pub fn client(
             moved.fetch_add(1, Ordering::Relaxed);
         } else {
             let other = Accounts::read(&outcome["responses"])?;
-            ensure!(other.revision > newest, "nothing has changed, and the transfer was refused: {outcome}");
+            ensure!(
+                other.revision > newest,
+                "the transfer was rejected although no account had changed: {outcome}"
+            );
         }
     }
     Ok(())

@@ -93,6 +93,7 @@ pub struct Trips<'f> {
     pub fabric: &'f Fabric,
     pub testbed: Testbed<'f>,
     pub neighbour: Container,
+    /// The number of calls of [`Self::open`], from which it derives unused ports.
     opened: Cell<u16>,
 }
 
@@ -100,7 +101,7 @@ impl<'f> Trips<'f> {
     /// Starts overlayd with `flags` on both hosts, and adds A's second container.
     ///
     /// # Errors
-    /// As [`Testbed::new`].
+    /// See [`Testbed::new`].
     pub fn new(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
         let testbed = Testbed::with_docker(fabric, backend, &[flags, flags])?;
         let host = &fabric.hosts[A];
@@ -149,7 +150,8 @@ impl<'f> Trips<'f> {
         Path { from: if trip == Trip::Published { outside } else { &own.ns }, to, address }
     }
 
-    /// Chooses new ports for TCP and UDP, the same in each run, and adds the rules that the trip needs.
+    /// Allocates the next ports for TCP and UDP deterministically, and adds the NAT rules that the trip
+    /// needs.
     ///
     /// # Errors
     /// When `nft` fails.

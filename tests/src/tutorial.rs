@@ -1,5 +1,5 @@
-//! Runs the tutorial for installing etcd and flannel manually (`tests/tutorial`), with its files and paths
-//! unchanged, on hosts that are network namespaces.
+//! Runs a tutorial for installing etcd and flannel manually, on hosts that are network namespaces. The
+//! tutorial's files are in `tests/tutorial`, and are used with their contents and paths unchanged.
 //!
 //! Each host has a directory that acts as its disk. A program on the host runs in its own mount namespace,
 //! where that directory's `opt`, `run` and `var/lib` are bind-mounted over the machine's. So each host has
@@ -34,13 +34,13 @@ pub const FLANNELD_ENV: &str = include_str!("../tutorial/flanneld.env");
 pub const FLANNELD_UNIT: &str = include_str!("../tutorial/flanneld.service");
 /// `docker.service`.
 pub const DOCKER_UNIT: &str = include_str!("../tutorial/docker.service");
-/// The network config that the guide writes.
+/// The network config that the tutorial writes.
 pub const NETWORK_CONFIG: &str = r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
-/// The guide's `--endpoints`.
+/// The tutorial's `--endpoints`.
 pub const ENDPOINTS: &str =
     "https://192.168.31.63:2379,https://192.168.31.65:2379,https://192.168.31.66:2379";
 
-/// Follows the guide's chapter on certificates in `dir`. It writes the three JSON files, and runs the two
+/// Follows the tutorial's chapter on certificates in `dir`. It writes the three JSON files, and runs the two
 /// commands with `cli pki` for `cfssl` and `cli pki json` for `cfssljson`. This creates `ca.pem`,
 /// `ca-key.pem`, `server.pem` and `server-key.pem`.
 ///
@@ -62,7 +62,7 @@ pub fn make_certificates(dir: &Path) -> Result<()> {
     );
     command::run(Command::new("bash").arg("-c").arg(script).current_dir(dir))?.ok()?;
     for name in ["ca.pem", "ca-key.pem", "server.pem", "server-key.pem"] {
-        ensure!(dir.join(name).is_file(), "the guide's commands left no {name}");
+        ensure!(dir.join(name).is_file(), "the tutorial's commands left no {name}");
     }
     Ok(())
 }
@@ -77,8 +77,8 @@ pub struct Installation<'f> {
 }
 
 impl<'f> Installation<'f> {
-    /// Lays out the host as the guide's reader does: binaries, certificates and environment files, with the
-    /// host's own address where the guide says so. `number` is 1 for `etcd01`.
+    /// Lays out the host as the tutorial's reader does: binaries, certificates and environment files, with the
+    /// host's own address where the tutorial says so. `number` is 1 for `etcd01`.
     ///
     /// # Errors
     /// When a file cannot be written or a program is missing.
@@ -152,7 +152,7 @@ impl<'f> Installation<'f> {
             lines.first().with_context(|| format!("{key}= in the unit"))?,
             &environment,
         )?;
-        // Debian keeps some programs in another directory than the guide's system does.
+        // Debian keeps some programs in another directory than the tutorial's system does.
         if !self.file(&words[0]).exists() {
             let name = words[0].rsplit('/').next().unwrap_or_default().to_owned();
             words[0] = programs::tool(&name)?.to_string_lossy().into_owned();

@@ -48,7 +48,7 @@ pub struct SubnetEnv {
 }
 
 impl<'f> TutorialHosts<'f> {
-    /// Creates the certificates with the guide's commands, and installs every host.
+    /// Creates the certificates with the tutorial's commands, and installs every host.
     ///
     /// # Errors
     /// When a command fails or a program is missing.
@@ -56,7 +56,7 @@ impl<'f> TutorialHosts<'f> {
         let dir = tempfile::tempdir()?;
         let certs = dir.path().join("certs");
         std::fs::create_dir(&certs)?;
-        make_certificates(&certs).context("certificates chapter")?;
+        make_certificates(&certs).context("creating the certificates")?;
         let mut hosts = Vec::new();
         for (n, host) in fabric.hosts.iter().enumerate() {
             let root = dir.path().join(format!("host{}", host.address.octets()[3]));
@@ -90,7 +90,8 @@ impl<'f> TutorialHosts<'f> {
         let mut command = on.unit_command(unit, "ExecStart")?;
         command.env("NOTIFY_SOCKET", notify.path());
         if self.server == Server::Debian && unit == ETCD_UNIT {
-            // etcd 3.4 refuses to start when a setting arrives as a flag and as a variable; 3.2 and we accept it.
+            // etcd 3.4 refuses to start if a setting is passed both as a flag and as a variable. etcd 3.2 and
+            // our store accept that.
             for (name, _) in systemd::environment(tutorial::ETCD_ENV)? {
                 command.env_remove(name);
             }
@@ -152,11 +153,11 @@ impl<'f> TutorialHosts<'f> {
         Ok(())
     }
 
-    /// Runs `etcdctl ARGS` on a host as the guide does: with the TLS files, all endpoints and
+    /// Runs `etcdctl ARGS` on a host as the tutorial does: with the TLS files, all endpoints and
     /// `ETCDCTL_API=2`.
     ///
     /// # Errors
-    /// When it cannot be started or does not end.
+    /// When it cannot be started or times out.
     pub fn etcdctl(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
         let mut words = vec![
@@ -171,10 +172,10 @@ impl<'f> TutorialHosts<'f> {
         command::run(command.env("ETCDCTL_API", "2"))
     }
 
-    /// Runs `cli ARGS` on a host, with the guide's TLS files and endpoints.
+    /// Runs `cli ARGS` on a host, with the tutorial's TLS files and endpoints.
     ///
     /// # Errors
-    /// When it cannot be started or does not end.
+    /// When it cannot be started or times out.
     pub fn cli(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
         let mut words = vec!["/opt/etcd/bin/cli".to_owned()];
@@ -188,7 +189,7 @@ impl<'f> TutorialHosts<'f> {
         command::run(&mut command)
     }
 
-    /// Runs the guide's `etcdctl set /coreos.com/network/config ...`.
+    /// Runs the tutorial's `etcdctl set /coreos.com/network/config ...`.
     ///
     /// # Errors
     /// When etcdctl fails or does not print the value back.

@@ -12,7 +12,7 @@ use crate::wait::SOON;
 /// A member's plaintext client address, and the namespace from which it is reachable.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberEndpoint<'a> {
-    /// Where the connection is made from; `None` is the test's own namespace.
+    /// The namespace from which to connect. `None` means the test's own namespace.
     pub ns: Option<&'a Namespace>,
     pub address: SocketAddr,
 }

@@ -36,7 +36,7 @@ impl Volume {
     /// Creates and mounts a volume of `mib` MiB.
     ///
     /// # Errors
-    /// As [`Volume::new`].
+    /// See [`Volume::new`].
     pub fn with_mib(mib: u64) -> Result<Self> {
         static SWEPT: OnceLock<()> = OnceLock::new();
         require_root()?;
@@ -94,7 +94,7 @@ impl Volume {
     /// Removes the files that [`Self::fill`] created.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    /// When a file cannot be removed.
     pub fn clear(&self) -> Result<()> {
         for entry in std::fs::read_dir(&self.mount)? {
             let path = entry?.path();
@@ -172,7 +172,7 @@ mod tests {
         ensure!(is_mounted(left.path())? && writer.try_wait()?.is_none());
 
         sweep()?;
-        wait_for("the writer to exit", TIMEOUT, || writer.try_wait()?.context("it still waits"))?;
+        wait_for("the writer to exit", TIMEOUT, || writer.try_wait()?.context("it is still blocked"))?;
         ensure!(!is_mounted(left.path())?, "{} is still mounted", left.path().display());
         ensure!(!dir.exists(), "{} is still there", dir.display());
         ensure!(is_mounted(mine.path())?, "a volume that is in use was removed");

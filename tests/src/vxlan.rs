@@ -15,7 +15,7 @@ use crate::flows::udp::set_option;
 use crate::ns::Namespace;
 use crate::wait::SOON;
 
-/// flannel's port.
+/// flannel's default VXLAN port.
 pub const PORT: u16 = 8472;
 
 /// A UDP packet inside an Ethernet frame.
@@ -40,6 +40,7 @@ pub struct InnerPacket<'a> {
 impl InnerPacket<'_> {
     /// Returns the VXLAN header (RFC 7348 section 5) followed by the frame. `vni` must be below 2^24.
     pub fn encapsulated(&self, vni: u32) -> Vec<u8> {
+        // The flags byte has only the I bit, which marks the VNI as valid.
         let mut bytes = vec![0x08, 0, 0, 0];
         bytes.extend((vni << 8).to_be_bytes());
         bytes.extend(self.frame());
@@ -51,6 +52,7 @@ impl InnerPacket<'_> {
         let mut bytes = Vec::new();
         bytes.extend(self.to_mac);
         bytes.extend(self.from_mac);
+        // The EtherType of IPv4.
         bytes.extend([0x08, 0x00]);
         let udp_len = 8 + self.payload.len();
         let mut ip = vec![0x45, self.tos];
@@ -102,7 +104,7 @@ impl CapturedDatagram {
     /// Captures the next datagram that passes through `ns` from the host `from` to the container port `port`.
     ///
     /// # Errors
-    /// When none comes.
+    /// When no such datagram arrives.
     pub fn capture(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
         // The offsets of the outer and inner UDP headers.
         const OUTER: usize = 20;
@@ -149,7 +151,7 @@ impl CapturedDatagram {
     }
 }
 
-/// Sends a frame through the overlay's device as if the host's stack had made it.
+/// Sends a frame through the overlay's device as if the host's stack had generated it.
 ///
 /// # Errors
 /// When there is no device, or it cannot be sent.

@@ -142,7 +142,7 @@ impl MemberWatcher {
                 let Some(now) = resync(&mut connection, directory)? else { continue };
                 ensure!(
                     now >= next_index,
-                    "history before {next_index} is gone, yet the store stands at {now}"
+                    "the history before {next_index} was cleared, but the store's index is only {now}"
                 );
                 seen.gaps.push((next_index, now));
                 next_index = now + 1;

@@ -38,7 +38,7 @@ impl Connection {
     /// Opens a connection with these ports.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`Self::open`].
     pub fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
         let listener = path.to.enter(|| TcpListener::bind((path.address, ports.listening)))??;
         listener.set_nonblocking(true)?;
@@ -74,7 +74,7 @@ impl Connection {
     /// Keeps exchanging small amounts of data until `moment` has passed.
     ///
     /// # Errors
-    /// As [`Self::exchange`].
+    /// See [`Self::exchange`].
     pub fn exchange_until(&self, moment: Instant) -> Result<()> {
         while Instant::now() < moment {
             self.exchange(60_000)?;
@@ -90,7 +90,7 @@ impl Connection {
     pub fn close(self) -> Result<()> {
         for (from, mut to) in [(&self.near, &self.far), (&self.far, &self.near)] {
             from.shutdown(Shutdown::Write)?;
-            ensure!(to.read(&mut [0]).context("waiting for FIN")? == 0, "bytes came instead of FIN");
+            ensure!(to.read(&mut [0]).context("waiting for FIN")? == 0, "received data instead of a FIN");
         }
         Ok(())
     }

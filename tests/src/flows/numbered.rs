@@ -24,9 +24,9 @@ const RECEIVER_BYTES: usize = 4 << 20;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DatagramCounts {
     pub sent: u64,
-    /// Not received.
+    /// The number of datagrams that were not received.
     pub lost: u64,
-    /// Received after a later one.
+    /// The number of datagrams that were received after a later one.
     pub late: u64,
 }
 
@@ -44,7 +44,7 @@ impl NumberedFlow {
     /// Waits until `more` further datagrams have arrived.
     ///
     /// # Errors
-    /// When they do not in time.
+    /// When they do not arrive in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.received.load(Ordering::Relaxed) + more;
         wait_for("datagrams", TIMEOUT, || {
@@ -106,7 +106,7 @@ impl NumberedFlow {
     fn send(&self, near: &UdpSocket, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let number = self.sent.fetch_add(1, Ordering::Relaxed);
-            // An error (no route for a moment) is a loss.
+            // A send error, such as a briefly missing route, counts as a loss.
             near.send(&number.to_be_bytes()).ok();
             let sent = self.sent.load(Ordering::Relaxed);
             let excess = sent.saturating_sub(self.reached.load(Ordering::Relaxed) + MAX_IN_FLIGHT);

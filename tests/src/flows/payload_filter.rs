@@ -37,7 +37,7 @@ pub fn check_enforced(pair: &SocketPair) -> Result<()> {
 /// Returns the scripts that add and remove the filter with `tc`. `side` is `ingress` or `egress`.
 pub fn tc_filter(device: &str, side: &str) -> [String; 2] {
     [
-        // Not every kernel has the action `drop`.
+        // Redirect the datagrams to an unused veth pair, because not every kernel has the `drop` action.
         format!(
             "ip link show sink || {{ ip link add sink up type veth peer name drain; ip link set drain up; }}
              tc qdisc replace dev {device} clsact
@@ -95,6 +95,7 @@ pub fn tcx_program(ns: &Namespace, device: &str, side: &str) -> Result<OwnedFd> 
     )?;
     ns.enter(|| {
         let index = u64::from(nix::net::if_::if_nametoindex(device)?);
+        // The attach types `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.
         let hook = if side == "ingress" { 46 } else { 47 };
         bpf(LINK_CREATE, [u64::try_from(program.as_raw_fd())? | index << 32, hook, 0])
     })?

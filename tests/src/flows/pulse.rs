@@ -32,7 +32,7 @@ impl Pulse {
     /// Waits until `more` further echoes have come back.
     ///
     /// # Errors
-    /// When they do not within `limit`.
+    /// When they do not arrive within `limit`.
     pub fn wait_more(&self, more: u64, limit: Duration) -> Result<()> {
         let goal = self.echoes() + more;
         wait_for("echoes", limit, || {
@@ -58,7 +58,7 @@ impl Pulse {
             let asking = scope.spawn(|| pulse.run_client(&pair.near));
             let outcome = pulse.wait_more(1, TIMEOUT).and_then(|()| scenario(&pulse));
             pulse.stop.store(true, Ordering::Relaxed);
-            let gap = asking.join().map_err(|_| anyhow!("the pulse panicked"))?;
+            let gap = asking.join().map_err(|_| anyhow!("the echo client panicked"))?;
             outcome.map(|()| gap)
         })
     }

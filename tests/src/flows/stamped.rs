@@ -94,7 +94,7 @@ impl StampedFlow {
     /// Starts a flow with these options.
     ///
     /// # Errors
-    /// As [`Self::start`].
+    /// See [`Self::start`].
     pub fn with_options(path: Path<'_>, options: FlowOptions) -> Result<Self> {
         let pair = SocketPair::at(path, options.ports)?;
         let near = &pair.near;
@@ -142,11 +142,11 @@ impl StampedFlow {
     /// Checks that no datagram sent after `moment` arrives.
     ///
     /// # Errors
-    /// When it does.
+    /// When such a datagram arrives.
     pub fn check_blocked_after(&self, moment: Instant) -> Result<()> {
         self.wait_sent_after(moment)?;
         let arrived = self.shared.log().arrivals_after(moment).len();
-        ensure!(arrived == 0, "{arrived} datagrams from {} still came to {}", self.source, self.target);
+        ensure!(arrived == 0, "{arrived} datagrams from {} still reached {}", self.source, self.target);
         Ok(())
     }
 
@@ -158,7 +158,7 @@ impl StampedFlow {
         let end = self.shared.log().stamps.len();
         // Give duplicates time to arrive.
         self.arrivals_after(Instant::now())?;
-        let (arrivals, numbers) = wait_for("datagrams that were overtaken", SOON, || {
+        let (arrivals, numbers) = wait_for("delayed datagrams", SOON, || {
             let log = self.shared.log();
             let arrivals = log.arrivals_after(moment);
             let numbers: BTreeSet<usize> = arrivals.iter().map(|arrival| arrival.number).collect();
@@ -166,7 +166,7 @@ impl StampedFlow {
             ensure!(lost.is_empty(), "of {end} datagrams to {} these were lost: {lost:?}", self.target);
             Ok((arrivals, numbers))
         })?;
-        ensure!(numbers.len() == arrivals.len(), "datagrams came twice to {}", self.target);
+        ensure!(numbers.len() == arrivals.len(), "{} received duplicate datagrams", self.target);
         Ok(())
     }
 
@@ -193,7 +193,7 @@ impl Drop for StampedFlow {
 /// Waits until [`SAMPLE_SIZE`] newly sent datagrams of each flow have arrived.
 ///
 /// # Errors
-/// When they do not in time.
+/// When they do not arrive in time.
 pub fn wait_for_arrivals(flows: &[StampedFlow]) -> Result<()> {
     let now = Instant::now();
     flows.iter().try_for_each(|flow| flow.arrivals_after(now).map(drop))
@@ -265,7 +265,7 @@ pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
 /// Receives a datagram, and returns its length with its source, traffic class and TTL.
 ///
 /// # Errors
-/// When none comes.
+/// When no datagram arrives.
 pub fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
     let mut parts = [IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(i32, i32);
@@ -273,7 +273,8 @@ pub fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usi
         recvmsg::<SockaddrStorage>(socket.as_raw_fd(), &mut parts, Some(&mut control), MsgFlags::empty())?;
     let from = message.address.context("a datagram without a source")?;
     let ipv4 = from.as_sockaddr_in().map(|address| SocketAddr::from(*address));
-    let from = ipv4.or(from.as_sockaddr_in6().map(|address| (*address).into())).context("its family")?;
+    let from =
+        ipv4.or(from.as_sockaddr_in6().map(|address| (*address).into())).context("unknown address family")?;
     let mut arrival = Arrival { number: 0, from, tos: 0, ttl: 0 };
     for control in message.cmsgs()? {
         match control {

@@ -19,7 +19,7 @@ pub fn reordered(ns: &Namespace) -> Result<u64> {
     let table = ns.enter(|| std::fs::read_to_string("/proc/thread-self/net/netstat"))??;
     // A line of names, then one of numbers.
     let mut rows = table.lines().filter_map(|line| line.strip_prefix("TcpExt: ")).map(str::split_whitespace);
-    let (names, numbers) = rows.next().zip(rows.next()).context("no counts of TCP")?;
+    let (names, numbers) = rows.next().zip(rows.next()).context("no TcpExt counters")?;
     let counts = names.zip(numbers).filter(|(name, _)| name.ends_with("Reorder"));
     counts.map(|(_, number)| Ok(number.parse::<u64>()?)).sum()
 }
@@ -27,7 +27,7 @@ pub fn reordered(ns: &Namespace) -> Result<u64> {
 /// Sends at least `bytes` bytes, and verifies them at the receiver.
 ///
 /// # Errors
-/// As [`Flow::during`].
+/// See [`Flow::during`].
 pub fn transfer(path: Path<'_>, bytes: u64) -> Result<()> {
     stream(path, &AtomicU64::new(0), |sent| sent >= bytes)
 }
@@ -35,7 +35,7 @@ pub fn transfer(path: Path<'_>, bytes: u64) -> Result<()> {
 /// Runs a [`transfer`] in both directions at the same time.
 ///
 /// # Errors
-/// As [`Flow::during`].
+/// See [`Flow::during`].
 pub fn both_ways(there: Path<'_>, back: Path<'_>, bytes: u64) -> Result<()> {
     std::thread::scope(|scope| {
         let there = scope.spawn(|| transfer(there, bytes));
@@ -61,7 +61,7 @@ impl<'a> Flow<'a> {
     /// Waits until `more` further bytes have arrived.
     ///
     /// # Errors
-    /// When they do not in time.
+    /// When they do not arrive in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.progress.load(Ordering::Relaxed) + more;
         wait_for("bytes of a transfer", TIMEOUT, || {

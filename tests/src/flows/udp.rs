@@ -36,7 +36,7 @@ impl SocketPair {
     /// Opens both sockets with these ports.
     ///
     /// # Errors
-    /// As [`Self::new`].
+    /// See [`Self::new`].
     pub fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
         let far = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
         let target = ports.dialled.unwrap_or(far.local_addr()?);
@@ -72,11 +72,11 @@ impl SocketPair {
             let describe = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
             let payload = &pattern()[..size];
             self.near.send(payload).with_context(|| describe("sending"))?;
-            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| describe("on its way"))?;
-            ensure!(&buffer[..got] == payload, describe("changed on its way"));
+            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| describe("receiving"))?;
+            ensure!(&buffer[..got] == payload, describe("corrupted"));
             self.far.send_to(payload, from).with_context(|| describe("sending it back"))?;
-            let got = self.near.recv(&mut buffer).with_context(|| describe("on its way back"))?;
-            ensure!(&buffer[..got] == payload, describe("changed on its way back"));
+            let got = self.near.recv(&mut buffer).with_context(|| describe("receiving the echo"))?;
+            ensure!(&buffer[..got] == payload, describe("the echo is corrupted"));
         }
         Ok(())
     }
@@ -90,7 +90,7 @@ pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Resu
     SocketPair::new(path)?.with_long_timeout()?.exchange(sizes)
 }
 
-/// Sets an option that nix lacks.
+/// Sets an integer socket option that the `nix` crate does not support.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -112,7 +112,7 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
 /// Repeats [`segmented_datagrams`] `times` times within one flow.
 ///
 /// # Errors
-/// As [`segmented_datagrams`].
+/// See [`segmented_datagrams`].
 pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
     let pair = SocketPair::new(path)?.with_long_timeout()?;
     setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
@@ -130,7 +130,7 @@ pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) 
             let came = whole.chunks(size).position(|it| it == &buffer[..got]).map(|n| n + 1);
             ensure!(
                 &buffer[..got] == expected,
-                "{description}: {got} bytes came instead, those of datagram {came:?}"
+                "{description}: received {got} bytes of datagram {came:?} instead"
             );
         }
     }
@@ -152,10 +152,10 @@ impl UdpReceiver {
         Self::open_at(ns, (address, 0))
     }
 
-    /// Opens this port.
+    /// Binds a socket to this address and port inside `ns`.
     ///
     /// # Errors
-    /// As [`Self::open`].
+    /// See [`Self::open`].
     pub fn open_at(ns: &Namespace, port: (Ipv4Addr, u16)) -> Result<Self> {
         let socket = ns.enter(|| UdpSocket::bind(port))??;
         socket.set_read_timeout(Some(SILENCE))?;
@@ -173,9 +173,9 @@ impl UdpReceiver {
     /// Waits for the next datagram, and returns it as text.
     ///
     /// # Errors
-    /// When none comes.
+    /// When no datagram arrives in time.
     pub fn wait(&self) -> Result<String> {
-        wait_for("a datagram", SOON, || self.next()?.context("none has come"))
+        wait_for("a datagram", SOON, || self.next()?.context("none has arrived"))
     }
 
     /// Returns the next datagram as text, or `None` if none arrives within [`SILENCE`].

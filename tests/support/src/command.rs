@@ -88,7 +88,7 @@ pub fn line(command: &Command) -> String {
 /// Runs `command`, and waits at most [`TIMEOUT`] for it to exit.
 ///
 /// # Errors
-/// When it cannot be started or does not end in time (it is killed then). A failing status is not an error
+/// When it cannot be started or does not exit in time (it is killed then). A failing status is not an error
 /// here: check it with [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
     run_with(command, b"", TIMEOUT)
@@ -100,7 +100,7 @@ pub fn run(command: &mut Command) -> Result<Output> {
 /// the test up, and no amount of output can block it.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub fn run_with(command: &mut Command, input: &[u8], limit: Duration) -> Result<Output> {
     let line = line(command);
     let mut stdin = tempfile::tempfile().context("temporary file for standard input")?;

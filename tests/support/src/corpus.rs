@@ -39,7 +39,7 @@ pub fn replay(target: &str, parsers: usize, property: fn(&[u8])) {
     for parser in 0..parsers {
         assert!(
             inputs.iter().any(|input| input.first().is_some_and(|&b| usize::from(b) == parser)),
-            "{parser}"
+            "the corpus has no input for parser {parser}"
         );
     }
     for input in &inputs {
@@ -50,7 +50,7 @@ pub fn replay(target: &str, parsers: usize, property: fn(&[u8])) {
 /// Returns a strategy that picks a corpus input and changes up to five of its bytes.
 ///
 /// # Panics
-/// As [`inputs`].
+/// See [`inputs`].
 pub fn mutations(target: &str, parsers: usize) -> impl Strategy<Value = Vec<u8>> + use<> {
     let inputs = inputs(target, parsers);
     let changes = prop::collection::vec((any::<Index>(), any::<u8>()), 0..6);

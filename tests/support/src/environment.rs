@@ -1,5 +1,6 @@
-//! Gives every test program the same environment, whatever its user has exported. The programs that a test starts inherit
-//! it: with the user's `ETCD_DATA_DIR`, a member would write into real data.
+//! Gives every test binary the same environment, regardless of the variables that the user has exported. This
+//! matters because child processes inherit the environment: with the user's `ETCD_DATA_DIR`, a test's member
+//! would write to real data.
 
 use nix::sys::stat::{Mode, umask};
 

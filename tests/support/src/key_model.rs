@@ -192,6 +192,7 @@ impl KeyState {
     }
 }
 
+/// The sequential specification of one key.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KeyModel {
     /// Disables the pruning of irrelevant requests of unknown outcome. The checker's own test compares both

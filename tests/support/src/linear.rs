@@ -131,6 +131,7 @@ impl<'a, M: Model> Search<'a, M> {
         known.sort_by_key(|&n| calls[n].invoked);
         // Clocks have a limited resolution, so a call that begins when another ends counts as concurrent with
         // it.
+        // Each entry holds a time, whether it is a return, and the index of the call.
         let mut order: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * known.len());
         for &n in &known {
             order.push((calls[n].invoked, false, n));

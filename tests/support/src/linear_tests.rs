@@ -126,7 +126,7 @@ fn unanswered_request_takes_effect_at_most_once() {
     // The write cannot take effect before it was sent, or at an index that is already used.
     rejects(&[before.clone(), read(3, 2, 6), lost(5, KeyRequest::Set(2))]);
     rejects(&[before.clone(), late.clone(), read(4, 2, 5)]);
-    // A swap without answer takes effect only where it matches.
+    // A swap of unknown outcome can take effect only if its condition holds.
     let swap = lost(3, KeyRequest::SwapIndex { prev: 4, value: 2 });
     rejects(&[before.clone(), swap, read(4, 2, 6)]);
     let swap = lost(3, KeyRequest::SwapIndex { prev: 5, value: 2 });
@@ -243,6 +243,8 @@ fn correct_history(asks: Vec<(KeyRequest, u64, u64, bool, bool)>) -> Vec<Call<Ke
     calls
 }
 
+/// Generates the input of [`correct_history`]. Each tuple holds a request, how long before and after its
+/// effect it is invoked and returns, whether it is unanswered, and if so, whether it has no effect.
 fn asks() -> impl Strategy<Value = Vec<(KeyRequest, u64, u64, bool, bool)>> {
     prop::collection::vec(
         (any_request(), 0..40_u64, 0..40_u64, prop::bool::weighted(0.25), any::<bool>()),

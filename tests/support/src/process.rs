@@ -76,7 +76,7 @@ impl Process {
         format!("--- last lines of {}'s log\n{tail}", self.name)
     }
 
-    /// Waits for `probe` to succeed, at most `limit`, and gives up at once when the process ends.
+    /// Waits for `probe` to succeed, at most `limit`, and gives up at once when the process exits.
     ///
     /// # Errors
     /// When the process exits or `limit` expires. The error includes `what`, the probe's last error and the
@@ -104,10 +104,10 @@ impl Process {
         }
     }
 
-    /// Waits for a line of the log that holds `text`, and returns it.
+    /// Waits for a line of the log that contains `text`, and returns it.
     ///
     /// # Errors
-    /// As [`Self::wait_until`].
+    /// See [`Self::wait_until`].
     pub fn wait_for_log(&mut self, text: &str, limit: Duration) -> Result<String> {
         let find = |process: &Self| {
             process
@@ -122,10 +122,10 @@ impl Process {
             .or_else(|error| find(self).or(Err(error)))
     }
 
-    /// Waits for the process to end by itself.
+    /// Waits for the process to exit by itself.
     ///
     /// # Errors
-    /// When it has not ended within `limit`.
+    /// When it has not exited within `limit`.
     pub fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = &mut self.child;
         let ended =
@@ -144,7 +144,7 @@ impl Process {
     /// Sends a signal.
     ///
     /// # Errors
-    /// When the process has gone.
+    /// When the process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(i32::try_from(self.child.id())?);
         kill(pid, signal).with_context(|| format!("sending {signal} to {}", self.name))
@@ -163,16 +163,16 @@ impl Process {
     /// Sends SIGTERM, and waits for the process to exit.
     ///
     /// # Errors
-    /// When it does not end within `limit`.
+    /// When it does not exit within `limit`.
     pub fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         self.wait_exit(limit)
     }
 
-    /// Resident memory in KiB.
+    /// Returns the resident memory in KiB.
     ///
     /// # Errors
-    /// When the process has gone.
+    /// When the process has exited.
     pub fn resident_kib(&self) -> Result<u64> {
         self.memory_kib("VmRSS:")
     }
@@ -180,7 +180,7 @@ impl Process {
     /// Returns the peak resident memory in KiB.
     ///
     /// # Errors
-    /// When the process has gone.
+    /// When the process has exited.
     pub fn peak_kib(&self) -> Result<u64> {
         self.memory_kib("VmHWM:")
     }
@@ -189,7 +189,7 @@ impl Process {
     /// depends on the page cache.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// When the process has exited.
     pub fn peak_data_kib(&self) -> Result<u64> {
         Ok(self.peak_kib()?.saturating_sub(self.memory_kib("RssFile:")?))
     }
@@ -204,7 +204,7 @@ impl Process {
     /// Returns the CPU time of all threads, including those that have exited. Its resolution is [`CPU_TICK`].
     ///
     /// # Errors
-    /// When the process has gone.
+    /// When the process has exited.
     pub fn cpu_time(&self) -> Result<Duration> {
         let path = format!("/proc/{}/stat", self.pid());
         let stat = std::fs::read_to_string(&path).with_context(|| format!("{path} of {}", self.name))?;
@@ -216,7 +216,7 @@ impl Process {
     /// a whole tick to the thread that runs when the clock ticks.
     ///
     /// # Errors
-    /// When the process has gone.
+    /// When the process has exited.
     pub fn threads_time(&self) -> Result<Duration> {
         let threads = format!("/proc/{}/task", self.pid());
         let mut nanoseconds = 0;
@@ -229,8 +229,8 @@ impl Process {
     }
 }
 
-/// utime and stime in `/proc/PID/stat` (proc(5)): the 12th and 13th field after the name, which is in parentheses
-/// and may itself hold blanks and parentheses.
+/// Returns the sum of `utime` and `stime` from `/proc/PID/stat` (proc(5)). They are the 12th and 13th fields
+/// after the name, which is in parentheses and may itself contain spaces and parentheses.
 fn stat_ticks(stat: &str) -> Option<u32> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace().skip(11);
@@ -241,7 +241,7 @@ fn stat_ticks(stat: &str) -> Option<u32> {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // A process that has ended already is no failure here.
+        // Ignore errors, because the process may already have exited.
         self.child.kill().ok();
         self.child.wait().ok();
         if std::thread::panicking() {

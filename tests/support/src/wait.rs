@@ -77,7 +77,8 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
     }
 }
 
-/// [`wait_for`] for tests that fail by panicking: waits until `condition` yields something, at most `limit`.
+/// Like [`wait_for`], for tests that fail by panicking. Waits at most `limit` for `condition` to return a
+/// value.
 ///
 /// # Panics
 /// When `limit` expires.
