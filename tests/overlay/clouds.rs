@@ -93,7 +93,7 @@ impl<'f> FakeCloud<'f> {
         flags
     }
 
-    /// Starts two hosts in 172.17.1.0/24 and 172.17.2.0/24. `second` holds extra flags for the second host.
+    /// Starts two hosts in 172.17.1.0/24 and 172.17.2.0/24. `extra_flags` holds extra flags for the second host.
     fn pair(&self, mut options: Value, second: &[String]) -> Result<ContainerPair<'f>> {
         options["Type"] = self.backend.into();
         let config = json!({"Network": "172.17.0.0/16", "SubnetMin": "172.17.1.0", "SubnetMax": "172.17.2.0", "Backend": options});
@@ -150,7 +150,7 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     ensure!(exchange()? == pair.containers[0].address, "the source is masqueraded");
     fast_path::wait_taken(&fast_path::through(&pair.nodes), || exchange().map(drop))?;
     pair.wait_health_contains(NO_PROBLEMS)?;
-    // As with flannel, the lease has no backend fields.
+    // As with flannel, the subnet lease has no backend fields.
     let lease = pair
         .overlay
         .store()
@@ -203,7 +203,7 @@ fn gce_routes_follow_the_leases() -> Result<()> {
     routes_follow_the_leases("gce")
 }
 
-/// Checks that `cli health` reports each cloud failure. `refusals` lists the actions that are forbidden at
+/// Checks that `cli health` reports each cloud failure. `forbidden` lists the actions that are forbidden at
 /// first, each with the expected fix.
 fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;

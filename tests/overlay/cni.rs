@@ -108,7 +108,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     host.ip("address flush dev cni0")?;
     host.ip("address add 172.17.200.1/24 dev cni0")?;
     nodes[0].start()?;
-    wait_for("the bridge to go", TIMEOUT, || {
+    wait_for("the bridge to be removed", TIMEOUT, || {
         ensure!(!host.ip("link show type bridge")?.contains("cni0"), "cni0 is still there");
         Ok(())
     })
@@ -151,6 +151,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
             node.host.ns.ip(&fault.replace("BASE", &node.env.base.to_string()))?;
         }
         let out = pod.call("CHECK", &config)?;
+        // Error code 101 is the plugin's own code for a broken attachment.
         ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
         // Simulate flanneld, which rewrites the file and may not need a device.
         let subnet_env = config["subnetFile"].as_str().context("subnetFile")?;
@@ -174,7 +175,7 @@ fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -
     let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
     let mut node = overlay.node(0, &[&flags[0], &flags[1]])?;
     let wait_health_contains = |words: &str, is_expected: bool| {
-        wait_for("cli health to know of the list", TIMEOUT, || {
+        wait_for("cli health to report the state of the CNI list", TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
             let out = command::run(&mut cli)?;
@@ -292,7 +293,10 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     let server: IpAddr = added["dns"]["nameservers"][0].as_str().context("a DNS server")?.parse()?;
     let client = pod.ns.enter(|| DnsClient::new(server, ONE_TRY))??;
     wait_for("the pod's name", TIMEOUT, || {
-        ensure!(client.lookup("db-0.shop.weft.internal")? == [address], "another address");
+        ensure!(
+            client.lookup("db-0.shop.weft.internal")? == [address],
+            "the name resolves to the wrong address"
+        );
         Ok(())
     })?;
     wait_cli_prints(&["containers"], &format!("{address}  db-0.shop orders\n"))?;

@@ -1,5 +1,10 @@
 //! Tests the commands of CNI specification 1.1 on the `flannel` plugin. The plugin delegates to Debian's
 //! standard plugins, which may support only older versions.
+//!
+//! The expected error codes below 100 are those of the specification: 1 (incompatible version), 4 (invalid
+//! environment variable), 6 (undecodable content), 7 (invalid network config), 11 (try again later) and 50
+//! (plugin not available). The plugin's own codes are 100 (the subnet has changed) and 101 (broken
+//! attachment).
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -16,7 +21,8 @@ use weft_tests::{command, programs};
 
 use crate::cni::PLUGINS;
 
-/// The state that commit d4b854e saved in `dataDir/CONTAINER`, as flannel's plugin does.
+/// The legacy state format in `dataDir/CONTAINER`, which flannel's plugin writes, as ours did at commit
+/// d4b854e.
 const LEGACY_STATE: &str = r#"{"cniVersion":"1.0.0","hairpinMode":true,"ipMasq":false,"ipam":{"dataDir":"IPAM","ranges":[[{"subnet":"10.1.7.0/24"}]],"routes":[{"dst":"10.1.0.0/16"}],"type":"host-local"},"isDefaultGateway":true,"isGateway":true,"mtu":1450,"name":"net1","type":"bridge"}"#;
 
 #[test]
@@ -130,11 +136,11 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     std::thread::scope(|scope| {
         let adding = scope.spawn(|| host.ok("ADD", pod, &config));
         wait_for("the plugin to wait", TIMEOUT, || {
-            ensure!(adding.is_finished() || host.has_sleeping_process()?, "it has not begun to");
+            ensure!(adding.is_finished() || host.has_sleeping_process()?, "the plugin is not waiting yet");
             Ok(())
         })?;
         host.lease(1, "10.1.7", "10.1.0.0/16")?;
-        adding.join().ok().context("a panic")?.map(drop)
+        adding.join().ok().context("the ADD thread panicked")?.map(drop)
     })
 }
 

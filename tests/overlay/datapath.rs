@@ -30,7 +30,7 @@ const SMALL_TRANSFER: u64 = 4 << 20;
 /// device causes up to 20 in one transfer of [`BULK`], which is at least 512 large segments.
 /// `segments_keep_their_order` allows none.
 const REORDERING_LIMIT: u64 = 100;
-/// How many seconds `ping` waits for an answer that must come.
+/// How many seconds `ping` waits for an expected reply.
 const WAIT: u64 = SOON.as_secs();
 
 #[test]
@@ -65,7 +65,7 @@ fn segments_keep_their_order() -> Result<()> {
             let before = reordered(&testbed.containers[from].ns)?;
             Flow::during(&flows, || flows.iter().try_for_each(|flow| flow.wait_more(SMALL_TRANSFER)))?;
             let count = reordered(&testbed.containers[from].ns)? - before;
-            ensure!(count == 0, "{count} times segments came in another order from {from} to {to}");
+            ensure!(count == 0, "{count} reorderings from {from} to {to}");
         }
         Ok(())
     })
@@ -206,6 +206,7 @@ fn send_tagged(from: &Namespace, to: &Namespace) -> Result<()> {
         payload: b"tagged",
     };
     let mut frame = inner.frame();
+    // Insert the tag after the MAC addresses: EtherType 0x8100, VLAN 5.
     frame.splice(12..12, [0x81, 0x00, 0, 5]);
     put_on_device(from, &frame)
 }
@@ -226,6 +227,7 @@ fn ipv6_packets_cross_the_tunnel() -> Result<()> {
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let (from, to, address) = (&fabric.hosts[from].ns, &fabric.hosts[to].ns, address(to).into());
             let path = Path { from, to, address };
+            // The IPv6 and ICMPv6 headers take 48 bytes.
             ping_with_long_timeout(from, address, MTU - 48).context("the largest packet that fits")?;
             transfer(path, SMALL_TRANSFER)?;
             datagrams(path, [1, 1000, 1402, 1403, 9000])?;

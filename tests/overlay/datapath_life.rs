@@ -35,11 +35,11 @@ fn check_rule_is_enforced(trio: &[&[&str]; 3]) -> Result<()> {
         ["INPUT -s 192.168.31.63/32 -p udp --dport 8472 -j DROP", "OUTPUT -d 192.168.31.63/32 -j DROP"]
     {
         ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-        wait_for("the rule to hold", SOON, || {
+        wait_for("the rule to take effect", SOON, || {
             ensure!(ping(&a.ns, b.address, 56).is_err(), "{rule}: packets still pass");
             Ok(())
         })?;
-        ping_with_long_timeout(&k.ns, b.address, 56).context("the rule is not against this host")?;
+        ping_with_long_timeout(&k.ns, b.address, 56).context("the rule must not block this host")?;
         ns.run("iptables", &format!("-D {rule}"))?.ok()?;
         wait_for("packets to pass again", SOON, || ping(&a.ns, b.address, 56))?;
     }
@@ -60,20 +60,20 @@ fn check_moving_peer(trio: &[&[&str]; 3]) -> Result<()> {
     Flow::during(&flows, || {
         let flowing =
             |when: &'static str| flows.iter().try_for_each(|f| f.wait_more(SMALL_TRANSFER)).context(when);
-        flowing("before anything")?;
+        flowing("before the move")?;
         moving.kill9()?;
         let ns = &moving.host.ns;
         ns.ip("address flush dev eth0")?;
         ns.ip("address add 192.168.31.75/24 dev eth0")?;
         ns.ip("route add default via 192.168.31.1")?;
         moving.start()?;
-        ensure!(moving.env.base == base, "it has another subnet: {:?}", moving.env);
+        ensure!(moving.env.base == base, "the host's subnet changed: {:?}", moving.env);
         flowing("at another address")?;
         let mac = flannel::mac(ns)?;
         moving.kill9()?;
         ns.ip("link del flannel.1")?;
         moving.start()?;
-        ensure!(moving.env.base == base, "it has another subnet: {:?}", moving.env);
+        ensure!(moving.env.base == base, "the host's subnet changed: {:?}", moving.env);
         ensure!(flannel::mac(ns)? != mac, "the MAC is still {mac}");
         flowing("with another MAC")
     })
@@ -164,9 +164,9 @@ fn check_unknown_peers(flags: &[&str]) -> Result<()> {
     inject(peer, HOSTS[A], 0, &to_a(other, "known MAC from another peer's address"))?;
     inject(peer, HOSTS[A], 0, &to_a(macs[B], "genuine"))?;
     let first = mailbox.wait()?;
-    ensure!(first == "genuine", "let in: {first:?}");
+    ensure!(first == "genuine", "a forged frame was delivered: {first:?}");
     // An eBPF program may deliver the last frame before a worker thread has dropped the others.
-    wait_for("the counts of what was dropped", SOON, || {
+    wait_for("the drop counters", SOON, || {
         let after = counts()?;
         ensure!((after.0 - before.0, after.1 - before.1) == (2, 2), "counted {before:?}, then {after:?}");
         Ok(())
@@ -186,7 +186,10 @@ fn check_unknown_peers(flags: &[&str]) -> Result<()> {
     };
     inject(unknown_peer, HOSTS[B], 0, &to_b)?;
     let first = mailbox.wait()?;
-    ensure!(first == "from an unknown peer", "not let in without the check: {first:?}");
+    ensure!(
+        first == "from an unknown peer",
+        "without the source check, the frame must be delivered: {first:?}"
+    );
     Ok(())
 }
 
@@ -197,13 +200,14 @@ fn check_ecn_decapsulation<'a>(
     peer: &Namespace,
     inner: impl Fn(u8, &'static str) -> InnerPacket<'a>,
 ) -> Result<()> {
+    // The ECN codepoints are 0 for Not-ECT, 2 for ECT(0) and 3 for CE.
     let marked = inner(2, "capable");
     let filter = format!("udp port {} and ip[1] & 3 == 3", marked.port);
     let watch = PacketWatch::start(&testbed.containers[A].ns, "eth0", &filter, 1)?;
     let before = testbed.dropped(A, "ecn_mismatch")?;
     inject(peer, HOSTS[A], 3, &inner(0, "not capable"))?;
     inject(peer, HOSTS[A], 3, &marked)?;
-    watch.seen().context("the mark inside")?;
+    watch.seen().context("the inner header must carry the CE mark")?;
     wait_for("the count of ECN mismatches", SOON, || {
         let dropped = testbed.dropped(A, "ecn_mismatch")? - before;
         ensure!(dropped == 1, "{dropped} packets");
@@ -233,9 +237,9 @@ fn containers_replaced_under_traffic_receive_only_their_own_packets() -> Result<
                     let mailbox = UdpReceiver::open_at(&container.ns, (*target, PORT))?;
                     let mut last = None;
                     for _ in 0..READ {
-                        let got = mailbox.wait().context("nothing comes to a new container")?;
-                        let (address, number) = got.split_once(' ').context("a mark")?;
-                        ensure!(address == target.to_string(), "{target} got what is for {address}");
+                        let got = mailbox.wait().context("a new container received nothing")?;
+                        let (address, number) = got.split_once(' ').context("malformed payload")?;
+                        ensure!(address == target.to_string(), "{target} received a datagram for {address}");
                         let number: u64 = number.parse()?;
                         ensure!(last < Some(number), "{number} came after {last:?}");
                         last = Some(number);
@@ -266,7 +270,7 @@ fn containers_replaced_under_traffic_receive_only_their_own_packets() -> Result<
             flows
                 .iter()
                 .try_for_each(|flow| flow.wait_more(SMALL_TRANSFER))
-                .context("beside the new containers")
+                .context("the transfers to the existing container stalled")
         })?;
     }
     Ok(())

@@ -118,8 +118,8 @@ fn unprivileged_user_cannot_attach_to_the_tap_device() -> Result<()> {
         command::run(command.args(["--mount", "--propagation=private", "sh", "-c", &as_nobody]))
     };
     // A user who can attach to a device can also delete it, so deletion serves as the test.
-    attempt("open0")?.ok().context("a device of the user's own")?;
-    ensure!(ns.ip("link show open0").is_err(), "the attempt does nothing");
+    attempt("open0")?.ok().context("the user must be able to delete a device that it owns")?;
+    ensure!(ns.ip("link show open0").is_err(), "the control device was not deleted");
     let refused = attempt("flannel.1")?;
     ensure!(refused.ok().is_err(), "an unprivileged user could attach");
     ensure!(refused.to_string().contains("Operation not permitted"), "{refused}");

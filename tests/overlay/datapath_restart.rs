@@ -127,7 +127,7 @@ fn masqueraded_connections_survive_device_recreation() -> Result<()> {
         let before = device_ifindex(trips.host())?;
         trips.testbed.nodes[A].stop()?;
         trips.testbed.nodes[A].start_with(flags)?;
-        ensure!(device_ifindex(trips.host())? != before, "{flags:?}: the device is the same");
+        ensure!(device_ifindex(trips.host())? != before, "{flags:?}: the device was not recreated");
         connections.iter().try_for_each(|it| it.exchange(1 << 20)).with_context(|| format!("{flags:?}"))?;
     }
     Ok(())

@@ -249,7 +249,7 @@ fn records_expire_with_a_dead_host_and_survive_restarts_and_store_outages() -> R
         Ok(serde_json::from_str::<Value>(&cli(&["kv", "get", "--prefix", &key, "-w", "json"])?)?["kvs"]
             .take())
     };
-    let before = wait_for("the host's record, its container's, and that of its services", SOON, || {
+    let before = wait_for("the host, container and service records", SOON, || {
         let all = published()?;
         ensure!(all.as_array().is_some_and(|all| all.len() == 3), "{all}");
         Ok(all)
@@ -258,14 +258,15 @@ fn records_expire_with_a_dead_host_and_survive_restarts_and_store_outages() -> R
     b.node.stop()?;
     let waiting = thread::spawn(move || client.lookup("db"));
     b.node.start()?;
-    let found = waiting.join().expect("it does not panic")?;
+    let found = waiting.join().expect("the lookup thread panicked")?;
     ensure!(found.contains(&b.address(2)), "{found:?}");
     a.wait_for("db", &[b.address(2)])?;
     let after = published()?;
     ensure!(after == before, "{before}, then {after}");
 
-    // This host reboots while the store is down. What follows after 10 s is tested on virtual time, in service.rs and checker.rs of
-    // overlay/src/dns. tests/machines/kernel_modules.rs has a longer outage.
+    // This host reboots while the store is down. The behaviour after 10 s is tested on virtual time, in
+    // `service.rs` and `checker.rs` in `overlay/src/dns`. `tests/machines/kernel_modules.rs` tests a longer
+    // outage.
     overlay.store.members[0].kill9()?;
     a.set_containers(&[("web", 2)])?;
     a.wait_for("web", &[a.address(2)])?;
@@ -277,7 +278,7 @@ fn records_expire_with_a_dead_host_and_survive_restarts_and_store_outages() -> R
     b.wait_for("web", &[a.address(2)])?;
     ensure!(published()? == before);
 
-    // Revoke the lease, as if the host had been disconnected for too long.
+    // Revoke the v3 lease of the DNS records, as if the host had been disconnected for too long.
     cli(&["lease", "revoke", &format!("{:x}", before[0]["lease"].as_i64().unwrap_or_default())])?;
     b.node.process()?.wait_for_log("publishing this host's containers again", SOON)?;
     b.set_containers(&[("db", 3)])?;
@@ -386,19 +387,19 @@ fn name_resolves_only_to_reachable_undrained_replicas() -> Result<()> {
     b.set_containers(&[("blog/db/1", 2), ("shop/web/1", 3)])?;
     a.wait_for("web.shop", &second)?;
 
-    // After a host has lost its lease, its addresses still resolve as long as it confirms them.
+    // After a host has lost its v3 lease, its addresses still resolve as long as it confirms them.
     b.node.kill9()?;
     let block = format!("--wait -I OUTPUT -d {ROUTER} -p tcp -j DROP");
     fabric.hosts[K].ns.run("iptables", &block)?.ok()?;
     overlay.store.start()?;
-    wait_for("the records to go", SOON, || {
+    wait_for("the records to be deleted", SOON, || {
         let key = format!("/coreos.com/network/names/{}-24", k.node.env.base);
         let host: Value = serde_json::from_str(&cli(&fabric, &["kv", "get", &key, "-w", "json"])?)?;
         // The lease may already have expired.
         let Some(lease) = host["kvs"][0]["lease"].as_i64() else { return Ok(()) };
         cli(&fabric, &["lease", "revoke", &format!("{lease:x}")]).map(drop)
     })?;
-    wait_for("the lapse", SOON, || {
+    wait_for("the records to be marked as lapsed", SOON, || {
         let saved = fs::read_to_string(overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
         ensure!(serde_json::from_str::<Value>(&saved)?["lapsed"].to_string().contains("shopweb2"), "{saved}");
         Ok(())
@@ -432,7 +433,7 @@ fn daemon_that_cannot_start_leaves_the_port_to_the_fallback_dns_server() -> Resu
     a.wait_for("db", &[a.address(2)])?;
     for (wrong, word) in [("-etcd-cafile=/missing.pem", "/missing.pem"), ("-ip-masq=perhaps", "perhaps")] {
         a.node.stop()?;
-        let failed = a.node.start_with(&["-dns", wrong]).expect_err("the flag is wrong");
+        let failed = a.node.start_with(&["-dns", wrong]).expect_err("overlayd must reject the flag");
         ensure!(format!("{failed:#}").contains(word), "{failed:#}");
 
         let mut fallback = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;

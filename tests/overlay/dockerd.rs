@@ -1,5 +1,5 @@
-//! Tests containers of two real `dockerd` daemons on different hosts. Each daemon is started by the guide's
-//! `docker.service`, with the options that `cli docker-opts` wrote.
+//! Tests containers of two real `dockerd` daemons on different hosts. Each daemon is started by
+//! `tests/tutorial/docker.service`, with the options that `cli docker-opts` wrote.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -43,7 +43,7 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
         ensure!(address.octets()[..3] == env.base.octets()[..3], "container {address} outside {}", env.bip);
         docks.push((dockerd, address));
     }
-    let [(first, a), (second, b)] = &docks[..] else { anyhow::bail!("two dockerds were started") };
+    let [(first, a), (second, b)] = &docks[..] else { anyhow::bail!("expected exactly two dockerds") };
     for (from, to) in [(first, b), (second, a)] {
         let to = to.to_string();
         // Retry, because the first ping may be sent too early.
@@ -79,7 +79,7 @@ fn check_transfer_uses_fast_path(
     /// A lower bound on the packets needed to transfer the file, which is the busybox binary.
     const PACKETS: u64 = 500;
     server.docker(&["exec", "-d", "box", "sh", "-c", "nc -ll -p 7001 -e cat /bin/busybox"])?;
-    // With `-e` the connection stays open in both directions until the file has come.
+    // With `-e` the connection stays open in both directions until the file has arrived.
     let fetch = format!("nc -w {} {address} 7001 -e busybox cmp - /bin/busybox", SOON.as_secs());
     wait_for("a file over the fast path", SOON, || {
         client.exec("box", &["sh", "-c", &fetch])?;

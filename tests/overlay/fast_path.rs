@@ -72,6 +72,7 @@ fn check_each_offload_mode(fabric: &Fabric, testbed: &Testbed<'_>, pairs: &[(usi
 
 /// Checks that UDP, segmented UDP and TCP take the fast path at each of the given hosts and directions.
 pub(crate) fn check_fast_path(path: Path<'_>, passages: &[HostDirection<'_>], mtu: u32) -> Result<()> {
+    // Subtract the IP and UDP headers.
     let fits = u16::try_from(mtu)? - if path.address.is_ipv4() { 28 } else { 48 };
     let sizes = [0, 1, 17, 64, 512, 513, usize::from(fits) - 1, usize::from(fits)];
     wait_taken(passages, || datagrams(path, sizes.repeat(8))).context("UDP")?;

@@ -73,6 +73,7 @@ fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     Ok(())
 }
 
+/// Returns the namespaces in which flows begin or end: the containers and the external network.
 fn ends<'t>(trips: &'t Trips<'_>) -> impl Iterator<Item = &'t Namespace> {
     trips.containers().into_iter().map(|it| &it.ns).chain([&trips.fabric.outside])
 }
@@ -115,7 +116,7 @@ fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() ->
         node.host.ns.sh(&payload_filter::netdev_chain(&port, "ingress")[1])?;
     }
     ports().try_for_each(|(node, port)| {
-        wait_for("overlayd to look again", SOON, || {
+        wait_for("overlayd to rescan the ports", SOON, || {
             let status = status(node)?;
             ensure!(!status["shaped_ports"].to_string().contains(&port), "{status}");
             Ok(())
@@ -163,7 +164,10 @@ fn try_mixture(
                 lost.is_empty() && extra.is_empty(),
                 "only with kernel: {lost:#?}\nonly with rust: {extra:#?}"
             );
-            ensure!(!changes.is_empty() || rust.seen.len() == 2 * usize::from(ROUNDS), "both lose datagrams");
+            ensure!(
+                !changes.is_empty() || rust.seen.len() == 2 * usize::from(ROUNDS),
+                "both networks lost datagrams"
+            );
             Ok(())
         })?;
         for (flow, datapath) in [(kernel, "kernel"), (rust, "rust")] {

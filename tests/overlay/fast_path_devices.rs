@@ -81,7 +81,7 @@ fn ingress_qdisc_on_the_overlay_device_causes_no_packet_loss() -> Result<()> {
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     let host = &fabric.hosts[A].ns;
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
-    // overlayd may put its clsact back in between.
+    // overlayd may restore its `clsact` qdisc between these commands, so retry.
     wait_for("the ingress qdisc", SOON, || {
         host.sh("printf 'qdisc %s dev flannel.1 %s\\n' replace clsact del clsact add ingress | tc -batch -")
     })?;

@@ -1,7 +1,7 @@
 //! Tests flows on the eBPF fast path while overlayd exits, hangs, restarts with different flags, or captures
 //! packets.
 
-#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+#![expect(clippy::disallowed_methods, reason = "the checks depend on the real send times of datagrams")]
 
 use std::time::{Duration, Instant};
 
@@ -110,7 +110,7 @@ fn restart_without_the_fast_path_detaches_its_programs() -> Result<()> {
         let status = testbed.nodes[A].datapath_status()?;
         ensure!(status.get("shortcut").is_none(), "{flags:?}: {status}");
         // overlayd may report readiness before it has detached the programs.
-        wait_for("the programs to go", SOON, || {
+        wait_for("the programs to be detached", SOON, || {
             for device in [&port, "eth0", "docker0"] {
                 ensure!(!has_programs(host, device)?, "{flags:?}: {device} still has a program");
             }

@@ -1,7 +1,7 @@
 //! Tests the eBPF fast path at the containers' bridge ports: with tc qdiscs, replaced containers, mirrored
 //! packets, and containers that act as routers.
 
-#![allow(clippy::disallowed_methods, reason = "a test")]
+#![allow(clippy::disallowed_methods, reason = "the checks depend on the real send times of datagrams")]
 
 use std::net::Ipv4Addr;
 use std::slice;
@@ -37,7 +37,7 @@ pub(crate) fn check_passes_qdisc(host: &Namespace, device: &str, flow: &StampedF
     let passed = queued()? - before;
     ensure!(
         passed >= SAMPLE_SIZE as u64,
-        "{passed} of {SAMPLE_SIZE} datagrams have passed the queue of {device}"
+        "{passed} of {SAMPLE_SIZE} datagrams have passed the qdisc of {device}"
     );
     Ok(())
 }
@@ -58,7 +58,7 @@ fn qdiscs_added_while_flows_run_receive_their_packets() -> Result<()> {
     wait_listed(node, "shaped_ports", &port)?;
     check_passes_qdisc(host, &port, incoming)?;
     tc(&format!("qdisc del dev {port} root"))?;
-    testbed.wait_on_the_fast_path(&flows).context("without the port's queue")?;
+    testbed.wait_on_the_fast_path(&flows).context("without the port's qdisc")?;
 
     // A container's outgoing traffic is shaped on an IFB device. Without TCX, the filter uses the `clsact`
     // qdisc that overlayd added to the port.
@@ -81,7 +81,7 @@ fn qdiscs_added_while_flows_run_receive_their_packets() -> Result<()> {
     // The fast path can send packets through the overlay device, but not through the bridge.
     for (device, flow, stays_on) in [("docker0", incoming, false), ("flannel.1", outgoing, true)] {
         tc(&format!("qdisc add dev {device} {TBF}"))?;
-        wait_for("the status to name the queue", SOON, || {
+        wait_for("the status to name the qdisc", SOON, || {
             let status = fast_path::status(node)?;
             let names_it = status["reason"].as_str().is_some_and(|reason| reason.contains(device));
             ensure!(status["on"] == stays_on && names_it, "{status}");
@@ -94,13 +94,13 @@ fn qdiscs_added_while_flows_run_receive_their_packets() -> Result<()> {
             check_not_taken(&through(slice::from_ref(node)), || wait_for_arrivals(&flows))?;
         }
         tc(&format!("qdisc del dev {device} root"))?;
-        testbed.wait_on_the_fast_path(&flows).with_context(|| format!("without the queue of {device}"))?;
+        testbed.wait_on_the_fast_path(&flows).with_context(|| format!("without the qdisc of {device}"))?;
     }
 
     // The fast path does not bypass the uplink's qdisc.
     tc(&format!("qdisc add dev eth0 {TBF}"))?;
     check_passes_qdisc(host, "eth0", outgoing)?;
-    testbed.wait_on_the_fast_path(&flows).context("with a queue at the uplink")
+    testbed.wait_on_the_fast_path(&flows).context("with a qdisc at the uplink")
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
     host.ip(&format!("link set {} nomaster", old.port()))?;
     flows[0].check_blocked_after(in_a_second())?;
     host.ip(&format!("link set {} master docker0", old.port()))?;
-    testbed.wait_on_the_fast_path(&flows).context("back at the bridge")?;
+    testbed.wait_on_the_fast_path(&flows).context("after the port rejoined the bridge")?;
 
     host.ip(&format!("link del {}", old.port()))?;
     let new = node.container_at("new", old.address)?;

@@ -1,7 +1,7 @@
 //! Tests that a host's firewall rules, routes, NAT and conntrack state still apply to flows on the eBPF fast
 //! path.
 
-#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+#![expect(clippy::disallowed_methods, reason = "the checks depend on the real send times of datagrams")]
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -82,13 +82,14 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
     fabric.outside.ip(&format!("route add {source} via {}", HOSTS[A]))?;
     let elsewhere = UdpReceiver::open_at(&fabric.outside, (target, outgoing[0].target.port()))?;
     host.ip(&format!("route add {target} via {ROUTER}"))?;
-    are_stopped(&outgoing[..1]).context("a route to another place")?;
+    are_stopped(&outgoing[..1]).context("a route to a different machine")?;
     if backend == WIREGUARD {
         ensure!(elsewhere.next()?.is_none(), "a packet has left unencrypted");
         return Ok(());
     }
-    (0..SAMPLE_SIZE)
-        .try_for_each(|_| wait_for("datagrams there", SOON, || elsewhere.next()?.context("none")).map(drop))
+    (0..SAMPLE_SIZE).try_for_each(|_| {
+        wait_for("datagrams at the other machine", SOON, || elsewhere.next()?.context("none")).map(drop)
+    })
 }
 
 #[test]
@@ -140,7 +141,7 @@ fn flows_that_the_host_marks_or_changes_leave_the_fast_path() -> Result<()> {
     let plain = fabric.outside.nft_packet_count("bridge plain")? - before;
     ensure!(
         before > 0 && plain == 0,
-        "{before} packets without the class before the rule held, {plain} after"
+        "{before} packets lacked the DSCP value before the rule took effect, and {plain} afterwards"
     );
     Ok(())
 }
@@ -180,7 +181,7 @@ fn each_part_of_an_address_is_translated_in_both_directions() -> Result<()> {
         let path = testbed.path(from, if from == A { B } else { A });
         let ports = Ports { listening, dialled: Some(SocketAddr::from(dialled)), source: 0 };
         let seen = check_fast_path_at(path, ports, &through(&testbed.nodes)).context(target.clone())?;
-        ensure!(seen == source, "{target}: {seen} is seen");
+        ensure!(seen == source, "{target}: the receiver sees the source {seen}");
     }
     Ok(())
 }
@@ -208,13 +209,16 @@ fn a_drop_of_the_tunnels_port_stops_new_connections() -> Result<()> {
     for chain in ["INPUT", "OUTPUT"] {
         drop(testbed.flows_on_the_fast_path(FlowOptions::default())?);
         wait_for("connections", SOON, || {
-            (connect_all(ONE_TRY)? == [true; 4]).then_some(()).context("not all")
+            (connect_all(ONE_TRY)? == [true; 4]).then_some(()).context("some connections failed")
         })?;
         iptables_dual_stack(host, &format!("-I {chain} -p udp --dport 8472 -j DROP"))?;
         for_a_second(|| connect_all(SHORT_TIMEOUT).map(drop))?;
         for_a_second(|| {
             let connected = connect_all(SHORT_TIMEOUT)?;
-            ensure!(connected == [false; 4], "in spite of the rule in {chain}: {connected:?}");
+            ensure!(
+                connected == [false; 4],
+                "connections succeeded despite the rule in {chain}: {connected:?}"
+            );
             Ok(())
         })?;
         iptables_dual_stack(host, &format!("-D {chain} -p udp --dport 8472 -j DROP"))?;
@@ -316,7 +320,11 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
         reset.reset()?;
         for host in &fabric.hosts {
             let (state, seconds) = conntrack_entry(&host.ns, path.address, port)?;
-            ensure!(seconds <= 120, "{}: {state} for {seconds} s after the end", host.address);
+            ensure!(
+                seconds <= 120,
+                "{}: {state} for {seconds} s after the connection was closed",
+                host.address
+            );
             wait_entry_expires_soon(&host.ns, path.address, reset_port)?;
         }
     }
@@ -326,7 +334,7 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
 /// Waits until the host's conntrack entry for the TCP connection to this server is gone or expires within 10
 /// seconds.
 pub(crate) fn wait_entry_expires_soon(host: &Namespace, address: IpAddr, port: u16) -> Result<()> {
-    wait_for("the entry of the reset connection to run out soon", SOON, || {
+    wait_for("the entry of the reset connection to expire soon", SOON, || {
         match conntrack_entry(host, address, port) {
             Ok((state, seconds @ 11..)) => anyhow::bail!("{}: {state} for {seconds} s", host.name()),
             _ => Ok(()),

@@ -65,7 +65,7 @@ fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Re
             let is_kept = matches!(trip, Service | Local | LocalService);
             ensure!(
                 (seen == family.address_of(&trips.testbed.containers[A])) == is_kept,
-                "{trip:?}: {seen} is seen"
+                "{trip:?}: the receiver sees the source {seen}"
             );
         }
         trips.containers().iter().try_for_each(|it| it.ns.sh(end))?;

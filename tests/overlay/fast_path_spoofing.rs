@@ -1,7 +1,7 @@
 //! Tests that the eBPF fast path admits no packet that the slow path would drop, even if the packet spoofs
 //! the addresses and ports of a flow on the fast path.
 
-#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+#![expect(clippy::disallowed_methods, reason = "the checks depend on the real send times of datagrams")]
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::thread;
@@ -30,16 +30,20 @@ fn check_blocked(flow: &StampedFlow, send: impl Fn() -> Result<()>) -> Result<()
         thread::sleep(Duration::from_millis(3));
     }
     flow.check_lossless_since(begin)?;
-    ensure!(flow.foreign() == 0, "{} datagrams got in, with {ATTEMPTS} attempts", flow.foreign());
+    ensure!(
+        flow.foreign() == 0,
+        "{} spoofed datagrams were delivered in {ATTEMPTS} attempts",
+        flow.foreign()
+    );
     Ok(())
 }
 
 /// Checks that the packets of `send` do arrive. This is the control that shows that the blocked packets were
 /// otherwise valid.
 fn check_delivered(flow: &StampedFlow, send: impl Fn() -> Result<()>) -> Result<()> {
-    wait_for("a datagram that nothing keeps out", SOON, || {
+    wait_for("the control datagram", SOON, || {
         send()?;
-        ensure!(flow.foreign() > 0, "none has come");
+        ensure!(flow.foreign() > 0, "none has arrived");
         Ok(())
     })
 }
@@ -104,7 +108,7 @@ fn host_without_a_lease_cannot_replay_a_peers_packets() -> Result<()> {
     let recorded = CapturedDatagram::capture(&fabric.outside, HOSTS[A], flows[0].target.port())?;
     let before = testbed.dropped(B, "spoofed_source")?;
     check_blocked(&flows[0], recorded.repeater(&fabric.hosts[UNKNOWN_PEER].ns)?)?;
-    wait_for("the count of what was dropped", SOON, || {
+    wait_for("the drop counter", SOON, || {
         let counted = testbed.dropped(B, "spoofed_source")? - before;
         ensure!(counted == ATTEMPTS, "{counted} of {ATTEMPTS}");
         Ok(())
@@ -153,7 +157,7 @@ fn check_unencapsulated_packets_are_blocked(backend: &str) -> Result<()> {
 
     if backend == WIREGUARD {
         let dropped = host.nft_packet_count("ip overlayd-tunnel-only")?;
-        ensure!(dropped > 0, "the packets have not come as far as the filter");
+        ensure!(dropped > 0, "the packets did not reach the filter");
         return Ok(());
     }
     host.run("iptables", &format!("-D {rule}"))?.ok()?;

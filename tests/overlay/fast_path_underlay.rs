@@ -1,7 +1,7 @@
 //! Tests how flows on the eBPF fast path react to the underlay: a lower MTU, corruption, multiple queues and
 //! congestion.
 
-#![expect(clippy::disallowed_methods, reason = "datagrams are judged by when they were sent")]
+#![expect(clippy::disallowed_methods, reason = "the checks depend on the real send times of datagrams")]
 
 use std::net::UdpSocket;
 use std::time::Instant;
@@ -43,7 +43,7 @@ fn flows_adapt(backend: &str) -> Result<()> {
         host.ns.ip("link set eth0 mtu 1400")?;
         fabric.outside.ip(&format!("link set {} mtu 1400", host.port))?;
     }
-    exchange().context("on an underlay of 1400")?;
+    exchange().context("with an underlay MTU of 1400")?;
     let moment = in_a_second();
     flows.iter().try_for_each(|flow| flow.arrivals_after(moment).map(drop))?;
     drop(flows);
@@ -65,7 +65,7 @@ fn flows_adapt(backend: &str) -> Result<()> {
     }
     drop(flows);
     // The other host has no such route. It fragments the outer packets, so its flows stay on the slow path.
-    wait_taken(&through(&testbed.nodes[..=A]), exchange).context("with a route of 1290")
+    wait_taken(&through(&testbed.nodes[..=A]), exchange).context("with a route MTU of 1290")
 }
 
 #[test]

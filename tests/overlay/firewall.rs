@@ -91,7 +91,7 @@ fn wait_reachable(boxes: &[Container]) -> Result<()> {
 /// Checks that a ping gets no reply.
 fn check_unreachable(from: &Namespace, to: &Container) -> Result<()> {
     let out = from.run("ping", &format!("-n -c 1 -W {} {}", SILENCE.as_secs_f32(), to.address))?;
-    ensure!(out.code == Some(1), "{} is reached: {out}", to.address);
+    ensure!(out.code == Some(1), "{} must be unreachable: {out}", to.address);
     Ok(())
 }
 
@@ -160,7 +160,8 @@ fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Resu
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             unshare(CloneFlags::CLONE_NEWNS).context("a mount namespace")?;
-            mount(None, Path::new("/"), MsFlags::MS_REC | MsFlags::MS_SLAVE).context("mounts of its own")?;
+            mount(None, Path::new("/"), MsFlags::MS_REC | MsFlags::MS_SLAVE)
+                .context("changing the mount propagation")?;
             for (path, instead) in replaced {
                 mount(Some(instead), path, MsFlags::MS_BIND).with_context(|| path.display().to_string())?;
             }
@@ -223,7 +224,7 @@ fn iptables_legacy_rules_are_reported_once_if_the_binary_fails() -> Result<()> {
     check_reported_once("/bin/false", "make iptables-legacy-save work (/")
 }
 
-/// Replaces the `iptables-legacy` binary with the file `instead`, and checks that overlayd reports the
+/// Replaces the `iptables-legacy` binary with the file `replacement`, and checks that overlayd reports the
 /// unreadable rules exactly once.
 fn check_reported_once(instead: &str, fix: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
@@ -338,7 +339,7 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
 }
 
 /// Checks that, with `-datapath=rust`, flows take the fast path and still obey the second host's firewall.
-/// The command `shut` must block an incoming flow until the command `open` is run.
+/// `block_command` must block an incoming flow until `unblock_command` is run.
 fn check_firewall_applies_to_fast_path(
     machine: &Machine,
     nodes: &mut [Node<'_>],
@@ -542,7 +543,7 @@ fn table_that_nft_cannot_list_is_not_treated_as_deleted() -> Result<()> {
     fs::write(&broken, "")?;
     host.nft("add table ip another\n")?;
     let logged = nodes[1].process()?.wait_for_log("list table ip docker-bridges failed", SOON);
-    ensure!(ours()?, "our table is removed");
+    ensure!(ours()?, "overlayd's table was removed");
     logged?;
     wait_reachable(&boxes)?;
 
@@ -550,7 +551,9 @@ fn table_that_nft_cannot_list_is_not_treated_as_deleted() -> Result<()> {
     fs::remove_file(&broken)?;
     nodes[1].process()?.wait_for_log("firewall rules are in place again", SOON)?;
     host.nft("delete table ip docker-bridges\n")?;
-    wait_for("our table to go with dockerd's", SOON, || (!ours()?).then_some(()).context("it is there"))
+    wait_for("our table to be removed with dockerd's", SOON, || {
+        (!ours()?).then_some(()).context("it is there")
+    })
 }
 
 #[test]

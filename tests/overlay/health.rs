@@ -322,7 +322,7 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
         );
         store.set(&format!("/coreos.com/network/subnets/172.17.{high}.{low}-30"), &value)?;
     }
-    wait_for("the one that reports", SOON, || {
+    wait_for("the report of the only live host", SOON, || {
         let output = hosts_section(&fabric)?;
         ensure!(output[0].starts_with("hosts: 1 of "), "{output:#?}");
         Ok(())
@@ -409,7 +409,7 @@ fn repairs_are_logged_once_and_counted() -> Result<()> {
         })
     };
     for what in ["route", "neighbour", "fdb", "mac", "mtu", "rule"] {
-        repaired(what, 0).with_context(|| format!("nobody has changed anything: {what}"))?;
+        repaired(what, 0).with_context(|| format!("no repair must be counted before any change: {what}"))?;
     }
     for (what, times, tool, args, line) in [
         ("route", 1, "ip", format!("route del {a}/24"), format!("set the route to {a}/24")),
@@ -446,7 +446,7 @@ fn repairs_are_logged_once_and_counted() -> Result<()> {
         let line = format!("repairing flannel.1: {line}");
         testbed.nodes[B].process()?.wait_for_log(&line, SOON)?;
         let log = testbed.nodes[B].process()?.log();
-        ensure!(log.matches(&line).count() == 1, "{line:?} is not there once in\n{log}");
+        ensure!(log.matches(&line).count() == 1, "{line:?} must occur exactly once in\n{log}");
     }
     // Repeat the change, which must be counted at whatever point of a reconciliation it happens.
     for times in 2..=12 {
@@ -476,7 +476,7 @@ fn repairs_are_logged_once_and_counted() -> Result<()> {
     let before = carried()?;
     ping_with_long_timeout(&testbed.containers[A].ns, testbed.containers[B].address, 56)?;
     let more: Vec<u64> = carried()?.iter().zip(before).map(|(now, before)| now - before).collect();
-    // Three echoes of 98 bytes, and whatever else was under way.
+    // Expect at least three echoes of 98 bytes. Other traffic may add to the counts.
     let (packets, bytes) = more.split_at(4);
     ensure!(packets.iter().all(|more| *more >= 3) && bytes.iter().all(|more| *more >= 3 * 98), "{more:?}");
     metric(ns, "overlayd_dropped_packets_total{reason=\"rx_errors\"}")?;
@@ -515,7 +515,8 @@ fn check_loss_counters(fabric: &Fabric, testbed: &Testbed<'_>) -> Result<()> {
     };
     let near = &testbed.containers[A];
     let far = &testbed.containers[B];
-    // Packets may really be lost while the hosts start, and the counts keep that. So only what an exchange adds is compared.
+    // The counters include packets that were really lost while the hosts started, so compare only their
+    // increase during an exchange.
     let before = wait_for("an exchange that adds the same to both counts", TIMEOUT, || {
         let before = lost()?;
         // TCP uses GSO super-frames, each of which must be counted as the packets that it contains.

@@ -48,7 +48,7 @@ fn connect(from: &Namespace, to: &Namespace, target: SocketAddr) -> Result<std::
     from.enter(|| TcpStream::connect_timeout(&target, SILENCE).map(drop))
 }
 
-/// Waits until TCP connections succeed or fail, as `is_expected` says, in both address families.
+/// Waits until TCP connections in both address families succeed if `is_expected` is true, or fail otherwise.
 fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Result<()> {
     addresses(to).try_for_each(|address| {
         wait_for(&format!("{} to {address}, port {port}: {is_expected}", from.name()), TIMEOUT, || {
@@ -176,7 +176,7 @@ fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -
         reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)?;
         ensure!(
             !fabric.hosts[A].ns.run("nft", "list tables")?.ok()?.contains(TABLE),
-            "a table without any label"
+            "the isolation table must not exist without a label"
         );
         let denied = [A, B].map(|host| StampedFlow::start(path(testbed.clients(host)[1], testbed.db())));
         let denied = denied.into_iter().collect::<Result<Vec<_>>>()?;
@@ -231,7 +231,7 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
                 drop(connect(&blog.ns, &db.ns, (addresses(db).last().context("none")?, 1).into())?);
                 ensure!(
                     arrives(&blog.ns, *source, &db.ns, target)? == gets_in,
-                    "from {source}: not {gets_in}"
+                    "from {source}: expected arrival to be {gets_in}"
                 );
                 Ok(())
             })
@@ -255,7 +255,7 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
         let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
         let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
         let sender = testbed.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
-        // The sender's host may hear of the label later than the receiver's.
+        // The sender's host may learn of the label later than the receiver's.
         wait_for("only the datagram that is not for the tunnel port", TIMEOUT, || {
             ends.iter().try_for_each(|end| end.nft(count))?;
             [8472, 8471]

@@ -66,8 +66,9 @@ fn add_container(pod: &Pod<'_>, label: &str) -> Result<Container> {
 }
 
 impl<'f> Cluster<'f> {
-    /// Starts two Nodes. One gets its podCIDRs late, and they are the network's first subnets. The other has
-    /// half of the network. Neither subnet would be leased from the store.
+    /// Starts two Nodes. One gets its podCIDRs late, and they are the network's first subnets. The other's
+    /// podCIDR covers half of the network. overlayd would never choose either subnet when it leases from the
+    /// store.
     fn join(fabric: &'f Fabric) -> Result<Self> {
         let api = ApiServer::new(fabric)?;
         api.add_node("a", HOSTS[A], &[])?;
@@ -113,7 +114,8 @@ impl<'f> Cluster<'f> {
     fn wait_for_echoes(&self) -> Result<()> {
         let [from, to] = &self.containers;
         wait_for("an echo", TIMEOUT, || ping(&from.ns, to.address, 56))?;
-        to.ipv6.map_or(Ok(()), |address| wait_for("an echo by IPv6", TIMEOUT, || ping(&from.ns, address, 56)))
+        to.ipv6
+            .map_or(Ok(()), |address| wait_for("an IPv6 echo reply", TIMEOUT, || ping(&from.ns, address, 56)))
     }
 
     fn wait_for_route(&self, host: usize, subnet: &str, is_there: bool) -> Result<()> {

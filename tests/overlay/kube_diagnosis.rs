@@ -25,7 +25,7 @@ fn wait_for_output(
     code: i32,
     texts: &[&str],
 ) -> Result<Output> {
-    wait_for(&format!("cli {name} to say {texts:?}"), TIMEOUT, || {
+    wait_for(&format!("cli {name} to print {texts:?}"), TIMEOUT, || {
         let mut cli = fabric.outside.command(programs::ours("cli")?)?;
         let out = command::run(cli.args([name, "--kubeconfig"]).arg(api.admin_kubeconfig()?))?;
         out.exits(code)?;
@@ -64,10 +64,10 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     let mut daemons = [pods[0].start(&[])?, pods[1].start(&[])?];
     wait_for_output("health", 0, &["2 Nodes, no problems", "hosts: 2 of 2 report, no problems"])?;
     // Retry, because the command succeeds even if removing its annotation times out.
-    wait_for("a run that leaves nothing", TIMEOUT, || {
+    wait_for("a run that leaves no annotation", TIMEOUT, || {
         wait_for_output("ping-mesh", 0, &["node-a", "node-b", "mesh is complete: 2 hosts"])?;
         let nodes = api.request("GET", "/api/v1/nodes", &Value::Null)?.to_string();
-        ensure!(!nodes.contains("\"weft/"), "an annotation has stayed: {nodes}");
+        ensure!(!nodes.contains("\"weft/"), "an annotation was left behind: {nodes}");
         Ok(())
     })?;
 

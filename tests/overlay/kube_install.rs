@@ -121,7 +121,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         let set = daemon_set(namespace);
         run(install, 3, &["network 10.244.0.0/16 over vxlan", "Add --yes"])?;
         let printed: Value = serde_json::from_str(&run(&format!("{install} --dry-run"), 0, &[])?.stdout)?;
-        ensure!(get(&set)? == before, "it was changed");
+        ensure!(get(&set)? == before, "the DaemonSet must not change without --yes");
         run(&format!("{install} --yes"), 0, &[expected])?;
         let wanted = before["spec"]
             .to_string()
@@ -131,7 +131,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         let printed = printed["items"].as_array().and_then(|all| all.last()).context("no objects")?;
         ensure!([&get(&set)?, printed].iter().all(|it| it["spec"] == wanted), "{}", get(&set)?);
         let owners = get(&set)?["metadata"]["managedFields"].to_string();
-        ensure!(!owners.contains("weft"), "Helm's next upgrade would meet a conflict: {owners}");
+        ensure!(!owners.contains("weft"), "Helm's next upgrade would conflict: {owners}");
         run(install, 0, &["nothing to do"])?;
         run("kube install --image typo --yes", 3, &["nothing can be checked"])?;
         run(

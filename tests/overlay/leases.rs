@@ -1,4 +1,4 @@
-//! Tests that an invalid lease, an invalid network config, a duplicate address or a cloned host does not
+//! Tests that an invalid subnet lease, an invalid network config, a duplicate address or a cloned host does not
 //! affect the other hosts, and that the logs and `cli health` explain the problem.
 
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ fn cli(fabric: &Fabric, args: &str) -> Result<Output> {
 /// Returns the overlay section of `cli health`, and checks that the store is still reported as healthy.
 fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
     // Retry instead of raising the timeouts, which `cli` would spend waiting for the killed daemons.
-    let out = wait_for("an answer of the store", SOON, || {
+    let out = wait_for("the store to respond", SOON, || {
         let out = cli(fabric, "health")?.without_codes();
         ensure!(!out.ok()?.contains("cannot read /coreos.com/network:"), "{out}");
         Ok(out)
@@ -229,7 +229,7 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
         first.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
-    ensure!(!ns.ip("link")?.contains("flannel"), "a device was made for nothing");
+    ensure!(!ns.ip("link")?.contains("flannel"), "the refused host must not create a device");
 
     // The first host is unaffected: its lease was not even rewritten.
     let after = overlay.store().get(&format!("/v2/keys{key}"))?.json()?["node"]["modifiedIndex"].clone();
@@ -341,7 +341,7 @@ fn loser_of_a_race_between_hosts_with_the_same_address_leaves_no_lease() -> Resu
     let address = |port| SocketAddr::new(ROUTER.into(), port);
     let store = MemberEndpoint { ns: None, address: address(2379) };
     let is_asked = AtomicBool::new(false);
-    // The other host gets its lease while this one asks for its own.
+    // The other host gets its lease while this host's request is in flight.
     let inspect = move |request: &[u8]| {
         let creates = request.starts_with(format!("PUT /v2/keys{SUBNETS}/").as_bytes());
         if creates && !is_asked.swap(true, Ordering::Relaxed) {

@@ -14,7 +14,7 @@ fn ping_mesh_reports_working_paths_broken_paths_and_stopped_daemons() -> Result<
     let _stores = stage.start_stores()?;
 
     let out = stage.cli(0, &["ping-mesh"])?;
-    ensure!(out.code != Some(0), "there is no network config yet: {out}");
+    ensure!(out.code != Some(0), "ping-mesh must fail without a network config: {out}");
 
     stage.write_network_config()?;
     let mut overlays = Vec::new();

@@ -11,16 +11,16 @@ use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
 /// The second host's address when it is behind a router.
 const FAR: &str = "10.78.0.13";
-/// The address to which NAT translates [`FAR`].
+/// The address to which NAT translates [`ROUTED`].
 const TRANSLATED: &str = "192.168.31.200";
 
 fn config(backend: &str) -> String {
     CONFIG.replace("vxlan", backend)
 }
 
-/// Waits until `cli ping-mesh` fails and prints all of `words`. Returns its output.
+/// Waits until `cli ping-mesh` fails and prints all of `expected`. Returns its output.
 fn wait_broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
-    wait_for("the cause to be named", SOON, || {
+    wait_for("the cause to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         let text = out.exits(1)?;
         ensure!(words.iter().all(|words| text.contains(words)), "{out}\nwithout {words:#?}");
@@ -226,7 +226,9 @@ fn encryption_status_reflects_the_hosts_and_not_the_config() -> Result<()> {
         "{text}"
     );
     pair.wait_health_contains("encryption: seen on 2 of 2 paths; not covered: published ports")?;
-    wait_for("the same in JSON", SOON, || is_encrypted(&pair)?.then_some(()).context("not encrypted"))?;
+    wait_for("the JSON output to report encryption", SOON, || {
+        is_encrypted(&pair)?.then_some(()).context("not encrypted")
+    })?;
 
     // The session survives a PSK change on one side, so only the keys reveal that the tunnel is about to
     // fail.

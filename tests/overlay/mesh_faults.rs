@@ -51,7 +51,7 @@ fn healthy_mesh_is_reported_and_probe_endpoints_are_removed() -> Result<()> {
     })?;
     // The probe endpoint's device disappears when overlayd exits, even if it is killed.
     pair.nodes[0].kill9()?;
-    wait_for("the device to go", SOON, || check_no_probe_endpoint(&fabric.hosts[0]))?;
+    wait_for("the device to be removed", SOON, || check_no_probe_endpoint(&fabric.hosts[0]))?;
     watching.signal(Signal::SIGINT)?;
     let status = watching.wait_exit(SOON)?;
     ensure!(status.success(), "{status}");
@@ -73,7 +73,7 @@ fn slow_host_is_not_reported_as_a_network_fault() -> Result<()> {
         let running = std::thread::spawn(move || command::run(&mut cli));
         std::thread::sleep(std::time::Duration::from_millis(late_ms));
         late.signal(Signal::SIGCONT)?;
-        let out = running.join().ok().context("a panic")??;
+        let out = running.join().ok().context("the cli thread panicked")??;
         let report: Value = serde_json::from_str(&out.stdout)?;
         let findings = report["findings"].as_array().context("findings")?;
         ensure!(findings.iter().all(|it| it["severity"] != "error"), "{late_ms} ms late: {out}");
@@ -205,7 +205,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
     // With a full conntrack table, the host cannot open any connection, not even to the store.
     let capacity: u32 =
         std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max")?.trim().parse()?;
-    ensure!(capacity <= 1 << 20, "a table with room for {capacity} takes too long to fill");
+    ensure!(capacity <= 1 << 20, "a table of {capacity} entries takes too long to fill");
     let full = format!(
         "\"its conntrack table is full with {capacity} entries, so the kernel drops new connections\""
     );
@@ -229,7 +229,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
             result
         })
     };
-    while_full("the cause to be named", &|| pair.check_mesh_contains(1, &named))?;
+    while_full("the cause to be reported", &|| pair.check_mesh_contains(1, &named))?;
     while_full("the cause in cli health", &|| {
         let out = pair.cli(&["health"])?;
         ensure!(out.stdout.contains(&full), "{out}\ninstead of\n{full}");
@@ -248,6 +248,7 @@ fn fill_conntrack_table(
     let own = host.address;
     let life = LONG.as_secs();
     let entry = |n: u32| {
+        // Each source address from 10.9.0.0 upwards provides 60,000 ports.
         let from = Ipv4Addr::from(0x0a09_0000 + n / 60_000);
         let port = 1024 + n % 60_000;
         format!(
@@ -338,7 +339,7 @@ fn local_network_that_shadows_a_peer_is_reported() -> Result<()> {
     ns.ip("link set lan up")?;
     let why = format!("{B} sends nothing to {subnet}/24: overlaps {subnet}/24");
     let line = format!("{A} -> {B}: unreachable: none of 3 probes answered (\"{why}");
-    wait_for("the network to be named", SOON, || {
+    wait_for("the network to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         ensure!(out.exits(1)?.lines().any(|told| told.starts_with(&line)), "{out}\ninstead of\n{line}");
         ensure!(!out.stdout.contains("firewall"), "{out}");
@@ -566,7 +567,7 @@ fn mismatched_tunnel_ports_and_vnis_are_reported() -> Result<()> {
 fn underlay_that_drops_large_packets_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut pair = ContainerPair::new(&fabric, &[])?;
-    // The kernel lets 4 bytes more pass, for a VLAN tag.
+    // The kernel allows 4 bytes beyond the MTU, for a VLAN tag.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
     let command = "cli overlay config Backend.MTU=1404";
     let lost = "packets of more than 1354 bytes are lost, and containers send up to 1450";
@@ -654,7 +655,7 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
         pair.apply_fix(&pair.wait_mesh_lines(&[&filter, &lost(A, B), &lost(B, A), broken])?)?;
     }
 
-    // This table is for both families, and its rule for one.
+    // The table covers both address families, but its rule matches only IPv6.
     let table = "nft add table inet t; nft add chain inet t in '{ type filter hook input priority 0; }'";
     shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
     let port = format!(
@@ -719,7 +720,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let out = wait_for_fault(&pair, B)?;
     ensure!(out.stdout.matches("fast path broken").count() == 2, "{out}");
     ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)
-        .context("a ping does not notice it")?;
+        .context("a ping must not be affected")?;
 
     pair.nodes[0].stop()?;
     pair.nodes[0].start_with(&["-datapath=rust"])?;

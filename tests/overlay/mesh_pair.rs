@@ -102,10 +102,10 @@ impl<'f> ContainerPair<'f> {
         last.context("no output")
     }
 
-    /// Waits until `cli ping-mesh` exits with `code` and prints `words`, without mentioning a firewall or a
+    /// Waits until `cli ping-mesh` exits with `code` and prints `expected`, without mentioning a firewall or a
     /// raw OS error.
     pub(crate) fn wait_mesh_contains(&self, code: i32, words: &str) -> Result<()> {
-        wait_for("the cause to be named", SOON, || self.check_mesh_contains(code, words))
+        wait_for("the cause to be reported", SOON, || self.check_mesh_contains(code, words))
     }
 
     /// Makes a single attempt of [`Self::wait_mesh_contains`].

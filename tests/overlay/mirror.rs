@@ -41,7 +41,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
     };
     reach_each_other()?;
 
-    // The next leader continues mirroring: each host loses its lease when the key is deleted through the
+    // The next leader continues mirroring: each host loses its subnet lease when the key is deleted through the
     // other API.
     let leader = overlay.store.wait_leader(&[0, 1, 2])?;
     overlay.store.members[leader].kill9()?;
@@ -68,7 +68,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
             status.code() == Some(1) && log.contains("has been deleted or has expired"),
             "{status}\n{log}"
         );
-        wait_for("the route to go", SOON, || {
+        wait_for("the route to be removed", SOON, || {
             let routes = fabric.hosts[other].ns.ip("route show dev flannel.1")?;
             ensure!(!routes.contains(&base.to_string()), "{routes}");
             Ok(())
@@ -83,7 +83,7 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
     let reply = endpoint.send(&Request { method: "DELETE", target, ..Request::default() })?;
     ensure!(reply.status == 200, "{} {}", reply.status, reply.text());
     let lease = format!("/coreos.com/network/subnets/{}-24", nodes[B].env.base);
-    wait_for("the keys to come back", SOON, || {
+    wait_for("the keys to be restored", SOON, || {
         endpoint.value(&lease, true)?;
         let config = endpoint.value(CONFIG_KEY, true)?;
         ensure!(config == CONFIG, "{config}");

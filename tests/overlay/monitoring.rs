@@ -136,7 +136,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     prometheus.fires("WeftShortcutOff", || wait_for("the pause", TIMEOUT, pause))?;
     prometheus.fires("WeftBackupOld", || cli(&["kv", "put", "/weft/backup", "1700000000 web1:/old.db"]))?;
     prometheus.fires("WeftProblem", || cli(&["overlay", "config", "Backend.Port=4789"]))?;
-    // The alert must end without a restart.
+    // The alert must resolve without a restart.
     cli(&["kv", "put", CONFIG_KEY, CONFIG])?;
     prometheus.fires("WeftProblem", || fabric.hosts[1].ns.sysctl("net/ipv4/ip_forward", "0"))?;
     prometheus.fires("WeftNamesFail", || {

@@ -123,6 +123,8 @@ fn open(protocol: SockProtocol, address: SocketAddr) -> Result<OwnedFd> {
 /// Builds an SCTP INIT packet that ends with `tag`. UDP probes carry the same bytes.
 fn sctp_init(tag: u32, port: u16) -> Vec<u8> {
     let [.., high, low] = (tag | 0x8000).to_be_bytes();
+    // The chunk header, the initiate tag, the receive window, the stream counts, and `tag` as the initial
+    // TSN.
     let chunk =
         [&[1, 0, 0, 20][..], &[0, 0, 0, 1], &[0, 1, 0, 0], &[0, 1, 0, 1], &tag.to_be_bytes()].concat();
     let mut packet = [&[high, low][..], &port.to_be_bytes(), &[0; 8], &chunk].concat();
@@ -152,7 +154,7 @@ fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]>
     for group in probes.chunk_by(|one, next| one.from.name() == next.from.name()) {
         let send = |(probe, tag): (&Probe<'_>, u32)| {
             let opened = open(probe.protocol, probe.source)?;
-            // Whatever fails here shows as a probe that did not arrive.
+            // Ignore errors, because a failure here shows up as a probe that did not arrive.
             socket::connect(opened.as_raw_fd(), &scoped(probe.dialled)?).ok();
             if probe.protocol != SockProtocol::Tcp {
                 nix::unistd::write(&opened, &sctp_init(tag, probe.dialled.port())).ok();
@@ -556,7 +558,7 @@ impl<'f> Cluster<'f> {
 
     /// Waits until `cli` prints `text` and exits with `code`, if one is given.
     fn wait_cli_prints(&self, line: &str, code: Option<i32>, text: &str) -> Result<()> {
-        wait_for(&format!("cli {line} to say {text}"), SOON, || {
+        wait_for(&format!("cli {line} to print {text}"), SOON, || {
             let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(
                 cli.args(line.split(' ')).arg("--kubeconfig").arg(self.api.admin_kubeconfig()?),
@@ -727,7 +729,7 @@ impl<'f> Cluster<'f> {
         let before = fast_path_packets()?.unwrap_or(0);
         wait_for("allowed flows to take the fast path", SOON, || {
             flows.iter().try_for_each(|flow| flow.exchange([64; 50]))?;
-            ensure!(fast_path_packets()? > Some(before + 100), "too few packets did");
+            ensure!(fast_path_packets()? > Some(before + 100), "too few packets took the fast path");
             Ok(())
         })?;
         self.apply(&[closed, shop_policy("Ingress", &json!([]))])?;
@@ -851,7 +853,7 @@ impl<'f> Cluster<'f> {
             self.becomes("", "db new")?;
             self.apply(std::slice::from_ref(&closed))?;
             self.becomes("new db", "")?;
-            wait_for("the predecessor's entries to go", SOON, || {
+            wait_for("the predecessor's entries to be deleted", SOON, || {
                 let entries = self.fabric.hosts[A].ns.run("conntrack", "-L -p udp --sport 5000")?;
                 let db = self.endpoints["db"].addresses.iter();
                 ensure!(
@@ -908,10 +910,14 @@ impl<'f> Cluster<'f> {
         self.becomes(ALLOWED, REFUSED)?;
         // Save and reload the ruleset, as `nftables.service` does.
         for host in &self.fabric.hosts {
-            let saved = wait_for("the end of a trace, whose tables only overlayd may touch", SOON, || {
-                let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();
-                (!saved.contains("overlayd-probes")).then_some(saved).context("they are there")
-            })?;
+            let saved = wait_for(
+                "overlayd to remove its trace tables, which no other process may change",
+                SOON,
+                || {
+                    let saved = host.ns.run("nft", "list ruleset")?.ok()?.to_owned();
+                    (!saved.contains("overlayd-probes")).then_some(saved).context("they still exist")
+                },
+            )?;
             host.ns.nft(&format!("flush ruleset\n{saved}"))?;
         }
         self.becomes(ALLOWED, REFUSED)

@@ -132,7 +132,7 @@ fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()
         let out = cli(&fabric, certs, "b", args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("a node's certificate may only"), "{out}");
     }
-    // The first host owns the lease, so it may renew and revoke it.
+    // The first host owns the v3 lease, so it may renew and revoke it.
     cli(&fabric, certs, "a", &["lease", "keep-alive", "--once", &lease])?.ok()?;
     cli(&fabric, certs, "a", &["lease", "revoke", &lease])?.ok()?;
     overlay.store.members[0].process()?.wait_for_log(REFUSED, SOON).map(drop)

@@ -44,7 +44,7 @@ fn seen_as(from: &Namespace, to: &Namespace, address: Ipv4Addr, expected: Ipv4Ad
 
 fn check_unreachable(from: &Namespace, to: Ipv4Addr) -> Result<()> {
     let out = from.run("ping", &format!("-n -c 1 -W {} {to}", SILENCE.as_secs_f32()))?;
-    ensure!(out.code == Some(1), "{to} is reached: {out}");
+    ensure!(out.code == Some(1), "{to} must be unreachable: {out}");
     Ok(())
 }
 

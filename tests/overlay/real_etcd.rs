@@ -1,5 +1,5 @@
 //! Tests the overlay against Debian's `etcd-server` over TLS, with the same units and checks as for Weft's
-//! store. Also tests a restart, and a lease that is deleted while its daemon is running.
+//! store. Also tests a restart, and a subnet lease that is deleted while its daemon is running.
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::cluster::Server;
@@ -36,8 +36,8 @@ fn the_overlay_runs_on_debians_etcd() -> Result<()> {
     let status = second.process.terminate(SOON)?;
     ensure!(status.success(), "SIGTERM: {status}\n{}", second.process.log_tail());
     let mut second = stage.start_overlay(2).context("restart")?;
-    ensure!(flannel::checked_subnet_env(&stage, 2)? == envs[1], "another subnet after a restart");
-    ensure!(flannel::mac(&fabric.hosts[2].ns)? == mac, "another MAC after a restart");
+    ensure!(flannel::checked_subnet_env(&stage, 2)? == envs[1], "the subnet changed after a restart");
+    ensure!(flannel::mac(&fabric.hosts[2].ns)? == mac, "the MAC address changed after a restart");
     flannel::check_both_hosts(&stage, &fabric, &envs)?;
 
     // When its lease is revoked, a daemon exits with an error so that systemd restarts it, and its peers

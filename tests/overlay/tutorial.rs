@@ -24,8 +24,8 @@ fn every_step_of_the_guide_works() -> Result<()> {
     cluster_is_healthy(&stage)?;
     stage.write_network_config().context("flannel chapter: etcdctl set")?;
 
-    let _first = stage.start_overlay(1).context("systemctl start flanneld on the first node")?;
-    let _second = stage.start_overlay(2).context("systemctl start flanneld on the second node")?;
+    let _first = stage.start_overlay(1).context("systemctl start flanneld on the first host")?;
+    let _second = stage.start_overlay(2).context("systemctl start flanneld on the second host")?;
     let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
     flannel::check_both_hosts(&stage, &fabric, &envs)?;
     flannel::check_rules(&fabric, 1, &envs[0])?;
@@ -39,7 +39,7 @@ fn every_step_of_the_guide_works() -> Result<()> {
 /// Runs the guide's health check with Debian's etcdctl. Expects the exact wording, one line per member, and
 /// exit status 0.
 fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
-    // etcdctl asks each member only once, and a member calls itself unhealthy after one second without a quorum.
+    // etcdctl asks each member only once, and a member reports itself as unhealthy after one second without a quorum.
     let out = wait_for("healthy members", TIMEOUT, || {
         let out = stage.etcdctl(0, &["cluster-health"])?;
         ensure!(!out.stdout.contains("unhealthy"), "{out}");
@@ -58,7 +58,7 @@ fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
         ensure!(lines.contains(&expected), "no line `{expected}` in {out}");
     }
     ensure!(lines.len() == 4, "{out}");
-    // Each member answers alone, and on both of its listen URLs.
+    // Query individual members, through both the TLS and the plaintext listen URL.
     for endpoint in ["https://192.168.31.65:2379", "https://192.168.31.66:2379", "http://127.0.0.1:2379"] {
         let ca = ["--cacert", "/opt/etcd/ssl/ca.pem"];
         let url = format!("{endpoint}/health");

@@ -69,7 +69,7 @@ fn key(node: &Node<'_>) -> String {
     format!("{SUBNETS}/{}-24", node.env.base)
 }
 
-/// Returns the ID of a key's etcd lease in the format of `etcdctl lease`, or `None` for a permanent
+/// Returns the ID of a key's v3 lease in the format of `etcdctl lease`, or `None` for a permanent
 /// reservation.
 fn lease_of(fabric: &Fabric, key: &str) -> Result<Option<String>> {
     let json: serde_json::Value = serde_json::from_str(&etcdctl(fabric, &["get", key, "-w", "json"])?)?;
@@ -98,7 +98,7 @@ fn key_survives_a_lost_response_to_its_renewal() -> Result<()> {
         ensure!(matches!(lost, Err(ClientError::Unanswered { .. })), "{lost:?}");
         let change = direct.watch("/n/a", first.modified_index).next().await?;
         ensure!(change.node.and_then(|node| node.value).as_deref() == Some("renewed"));
-        direct.get("/n/a").await.context("the key has gone with the lease").map(drop)
+        direct.get("/n/a").await.context("the key was deleted with its v3 lease").map(drop)
     })
 }
 
@@ -122,7 +122,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         wait_for("the first echo", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
     }
 
-    // The lease matches flannel's: it has the value of flannel's VXLAN backend and a TTL of one day.
+    // The subnet lease matches flannel's: it has the value of flannel's VXLAN backend and a TTL of one day.
     let value = etcdctl(fabric, &["get", "--print-value-only", &key(&nodes[A])])?;
     let mac = flannel::mac(&fabric.hosts[A].ns)?;
     let expected = format!(
@@ -133,7 +133,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     let left = etcdctl(fabric, &["lease", "timetolive", &id, "--keys"])?;
     ensure!(left.contains("granted with TTL(86400s)") && left.contains(&key(&nodes[A])), "{left}");
 
-    // A host with flannel 0.28 joins and leaves. A key that is not a lease is also added and removed.
+    // A host with flannel 0.28 joins and leaves. A key that is not a subnet lease is also added and removed.
     let foreign = format!("{SUBNETS}/172.17.210.0-24");
     let value = r#"{"PublicIP":"192.168.31.98","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"02:00:00:00:00:98"}}"#;
     etcdctl(fabric, &["put", &format!("{SUBNETS}/README"), "no lease"])?;
@@ -160,7 +160,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
             Ok(())
         })?;
     }
-    // `cli health` creates only short-lived etcd leases.
+    // `cli health` creates only short-lived v3 leases.
     let lasting = || -> Result<usize> {
         let is_lasting = |id: &&str| {
             etcdctl(fabric, &["lease", "timetolive", id]).is_ok_and(|it| it.contains("TTL(86400s)"))
@@ -186,7 +186,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     nodes[B].start()?;
     ensure!(nodes[B].env.base == base, "{:?}", nodes[B].env);
     etcdctl(fabric, &["put", &foreign, value])?;
-    wait_for("a route that the watch brings after the restart", SOON, || {
+    wait_for("a route that the watch delivers after the restart", SOON, || {
         let routes = routes(fabric, A)?;
         ensure!(routes.contains("172.17.210.0/24"), "{routes}");
         Ok(())
@@ -208,7 +208,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     let own = etcdctl(&fabric, &["get", "--print-value-only", &reserved])?;
     ensure!(own.contains(&mac), "{own}");
 
-    // If the key is attached to a lease that expires soon, overlayd rewrites it with a TTL of one day.
+    // If the key is attached to a v3 lease that expires soon, overlayd rewrites it with a TTL of one day.
     let granted = etcdctl(&fabric, &["lease", "grant", "600"])?;
     let id = granted.split(' ').nth(1).context(granted.clone())?;
     etcdctl(&fabric, &["put", &format!("--lease={id}"), &reserved, &own])?;
@@ -228,7 +228,7 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     first.start()?;
     ensure!(first.env.base.to_string() != "172.17.188.0", "{:?}", first.env);
 
-    // The lease is revoked.
+    // The v3 lease is revoked.
     let id = lease_of(&fabric, &key(&first))?.context("a lease")?;
     etcdctl(&fabric, &["lease", "revoke", &id])?;
     let status = first.process()?.wait_exit(SOON)?;
@@ -268,7 +268,7 @@ fn api_version_is_detected_or_set_by_the_flag() -> Result<()> {
     let overlay = overlay(&fabric, true)?;
     let mut first = overlay.node(A, &[])?;
     first.process()?.wait_for_log("using etcd's v3 API", SOON)?;
-    // With a second network in the v2 keyspace, the leases decide, or the flag.
+    // If the v2 keyspace has a network too, the existing subnet leases or the flag determine the API.
     overlay.store().set(CONFIG_KEY, CONFIG)?;
     let mut second = overlay.node(B, &[])?;
     second.process()?.wait_for_log("in each of etcd's APIs: this host uses v3", SOON)?;
@@ -329,7 +329,7 @@ fn check_both_apis(server: Server) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         for keys in [Keys::V2(client.v2().clone()), Keys::V3(client.clone())] {
             let answers = tokio::time::timeout(TIMEOUT, check_key_operations(&keys)).await;
-            answers.context("an answer is missing")?.with_context(|| format!("{keys:?}"))?;
+            answers.context("the operations timed out")?.with_context(|| format!("{keys:?}"))?;
         }
         // flannel uses a v3 prefix verbatim, whereas every v2 key begins with a slash.
         let prefix = |api| async move { anyhow::Ok(search::find(client, "my/network", api).await?.prefix) };
@@ -371,6 +371,7 @@ async fn check_key_operations(keys: &Keys) -> Result<()> {
     const DIR: &str = "/n/subnets";
     const A: &str = "/n/subnets/a";
     let put = |key, value: &str, ttl_s, condition| keys.put(key, value.to_owned(), ttl_s, condition);
+    // Both APIs report etcd's v2 error codes: 100 (key not found), 101 (compare failed), 105 (key exists).
     ensure!(code(keys.get(A).await) == Some(100));
     ensure!(code(keys.list(DIR, false).await) == Some(100));
 

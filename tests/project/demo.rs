@@ -31,7 +31,7 @@ fn check_fails(mut command: Command, why: &[&str]) -> Result<()> {
     let out = command::run_with(&mut command, b"", TIMEOUT)?;
     out.exits(1)?;
     for part in why {
-        ensure!(out.stderr.contains(part), "no `{part}` said by {out}");
+        ensure!(out.stderr.contains(part), "`{part}` is missing from {out}");
     }
     Ok(())
 }
@@ -139,7 +139,10 @@ fn a_kept_demo_stays_up_until_it_is_taken_down() -> Result<()> {
     let mut kept = fixture.keep()?;
     kept.check_running()?;
     let named: Vec<String> = ns::names().into_iter().filter(|name| name.starts_with("weft-demo-")).collect();
-    ensure!(named.len() == 7, "the fabric, three hosts and three containers have names: {named:?}");
+    ensure!(
+        named.len() == 7,
+        "the fabric, three hosts and three containers must have named namespaces: {named:?}"
+    );
     kept.run_suggested_commands()?;
     let page = block("docs/start/demo.md#keeping-the-cluster-running", 0)?
         .with("172.17.34.2", kept.ping_target()?)?;

@@ -160,7 +160,10 @@ fn table_of_contents_lists_every_page() -> Result<()> {
 #[test]
 fn both_languages_have_the_same_commands() -> Result<()> {
     let chinese: Vec<PathBuf> = pages()?.into_iter().filter(|page| is_chinese(page)).collect();
-    ensure!(chinese.len() >= 2, "the README and the install guide are in Chinese too, not only {chinese:?}");
+    ensure!(
+        chinese.len() >= 2,
+        "the README and the install guide must have Chinese versions, but found only {chinese:?}"
+    );
     for page in chinese {
         let english = PathBuf::from(page.to_string_lossy().replace(CHINESE, ".md"));
         let ours = read(&page)?;

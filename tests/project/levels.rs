@@ -1,4 +1,4 @@
-//! Checks the layering of the code: a crate, or a top-level folder of a crate, may import only from lower
+//! Checks the layering of the code: a crate, or a top-level module of a crate, may import only from lower
 //! levels. `docs/architecture.md` has the diagrams.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -11,7 +11,7 @@ use std::process::Command;
 use serde_json::Value;
 use weft_tests::command;
 
-/// The names of folders or crates, from the lowest level up. Each may import only from lower levels.
+/// The names of modules or crates, from the lowest level up. Each may import only from lower levels.
 type Levels = &'static [&'static [&'static str]];
 
 const STORE: Levels = &[
@@ -121,13 +121,19 @@ fn upward_imports(source: &str, levels: Levels) -> Vec<String> {
 #[test]
 fn folders_of_the_overlay_import_only_lower_levels() {
     let faults = upward_imports("overlay/src", OVERLAY);
-    assert!(faults.is_empty(), "move what is shared down, or connect the two in `daemon`: {faults:#?}");
+    assert!(
+        faults.is_empty(),
+        "move the shared code to a lower level, or connect the two in `daemon`: {faults:#?}"
+    );
 }
 
 #[test]
 fn folders_of_the_store_import_only_lower_levels() {
     let faults = upward_imports("store/src", STORE);
-    assert!(faults.is_empty(), "move what is shared down, or connect the two in `server`: {faults:#?}");
+    assert!(
+        faults.is_empty(),
+        "move the shared code to a lower level, or connect the two in `server`: {faults:#?}"
+    );
 }
 
 #[test]
@@ -145,7 +151,7 @@ fn crates_depend_only_on_lower_levels() {
             assert!(level(CRATES, used).is_some(), "give `{used}` a level, here and in the diagram");
             assert!(
                 level(CRATES, used) < level(CRATES, name),
-                "`{name}` depends on `{used}`: move what is shared down"
+                "`{name}` depends on `{used}`: move the shared code to a lower level"
             );
         }
     }

@@ -68,6 +68,7 @@ fn timeout_lists_and_kills_all_descendants() -> Result<()> {
     std::fs::remove_file(&clock)?;
     let status = process.wait_exit(TIMEOUT)?;
     let log = process.log();
+    // 124 is the exit code of timeout(1).
     ensure!(status.code() == Some(124), "{status}\n{log}");
     ensure!(log.contains(&format!("not done after {}s", LONG.as_secs())), "{log}");
     // The script's own text has these words too, but not at the end of a line.
@@ -92,6 +93,7 @@ fn sigterm_kills_all_descendants() -> Result<()> {
     let pids = wait_for("the start", TIMEOUT, || started(dir.path()))?;
     process.signal(Signal::SIGTERM)?;
     let status = process.wait_exit(TIMEOUT)?;
+    // 143 is 128 + SIGTERM.
     ensure!(status.code() == Some(143), "{status}");
     check_all_exited(&pids).context("after SIGTERM")
 }

@@ -49,8 +49,8 @@ fn a_test_has_a_network_and_directories_of_its_own_and_leaves_nothing() -> Resul
     let out = command::run(Command::new(isolated).env_remove("WEFT_TIMES").args(["sh", "-c", test]))?;
     out.exits(3)?;
     let ["lo", directory, child] = out.stdout.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{out}") };
-    ensure!(!Path::new(directory).exists(), "{directory} is left");
-    wait_for("the end of the test's child", TIMEOUT, || {
+    ensure!(!Path::new(directory).exists(), "{directory} was not removed");
+    wait_for("the test's child to exit", TIMEOUT, || {
         let status = std::fs::read_to_string(format!("/proc/{child}/status")).unwrap_or_default();
         ensure!(status.is_empty() || status.contains("State:\tZ"), "{status}");
         Ok(())
