@@ -28,7 +28,7 @@ fn backend_errors_name_the_cause_and_the_fix() {
     let why =
         "containers in 172.17.50.0/24 cannot be reached: their host 10.50.0.9 is not in the LAN of eth0";
     eventually(why, SOON, || daemon.log().contains(why).then_some(()));
-    assert!(daemon.log().contains("set the Backend's Type to vxlan and DirectRouting to true"));
+    assert!(daemon.log().contains("set Backend.Type to vxlan and Backend.DirectRouting to true"));
     assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
     drop(daemon);
 
@@ -69,7 +69,7 @@ fn backend_errors_name_the_cause_and_the_fix() {
     assert_eq!(exit_code(&mut daemon), 1);
     let log = daemon.log();
     assert!(
-        log.contains("the kernel has no WireGuard") && log.contains("install the package wireguard-go"),
+        log.contains("the kernel has no WireGuard") && log.contains("install the wireguard-go package"),
         "{log}"
     );
 }

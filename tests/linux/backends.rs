@@ -73,10 +73,13 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
     assert_eq!(lease(&a), r#"{"PublicIP":"10.99.0.2"}"#);
     wait_for_route(&hosts, &b, "dev flannel0");
     assert_eq!(mtu(&hosts, 0), "1472");
-    assert!(!hosts.ip(0, &["link"]).contains("flannel.1"), "packets might still go there");
+    assert!(
+        !hosts.ip(0, &["link"]).contains("flannel.1"),
+        "the VXLAN device must be removed, or packets might still use it"
+    );
     // overlayd recreates a deleted device.
     hosts.ip(0, &["link", "delete", "flannel0"]);
-    eventually("the device is back", SOON, || {
+    eventually("connectivity through the recreated device", SOON, || {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
     });
     // A connection to an unleased subnet fails immediately.
@@ -104,7 +107,8 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
     let _daemon = hosts.ready(0, &["--ip-masq"]);
     let routes = eventually("the old routes are removed", SOON, || {
         let routes = hosts.ip(0, &["route", "show", "table", "all"]);
-        // The local route for the address that answers probes is expected.
+        // `proto 70` marks overlayd's routes. The local route for the address that answers probes is
+        // expected.
         let is_left = |route: &str| route.contains("proto 70") && !route.starts_with("local 172.20.");
         (!routes.lines().any(is_left) && !routes.contains("172.17.")).then_some(routes)
     });
@@ -147,19 +151,19 @@ fn assert_lossless_key_rotation(
     };
     let answers = || [0, 1].map(|host| counter(hosts, host, "IcmpInEchoReps"));
     let wait_for_answers = |expected: [u32; 2]| {
-        eventually(&format!("{expected:?} answers in all"), SOON, || (answers() == expected).then_some(()));
+        eventually(&format!("{expected:?} replies in total"), SOON, || (answers() == expected).then_some(()));
     };
     // The reply to this ping arrives after all replies that are still in flight.
     hosts.ping(1, &hosts.subnet(0));
     let [a, b] = answers();
 
-    // The host sends throughout, and never with a key that the other one has dropped.
+    // The first host sends throughout the rotation, and must never use a key that its peer has dropped.
     let mut ping = send_echoes(hosts, 0, 100);
     let daemon = with_new_key(daemon);
     ping.wait_exit(SOON).unwrap();
     wait_for_answers([a + 100, b]);
 
-    // Both send while the other host has yet to learn of the key.
+    // Both hosts send while the second host does not know the new key yet.
     freeze(&other);
     let daemon = with_new_key(daemon);
     let asked = counter(hosts, 0, "IcmpInEchos");
@@ -245,7 +249,7 @@ fn wireguard_encrypts_even_without_kernel_support() {
     // An `unreachable` route keeps plaintext packets from reaching the default router if the device fails.
     assert!(hosts.ip(0, &["route"]).contains("unreachable 172.17.0.0/16 proto 70"));
 
-    // A restart interrupts nothing, and the key stays.
+    // A restart loses no packets, and preserves the key.
     let pings = hosts.background_ping(1, &a, 300);
     drop(first);
     std::thread::sleep(Duration::from_secs(1));
@@ -253,7 +257,7 @@ fn wireguard_encrypts_even_without_kernel_support() {
     assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
     assert_eq!(pings.received(), 300);
     let is_slow = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
-    assert_eq!(first.log().contains("the program wireguard-go encrypts"), is_slow, "{}", first.log());
+    assert_eq!(first.log().contains("so wireguard-go encrypts"), is_slow, "{}", first.log());
 
     drop(assert_lossless_key_rotation(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
 
@@ -285,7 +289,7 @@ fn wireguard_reaches_a_host_behind_nat() {
     let _outside = hosts.ready(0, &[]);
     assert_eq!(pings.received(), 200);
 
-    // The router forgets the connection, and gives the next one another port.
+    // The router loses its conntrack entry, and assigns a different port to the next connection.
     run(&["ip", "netns", "exec", &router, "conntrack", "--delete", "--proto", "udp"]);
     eventually("connectivity through the new NAT port", SOON, is_reached);
 }

@@ -74,7 +74,7 @@ fn kernel_and_store_state_match_flannel() {
     assert!(addresses.contains(&format!("inet {a}/32 scope global flannel.1")), "{addresses}");
     assert!(!addresses.contains("brd") && addresses.lines().count() == 1, "{addresses}");
 
-    // One route, one neighbour, one FDB entry for the peer.
+    // The peer has exactly one route, one neighbour entry and one FDB entry.
     hosts.wait_for_routes();
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
     assert_eq!(hosts.neighbours(0), [format!("{b} lladdr {mac_b} PERMANENT")]);
@@ -113,7 +113,7 @@ fn kernel_and_store_state_match_flannel() {
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/healthz"]), "flanneld is running");
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/readyz"]), "flanneld is ready");
 
-    // A stop tears nothing down, and a restart disturbs nothing: same subnet, same MAC.
+    // Stopping overlayd leaves the kernel state in place, and a restart keeps the subnet and the MAC address.
     let before = (hosts.routes(0), hosts.neighbours(0), hosts.fdb(0));
     first.signal(Signal::SIGTERM).unwrap();
     assert_eq!(exit_code(&mut first), 0);
@@ -172,7 +172,7 @@ fn the_mesh_is_probed_on_request() {
     }
     // An unsupported request gets a report with the reason.
     for report in ask("0123456789abcdee", r#"{"version":9,"count":3,"interval_ms":20,"timeout_ms":300}"#) {
-        assert!(report.contains("a request has version 9, and overlayd knows 1"), "{report}");
+        assert!(report.contains("a request has version 9, but overlayd supports version 1"), "{report}");
     }
     // If the requester cleans up before the report is ready, no key is left behind. The report becomes ready
     // when the second daemon resumes and replies.
@@ -227,14 +227,14 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     assert_eq!(again, a);
     let has_no_peer =
         |hosts: &Hosts| [hosts.routes(0), hosts.neighbours(0), hosts.fdb(0)].iter().all(Vec::is_empty);
-    eventually("the stale peer goes", SOON, || has_no_peer(&hosts).then_some(()));
+    eventually("the removal of the stale peer", SOON, || has_no_peer(&hosts).then_some(()));
 
     // These invalid keys would wedge flannel's watch.
     hosts.set("subnets/README", "hello");
     hosts.set("subnets/172.17.40.0-24", "{bad");
     hosts.set("subnets/0.0.0.0-0", &peer(66));
     hosts.set("subnets/172.17.41.0-24", &peer(41));
-    eventually("the peer after the odd keys", SOON, || (hosts.routes(0).len() == 1).then_some(()));
+    eventually("the peer that follows the invalid keys", SOON, || (hosts.routes(0).len() == 1).then_some(()));
     assert_eq!(hosts.routes(0), ["172.17.41.0/24 via 172.17.41.0 onlink"]);
     assert!(hosts.ip(0, &["route", "get", "8.8.8.8"]).contains("via 10.99.0.1 dev eth0"));
 
@@ -243,25 +243,25 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     eventually("the moved peer", SOON, || {
         (hosts.neighbours(0) == ["172.17.41.0 lladdr 02:00:00:00:00:42 PERMANENT"]).then_some(())
     });
-    eventually("the old entry goes", SOON, || {
+    eventually("the removal of the old FDB entry", SOON, || {
         (hosts.fdb(0) == ["02:00:00:00:00:42 dst 10.99.0.42 self permanent"]).then_some(())
     });
 
     // An expired lease removes its peer.
     hosts.etcdctl(&["set", "--ttl", "1", &format!("{PREFIX}/subnets/172.17.41.0-24"), &peer(42)]);
-    eventually("the expired peer goes", SOON, || has_no_peer(&hosts).then_some(()));
+    eventually("the removal of the expired peer", SOON, || has_no_peer(&hosts).then_some(()));
 
     // Routes stay while the store is unreachable, and the watch resumes afterwards.
     hosts.set("subnets/172.17.43.0-24", &peer(43));
     eventually("a peer", SOON, || (hosts.routes(0).len() == 1).then_some(()));
     hosts.stop_etcd();
-    eventually("the complaint", SOON, || {
+    eventually("the watch error in the log", SOON, || {
         first.log().contains("Watch subnets: client: etcd cluster is unavailable").then_some(())
     });
     assert_eq!(hosts.routes(0).len(), 1);
     hosts.start_etcd();
     hosts.set("subnets/172.17.44.0-24", &peer(44));
-    eventually("the watch goes on", SOON, || (hosts.routes(0).len() == 2).then_some(()));
+    eventually("the resumed watch", SOON, || (hosts.routes(0).len() == 2).then_some(()));
 
     // An externally shortened TTL is renewed, at once if less than an hour is left.
     let key = format!("{PREFIX}/subnets/{a}-24");
@@ -379,7 +379,7 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     let mut hosts = Hosts::new(CONFIG);
     let (first, a) = hosts.ready(0, &["-datapath", "rust"]);
     let (_second, b) = hosts.ready(1, &["-datapath=kernel"]);
-    assert!(first.log().contains("data path rust (rust was asked for)"), "{}", first.log());
+    assert!(first.log().contains("using the rust data path (requested: rust)"), "{}", first.log());
     let peers = || (hosts.routes(0), hosts.neighbours(0), hosts.fdb(0));
     hosts.wait_for_routes();
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
@@ -439,7 +439,7 @@ fn recreated_store_is_detected_and_the_subnet_leased_again() {
     hosts.set("config", CONFIG);
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("has been deleted or has expired"), "{}", first.log());
-    assert_eq!(hosts.routes(0), routes, "forwarding goes on");
+    assert_eq!(hosts.routes(0), routes, "the routes must stay in place");
     // Restart the daemon, as systemd would.
     let (_again, subnet) = hosts.ready(0, &[]);
     assert_eq!(subnet, a);
@@ -533,7 +533,7 @@ fn empty_flags_and_a_minimal_config_use_defaults() {
     let hosts = Hosts::new("\u{feff}{\"Network\":\"172.17.0.0/16\"}\r\n");
     let args = ["-iface=", "-public-ip=", "-kube-subnet-mgr=false", "-kubeconfig-file=", "-etcd-cafile="];
     let (first, _) = hosts.ready(0, &args);
-    let expected = "the backend is vxlan, because /coreos.com/network/config names none; if a host of this network runs \
+    let expected = "the backend is vxlan, because /coreos.com/network/config does not specify one; if a host of this network runs \
                 flanneld, which defaults to udp, add \"Backend\": {\"Type\": \"vxlan\"}";
     assert!(first.log().contains(expected), "{}", first.log());
     assert!(hosts.ip(0, &["-d", "link", "show", "flannel.1"]).contains("vxlan id 1"));
@@ -562,14 +562,14 @@ fn startup_failures_have_exit_codes_and_name_the_cause() {
         assert_eq!(exit_code(&mut daemon), code, "{args:?}: {}", daemon.log());
         assert!(daemon.log().contains(words), "{args:?}: {}", daemon.log());
     }
-    // Nothing was touched.
+    // The failed starts changed neither the store nor the host's devices.
     assert_eq!(lines(&hosts.etcdctl(&["ls", PREFIX])), [format!("{PREFIX}/config")]);
     assert!(!hosts.ip(0, &["link"]).contains("flannel"));
 
     // overlayd waits for an incomplete config to be fixed, and exits cleanly on SIGTERM while waiting.
     hosts.set("config", "{}");
     let mut daemon = hosts.overlayd(0, &[], &[]);
-    eventually("complaint", SOON, || {
+    eventually("the config error in the log", SOON, || {
         daemon.log().contains("please define a correct Network parameter").then_some(())
     });
     daemon.signal(Signal::SIGTERM).unwrap();

@@ -41,7 +41,7 @@ fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
     static SERIAL: Mutex<()> = Mutex::new(());
     let _turn = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let thread = std::thread::spawn(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (these tests need root)");
+        unshare(CloneFlags::CLONE_NEWNET).expect("cannot create a network namespace (these tests need root)");
         sh("ip link set lo up");
         body();
     });
@@ -115,6 +115,7 @@ fn sockets(local: impl Into<IpAddr>, queues: usize) -> Vec<(ReceiveSocket, Vec<T
 }
 
 /// Opens the TAP device, with retries: another test's child process may still hold it between fork and exec.
+/// Returns its queues, its offloads, and whether an existing device was adopted.
 fn device(name: &str, queues: usize) -> (Vec<Tap>, TapOffloads, bool) {
     eventually("the device", || {
         tap::open(name, queues)
@@ -132,7 +133,7 @@ fn first_queue(sockets: Vec<(ReceiveSocket, Vec<TransmitSocket>)>) -> (ReceiveSo
     sockets.into_iter().next().unwrap()
 }
 
-/// A datagram as it was on the wire. `run` is true if it was received as part of a coalesced (GRO) batch.
+/// A datagram as it was on the wire. `coalesced` is true if it was received as part of a GRO batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Datagram {
     bytes: Vec<u8>,
@@ -252,6 +253,7 @@ fn read_udp(tap: &Tap) -> (Vec<u8>, Vec<u8>) {
     eventually("a UDP frame from the TAP", || {
         let len = tap.read(&mut buffer).unwrap()?;
         let (header, frame) = buffer[..len].split_at(HEADER_BYTES);
+        // Check the EtherType (0x0800 is IPv4) and the IP protocol (17 is UDP).
         (frame[12..14] == [8, 0] && frame[23] == 17).then(|| (header.to_vec(), frame.to_vec()))
     })
 }
@@ -284,6 +286,7 @@ fn ordinary_and_gso_frames_pass_through_the_tap() {
         let (header, mut frame) = read_udp(&taps[0]);
         let segmentation = header[1];
         let segment = u16::from_le_bytes([header[4], header[5]]);
+        // GSO type 5 is `VIRTIO_NET_HDR_GSO_UDP_L4`.
         assert_eq!((segmentation, segment, frame.len()), (5, 1000, 14 + 20 + 8 + 5500));
         swap_addresses(&mut frame);
         let parts: Vec<IoSlice<'_>> = header.chunks(3).chain(frame.chunks(97)).map(IoSlice::new).collect();
@@ -303,6 +306,7 @@ fn down_device_is_distinguished_from_deleted_device() {
     in_own_namespace(|| {
         let (taps, _, _) = device_with_neighbour();
         let frame = vec![0; HEADER_BYTES + 60];
+        // This is one slice more than `IOV_MAX` allows.
         let slices = vec![IoSlice::new(&[]); 1025];
         assert_eq!(taps[0].write(&slices).unwrap_err().kind(), ErrorKind::InvalidInput);
         taps[0].write(&[IoSlice::new(&frame)]).unwrap();
@@ -320,7 +324,7 @@ fn down_device_is_distinguished_from_deleted_device() {
         sh("ip link set flannel.1 up");
         taps[0].write(&[IoSlice::new(&frame)]).unwrap();
         sh("ip link del flannel.1");
-        let error = eventually("the end of the device", || taps[0].read(&mut buffer).err());
+        let error = eventually("a read error from the deleted device", || taps[0].read(&mut buffer).err());
         assert_eq!(error.raw_os_error(), Some(libc::EBADFD), "{error}");
         let error = taps[0].write(&[IoSlice::new(&frame)]).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::EBADFD), "{error}");
@@ -336,7 +340,7 @@ fn wait_wakes_on_frame_datagram_eventfd_and_device_deletion() {
         let mut buffer = vec![0; FRAME_BUFFER_BYTES];
         let mut drain = || while taps[0].read(&mut buffer).unwrap().is_some() {};
         let sleep = |receive: &ReceiveSocket, timeout| wait(&taps[0], receive, &wake, timeout).unwrap();
-        eventually("silence", || {
+        eventually("no ready descriptors", || {
             drain();
             (sleep(&receive, Some(Duration::ZERO)) == Ready::default()).then_some(())
         });
@@ -354,7 +358,7 @@ fn wait_wakes_on_frame_datagram_eventfd_and_device_deletion() {
         collect(&mut receive, 1);
         let waker = Arc::clone(&wake);
         let thread = std::thread::spawn(move || waker.wake());
-        eventually("the call", || sleep(&receive, None).woken.then(&mut drain));
+        eventually("the eventfd wakeup", || sleep(&receive, None).woken.then(&mut drain));
         thread.join().unwrap();
         assert!(wake.clear() && !wake.clear());
         sh("ip link del flannel.1");
@@ -420,7 +424,7 @@ fn gso_batches_cross_loopback_and_veth_with_their_ecn_bits() {
             assert!(receive.coalescing() && transmit.iter().all(TransmitSocket::segmentation));
             assert_eq!(receive.queue_bytes(), 8 << 20);
             let seen = exchange(*here, &mut transmit[0], receive);
-            assert!(seen.iter().any(|d| d.run), "loopback delivers coalesced batches");
+            assert!(seen.iter().any(|d| d.run), "loopback must deliver coalesced batches");
             exchange(*peer, &mut transmit[1], far);
             assert_eq!(far.overflows(), 0);
         }
@@ -442,7 +446,7 @@ fn socket_overflows_are_counted_without_receiving() {
         while receive.receive(&mut buffers, &mut out).unwrap() > 0 {
             got += out.iter().map(|r| r.len.div_ceil(512)).sum::<usize>();
         }
-        assert!(dropped > 0, "all of them fit");
+        assert!(dropped > 0, "the receive buffer must overflow");
         assert_eq!((got + dropped as usize, receive.overflows()), (sent, dropped));
     });
 }
@@ -548,7 +552,8 @@ fn full_send_queue_is_distinguished_from_other_errors() {
         let parts = [IoSlice::new(&payload)];
         let to = "10.99.0.3:8472".parse().unwrap();
         let message = Message { to, parts: &parts, segment: Some(1400), ecn: 0 };
-        let error = (0..1000).find_map(|_| transmit.send(&[message]).1).expect("the queue never was full");
+        let error =
+            (0..1000).find_map(|_| transmit.send(&[message]).1).expect("the send queue never filled up");
         assert_eq!(SendFailure::classify(&error, &message), SendFailure::Full, "{error}");
     });
 }
@@ -583,7 +588,8 @@ fn port_in_use_error_names_the_owner() {
     });
 }
 
-/// Waits for all datagrams that were `sent`. Returns how many of them have come to each network's sockets, by VNI.
+/// Waits until `sent` datagrams have arrived. Returns how many each network's sockets received, indexed by
+/// VNI.
 fn received<const N: usize>(
     mut networks: [&mut Vec<(ReceiveSocket, Vec<TransmitSocket>)>; N],
     sent: usize,
@@ -627,7 +633,11 @@ fn share_a_port(loopback: IpAddr) {
     };
     let mut first = open(1, 1);
     send();
-    assert_eq!(received([&mut first], 3 * EACH), [[0, EACH, EACH, EACH]], "alone");
+    assert_eq!(
+        received([&mut first], 3 * EACH),
+        [[0, EACH, EACH, EACH]],
+        "a single network must receive all VNIs"
+    );
     let mut second = open(2, 3);
     for restarted in ["nobody", "the first", "the second"] {
         send();
@@ -636,7 +646,7 @@ fn share_a_port(loopback: IpAddr) {
         assert_eq!(
             one[3] + two[3],
             EACH,
-            "datagrams with an unknown VNI reach one of the networks, which counts them"
+            "datagrams with an unknown VNI must reach one of the networks, which counts them"
         );
         if restarted == "nobody" {
             drop(first);

@@ -68,9 +68,9 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
         &first,
         &format!("ignoring the lease {free}/24: it overlaps {free}/25, the network of interface lan1"),
     );
-    eventually("its route goes", SOON, || (!programmed()).then_some(()));
+    eventually("the removal of the peer's route", SOON, || (!programmed()).then_some(()));
     hosts.ip(0, &["addr", "del", &address, "dev", "lan1"]);
-    eventually("its route comes back", SOON, || programmed().then_some(()));
+    eventually("the restored route to the peer", SOON, || programmed().then_some(()));
     let route = [&format!("{free}/24"), "via", "10.99.0.3"];
     hosts.ip(0, &[&["route", "replace"], &route[..]].concat());
     hosts.trigger_host_check();
@@ -84,7 +84,7 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     hosts.ip(0, &[&["route", "del"], &route[..]].concat());
     hosts.trigger_host_check();
     // A host route that covers only part of a peer's subnet is kept, and overlayd logs it.
-    eventually("its route comes back", SOON, || programmed().then_some(()));
+    eventually("the restored route to the peer", SOON, || programmed().then_some(()));
     let part = [&format!("{free}/26"), "via", "10.99.0.9"];
     hosts.ip(0, &[&["route", "add"], &part[..]].concat());
     hosts.trigger_host_check();
@@ -145,13 +145,13 @@ fn host_without_containers_changes_subnet_when_a_host_network_overlaps() {
     wait_for_log(
         &daemon,
         &format!(
-            "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, and no containers are there: taking \
-             another subnet"
+            "this host's own subnet {a}/24 overlaps {a}/24, the network of interface lan1, and no containers use the subnet: leasing \
+             a different one"
         ),
     );
     let other = eventually("another subnet", SOON, || hosts.env_file(0).exists().then(|| hosts.subnet(0)));
     assert_ne!(other, a);
-    eventually("its lease alone", SOON, || {
+    eventually("the new lease to be the only one", SOON, || {
         let leases = hosts.etcdctl(&["ls", &format!("{PREFIX}/subnets")]);
         (leases.trim_end() == format!("{PREFIX}/subnets/{other}-24")).then_some(())
     });
@@ -216,7 +216,7 @@ fn startup_fails_with_a_fix_when_the_overlay_equals_the_host_network() {
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
     let words = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
-                 interface eth0. Write a Network that no host uses to the network config";
+                 interface eth0. Set Network in the network config to a range that no host uses";
     assert!(daemon.log().contains(words), "{}", daemon.log());
     hosts.ping(0, "10.99.0.3");
 }
@@ -299,10 +299,10 @@ fn check_address_change(hosts: &Hosts, args: &[&str]) {
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     wait_for_log(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
-    eventually("the answer 503", SOON, || (ready() == "503").then_some(()));
+    eventually("status 503 from /readyz", SOON, || (ready() == "503").then_some(()));
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
-    wait_for_log(&second, "this host has the address 10.99.0.33 at eth0 now: starting again");
+    wait_for_log(&second, "this host now has the address 10.99.0.33 on eth0: restarting");
     eventually("the new address in the lease", SOON, || {
         let lease = hosts.get(&format!("subnets/{b}-24"))?;
         assert!(lease.contains(&mac), "{lease}");
@@ -349,7 +349,7 @@ fn a_lease_names_no_address_while_its_host_has_none() {
     wait_for_log(&first, &format!("lease {b}/{line}"));
     let lease = hosts.get(&key).unwrap();
     assert!(lease.contains(r#""PublicIP":"0.0.0.0""#) && lease.contains(&hosts.mac(1)), "{lease}");
-    eventually("no packets go to the next owner of the address", SOON, || {
+    eventually("the removal of the route to the lost address", SOON, || {
         hosts.routes(0).is_empty().then_some(())
     });
 
@@ -394,7 +394,7 @@ fn a_new_uplink_is_taken_when_the_old_one_is_gone() {
     hosts.ip(1, &["link", "del", "eth0"]);
     wait_for_log(&second, "no packets can pass: the external interface eth0 is gone");
     hosts.ip(1, &["route", "add", "default", "via", "10.77.0.2"]);
-    wait_for_log(&second, "this host has the address 10.77.0.3 at eth1 now: starting again");
+    wait_for_log(&second, "this host now has the address 10.77.0.3 on eth1: restarting");
     eventually("the overlay over the new uplink", SOON, || {
         hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
     });
@@ -438,7 +438,7 @@ fn a_store_behind_the_default_route_stays_reachable() {
         let mut daemon = hosts.overlayd(1, &["-etcd-endpoints=http://10.50.1.9:2379"], &[]);
         assert_eq!(exit_code(&mut daemon), 1);
         let words = format!(
-            "the store's address 10.50.1.9 lies in the overlay network, and the backend {backend} would capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
+            "the store's address 10.50.1.9 lies in the overlay network, and the {backend} backend would capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
         );
         assert!(daemon.log().contains(&words), "{}", daemon.log());
     }

@@ -65,7 +65,7 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     first = start(&hosts, 0);
     drop(second);
     second = start(&hosts, 1);
-    assert_eq!([0, 1].map(|host| hosts.subnet(host)), [a.clone(), b], "hosts keep their subnets");
+    assert_eq!([0, 1].map(|host| hosts.subnet(host)), [a.clone(), b], "hosts must keep their subnets");
     assert_eq!(ping.received(), 250);
     reach_each_other(&hosts, "flannel-v6.1");
     // Both subnets share one lease, in flannel's format.
@@ -129,7 +129,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
         let daemons = [start(&hosts, 0), start(&hosts, 1)];
         reach_each_other(&hosts, &format!("dev {device} "));
         let ping = ["ping", "-c", "1", "-W", "1", &hosts.subnet(1)];
-        eventually("an echo by IPv4", SOON, || hosts.try_exec(0, &ping).ok().is_ok().then_some(()));
+        eventually("an IPv4 echo reply", SOON, || hosts.try_exec(0, &ping).ok().is_ok().then_some(()));
         assert_eq!(hosts.ip(0, &["link"]).contains("flannel-wg-v6"), device == "flannel-wg-v6");
         daemons
     };
@@ -191,7 +191,7 @@ fn wireguard_stops_using_a_deprecated_address_at_runtime_and_after_a_restart() {
     };
     change_prefix("fd99", "fd98");
     wait_until_unused("fd99");
-    eventually("overlayd's move", SOON, || {
+    eventually("overlayd to switch to the new address", SOON, || {
         hosts.trigger_host_check();
         second.log().contains("interface address (fd98::3)").then_some(())
     });

@@ -69,7 +69,8 @@ fn a_device_of_another_type_is_replaced_and_all_options_are_set() {
             assert!(link.contains(words), "{words}: {link}");
         }
         assert!(!link.contains("nolearning"), "{link}");
-        // 3 is NET_ADDR_SET, given at creation: systemd's MACAddressPolicy leaves such an address alone.
+        // The value 3 is `NET_ADDR_SET`: the address was set explicitly at creation, so systemd's
+        // `MACAddressPolicy` does not replace it.
         let path = "/sys/class/net/flannel.9/addr_assign_type";
         assert_eq!(sh(&format!("unshare -m sh -c 'mount -t sysfs sysfs /sys && cat {path}'")), ["3"]);
     });
@@ -115,7 +116,7 @@ fn sync_repairs_drift_and_keeps_foreign_entries() {
             "ip link del flannel.1",
         ] {
             sh(damage);
-            assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: nothing was found");
+            assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: the sync made no changes");
             assert_eq!(inspect(), good, "{damage}");
         }
         // These entries are not in flannel's format, so overlayd does not manage them.

@@ -51,6 +51,7 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
         assert_eq!(vxlan.sync(&want).await.unwrap(), 15_000);
         eprintln!("5,000 peers: programmed and compared in {:?}", start.elapsed());
         assert_programmed(&want);
+        // Counts the routes that use a nexthop object, and the nexthop objects themselves.
         let by_object = || (sh("ip route show dev flannel.1 | grep nhid").len(), sh("ip nexthop").len());
         assert_eq!(by_object(), (5000 - PLAIN_ROUTES, 5000 - PLAIN_ROUTES));
 

@@ -19,7 +19,7 @@ use overlay_types::{Family, Peer, Subnet, VtepMac, VxlanPeer};
 /// Runs `body` on a thread with a network namespace of its own, which is destroyed when the thread exits.
 pub(crate) fn in_own_namespace<F: Future<Output = ()>>(body: impl FnOnce() -> F + Send + 'static) {
     let thread = std::thread::spawn(move || {
-        unshare(CloneFlags::CLONE_NEWNET).expect("a network namespace of its own (these tests need root)");
+        unshare(CloneFlags::CLONE_NEWNET).expect("cannot create a network namespace (these tests need root)");
         sh(
             "ip link set lo up && ip link add up0 mtu 1600 type veth peer name up1 && ip link set up0 up && ip link set up1 up && ip addr add 10.99.0.2/24 dev up0",
         );
@@ -40,6 +40,7 @@ pub(crate) fn sh(command: &str) -> Vec<String> {
     lines
 }
 
+/// Selects `up0` as the external (underlay) interface for IPv4.
 pub(crate) async fn external(netlink: &Netlink) -> External {
     external_of(netlink, Family::V4).await
 }
@@ -49,6 +50,7 @@ pub(crate) async fn external_of(netlink: &Netlink, family: Family) -> External {
     host::select(&choice, family, &netlink.interfaces().await.unwrap(), None, None).unwrap()
 }
 
+/// Returns `count` fake VXLAN peers, with consecutive subnets from 10.32.0.0/24.
 pub(crate) fn peers(count: u16) -> BTreeMap<Subnet, Peer> {
     (0..count)
         .map(|n| {

@@ -163,7 +163,11 @@ fn switching_data_paths_replaces_the_device_and_keeps_its_mac() {
         ] {
             let vxlan = running(choice, dir.path(), 2).await;
             assert_eq!(kind(), [expected]);
-            assert_eq!(mac(&*vxlan), address, "it is in the lease and in the peers' tables");
+            assert_eq!(
+                mac(&*vxlan),
+                address,
+                "the MAC address must not change, because the lease and the peers' tables contain it"
+            );
             assert!(sh("ip link show flannel.1").join(" ").contains(address));
             assert_eq!(sh("ip route show dev flannel.1").len(), 2);
             assert_eq!(
@@ -226,6 +230,8 @@ async fn share_a_port(has_vxlan: bool) {
     let network = Vxlan::from(VXLAN);
     let netlink = Netlink::open().unwrap();
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
+    // Each family has a tuple: the data path, its status, the local and the peer's overlay address, the
+    // peer's MAC address, and the peer map.
     let mut stacks = Vec::new();
     for (family, subnets, last) in
         [(Family::V4, ["10.32.77.0/24", "10.32.1.0/24"], 3), (Family::V6, ["fd00:77::/64", "fd00:1::/64"], 4)]
@@ -274,10 +280,13 @@ async fn share_a_port(has_vxlan: bool) {
                 outer.send_to(&datagram, (here, 8472)).unwrap();
             }
             let mut buffer = [0; 9];
-            let (length, from) = inner.recv_from(&mut buffer).expect("what the host has sent");
+            let (length, from) = inner.recv_from(&mut buffer).expect("the known peer's packet must arrive");
             assert_eq!((&buffer[..length], from.ip()), (&b"hello"[..], *other), "{last_up}");
             inner.set_nonblocking(true).unwrap();
-            assert!(inner.recv(&mut buffer).is_err(), "{last_up}: one of them was not the host's");
+            assert!(
+                inner.recv(&mut buffer).is_err(),
+                "{last_up}: a packet from an unknown sender was delivered"
+            );
             let count = u64::try_from(round).unwrap() + 1;
             // A worker may count a frame after it has passed it on.
             let counted = eventually("the counts", SOON, || {
@@ -326,7 +335,7 @@ fn sync_repairs_drift_of_the_tap_device() {
             "ip tuntap del flannel.1 mode tap multi_queue",
         ] {
             sh(damage);
-            assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: nothing was found");
+            assert!(vxlan.sync(&want).await.unwrap() > 0, "{damage}: the sync made no changes");
             assert_eq!(sh(SHOW_DEVICE), good, "{damage}");
             assert!(is_running(&*vxlan), "{damage}");
             assert_eq!(vxlan.sync(&want).await.unwrap(), 0, "{damage}");
@@ -336,7 +345,7 @@ fn sync_repairs_drift_of_the_tap_device() {
         assert_eq!(
             report(&*vxlan).engine.unwrap().workers.len(),
             1,
-            "one worker, however often it was started"
+            "restarts of the engine must leave exactly one worker"
         );
     });
 }
@@ -353,13 +362,16 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         let before = sh("ip route show dev flannel.1; ip -4 neigh show dev flannel.1");
         assert!(before.iter().filter(|line| line.contains("PERMANENT")).count() == 2, "{before:?}");
 
-        let resumed = resume(dir.path()).await.expect("the device and the file are there");
+        let resumed = resume(dir.path())
+            .await
+            .expect("resuming must succeed while the device and the handover file exist");
         let report = resumed.source().report();
         assert_eq!((report.peers, report.subnet, report.mac), (2, own_subnet(), address.clone()));
         assert!(report.engine.is_some_and(|engine| engine.running));
         assert!(sh("ip link show flannel.1").join(" ").contains("LOWER_UP"));
 
-        // The store has answered; the flags differ.
+        // Open the data path from the resumed one, as the daemon does once the store has responded. The
+        // device must keep its MAC address, although a different one is passed.
         let netlink = Netlink::open().unwrap().without_vxlan();
         let external = external(&netlink).await;
         let local = host_options(DatapathChoice::Rust, dir.path());
@@ -368,12 +380,12 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         let mut second = opened.map_err(|e| e.to_string()).unwrap();
         second.configure(own_subnet()).await.unwrap();
         assert_eq!((mac(&*second), index()), (address.clone(), device.clone()));
-        assert_eq!(sh("ip route show dev flannel.1").len(), 2, "peers stay until the first sync");
+        assert_eq!(sh("ip route show dev flannel.1").len(), 2, "peers must stay until the first sync");
         second.sync(&peers(1)).await.unwrap();
         assert_eq!(sh("ip route show dev flannel.1").len(), 1);
         drop(second);
 
-        // Another subnet, or another MTU, on the same device.
+        // The device is also reused when the subnet or the MTU changes.
         let mut third = open(DatapathChoice::Rust, dir.path()).await;
         third.configure("10.32.78.0/24".parse().unwrap()).await.unwrap();
         third.sync(&peers(1)).await.unwrap();
@@ -390,7 +402,7 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
 fn resume_requires_a_handover_file_that_matches_the_device() {
     in_own_namespace(|| async {
         let dir = tempfile::tempdir().unwrap();
-        assert!(resume(dir.path()).await.is_none(), "no file");
+        assert!(resume(dir.path()).await.is_none(), "resumed without a handover file");
         drop(running(DatapathChoice::Rust, dir.path(), 2).await);
         let file = dir.path().join("handover.json");
         let text = std::fs::read_to_string(&file).unwrap();
@@ -403,9 +415,9 @@ fn resume_requires_a_handover_file_that_matches_the_device() {
         std::fs::write(&file, &text).unwrap();
         assert!(resume(dir.path()).await.is_some());
         sh("ip link del flannel.1");
-        assert!(resume(dir.path()).await.is_none(), "no device");
+        assert!(resume(dir.path()).await.is_none(), "resumed without a device");
         sh("ip link add flannel.1 type bridge");
-        assert!(resume(dir.path()).await.is_none(), "another device");
+        assert!(resume(dir.path()).await.is_none(), "resumed with a device of another type");
     });
 }
 
@@ -422,7 +434,7 @@ fn open_errors_name_unsupported_options_and_resources_in_use() {
         assert!(error.starts_with("Backend.Learning works only with -datapath=kernel"), "{error}");
         assert!(
             sh("ip -o link").iter().all(|link| !link.contains("flannel")),
-            "refused before anything is touched"
+            "unsupported options must be rejected before a device is created"
         );
 
         let taken = UdpSocket::bind("0.0.0.0:8472").unwrap();
@@ -540,7 +552,7 @@ fn tap_queue_overflows_are_counted() {
         assert!(first == 100 && second == 100, "{first}, {second}");
         drop(vxlan);
         let vxlan = running(DatapathChoice::Rust, dir.path(), 2).await;
-        assert_eq!(dropped(&*vxlan), 0, "drops from before the restart are not counted");
+        assert_eq!(dropped(&*vxlan), 0, "drops from before the restart must not be counted");
     });
 }
 

@@ -23,6 +23,8 @@ const VXLAN_CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxla
 const RUST: &[&str] = &["-datapath=rust", "-iptables-resync=1"];
 const TABLE: &str = "ip overlayd-sources-1";
 
+/// Builds a VXLAN header and the inner MAC addresses, with `sender` as the source, followed by `padding` zero
+/// bytes.
 fn datagram(vni: u8, sender: [u8; 6], padding: usize) -> Vec<u8> {
     [&[8, 0, 0, 0, 0, 0, vni, 0][..], &[2; 6], &sender, &vec![0; padding]].concat()
 }
@@ -82,6 +84,7 @@ fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
         let mut udp = UdpHeader::without_ipv4_checksum(7000, 8472, payload.len()).unwrap();
         udp.checksum = udp.calc_checksum_ipv6_raw(here.octets(), here.octets(), &payload).unwrap();
         let whole = [&udp.to_bytes()[..], &payload].concat();
+        // Protocol 44 is the IPv6 fragment header.
         let socket = Socket::new(Domain::IPV6, Type::RAW, Some(44.into())).unwrap();
         let send = |cut: u8| {
             let (first, second) = whole.split_at(cut.into());
@@ -104,7 +107,7 @@ fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd(
             || [PEER, UNKNOWN_PEER].map(|mac| passes("127.0.0.3", "127.0.0.1", &datagram(1, mac, 40)));
         let restart = || SourceCheck::start(Family::V4, Vni::DEFAULT, 8472, BTreeSet::new());
         restart();
-        assert_eq!(passing(), [false, false], "a new device");
+        assert_eq!(passing(), [false, false], "a new table must admit no sender");
         drop((start(1, PEER, "127.0.0.3"), start(1, PEER, "fd99::3"), restart()));
         assert_eq!(passing(), [true, false]);
         sh(r#"saved=$(nft list ruleset) && nft flush ruleset && echo "$saved" | nft -f -"#);
@@ -113,7 +116,7 @@ fn the_check_survives_a_restart_and_a_saved_ruleset_and_lapses_without_overlayd(
         sh(&format!(
             "nft 'flush set {TABLE} enforced; add element {TABLE} enforced {{ 8472 timeout 50ms }}'"
         ));
-        eventually("the lapse", SOON, || (passing() == [true, true]).then_some(()));
+        eventually("the expiry of the source check", SOON, || (passing() == [true, true]).then_some(()));
     });
 }
 
@@ -149,7 +152,7 @@ fn engine(hosts: &Hosts) -> Engine {
 
 fn reaches(hosts: &Hosts, to: &str) {
     let ping = ["ping", "-c", "1", "-W", "1", to];
-    eventually(&format!("an answer of {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
+    eventually(&format!("a reply from {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
 }
 
 /// Returns the first host's source check table without counters, or an empty string if the table is missing.
@@ -175,7 +178,7 @@ fn the_daemon_repairs_the_table_and_counts_from_its_start() {
     let counted = spoofed();
     let good = table(&hosts);
     assert!(counted.0 > 0 && counted.0 == counted.1, "{counted:?}");
-    assert!(!first.log().contains("is set again"), "{}", first.log());
+    assert!(!first.log().contains("restored it"), "{}", first.log());
     for damage in [
         "flush ruleset".to_owned(),
         format!("flush set {TABLE} peers"),

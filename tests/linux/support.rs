@@ -42,7 +42,8 @@ pub(crate) fn try_run(args: &[&str]) -> Output {
         .unwrap_or_else(|error| panic!("{error:#}"))
 }
 
-/// Stops every thread of a process, until SIGCONT. The signal alone leaves a busy machine's threads running for a moment.
+/// Sends SIGSTOP to a process, and waits until all of its threads have stopped. On a busy machine, they keep
+/// running for a moment after the signal.
 pub(crate) fn freeze(process: &Process) {
     process.signal(Signal::SIGSTOP).unwrap();
     let tasks = format!("/proc/{}/task", process.pid());
@@ -223,7 +224,7 @@ impl Hosts {
         self.start(host, &[&shell, base.as_slice(), args].concat(), env, &format!("overlayd{host}.{n}.log"))
     }
 
-    /// Starts overlayd and waits until it is ready; returns it and its subnet's base.
+    /// Starts overlayd and waits until it is ready. Returns the process and the base address of its subnet.
     pub(crate) fn ready(&self, host: usize, args: &[&str]) -> (Process, String) {
         let daemon = self.overlayd(host, args, &[]);
         eventually(&format!("readiness of host {host}"), SOON, || {
@@ -305,6 +306,7 @@ impl Ping {
     }
 }
 
+/// Returns the lines of `text`, trimmed and sorted.
 pub(crate) fn lines(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = text.lines().map(|l| l.trim().to_owned()).collect();
     lines.sort();

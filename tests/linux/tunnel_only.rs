@@ -48,7 +48,7 @@ impl Fixture {
             1,
             "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
         );
-        // Another program's policy route, which wins over all of overlayd's.
+        // Simulate another program's policy route, which takes precedence over all of overlayd's routes.
         for (family, (_, host)) in ["-4", "-6"].into_iter().zip(REMOTE) {
             sh(
                 &hosts,
@@ -141,7 +141,7 @@ fn filter_is_active_from_boot_until_encryption_is_disabled() {
     Fixture::new("nft list ruleset", "nft flush ruleset").check_filter_lifecycle();
 }
 
-/// Bind-mounts the file `by` over `program`, for this thread and its child processes.
+/// Bind-mounts the file `replacement` over `program`, for this thread and its child processes.
 fn replace(program: &str, by: &str) {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
     run(&["mount", "--make-rprivate", "/"]);
@@ -193,7 +193,7 @@ fn the_hosts_own_networks_pass_and_an_old_route_to_containers_does_not() {
     });
     drop(daemon);
     fixture.boot();
-    eventually("the same after a boot", SOON, || are_reached().then_some(()));
+    eventually("the host's own networks after a boot", SOON, || are_reached().then_some(()));
     assert_eq!(fixture.leaks()[0], [false; 2]);
 }
 
@@ -229,7 +229,7 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     sh(hosts, 1, "iptables -t nat -I POSTROUTING -o eth0 -s 172.17.0.0/16 -j MASQUERADE");
     let own = sh(hosts, 1, "ip -4 -oneline address show flannel-wg | sed 's|.*inet ||; s|/.*||'");
     let from_the_subnet = |to: &str| reaches(hosts, 1, &format!("-I {} {to}", own.trim()));
-    eventually("a route where nobody may lease", SOON, || from_the_subnet("172.17.10.2").then_some(()));
+    eventually("the route outside the leasable range", SOON, || from_the_subnet("172.17.10.2").then_some(()));
     let echoes = || sh(hosts, 0, "nstat -asz IcmpInEchos");
     let before = echoes();
     assert!(!from_the_subnet("172.17.250.2") && echoes() == before);

@@ -96,9 +96,9 @@ fn sample_request(path: &str) -> &'static str {
 
 /// Encodes a JSON request as a length-prefixed gRPC message.
 fn grpc_body(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
-    let (service, method) = path[1..].split_once('/').context("a call")?;
-    let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("a service")?;
-    let kind = service.methods().find(|one| one.name() == method).context("a method")?.input();
+    let (service, method) = path[1..].split_once('/').context("invalid RPC path")?;
+    let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("unknown service")?;
+    let kind = service.methods().find(|one| one.name() == method).context("unknown RPC method")?.input();
     let request = DynamicMessage::deserialize(kind, &mut serde_json::Deserializer::from_str(json))?;
     let request = request.encode_to_vec();
     Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
@@ -118,7 +118,7 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
         for method in route.methods.split(',') {
             let who = route.level(["GET", "HEAD"].contains(&method));
             let method = ["HEAD", "GET", "PUT", "POST", "DELETE"].into_iter().find(|known| *known == method);
-            let method = method.context("a method")?;
+            let method = method.context("unknown HTTP method")?;
             let is_for_metrics = route.is_for_metrics;
             requests.push(AccessRequest {
                 path: path.clone(),
@@ -154,7 +154,10 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
         add(call, sample_request(call.path), number)?;
     }
     // Any user may list alarms, but may not raise one.
-    let alarm = RPCS.iter().find(|call| call.path.ends_with("/Alarm")).context("alarms")?;
+    let alarm = RPCS
+        .iter()
+        .find(|call| call.path.ends_with("the access table has no Alarm RPC"))
+        .context("alarms")?;
     let alarm = Rpc { level: AccessLevel::Operator, ..*alarm };
     add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
     Ok(requests)
@@ -169,7 +172,7 @@ fn curl(configs: &[String]) -> Result<Vec<bool>> {
             Ok(run_with(curl.args(["-K", "-"]), config.as_bytes(), TIMEOUT)?.code == Some(TIMED_OUT))
         };
         let curls: Vec<_> = configs.iter().map(|config| scope.spawn(move || run(config))).collect();
-        curls.into_iter().map(|curl| curl.join().expect("it does not panic")).collect()
+        curls.into_iter().map(|curl| curl.join().expect("a curl thread panicked")).collect()
     })
 }
 
@@ -352,6 +355,7 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
 
     // Root is allowed to send every request. The requests that disable authentication come last.
     let root = client("root", &plain, &[&root, &root_basic]);
+    // "isable" matches both `AuthDisable` and `/auth/disable`.
     let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
         requests.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
     for requests in [first, last] {
@@ -695,7 +699,7 @@ fn wildcard_permission_allows_listing_and_creating_the_directory() -> Result<()>
         ("/v2/keys/new/?dir=true", 201),
         ("/v2/keys/new/?dir=true", 403),
         ("/v2/keys/foo/?dir=true&prevExist=true&ttl=100", 200),
-        // etcd lets this one replace the file.
+        // Unlike Weft, etcd allows this request, which overwrites the key `/file`.
         ("/v2/keys/file/?value=2", 401),
     ] {
         let reply =
@@ -705,7 +709,7 @@ fn wildcard_permission_allows_listing_and_creating_the_directory() -> Result<()>
     Ok(())
 }
 
-/// Alarms and leadership concern the clients of both APIs.
+/// Alarms and leadership affect the clients of both APIs, so authentication in either API must protect them.
 #[test]
 fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()> {
     let cluster = start_single_member()?;
@@ -726,7 +730,8 @@ fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()
     take_steps(&member, &[alarm("GET")], &[])
 }
 
-/// The mirror copies whatever either API has accepted.
+/// The mirror copies writes in both directions, so the unprotected API exposes the mirrored keys of the
+/// protected one.
 #[test]
 fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
     for (closed, warning) in [(Api::V2, "through the v3 API"), (Api::V3, "through the v2 API")] {

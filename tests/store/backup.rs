@@ -23,6 +23,7 @@ use weft_tests::wait::{TIMEOUT, wait_for};
 use crate::tools::{cli, dump_v3, etcdctl, etcdctl_command};
 
 const KEYS: usize = 60;
+/// The UID and GID of the `nobody` user.
 const NOBODY: u32 = 65534;
 
 /// Writes v3 keys, deletes one of them, and adds a key with a lease.
@@ -166,7 +167,7 @@ fn backups_are_interchangeable_with_etcd_snapshots() -> Result<()> {
     words.extend(flags.iter().map(String::as_str));
     etcdctl(None, &words)?;
     theirs.start()?;
-    ensure!(dump_v3(&theirs.members[0])? == before, "etcd has something else");
+    ensure!(dump_v3(&theirs.members[0])? == before, "the keys differ after the restore into etcd");
     etcdctl(Some(&theirs.members[0]), &["put", "more", "1"])?;
     let before = dump_v3(&theirs.members[0])?;
     std::fs::remove_file(&file)?;
@@ -517,7 +518,8 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
     for size in [1, 3] {
         let mut new = Cluster::on_loopback(Server::Weft, size)?;
         for member in &new.members {
-            // One member is restored without its name and URL, as Kubernetes' manual does it.
+            // The single-member cluster is restored without a name or URL, as in the Kubernetes
+            // documentation.
             let mut flags = identity_flags(member)?;
             flags.retain(|flag| size > 1 || flag.starts_with("--data-dir="));
             let words = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));

@@ -36,7 +36,10 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         member.start()?;
         member.wait_healthy(TIMEOUT)?;
     }
-    ensure!(cluster.wait_leader(&[0, 1, 2])? == leader, "the leader's clock is the right one");
+    ensure!(
+        cluster.wait_leader(&[0, 1, 2])? == leader,
+        "the member with the correct clock must still be the leader"
+    );
 
     for asked in 0..3 {
         let key = format!("k{asked}");
@@ -53,7 +56,7 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         put(&cluster.members[asked].endpoint(), key, 3)?;
     }
     for key in &brief {
-        wait_for("the end of a time to live of 3 s", TIMEOUT, || {
+        wait_for("the expiry of a 3 s TTL", TIMEOUT, || {
             let left = remaining_ttl_s(&cluster.members[leader].endpoint(), key)?;
             ensure!(left.is_none(), "{key} has {left:?} s left");
             Ok(())

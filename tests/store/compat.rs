@@ -45,7 +45,7 @@ impl V2Comparison {
         let mut pair = Self { ours, theirs, differences: String::new(), compared: 0 };
         // The internal startup writes are complete when the index reaches 2n+1 for n members.
         for endpoint in pair.endpoints() {
-            wait_for("the start's own writes", TIMEOUT, || {
+            wait_for("the internal startup writes", TIMEOUT, || {
                 let index = endpoint.get("/v2/keys/")?.header("X-Etcd-Index").map(str::to_owned);
                 ensure!(index.as_deref() == Some("3"), "index {index:?}");
                 Ok(())
@@ -116,7 +116,7 @@ impl V2Comparison {
         for endpoint in self.endpoints() {
             let request = Request { target, ..Request::default() };
             let mut watch = Exchange::start(endpoint.ns, endpoint.address, &request, TIMEOUT)?;
-            watch.wait_headers(TIMEOUT).context("a watch's headers come at once")?;
+            watch.wait_headers(TIMEOUT).context("a watch's headers must arrive before its first event")?;
             watches.push(watch);
         }
         self.transcript(trigger)?;
@@ -128,11 +128,11 @@ impl V2Comparison {
 
     /// Fails with all recorded differences, or if fewer than `at_least` responses were compared.
     fn assert_no_differences(self, at_least: usize) -> Result<()> {
-        ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
+        ensure!(self.compared >= at_least, "only {} responses were compared", self.compared);
         if self.differences.is_empty() {
             return Ok(());
         }
-        bail!("answers differ from etcd's:\n{}", self.differences)
+        bail!("responses differ from etcd's:\n{}", self.differences)
     }
 }
 
@@ -332,7 +332,8 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
         );
         let version = endpoint.get("/version")?;
         ensure!(keys(&version.json()?) == [".etcdcluster", ".etcdserver"], "{}", version.text());
-        // The id that the cluster reports on every answer is the SHA-1 of its member ids, the same on all paths.
+        // The cluster ID, which is derived from the SHA-1 hash of the member IDs, must be the same on all
+        // paths that report it.
         let id = version.header("X-Etcd-Cluster-Id").map(str::to_owned);
         let on_keys = endpoint.get("/v2/keys/")?.header("X-Etcd-Cluster-Id").map(str::to_owned);
         ensure!(on_keys.is_some() && (id.is_none() || id == on_keys), "{id:?} {on_keys:?}");

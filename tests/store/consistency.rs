@@ -14,12 +14,15 @@ use weft_tests::cluster::{Cluster, Server};
 use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::{command, programs};
 
-/// Gives one key another value in the stored state, and writes the digest to match.
+/// Changes the value of one key in the member's checkpoint, and updates the digest to match.
 fn alter(data_dir: &Path) -> Result<()> {
     let mut state = SledState::open(&data_dir.join("member/state"))?;
-    let (identity, machine) = state.load()?.context("the member has a state")?;
+    let (identity, machine) = state.load()?.context("the member has no checkpoint")?;
     let mut nodes = machine.tree.stored_nodes();
-    let (_, node) = nodes.iter_mut().find(|(path, _)| path == "/1/altered").context("the key is there")?;
+    let (_, node) = nodes
+        .iter_mut()
+        .find(|(path, _)| path == "/1/altered")
+        .context("the key is not in the checkpoint")?;
     node.value = Some("wrong".to_owned());
     let events = machine.tree.history().iter().map(|event| (**event).clone());
     let tree = Tree::from_stored(machine.tree.index(), nodes, events)?;
@@ -49,7 +52,9 @@ fn altered_state_raises_a_cluster_wide_corrupt_alarm() -> Result<()> {
         Ok(())
     })?;
     // The other two members form a quorum, so the third may not have the key yet.
-    wait_for("the key at the third", TIMEOUT, || cluster.members[bad].endpoint().value("/altered", false))?;
+    wait_for("the key on the third member", TIMEOUT, || {
+        cluster.members[bad].endpoint().value("/altered", false)
+    })?;
 
     // A clean shutdown writes the member's checkpoint.
     cluster.members[bad].process()?.terminate(TIMEOUT)?;
@@ -61,14 +66,17 @@ fn altered_state_raises_a_cluster_wide_corrupt_alarm() -> Result<()> {
         Ok(())
     })?;
 
-    let reason = wait_for("the alarm at a member that is right", TIMEOUT, || {
+    let reason = wait_for("the alarm on an intact member", TIMEOUT, || {
         cluster.members[leader].endpoint().set("/other", "again")?;
         let health = cluster.members[good].endpoint().get("/health")?;
         let json = health.json()?;
         ensure!(health.status == 200 && json["health"] == "true", "{}", health.text());
         json["reason"].as_str().map(str::to_owned).context("no reason yet")
     })?;
-    ensure!(reason.matches("ALARM CORRUPT of member").count() == 1, "one member alone: {reason}");
+    ensure!(
+        reason.matches("ALARM CORRUPT of member").count() == 1,
+        "the alarm must name exactly one member: {reason}"
+    );
     // As in etcd, the alarm blocks v3 writes. The v2 API keeps working.
     let endpoint = cluster.members[good].endpoint();
     let ready = endpoint.get("/readyz")?;
@@ -83,7 +91,10 @@ fn altered_state_raises_a_cluster_wide_corrupt_alarm() -> Result<()> {
         Ok(())
     })?;
     let log = cluster.members[bad].process()?.wait_for_log("state differs from the leader's", TIMEOUT)?;
-    ensure!(log.contains("own_digest") && log.contains("leader_digest"), "both digests: {log}");
+    ensure!(
+        log.contains("own_digest") && log.contains("leader_digest"),
+        "the log must contain both digests: {log}"
+    );
 
     let endpoint = format!("http://{}", cluster.members[good].endpoint().address);
     for (format, wanted) in

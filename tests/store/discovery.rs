@@ -280,7 +280,8 @@ fn members_find_each_other_by_srv_records() -> Result<()> {
     for member in &mut cluster.members {
         member.set_program(program.clone());
         member.set_flag("initial-cluster", "")?;
-        // The search list completes the domain. The members advertise addresses, and the records have a name.
+        // The resolver's search list completes the domain. The members advertise IP addresses, whereas the
+        // SRV records contain a host name.
         member.push_flag("--discovery-srv=example");
     }
     cluster.start()?;
@@ -290,7 +291,8 @@ fn members_find_each_other_by_srv_records() -> Result<()> {
     Ok(())
 }
 
-/// As in a `StatefulSet`: a pod advertises its host name, which enters DNS after the pod has started.
+/// Simulates a `StatefulSet`, in which a pod advertises a host name that appears in DNS only after the pod
+/// has started.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn member_recognizes_its_peer_url_under_a_dns_alias() -> Result<()> {

@@ -85,7 +85,7 @@ fn wait_for_no_space(cluster: &Cluster<'_>, member: usize) -> Result<()> {
 /// shows it only once.
 fn assert_alarm_reported_once(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
     let other = cluster.members[other].endpoint();
-    wait_for("an alarm that all know of", TIMEOUT, || {
+    wait_for("the alarm on another member", TIMEOUT, || {
         let health = other.get("/health")?.json()?;
         ensure!(health["alarms"][0]["alarm"] == "NOSPACE" && health["health"] == "true", "{health}");
         Ok(())
@@ -127,7 +127,7 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     assert_alarm_reported_once(&cluster, full, other)?;
     wait_for("another leader", TIMEOUT, || {
         let leader = cluster.wait_leader(&ALL)?;
-        ensure!(leader != full, "the member without room still leads");
+        ensure!(leader != full, "the member without disk space is still the leader");
         Ok(())
     })?;
     write(&cluster, other, "low", 5, 10)?;
@@ -143,7 +143,7 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     write(&cluster, other, "more", 700, 100_000)?;
     cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", TIMEOUT)?;
     let behind = cluster.members[full].endpoint().value("/more/650", false);
-    ensure!(behind.is_err(), "it keeps more in memory than it may");
+    ensure!(behind.is_err(), "the member buffered more entries in memory than its limit allows");
     refuses_writes(&cluster, full)?;
     ensure!(cluster.members[full].process()?.is_running()?);
 
@@ -157,7 +157,10 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
         Ok(())
     })?;
     let log = cluster.members[full].process()?.log();
-    ensure!(log.matches("client writes are refused").count() == 1, "said once: {log}");
+    ensure!(
+        log.matches("client writes are refused").count() == 1,
+        "the warning must be logged exactly once: {log}"
+    );
     ensure!(log.contains("disk space is available again"), "{log}");
 
     // The recovered data must be durable.
@@ -238,7 +241,7 @@ fn deletes_are_accepted_and_durable_while_writes_are_refused() -> Result<()> {
     volume.clear()?;
     cluster.members[0].start()?;
     cluster.members[0].wait_healthy(TIMEOUT)?;
-    ensure!(endpoint.get("/v2/keys/kept/1")?.status == 404, "it was deleted");
+    ensure!(endpoint.get("/v2/keys/kept/1")?.status == 404, "the key must stay deleted");
     ensure!(endpoint.value("/kept/2", false)?.starts_with("2-"));
     Ok(())
 }
@@ -291,7 +294,7 @@ fn stalled_disk_blocks_no_requests_and_a_stalled_leader_hands_over() -> Result<(
     write(&cluster, leader, "before", 20, 10)?;
     for member in ALL.into_iter().filter(|&n| n != leader).chain([leader]) {
         check_stall_is_tolerated(&cluster, &volumes[member], member)?;
-        ensure!(cluster.wait_leader(&ALL)? == leader, "there was no need for another leader");
+        ensure!(cluster.wait_leader(&ALL)? == leader, "a brief disk stall must not change the leader");
     }
 
     // A leader with much unsaved data hands over after 30 heartbeats. Use another member, whose heartbeat

@@ -1,9 +1,9 @@
 //! Tests that acknowledged writes survive faults: killing the leader under load, killing all members at once,
 //! and partitioning the network.
 //!
-//! The members use the guide's flags and TLS, each in its own network namespace on a shared underlay. A write
-//! is acknowledged once its response has arrived, and every member must then keep it permanently. A failed
-//! write may or may not have been applied.
+//! The members use TLS, and each runs in its own network namespace on a shared underlay (see
+//! `Cluster::on_fabric` for their flags). A write is acknowledged once its response has arrived, and every
+//! member must then keep it permanently. A failed write may or may not have been applied.
 
 use std::net::Ipv4Addr;
 use std::sync::Mutex;
@@ -66,7 +66,7 @@ impl WriteLoad {
         while last < goal {
             last = wait_for("another acknowledged write", TIMEOUT, || {
                 let now = self.acknowledged.load(Ordering::Relaxed);
-                ensure!(now > last, "{now} on the way to {goal}");
+                ensure!(now > last, "{now} of {goal} writes are acknowledged");
                 Ok(now)
             })?;
         }
@@ -166,9 +166,9 @@ fn no_acknowledged_write_is_lost_when_the_leader_is_killed() -> Result<()> {
             cluster.members[leader].kill9()?;
             load.wait_more(100).context("after the leader was killed")?;
             let next = cluster.wait_leader(&rest)?;
-            ensure!(next != leader, "the killed member leads");
+            ensure!(next != leader, "the killed member is still the leader");
             cluster.members[leader].start()?;
-            cluster.members[leader].wait_healthy(TIMEOUT).context("the killed member again")?;
+            cluster.members[leader].wait_healthy(TIMEOUT).context("after restarting the killed member")?;
             load.wait_more(100)
         })?);
         assert_no_lost_writes(&cluster, &acked_writes)?;
@@ -258,17 +258,21 @@ fn assert_rejoin_is_rejected(member: &mut Member<'_>, id: &str) -> Result<()> {
     member.start()?;
     let status = member.process()?.wait_exit(TIMEOUT).context("a wiped member must not run")?;
     let log = member.process()?.log();
-    ensure!(status.code() == Some(1), "exit code 1 is a failure that a service manager sees: {status}");
+    ensure!(
+        status.code() == Some(1),
+        "the member must exit with code 1, so that a service manager sees a failure: {status}"
+    );
     let text = format!("member {id} has already been bootstrapped");
     let line =
         log.lines().rfind(|line| line.contains(&text)).with_context(|| format!("`{text}` in {log}"))?;
-    for advice in ["data directory", "must not come back", "cli member replace"] {
+    for advice in ["data directory", "must not rejoin", "cli member replace"] {
         ensure!(line.contains(advice), "`{advice}` is not in: {line}");
     }
     Ok(())
 }
 
-/// A member that has forgotten its votes and its log under its old id could make acknowledged writes disappear.
+/// A member that rejoined under its old ID after losing its votes and its log could make acknowledged writes
+/// disappear.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result<()> {
@@ -286,18 +290,21 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
 
     cluster.members[a].kill9()?;
     std::fs::remove_dir_all(&cluster.members[a].data_dir)?;
-    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("both others run")?;
+    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("with both other members running")?;
     // The empty log that it left behind makes no difference at the next attempt.
     assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("again")?;
     cluster.members[b].endpoint().set("/load/kept", "2")?;
     ensure!(cluster.members[leader].endpoint().value("/load/kept", true)? == "2");
     let refused = cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", TIMEOUT)?;
-    ensure!(refused.contains(&format!("peer={id}")), "the others' log names it: {refused}");
+    ensure!(
+        refused.contains(&format!("peer={id}")),
+        "the other member's log must name the wiped member: {refused}"
+    );
 
     // This is the dangerous case: with the leader down, the wiped member and the remaining one would form a
     // quorum.
     cluster.members[leader].kill9()?;
-    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("one other runs")?;
+    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("with one other member running")?;
     // A leader without a quorum may still commit a write later, when the others return.
     wait_for("the last member not to lead", TIMEOUT, || {
         let last = &cluster.members[b];
@@ -305,7 +312,7 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
         Ok(())
     })?;
     let write = cluster.members[b].endpoint().set("/load/kept", "3");
-    ensure!(write.is_err(), "one of three has taken a write");
+    ensure!(write.is_err(), "a member accepted a write without a quorum");
     cluster.members[leader].start()?;
     cluster.members[leader].wait_healthy(TIMEOUT)?;
     ensure!(cluster.members[b].endpoint().value("/load/kept", true)? == "2");
@@ -327,7 +334,7 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     let answer = http::send(new.ns, new.address, &health, SILENCE);
     ensure!(answer.is_err(), "it serves clients before it is a member");
     let status = cluster.members[0].process()?.terminate(TIMEOUT)?;
-    ensure!(status.code() == Some(143), "128 + SIGTERM, as etcd: {status}");
+    ensure!(status.code() == Some(143), "the exit code must be 128 + SIGTERM, like etcd's: {status}");
 
     // After a restart the member is still new. Two of the three members are enough to start the cluster.
     cluster.members[0].start()?;
@@ -406,7 +413,7 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
             leader.start()?;
         }
         let write = follower.set("/load/restart", "1");
-        write.with_context(|| format!("the leader is back at once: {back_at_once}"))?;
+        write.with_context(|| format!("the leader restarts immediately: {back_at_once}"))?;
         if !back_at_once {
             leader.start()?;
         }
@@ -434,13 +441,17 @@ fn partitioned_member_rejects_quorum_requests_and_later_catches_up() -> Result<(
             .with_context(|| format!("the {who} is cut off"))?;
         minority_refuses(&cluster.members[cut].endpoint(), &before)
             .with_context(|| format!("cut-off {who}"))?;
-        cluster.members[cut].process()?.wait_until("running on", TIMEOUT, |_| Ok(()))?;
+        cluster.members[cut].process()?.wait_until(
+            "the partitioned member to keep running",
+            TIMEOUT,
+            |_| Ok(()),
+        )?;
 
         fabric.set_cable(cut, true)?;
         let latest = format!("during-{who}");
         wait_for("catching up", TIMEOUT, || {
             let value = cluster.members[cut].endpoint().value("/load/x", false)?;
-            ensure!(value == latest, "it still says {value}");
+            ensure!(value == latest, "the member still returns {value}");
             Ok(())
         })?;
         cluster.members[cut].wait_healthy(TIMEOUT)?;
@@ -494,7 +505,7 @@ fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
     })?;
     let plain = alone.value("/load/x", false)?;
     if plain != before {
-        bail!("a plain read gives {plain}, not the {before} of before the cut");
+        bail!("a local read returned {plain}, but the value before the partition was {before}");
     }
     let health = alone.get("/health")?;
     ensure!(health.status == 503, "health: {}: {}", health.status, health.text());

@@ -52,7 +52,7 @@ fn data_directories_of_earlier_releases_open_with_all_data() -> Result<()> {
         let archive = formats.join(format!("{format}.tar.gz"));
         let mut tar = Command::new(programs::tool("tar")?);
         command::run(tar.arg("-xzf").arg(&archive).arg("-C").arg(&member.data_dir))?.ok()?;
-        // Simulate that etcd was started in this directory by mistake.
+        // Simulate an accidental start of etcd in this directory.
         std::fs::create_dir_all(member.data_dir.join("member/snap"))?;
         member.set_flag("name", "first")?;
         member.set_flag("initial-advertise-peer-urls", PEER_URL)?;

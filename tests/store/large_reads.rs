@@ -28,7 +28,7 @@ fn cpu_times(member: &Process) -> Result<(Duration, Duration)> {
         // The thread may have just exited.
         let stat = std::fs::read_to_string(task?.path().join("stat")).unwrap_or_default();
         let Some((_, fields)) = stat.split_once(" (peers) ") else { continue };
-        // utime and stime (proc(5)).
+        // These fields are `utime` and `stime`: see proc(5).
         for field in fields.split(' ').skip(11).take(2) {
             ticks.push(field.parse::<u32>()?);
         }

@@ -107,7 +107,7 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     let send = |request: &String| -> std::io::Result<()> {
         let mut tcp = TcpStream::connect(endpoint.address)?;
         tcp.set_read_timeout(Some(TIMEOUT))?;
-        // It may be refused before all of it is sent.
+        // The member may reject the request before it has been sent completely.
         let _ = tcp.write_all(request.as_bytes());
         let _ = tcp.read(&mut [0; 64]);
         Ok(())
@@ -116,7 +116,7 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
         let sending: Vec<_> =
             worst.iter().cycle().take(4 * EACH).map(|one| scope.spawn(|| send(one))).collect();
         endpoint.set("/beside", "1")?;
-        sending.into_iter().try_for_each(|one| Ok(one.join().expect("it does not panic")?))
+        sending.into_iter().try_for_each(|one| Ok(one.join().expect("a sender thread panicked")?))
     })?;
     ensure!(cluster.members[0].process()?.is_running()? && endpoint.get("/v2/keys/beside")?.status == 200);
     Ok(())
@@ -186,6 +186,8 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
         |address, first: &[u8], drip: &[u8]| RawConnection::open(address, first)?.until_closed(drip, TIMEOUT);
     let (stopped, ends) = std::thread::scope(|scope| {
         let silent = RawConnection::open(plain, b"");
+        // Each case has a description, the address, the initial bytes, the bytes to send repeatedly, and the
+        // expected HTTP status, if any.
         let cases = [
             ("a silent TLS client", tls, b"".as_slice(), b"".as_slice(), ""),
             ("half a TLS hello", tls, half_hello, b"", ""),
@@ -204,7 +206,7 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
             std::thread::sleep(Duration::from_millis(50));
         }
         stopped = stopped.and_then(|()| {
-            ensure!(silent?.is_quiet()?, "an idle connection is not slow, and stays");
+            ensure!(silent?.is_quiet()?, "an idle connection must stay open");
             Ok(())
         });
         (stopped, threads.map(|(what, status, thread)| (what, status, thread.join())))
@@ -238,7 +240,7 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     }
     for message in ["request headers took", "form did not arrive in time"] {
         let lines = process.log().lines().filter(|l| l.contains(message)).count();
-        ensure!(lines == 1, "one line of `{message}` for all from one address: {lines}");
+        ensure!(lines == 1, "`{message}` must be logged once per address, but was logged {lines} times");
     }
     Ok(())
 }
@@ -255,7 +257,7 @@ fn oversized_requests_are_rejected_with_etcd_compatible_errors() -> Result<()> {
         ("headers", format!("GET /version HTTP/1.1\r\nHost: localhost\r\n{many}\r\n"), "431"),
     ] {
         let mut client = RawConnection::open(address, b"")?;
-        // It may be refused before all of it is sent.
+        // The member may reject the request before it has been sent completely.
         let _ = client.send(request.as_bytes());
         let ended = client.until_closed(b"", TIMEOUT).context(what)?;
         ensure!(ended.text().starts_with(&format!("HTTP/1.1 {status} ")), "{what}: {}", ended.text());
@@ -311,10 +313,10 @@ fn connection_limit_evicts_idle_clients_and_reserves_descriptors() -> Result<()>
         let open = idle.iter().map(RawConnection::is_quiet).collect::<Result<Vec<_>>>()?;
         let count = open.iter().filter(|open| **open).count();
         ensure!(count <= 44, "{count} are open");
-        ensure!(!open[0], "the oldest is");
+        ensure!(!open[0], "the oldest connection is still open");
         Ok(())
     })?;
-    endpoint.set("/a", "1").context("an idle connection makes room")?;
+    endpoint.set("/a", "1").context("an idle connection must be evicted for a new client")?;
     cluster.members[0]
         .process()?
         .wait_for_log("closing those that were idle longest to admit new ones", TIMEOUT)?;
@@ -373,7 +375,7 @@ fn a_watcher_that_never_reads_is_cut_off() -> Result<()> {
     wait_watchers(&endpoint, 20)?;
     let value = "v".repeat(5 << 20);
     for _ in 0..5 {
-        // An answer with the value would wait for the memory that these watchers hold.
+        // A response that included the value would have to wait for the memory that these watchers hold.
         endpoint.set("/w?noValueOnSuccess=true", &value)?;
     }
     wait_watchers(&endpoint, 0)?;
@@ -392,7 +394,7 @@ fn body_of_a_rejected_request_is_discarded() -> Result<()> {
     let body = "<<<`````>";
     let ask_next = |first: &str, rest: &str| {
         let mut connection = RawConnection::open(endpoint.address, first.as_bytes())?;
-        // It may be closed already.
+        // The connection may already be closed.
         let _ = connection.send(rest.as_bytes()).and_then(|()| connection.send(get("/version").as_bytes()));
         connection.read_until(TIMEOUT, |output| output.windows(10).any(|part| part == b"etcdserver"))
     };
@@ -425,7 +427,7 @@ fn unread_large_responses_share_a_separate_memory_budget() -> Result<()> {
         Ok(responses.into_iter().filter(|responses| !responses.is_empty()).collect())
     };
     wait_for("an answer", TIMEOUT, || begun()?.pop().context("none yet"))?;
-    ensure!(endpoint.value("/small", false)? == "v", "small ones go on");
+    ensure!(endpoint.value("/small", false)? == "v", "small reads must still be served");
     // A client that reads nothing for twenty seconds is disconnected, which frees its share of the budget.
     cluster.members[0].process()?.wait_for_log("it stopped reading its response", TIMEOUT)?;
     let grown = cluster.members[0].process()?.resident_kib()?.saturating_sub(before) / 1024;
@@ -469,7 +471,7 @@ fn pending_proposals_are_bounded_without_a_quorum() -> Result<()> {
     for writer in &mut writers {
         writer.send(request.as_bytes())?;
     }
-    ensure!(endpoint.get("/v2/keys/")?.status == 200, "a read that needs no leader goes on");
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "local reads must work without a leader");
     wait_for("the refusals", TIMEOUT, || {
         let response = writers.iter().map(RawConnection::peek).collect::<Result<Vec<_>>>()?;
         let answered = response.iter().filter(|response| !response.is_empty()).count();
@@ -522,7 +524,7 @@ fn peer_connections_without_a_handshake_are_limited_and_time_out() -> Result<()>
     wait_for("most to be closed", TIMEOUT, || {
         let quiet = unknown_peers.iter().map(RawConnection::is_quiet).collect::<Result<Vec<_>>>()?;
         let waiting = quiet.iter().filter(|quiet| **quiet).count();
-        ensure!(waiting <= 8, "{waiting} wait");
+        ensure!(waiting <= 8, "{waiting} connections are still open");
         Ok(())
     })?;
     wait_for("all to be closed", TIMEOUT, || {
@@ -531,6 +533,6 @@ fn peer_connections_without_a_handshake_are_limited_and_time_out() -> Result<()>
         );
         Ok(())
     })?;
-    cluster.members[0].process()?.wait_for_log("have not said hello yet", TIMEOUT)?;
+    cluster.members[0].process()?.wait_for_log("have not completed the handshake", TIMEOUT)?;
     cluster.wait_healthy()
 }

@@ -62,6 +62,7 @@ fn streams_and_windows_are_limited_and_stream_resets_are_harmless() -> Result<()
     let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
     let advertised =
         settings(&client.wait(TIMEOUT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
+    // The identifiers are `MAX_CONCURRENT_STREAMS`, `INITIAL_WINDOW_SIZE` and `MAX_HEADER_LIST_SIZE`.
     for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
         ensure!(advertised.contains(&wanted), "{wanted:?} in {advertised:?}");
     }
@@ -71,7 +72,7 @@ fn streams_and_windows_are_limited_and_stream_resets_are_harmless() -> Result<()
     let streams: Vec<u32> = (0..4097).map(|_| client.hold_request_slot()).collect::<Result<_>>()?;
     let refused = client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?;
     ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
-    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections must still be served");
 
     let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
     client.open_and_reset("/v2/keys/a?wait=true", 200)?;
@@ -101,7 +102,7 @@ fn requests_over_the_concurrency_limit_are_reset_without_leaking_slots() -> Resu
         let frame = clients[1].wait(TIMEOUT, |frame| frame.stream == stream)?;
         ensure!(frame.kind == h2::RST_STREAM && frame.code()? == h2::REFUSED_STREAM, "{frame:?}");
     }
-    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections are served");
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections must still be served");
     cluster.members[0]
         .process()?
         .wait_for_log("stream reset: this member is at its limit of concurrent requests", TIMEOUT)?;
@@ -156,7 +157,7 @@ fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
         let after = client.until_closed(TIMEOUT).with_context(|| path.clone())?;
         ensure!(after >= STALL_TIMEOUT, "{path}: closed after {after:?}");
     }
-    let reply = waiting.join().expect("it does not panic")?;
+    let reply = waiting.join().expect("the reader thread panicked")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
     for message in ["it stopped reading its response", "it reads its response too slowly"] {
         cluster.members[0].process()?.wait_for_log(message, TIMEOUT)?;
@@ -190,7 +191,7 @@ fn unread_watches_do_not_retain_the_history() -> Result<()> {
         Ok(())
     })?;
 
-    // It may be closed already.
+    // The connection may already be closed.
     let _ = [0, stream].into_iter().try_for_each(|stream| client.send_window_update(stream, 64 << 20));
     let mut taken = Vec::new();
     while let Some(frame) = client.next(TIMEOUT)? {

@@ -46,7 +46,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 const CLIENTS: usize = 5;
 /// The number of rounds in a short run, which injects every kind of fault once.
 const ROUNDS: usize = 11;
-/// Steps that the checker may take for one key; a linearizable history takes about one for each call.
+/// The checker's step limit for one key. A linearizable history needs about one step per request.
 const CHECK_STEPS: u64 = 20_000_000;
 
 /// The clients of one API.
@@ -69,7 +69,7 @@ struct ApiRun {
     followed: Vec<Followed>,
     /// The index that all members and watch clients have reached.
     last: u64,
-    /// The directory as each member has it at that index.
+    /// The contents of the test directory on each member, at `last_index`.
     final_states: Vec<BTreeMap<String, SeenValue>>,
 }
 
@@ -123,7 +123,7 @@ fn save_artifacts(history: &[Record], cluster: &Cluster<'_>, dir: &Path) -> Stri
     });
     match saved {
         Ok(()) => dir.display().to_string(),
-        Err(error) => format!("could not be kept: {error:#}"),
+        Err(error) => format!("could not be saved: {error:#}"),
     }
 }
 
@@ -170,7 +170,7 @@ fn run(
         let fault_result = inject_faults(victim, sides, seed, rounds).and_then(|()| {
             wait_for("a transfer and a lease", TIMEOUT, || {
                 ensure!(moved.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
-                ensure!(lives.load(Ordering::Relaxed) > 0, "no lease was followed to its end");
+                ensure!(lives.load(Ordering::Relaxed) > 0, "no lease completed its life cycle");
                 Ok(())
             })
         });
@@ -259,7 +259,7 @@ fn converge(
     })?;
     victim.wait_converged(side.api)?;
     for (n, follower) in side.followers.iter().enumerate() {
-        wait_for("the follower to arrive", TIMEOUT, || {
+        wait_for("the watch client to reach the last index", TIMEOUT, || {
             let reached = follower.reached();
             ensure!(reached >= last, "member {n}: {reached} of {last}");
             Ok(())
@@ -305,7 +305,7 @@ fn check(run: &ApiRun) -> Result<()> {
 fn report(run: &ApiRun, checked_in: Duration) {
     let counts = history::counts(&run.history);
     println!(
-        "{:?}: {} requests of {} keys: {} answered, {} had certainly no effect, {} of unknown outcome; checked in {checked_in:.1?}",
+        "{:?}: {} requests of {} keys: {} answered, {} certainly had no effect, {} of unknown outcome; checked in {checked_in:.1?}",
         run.api,
         run.history.len(),
         counts.keys,
@@ -315,6 +315,10 @@ fn report(run: &ApiRun, checked_in: Duration) {
     );
     for (n, followed) in run.followed.iter().enumerate() {
         let Followed { events, gaps, retries } = followed;
-        println!("follower {n}: {} events, {} times error 401, {retries} retries", events.len(), gaps.len());
+        println!(
+            "watch client {n}: {} events, {} times error 401, {retries} retries",
+            events.len(),
+            gaps.len()
+        );
     }
 }

@@ -25,7 +25,7 @@ use crate::metrics::metrics;
 use crate::tools::etcdctl_command;
 
 const CLIENTS: usize = 4;
-/// Steps that the checker may take for one key.
+/// The linearizability checker's step limit for one key.
 const CHECK_STEPS: u64 = 20_000_000;
 
 /// Configures `size` members without starting them. The first three form a new cluster, and the others can
@@ -36,7 +36,7 @@ fn cluster(size: usize) -> Result<Cluster<'static>> {
     Ok(cluster)
 }
 
-/// Leaves all but the first three out of the cluster, until they are added.
+/// Configures the first three members as the initial cluster, and the others to join it once they are added.
 fn begin_with_three(cluster: &mut Cluster<'_>) -> Result<()> {
     let named = |member: &Member<'_>| Ok(format!("{}={}", member.name, peer_url(member)?));
     let named: Vec<String> = cluster.members.iter().map(named).collect::<Result<_>>()?;
@@ -111,9 +111,9 @@ fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, endpoint: &Member
     member.wait_healthy(TIMEOUT)
 }
 
-/// Waits until a member has caught up and votes.
+/// Waits until a member has caught up and become a voter.
 fn wait_vote(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<()> {
-    wait_for("the vote of the new member", TIMEOUT, || {
+    wait_for("the new member to become a voter", TIMEOUT, || {
         let listed = members(endpoint)?.into_iter().find(|member| member["name"] == name);
         let listed = listed.with_context(|| format!("{name} has not published itself"))?;
         ensure!(listed["isLearner"] != true, "{listed}");
@@ -175,7 +175,7 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     // The removed member comes back with its data, and must exit.
     cluster.members[dead].start()?;
     let status = cluster.members[dead].process()?.wait_exit(TIMEOUT)?;
-    ensure!(status.success(), "a removed member exits successfully: {status}");
+    ensure!(status.success(), "a removed member must exit successfully: {status}");
     let log = cluster.members[dead].process()?.log();
     ensure!(log.contains("this member has been removed from its cluster"), "{log}");
 
@@ -190,7 +190,7 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     let leader = cluster.wait_leader(&[leader, other, 3, 4])?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("m{leader}"))?)?;
     let status = cluster.members[leader].process()?.wait_exit(TIMEOUT)?;
-    ensure!(status.success(), "a removed member exits successfully: {status}");
+    ensure!(status.success(), "a removed member must exit successfully: {status}");
     let left: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
     cluster.wait_leader(&left)?;
     load.wait_answers(&left, 10, TIMEOUT)?;
@@ -281,7 +281,7 @@ fn replace_during_partitions(
     load.wait_answers(&left, 10, TIMEOUT)?;
     fabric.heal_partitions()?;
     let status = cluster.members[gone].process()?.wait_exit(TIMEOUT)?;
-    ensure!(status.success(), "a removed member exits successfully: {status}");
+    ensure!(status.success(), "a removed member must exit successfully: {status}");
     load.wait_answers(&left, 10, TIMEOUT)?;
     ensure!(members(&endpoints[leader])?.len() == 3);
     Ok(left)
@@ -489,7 +489,7 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
 
     // The surviving member serves local reads, but no writes.
     cluster.members[last].start()?;
-    wait_for("plain reads without a majority", TIMEOUT, || {
+    wait_for("local reads without a quorum", TIMEOUT, || {
         ensure!(local_read(&endpoints[last], "/kept/7")?["value"] == "7");
         Ok(())
     })?;
@@ -526,6 +526,6 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     // A lost member comes back with its data, and must exit because it was removed.
     cluster.members[other].start()?;
     let status = cluster.members[other].process()?.wait_exit(TIMEOUT)?;
-    ensure!(status.success(), "a removed member exits successfully: {status}");
+    ensure!(status.success(), "a removed member must exit successfully: {status}");
     Ok(())
 }

@@ -85,6 +85,9 @@ fn metrics_used_by_etcd_dashboards_are_exported() -> Result<()> {
 
     let metrics_address = MemberEndpoint { ns: None, address: metrics_address };
     ensure!(metrics(&metrics_address)?.len() >= found.len());
-    ensure!(metrics_address.get("/v2/keys/")?.status == 404, "only metrics and health are there");
+    ensure!(
+        metrics_address.get("/v2/keys/")?.status == 404,
+        "the metrics port must serve only metrics and health"
+    );
     Ok(())
 }

@@ -148,7 +148,10 @@ fn all_etcd_metrics_exist_except_the_documented_omissions() -> Result<()> {
         theirs.iter().filter(|found| !is_left_out(&name(found)) && !ours.contains(*found)).collect();
     ensure!(missing.is_empty(), "etcd shows these, and the store does not: {missing:#?}");
     let invented: Vec<&String> = ours.iter().filter(|found| is_left_out(&name(found))).collect();
-    ensure!(invented.is_empty(), "these are said to be left out: {invented:#?}");
+    ensure!(
+        invented.is_empty(),
+        "the store exports these metrics, although they are listed as omitted: {invented:#?}"
+    );
     // Every listed omission must be a metric that etcd really exports.
     for left in LEFT_OUT {
         let start = left.trim_end_matches('*');

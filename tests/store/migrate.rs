@@ -153,7 +153,7 @@ fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<P
     Process::spawn(name, command, &dir.join(name))
 }
 
-/// Repeats every kind of write until `is_over` is set.
+/// Repeats every kind of write until `should_stop` is set.
 fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
     // Expiry is implemented as revocation, so revoking covers it. A short lease could expire in the new store
     // during a stall.
@@ -277,7 +277,8 @@ fn move_to_store(
     Ok(())
 }
 
-/// The lease has no keys, so it does no harm if a stall ends it in either store: it is granted again.
+/// The lease has no keys, so it is harmless if it expires in either store during a stall. It is then granted
+/// again.
 #[test]
 fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
     let dir = TempDir::new()?;

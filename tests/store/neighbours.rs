@@ -76,7 +76,8 @@ fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
     Ok(())
 }
 
-/// With 256 MiB, a member keeps 32 MiB for all watchers of an API together, and has large HTTP/2 windows for 16 connections.
+/// With 256 MiB of memory, a member allows 32 MiB for all watchers of an API together, and grants large
+/// HTTP/2 windows to 16 connections.
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() -> Result<()> {
@@ -92,7 +93,7 @@ fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() ->
     Ok(())
 }
 
-/// Runs `greedy`, and checks that a healthy client is served meanwhile. If `holds_up` is set, large writes
+/// Runs `greedy`, and checks that a healthy client is served meanwhile. If `blocks_large_writes` is set, large writes
 /// must wait until the greedy client disconnects.
 fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) -> Result<()> {
     let endpoint = fixture.endpoint;
@@ -161,7 +162,7 @@ fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) ->
 fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     const PENDING: &str = "etcd_server_proposals_pending";
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
-    // This leader stays in office for a minute without its follower.
+    // This member remains the leader for a minute without its follower.
     let leader = cluster.start_with_stable_leader()?;
     let mut fixture =
         Fixture { endpoint: cluster.members[leader].endpoint(), cluster, runtime: Runtime::new()? };
@@ -180,7 +181,9 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
 
     let large = fixture.puts(&greedy, "large", 56, (1 << 20) - 100);
     pending(48)?;
-    fixture.cluster.members[leader].process()?.wait_for_log("a write waits for earlier ones", TIMEOUT)?;
+    fixture.cluster.members[leader]
+        .process()?
+        .wait_for_log("a write is waiting for earlier writes", TIMEOUT)?;
     let passing = fixture.puts(&healthy, "healthy", 1, 1);
     pending(48 + 1)?;
     let small = fixture.puts(&greedy, "small", 3000, 1);
@@ -188,7 +191,7 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
     let waiting = [1, LARGE].map(|bytes| fixture.puts(&healthy, "healthy", 1, bytes));
     let mut v2 =
         RawConnection::open(endpoint.address, request("PUT /v2/keys/healthy", "value=v").as_bytes())?;
-    ensure!(endpoint.get("/v2/keys/")?.status == 200, "reads go on");
+    ensure!(endpoint.get("/v2/keys/")?.status == 200, "reads must still be served");
 
     fixture.cluster.members[1 - leader].process()?.signal(Signal::SIGCONT)?;
     ensure!(fixture.run(passing)??? < fixture.run(large)???, "a small write has waited for large ones");
@@ -251,7 +254,7 @@ fn too_large(fixture: &mut Fixture) -> Result<Held> {
         let reply = fixture.endpoint.send(&Request { method, target: &target, body, headers: &[] })?;
         ensure!(reply.status >= 400 && reply.text().contains(words), "{words}: {}", reply.text());
     }
-    let refused = fixture.put("a", 3 << 20).err().context("a message of 3 MiB was taken")?;
+    let refused = fixture.put("a", 3 << 20).err().context("a message of 3 MiB was accepted")?;
     ensure!(format!("{refused:#}").contains("larger than max"), "{refused:#}");
     Ok(Box::new(()))
 }
@@ -273,7 +276,7 @@ pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<RawConn
         forms.push(form);
     }
     forms.push(RawConnection::open(address, head.as_bytes())?);
-    member.process()?.wait_for_log("a large request waits for memory", TIMEOUT)?;
+    member.process()?.wait_for_log("a large request is waiting for memory", TIMEOUT)?;
     Ok(forms)
 }
 
@@ -325,6 +328,7 @@ fn too_many_requests(fixture: &mut Fixture) -> Result<Held> {
     Ok(Box::new(clients))
 }
 
+/// Uses up the 16 large HTTP/2 windows, and checks that the next connection gets a small one.
 fn all_windows(fixture: &mut Fixture) -> Result<Held> {
     let mut clients = Vec::new();
     let mut added = Vec::new();
@@ -335,7 +339,7 @@ fn all_windows(fixture: &mut Fixture) -> Result<Held> {
         clients.push(client);
     }
     ensure!(added == ((128 << 10) - 65_535_u32).to_be_bytes(), "the last window grows by {added:?}");
-    // A new connection has the narrow window too.
+    // A new connection also gets the small window, and must still be able to send a large write.
     fixture.put("narrow", 1 << 20)?;
     Ok(Box::new(clients))
 }
@@ -436,7 +440,7 @@ fn all_unread_events(fixture: &mut Fixture) -> Result<Held> {
         streams.push(client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?.stream);
     }
     for key in KEYS {
-        // An answer with the value would wait for the memory that these watchers hold.
+        // A response that included the value would have to wait for the memory that these watchers hold.
         (0..3).try_for_each(|n| {
             fixture.endpoint.set(&format!("/{key}/{n}?noValueOnSuccess=true"), &value).map(drop)
         })?;
@@ -479,7 +483,7 @@ impl Fixture {
         let mut cluster = Cluster::standalone()?;
         cluster.members[0].set_program(program);
         cluster.members[0].limit_files(FILES);
-        // The greedy client must keep what it has for as long as the test takes.
+        // The greedy client must be able to hold its resources for the whole test.
         cluster.members[0].push_flag("--stalled-client-timeout=1h");
         cluster.start()?;
         Ok(Fixture { endpoint: cluster.members[0].endpoint(), cluster, runtime: Runtime::new()? })
@@ -493,7 +497,8 @@ impl Fixture {
         self.cluster.members[0].process()?.wait_for_log(text, TIMEOUT).map(drop)
     }
 
-    /// Checks that the healthy client was not served only because the member has closed the greedy one.
+    /// Checks that the member did not close the greedy client's connections, which would make it trivial to
+    /// serve the healthy client.
     fn assert_no_client_was_closed(&mut self) -> Result<()> {
         let log = self.cluster.members[0].process()?.log();
         ensure!(!log.contains("closed: it"), "{log}");

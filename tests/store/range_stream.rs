@@ -33,7 +33,7 @@ fn start_single_member() -> Result<(Cluster<'static>, Client)> {
     Ok((cluster, client))
 }
 
-/// Writes the keys of [`list`]. Returns the revision after that.
+/// Writes `keys` keys in the range that [`list`] requests. Returns the resulting revision.
 async fn fill(client: &Client, keys: usize) -> Result<i64> {
     let mut header = None;
     for n in 0..keys {
@@ -64,7 +64,7 @@ async fn merge(mut chunks: Streaming<RangeStreamResponse>) -> Result<RangeRespon
         assert_eq!(
             (merged.header, merged.count, merged.more),
             (None, 0, false),
-            "only the last chunk has them"
+            "only the last chunk may set `header`, `count` and `more`"
         );
         let mut chunk = chunk.range_response.unwrap_or_default();
         merged.kvs.append(&mut chunk.kvs);
@@ -130,7 +130,10 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
         let mut late = open(&reader, RangeRequest { revision, ..list() }).await?;
         late.message().await?;
         client.compact(CompactionRequest { revision: revision + 1, physical: false }).await?;
-        let ended = merge(late).await.err().context("it was read before the client asked for it")?;
+        let ended = merge(late)
+            .await
+            .err()
+            .context("the member read the whole range before the client requested the chunks")?;
         ensure!(
             ended.code() == Code::OutOfRange && ended.message().ends_with("has been compacted"),
             "{ended}"
@@ -196,7 +199,7 @@ fn a_large_write_waits_for_memory_and_holds_up_no_small_one() -> Result<()> {
     run(async {
         let mut large = std::pin::pin!(put(1 << 20));
         tokio::select! {
-            early = &mut large => anyhow::bail!("it has not waited: {early:?}"),
+            early = &mut large => anyhow::bail!("the large write did not wait: {early:?}"),
             small = async { for _ in 0..20 { put(10).await?; } anyhow::Ok(()) } => small?,
         }
         drop(greedy);

@@ -58,7 +58,7 @@ impl OperatorShell {
             ensure!(kept == "v2\nkept\nv3\n", "{kept}");
             Ok(())
         })?;
-        member.wait_until("the new member's vote", TIMEOUT, |_| {
+        member.wait_until("the new member to become a voter", TIMEOUT, |_| {
             let members = self.run("cli member list -w simple")?;
             ensure!(members.lines().all(|line| line.ends_with(", false")), "{members}");
             Ok(())

@@ -216,7 +216,7 @@ fn a_member_and_its_proxy_shut_out_a_revoked_host_and_a_revoked_key() -> Result<
 #[ignore = "needs curl: tests/run"]
 fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 2)?;
-    let [first, second] = &mut cluster.members[..] else { unreachable!("there are two") };
+    let [first, second] = &mut cluster.members[..] else { unreachable!("the cluster has two members") };
     let fixture = TlsFixture::new(first)?;
     let flag = |member: &Member<'_>, name: &str| member.flag(name).map(str::to_owned).context("a flag");
     let alone = format!("m0={}", flag(first, "initial-advertise-peer-urls")?);

@@ -118,6 +118,7 @@ fn value(key: usize) -> String {
 /// Resets a member's peak memory usage, and returns the new value in KiB.
 fn reset_peak(member: &mut Member<'_>) -> Result<u64> {
     let process = member.process()?;
+    // Writing 5 resets the peak resident set size: see proc(5).
     std::fs::write(format!("/proc/{}/clear_refs", process.pid()), "5")?;
     process.peak_kib()
 }
@@ -173,13 +174,13 @@ fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Resul
                 ensure!(meanwhile >= WRITES_DURING_TRANSFER, "only {meanwhile} writes");
                 Ok(())
             })?;
-            fixture.part_of_snapshot(0).context("it has arrived meanwhile: the test has tested nothing")?;
+            fixture.part_of_snapshot(0).context("the snapshot transfer must still be in progress")?;
             relay.open();
             fixture.cluster.members[lagging].wait_healthy(TIMEOUT)?;
             fixture.cluster.members[lagging]
                 .process()?
                 .wait_for_log("installing a snapshot from the leader", TIMEOUT)?;
-            wait_for("everything", TIMEOUT, || fixture.has_everything(lagging))?;
+            wait_for("all keys on the lagging member", TIMEOUT, || fixture.has_everything(lagging))?;
             anyhow::Ok(relay)
         })();
         stop.store(true, Ordering::Relaxed);
@@ -211,14 +212,14 @@ fn killed_receiver_resumes_the_snapshot_transfer() -> Result<()> {
     let relay = fixture.start_behind_relay()?;
     wait_for("a part of the snapshot", TIMEOUT, || fixture.part_of_snapshot(8 * MIB as u64))?;
     fixture.cluster.members[lagging].kill9()?;
-    let part = fixture.part_of_snapshot(0).context("killed before all was there")?;
+    let part = fixture.part_of_snapshot(0).context("the partial snapshot must survive the kill")?;
     let kept = std::fs::metadata(&part)?.len();
     ensure!(kept < state_bytes() as u64, "it was killed too late: all {kept} bytes are there");
 
     relay.open();
     fixture.cluster.members[lagging].start()?;
     fixture.cluster.members[lagging].wait_healthy(TIMEOUT)?;
-    wait_for("everything", TIMEOUT, || fixture.has_everything(lagging))?;
+    wait_for("all keys on the lagging member", TIMEOUT, || fixture.has_everything(lagging))?;
     let log = fixture.cluster.members[lagging].process()?.log();
     let resumed = log.lines().filter(|line| line.contains("receiving a snapshot")).any(|line| {
         let from =
@@ -235,7 +236,7 @@ fn disk_usage(dir: &Path) -> Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        // The engines remove files at any time.
+        // The storage engines may remove files at any time.
         let Ok(metadata) = entry.metadata() else { continue };
         bytes += if metadata.is_dir() { disk_usage(&entry.path())? } else { metadata.blocks() * 512 };
     }
@@ -261,7 +262,7 @@ fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
             max_total_mib = max_total_mib.max(disk_usage(&all)? >> 20);
         }
     }
-    ensure!(max_log_mib > 64, "only {max_log_mib} MiB of log: the writes have not got there");
+    ensure!(max_log_mib > 64, "the log reached only {max_log_mib} MiB, so the writes did not test its limit");
     ensure!(max_log_mib < LOG_MIB, "{max_log_mib} MiB of log after {WRITES} MiB of writes");
     ensure!(
         max_total_mib < DISK_MIB,

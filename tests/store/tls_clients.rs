@@ -17,7 +17,8 @@ use weft_tests::wait::{TIMEOUT, etcdctl_timeouts};
 
 use crate::tools::etcdctl_command;
 
-/// Runs overlayd until the store has answered that it has no network config, for which it would wait. Returns its log.
+/// Runs overlayd until it logs that the store has no network config, and then stops it, because it would keep
+/// waiting. Returns its log.
 fn log_without_config(overlayd: Command) -> Result<String> {
     let dir = tempfile::tempdir()?;
     let mut overlayd = Process::spawn("overlayd", overlayd, &dir.path().join("log"))?;
@@ -82,7 +83,7 @@ fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     let other_key = file(&foreign, "server-key.pem");
 
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
-    // The second member does not require client certificates, as in the guide.
+    // The second member keeps the default, and does not require client certificates.
     cluster.members[0].push_flag("--client-cert-auth");
     cluster.members[2].push_flag("--client-cert-auth");
     let both = "http://192.168.31.66:2379,https://192.168.31.66:2379,http://127.0.0.1:2379";
@@ -91,7 +92,7 @@ fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     let ns = &fabric.hosts[2].ns;
 
     let out = curl(ns, &["--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
-    ensure!(out.ok()?.ends_with("200 2"), "HTTP/2 is offered by ALPN, as etcd does: {out}");
+    ensure!(out.ok()?.ends_with("200 2"), "ALPN must offer HTTP/2, as in etcd: {out}");
     let out = curl(ns, &["--http1.1", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
     ensure!(out.ok()?.ends_with("200 1.1"), "{out}");
     let out = curl(ns, &["--tls-max", "1.2", "--cacert", &ca, "--cert", &cert, "--key", &key, URL])?;
@@ -152,9 +153,9 @@ fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     ensure!(curl(ns, &["--tls-max", "1.2", "--cacert", &ca, url])?.stderr.contains("alert"));
 
     let out = curl(ns, &["--cacert", &ca, "https://192.168.31.65:2379/version"])?;
-    out.ok().context("the second asks for no certificate")?;
+    out.ok().context("the second member must not require a client certificate")?;
     let out = curl(ns, &["--cacert", &file(&foreign, "ca.pem"), URL])?;
-    ensure!(out.stderr.contains("certificate"), "curl does not trust a foreign CA: {out}");
+    ensure!(out.stderr.contains("certificate"), "curl must not trust a foreign CA: {out}");
     // The log must point to the client's configuration, and not to the member's certificate.
     let line = cluster.members[0].process()?.wait_for_log("it refuses this member's certificate", TIMEOUT)?;
     ensure!(

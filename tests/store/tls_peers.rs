@@ -113,7 +113,7 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(TIMEOUT).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(TIMEOUT).context("the two valid members must form a quorum")?;
     }
     cluster.members[0].endpoint().set("/x", "1")?;
 
@@ -152,7 +152,7 @@ fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
     Ok(id.with_context(|| format!("{url} in {list}"))?.to_owned())
 }
 
-/// Waits for a log line that contains one of `openings`, the peer's ID and `words`.
+/// Waits for a log line that contains one of `messages`, the peer's ID and `reason`.
 fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str) -> Result<()> {
     let peer = format!("peer={peer} ");
     let what = format!("{openings:?} with {peer:?} and {words:?} in the log of {}", member.name);
@@ -180,7 +180,7 @@ fn assert_logged_once(member: &mut Member<'_>, words: &str) -> Result<()> {
         .lines()
         .filter(|line| line.contains(ACCEPTED[0]) && line.contains(words) && !is_reminder(line))
         .collect();
-    ensure!(lines.len() == 1, "the same complaint {} times: {lines:#?}", lines.len());
+    ensure!(lines.len() == 1, "the same error was logged {} times: {lines:#?}", lines.len());
     Ok(())
 }
 
@@ -232,7 +232,7 @@ fn a_certificate_without_the_peers_address_is_refused() -> Result<()> {
     let case = Case {
         name: "missing SAN",
         dialling: Some("its certificate is not valid for 192.168.31.66"),
-        accepting: "its certificate is not valid for 192.168.31.66, where it dials from",
+        accepting: "its certificate is not valid for 192.168.31.66, its source address",
         third_dialling: "it is not valid for the address that this member dials from (SAN missing)",
         third_accepting: Some("not valid for the name or address by which it reaches us (SAN missing)"),
     };
@@ -287,7 +287,7 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
         member.start()?;
     }
     for n in [0, 1] {
-        cluster.members[n].wait_healthy(TIMEOUT).context("the two good members are a majority")?;
+        cluster.members[n].wait_healthy(TIMEOUT).context("the two valid members must form a quorum")?;
     }
     let third = id_of(&cluster, "192.168.31.66")?;
     let why = "and --peer-cert-allowed-cn allows only etcd, etcd-new";
@@ -328,7 +328,8 @@ fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
     })?
 }
 
-/// The order of steps is that of docs/reference/pki.md: both CAs are trusted, then the certificates change, then the old CA goes.
+/// Follows the procedure in docs/reference/pki.md: trust both CAs, replace the certificates, and then remove
+/// the old CA.
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
@@ -379,7 +380,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
         let log = member.process()?.log();
         ensure!(!log.contains("is no longer trusted"), "a link was cut with the old CA: {log}");
     }
-    // New connections, which see the new certificates only.
+    // Restart each member to force new connections, which can use only the new certificates.
     for member in [0, 1, 2] {
         cluster.members[member].kill9()?;
         cluster.members[member].start()?;

@@ -45,7 +45,7 @@ pub(crate) fn call(endpoint: &MemberEndpoint<'_>, name: &str, request: &Value) -
     reply.json()
 }
 
-/// Grants a lease, and returns its id.
+/// Grants a v3 lease, and returns its ID.
 pub(crate) fn grant(endpoint: &MemberEndpoint<'_>, ttl: i64) -> Result<Value> {
     Ok(call(endpoint, "lease/grant", &json!({"TTL": ttl.to_string()}))?["ID"].clone())
 }
@@ -56,8 +56,8 @@ pub(crate) fn time_left(endpoint: &MemberEndpoint<'_>, lease: &Value) -> Result<
     Ok(known["TTL"].as_str().with_context(|| known.to_string())?.parse()?)
 }
 
-/// Waits until `lease` has more time left than `younger`, which was granted later with the same time to live. Only a renewal does that,
-/// and no stall undoes it.
+/// Waits until `lease` has more time left than `younger`, which was granted later with the same TTL. Only a
+/// renewal can cause that, and the comparison still holds after a stall.
 pub(crate) fn wait_renewed(endpoint: &MemberEndpoint<'_>, lease: &Value, younger: &Value) -> Result<()> {
     wait_for("a renewal", TIMEOUT, || {
         // Query in this order, so that the time between the two queries cannot be mistaken for a renewal.

@@ -51,7 +51,7 @@ fn etcdctl_reads_and_writes_through_every_member() -> Result<()> {
         let text = left.ok()?;
         ensure!(text.contains("granted with TTL(6000s), remaining(5") && text.contains("[leased]"), "{text}");
         ensure!(run(member, "endpoint health", "")?.ok().is_ok());
-        // With a scheme the client names the server by its whole URL.
+        // If the endpoint has a scheme, etcdctl sends the whole URL as the server's name.
         let url = format!("endpoint status --endpoints http://{}", member.endpoint().address);
         run(member, &url, "")?.ok()?;
     }
@@ -126,11 +126,11 @@ impl V3Comparison {
     }
 
     fn assert_no_differences(self, at_least: usize) -> Result<()> {
-        ensure!(self.compared >= at_least, "only {} answers were compared", self.compared);
+        ensure!(self.compared >= at_least, "only {} responses were compared", self.compared);
         if self.differences.is_empty() {
             return Ok(());
         }
-        bail!("answers differ from etcd's:\n{}", self.differences)
+        bail!("responses differ from etcd's:\n{}", self.differences)
     }
 }
 
@@ -161,6 +161,7 @@ fn mask(json: &mut Value) {
     }
 }
 
+/// The `etcdctl` commands to compare, in the format of [`V3Comparison::etcdctl`].
 const ETCDCTL: &str = "
     get a
     put a 1
@@ -197,7 +198,8 @@ const ETCDCTL: &str = "
     alarm list
 ";
 
-/// Keys and values are a, b, c and 1, 2, 3 in base64; `AA==` is the end of all keys.
+/// The JSON requests to compare. The keys are a, b and c, and the values are 1, 2 and 3, in base64. As a
+/// range end, `AA==` means that there is no upper bound.
 const POSTS: &str = r#"
     /kv/range {"key":"YQ=="}
     /kv/put {"key":"YQ==","value":"MQ=="}
@@ -238,7 +240,8 @@ const POSTS: &str = r#"
     /election/leader {"name":"YQ=="}
 "#;
 
-/// An election named `e` by lease 10, whose key is `e/a` and has revision 2.
+/// The JSON requests for an election named `e`. The candidate has lease 10, so its key is `e/a`, at revision
+/// 2.
 const ELECTION: &str = r#"
     /election/leader {"name":"ZQ=="}
     /election/campaign {"name":"ZQ==","lease":"10","value":"MQ=="}
@@ -305,7 +308,7 @@ fn watch_continues_after_the_leader_is_killed() -> Result<()> {
         run(&cluster.members[order[1]], &format!("put k{n} {n}"), "")?.ok()?;
     }
     let wanted: Vec<String> = (0..10).map(|n| n.to_string()).collect();
-    wait_for("the events after it", TIMEOUT, || {
+    wait_for("the events after the leader change", TIMEOUT, || {
         ensure!(watched(&watch.log()) == wanted, "{}", watch.log());
         Ok(())
     })?;
@@ -483,7 +486,7 @@ fn request_limits_and_auto_compaction_follow_the_flags() -> Result<()> {
     for value in ["1", "2", "3"] {
         run(member, "put a", value)?.ok()?;
     }
-    wait_for("the end of the history", TIMEOUT, || {
+    wait_for("the automatic compaction", TIMEOUT, || {
         let old = run(member, "get a --rev=2", "")?;
         ensure!(old.stderr.contains("required revision has been compacted"), "{old}");
         Ok(())
@@ -507,7 +510,7 @@ fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
     ensure!(listed.contains("NOSPACE"), "{listed}");
     let refused = wait_for("a refusal", TIMEOUT, || {
         let put = put()?;
-        ensure!(put.code != Some(0), "there is room");
+        ensure!(put.code != Some(0), "the write was accepted despite the quota");
         Ok(put)
     })?;
     ensure!(refused.stderr.contains("etcdserver: mvcc: database space exceeded"), "{refused}");
@@ -530,7 +533,7 @@ fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
     run(member, &format!("compaction {revision}"), "")?.ok()?;
     // Defragment once, right after the compaction, as scripts do.
     run(member, "defrag", "")?.ok()?;
-    wait_for("room", TIMEOUT, || put()?.ok().map(drop))?;
+    wait_for("free space", TIMEOUT, || put()?.ok().map(drop))?;
     // Unlike in etcd, the alarm clears without being disarmed.
     alarms("")?;
 
@@ -610,8 +613,9 @@ fn downgrade_is_rejected_with_advice_to_restore_a_backup() -> Result<()> {
     Ok(())
 }
 
-/// kubeadm wants 3.5.24 or later. From such a version an API server concludes that a progress request is answered with the current
-/// revision, after all events up to it, and also on a watch that has had no event.
+/// kubeadm requires etcd 3.5.24 or later. With such a version, kube-apiserver assumes that a progress request
+/// is answered with the current revision, after all events up to that revision, even on a watch that has had
+/// no event.
 #[test]
 fn progress_requests_behave_as_kubernetes_expects_from_the_version() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
@@ -622,7 +626,7 @@ fn progress_requests_behave_as_kubernetes_expects_from_the_version() -> Result<(
     let version = status["version"].as_str().context("a version")?.split('.').map(str::parse);
     ensure!(version.collect::<Result<Vec<u32>, _>>()? >= vec![3, 5, 24], "{status}");
 
-    // `a` at the revisions 2 and 3, and `b` at 4.
+    // Write `a` at revisions 2 and 3, and `b` at revision 4.
     for key in ["YQ==", "YQ==", "Yg=="] {
         ensure!(endpoint.send(&post("/v3/kv/put", &json!({ "key": key }).to_string()))?.status == 200);
     }

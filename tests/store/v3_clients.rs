@@ -72,8 +72,8 @@ impl Postgres {
         Ok(Self { dir, programs })
     }
 
-    /// Starts Patroni on a host, which starts PostgreSQL. When the process is killed, everything that it has started ends with
-    /// it, as when the host dies.
+    /// Starts Patroni on a host, and Patroni starts PostgreSQL. Killing the returned process also kills all
+    /// of its descendants, which simulates a host failure.
     fn start(&self, name: &str, host: &Host, store: &str) -> Result<Process> {
         let dir = self.dir.path();
         let data = dir.join(name);
@@ -144,7 +144,7 @@ fn replace(from: &Namespace, member: &mut Member<'_>, store: &[String], ca: &Pat
     member.start()?;
     member.wait_healthy(TIMEOUT)?;
     // The new member starts as a learner.
-    wait_for("the new member's vote", TIMEOUT, || {
+    wait_for("the new member to become a voter", TIMEOUT, || {
         let mut list = from.command(programs::ours("cli")?)?;
         list.arg("--ca-file").arg(ca).args(["--endpoints", &format!("https://{}", store[0])]);
         let listed = command::run(list.args(["member", "list", "-w", "simple"]))?;

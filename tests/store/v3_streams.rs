@@ -79,7 +79,7 @@ fn thousands_of_leases_are_kept_on_one_stream_beside_a_watch() -> Result<()> {
     })
 }
 
-/// This lets the client switch to another member before it loses the lease.
+/// Closing the keep-alive stream lets the client switch to another member before its lease expires.
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn a_stream_of_renewals_that_needs_a_leader_ends_without_one() -> Result<()> {
@@ -116,7 +116,7 @@ fn election_observer_receives_every_proclamation() -> Result<()> {
         let election = ElectionClient::new(client.channel());
         let observe = LeaderRequest { name: "e".into() };
         let mut observed = election.clone().observe(observe).await?.into_inner();
-        // The second leads when the lease of the first has ended.
+        // The second candidate becomes the leader once the first candidate's lease is revoked.
         for name in ["first", "second"] {
             let lease = client.lease_grant(LeaseGrantRequest { id: 0, ttl: TTL_S }).await?.id;
             let campaign = CampaignRequest { name: "e".into(), lease, value: name.into() };
@@ -147,8 +147,8 @@ fn election_observer_receives_every_proclamation() -> Result<()> {
     })
 }
 
-/// etcd's linearizability check compares these revisions, and a watch from the next revision must miss
-/// nothing.
+/// The response to a revocation must carry the revision that deleted the lease's key. etcd's linearizability
+/// check compares these revisions, and a watch from the next revision must miss nothing.
 #[test]
 fn a_revoked_lease_names_the_revision_that_has_deleted_its_key() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
@@ -206,15 +206,19 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
     let passed_s = wait_for("some time to pass", TIMEOUT, || {
         Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
     })?;
-    // Only lease checkpoints are written after this, so the next entry is a checkpoint from a later time.
+    // Only lease checkpoints are proposed after this write, so the next entry is a lease checkpoint from a
+    // later time.
     cluster.members[0].endpoint().set("/passed", "")?;
     let index = entry_after(&cluster, applied(&cluster)?)?;
-    // After a clean stop, no checkpoint is applied again from the log.
+    // After a clean stop, no lease checkpoint is replayed from the log.
     cluster.members[0].process()?.terminate(TIMEOUT)?;
     cluster.start()?;
     // Wait for three entries: the first of the new term, the member's URLs, and the leases' new deadlines.
     entry_after(&cluster, index + 2)?;
     let now_s = left_s(&cluster)?;
-    ensure!((1..=passed_s).contains(&now_s), "{now_s} s are left, and {passed_s} s were");
+    ensure!(
+        (1..=passed_s).contains(&now_s),
+        "{now_s} s are left after the restart, but {passed_s} s were left before it"
+    );
     Ok(())
 }
