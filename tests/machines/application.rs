@@ -245,7 +245,7 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
 
     fabric.add_ipv6()?;
     let asked = app.run("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
-    expect_stdout(&asked, "containers are stopped only if --restart-docker")?;
+    expect_stdout(&asked, "containers are stopped only if you also pass --restart-docker")?;
     app.run("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker")?
         .ok()?;
     ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host still uses the kernel data path");

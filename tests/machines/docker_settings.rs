@@ -32,7 +32,7 @@ fn up_reports_restarted_containers_and_host_keeps_its_subnet_at_a_new_address() 
             "with new addresses: paused, sidecar, onfail.",
             "so run them again: temp.",
             "with the new one: bridgeonly",
-            "web1: the container bridgeonly is not back: ",
+            "web1: the container bridgeonly was not restored: ",
             "Docker has the network weft",
         ] {
             expect_exit_and_stdout(&up, 1, words)?;
@@ -90,7 +90,8 @@ fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
     let failed = up()?;
     let printed = format!("{}{}", failed.exits(1)?, failed.stderr);
     ensure!(
-        printed.contains("runs with its former settings again") && !printed.contains("uses the subnet"),
+        printed.contains("is running with its previous settings again")
+            && !printed.contains("uses the subnet"),
         "{failed}"
     );
     expect_exit_and_stdout(&host.run(shop)?, 0, "inet 172.17.0.")?;

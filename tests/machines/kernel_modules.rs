@@ -197,7 +197,7 @@ test -z "$(grep 'as before the reboot' /log)"
 
 echo '10.50.1.9 store.test' >/etc/hosts
 ip netns exec a iptables -t mangle -A PREROUTING -i eth0 -d 10.99.0.2 -j DROP
-logs "its name now resolves to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: starting again"
+logs "its name now resolves to 10.50.1.9, which lies in another host's subnet 10.50.1.0/24: restarting"
 logs 'ignoring the lease 10.50.1.0/24: it overlaps 10.50.1.9, an address of the store'
 test -z "$(peer_route)"
 
