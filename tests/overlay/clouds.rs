@@ -230,17 +230,20 @@ fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &st
         "NO_PROXY=localhost".to_owned(),
     ];
     let mut pair = cloud.pair(json!({}), &second)?;
-    pair.wait_health_contains("answers 502")?;
+    pair.wait_health_contains("returned HTTP 502")?;
     cloud.set("fault", Value::Null)?;
     refusals.iter().try_for_each(|(_, fix)| pair.wait_health_contains(fix))?;
     wait_for("ping-mesh to blame the cloud", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
-        ensure!(out.exits(1)?.contains("the cloud"), "{out}");
+        // The cause is either diagnosed for the path, or one of the cloud problems that a host reports.
+        let causes = ["the cloud", "VPC route", "the EC2 network interface", "the GCE instance"];
+        out.exits(1)?;
+        ensure!(causes.iter().any(|cause| out.stdout.contains(cause)), "{out}");
         Ok(())
     })?;
     cloud.set("limit", 1)?;
     cloud.set("forbidden", json!([]))?;
-    pair.wait_health_contains("or remove hosts that are gone")?;
+    pair.wait_health_contains(", remove hosts that no longer exist")?;
     cloud.set("limit", 50)?;
     pair.wait_complete()?;
     proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
@@ -286,7 +289,7 @@ fn aws_maintains_several_route_tables_with_flannels_permissions() -> Result<()> 
     cloud.call("route", &json!(["172.17.1.0/24", FOREIGN_INSTANCE]))?;
     let tables = cloud.call("tables", &json!([]))?;
     let mut pair = cloud.pair(json!({"RouteTableID": [tables[0], tables[1], "rtb-0"]}), &[])?;
-    pair.wait_health_contains("the route table rtb-0 does not exist")?;
+    pair.wait_health_contains("the VPC route table rtb-0 does not exist")?;
     let wanted: Value = pair.nodes.iter().map(|node| (subnet(node), node.host.address.to_string())).collect();
     for table in [&tables[0], &tables[1]] {
         wait_for("both routes", TIMEOUT, || {

@@ -151,7 +151,7 @@ fn check_fails_while_other_hosts_cannot_reach_this_one() -> Result<()> {
             node.host.ns.ip(&fault.replace("BASE", &node.env.base.to_string()))?;
         }
         let out = pod.call("CHECK", &config)?;
-        // Error code 101 is the plugin's own code for a broken attachment.
+        // Error code 101 is the plugin's own code for a container without connectivity.
         ensure!(serde_json::from_str::<Value>(out.exits(1)?)?["code"] == 101, "{backend}: {out}");
         // Simulate flanneld, which rewrites the file and may not need a device.
         let subnet_env = config["subnetFile"].as_str().context("subnetFile")?;
@@ -306,7 +306,7 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     pod.call("DEL", &config)?.ok()?;
     wait_cli_prints(&["health"], "containers: 0 in the overlay, 1 problem")?;
     watcher.kill9()?;
-    wait_cli_prints(&["health"], "weft-containers.service does not run")
+    wait_cli_prints(&["health"], "weft-containers.service is not running")
 }
 
 /// A network namespace that CNI plugins attach to a host.

@@ -3,8 +3,8 @@
 //!
 //! The expected error codes below 100 are those of the specification: 1 (incompatible version), 4 (invalid
 //! environment variable), 6 (undecodable content), 7 (invalid network config), 11 (try again later) and 50
-//! (plugin not available). The plugin's own codes are 100 (the subnet has changed) and 101 (broken
-//! attachment).
+//! (plugin not available). The plugin's own codes are 100 (the subnet has changed) and 101 (no
+//! connectivity).
 
 use std::fs;
 use std::os::unix::fs::symlink;

@@ -417,7 +417,7 @@ fn dns_port_in_use_is_reported_and_bound_once_it_is_free() -> Result<()> {
     let mut a = DnsHost::new(&overlay, A)?;
     a.set_containers(&[("db", 2)])?;
     for protocol in ["UDP", "TCP"] {
-        let line = format!("({protocol}), because process {} (dnsmasq) has that port", other.pid());
+        let line = format!("({protocol}), because process {} (dnsmasq) is using that port", other.pid());
         a.node.process()?.wait_for_log(&line, SOON)?;
     }
     other.kill9()?;

@@ -331,7 +331,8 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
         }
     }\n";
     host.ns.nft(guard)?;
-    let what = "nftables drops what other hosts send through the tunnel: `policy drop` in table netdev guard, chain uplink";
+    let what =
+        "nftables drops tunnel packets from other hosts: `policy drop` in table netdev guard, chain uplink";
     let line = nodes[1].process()?.wait_for_log(what, SOON)?;
     check_unreachable(&boxes[0].ns, &boxes[1])?;
     apply_fix(&mut nodes[1], &parse_fix(&line)?)?;
@@ -388,7 +389,7 @@ fn suggested_commands_unblock_the_overlay_in_firewalld() -> Result<()> {
     // The blocking rules are reported one at a time, in the order in which packets hit them.
     for (what, fix) in [
         (
-            "nftables drops what other hosts send through the tunnel: `",
+            "nftables drops tunnel packets from other hosts: `",
             &format!("firewall-cmd --permanent --add-rich-rule='{TUNNEL}' && firewall-cmd --reload")[..],
         ),
         (
@@ -418,7 +419,7 @@ fn suggested_commands_unblock_the_overlay_in_ufw() -> Result<()> {
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
     check_unreachable(&boxes[0].ns, &boxes[1])?;
-    let shut = "iptables drops what other hosts send through the tunnel: `INPUT policy DROP`";
+    let shut = "iptables drops tunnel packets from other hosts: `INPUT policy DROP`";
     let shut = nodes[1].process()?.wait_for_log(shut, SOON)?;
     let tunnel = "in proto udp from 192.168.31.63/32 to any port 8472";
     let fix = &format!("ufw prepend allow {tunnel}");

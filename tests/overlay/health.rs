@@ -188,7 +188,7 @@ fn certificate_and_clock_problems_of_an_overlay_host_are_reported() -> Result<()
     let fix = " ahead of this machine's: run `timedatectl set-ntp true` there";
     ensure!(has_line(["  the clock ", &format!("{name} is 5m"), fix]), "{output:#?}");
     ensure!(
-        has_line(["  ", " s ago: \"", "names no subnet, so this host may get another one\""]),
+        has_line(["  ", " s ago: \"", "contains no subnet, so this host may get a different one\""]),
         "{output:#?}"
     );
     ensure!(output.iter().filter(|line| line.starts_with("  ")).count() == 3, "{output:#?}");

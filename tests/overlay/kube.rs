@@ -186,7 +186,7 @@ impl<'f> Cluster<'f> {
         self.api.start()?;
         self.api.request("DELETE", "/api/v1/nodes/c", &Value::Null)?;
         self.daemons[A].signal(Signal::SIGCONT)?;
-        self.daemons[A].wait_for_log("the Kubernetes API no longer has all changes", TIMEOUT)?;
+        self.daemons[A].wait_for_log("the Kubernetes API no longer has the changes", TIMEOUT)?;
         for host in [A, B] {
             self.wait_for_route(host, "10.244.3.0/24", false)?;
             wait_ready(&self.pods[host], &mut self.daemons[host], true)?;

@@ -160,7 +160,7 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     run(install, 3, &["as --network"])?;
     let kubeadm = json!({"metadata": {"name": "kubeadm-config"}, "data": {"ClusterConfiguration": "networking:\n  podSubnet: 10.9.0.0/16\n"}});
     api.request("POST", "/api/v1/namespaces/kube-system/configmaps", &kubeadm)?;
-    run(&format!("{install} --network-policy --yes"), 0, &["10.9.0.0/16, as kubeadm says"])?;
+    run(&format!("{install} --network-policy --yes"), 0, &["10.9.0.0/16, according to kubeadm"])?;
     run("kube uninstall --yes", 3, &["nothing to restore"])?;
     ensure!(get(&format!("{RBAC}/clusterroles/flannel"))? == role, "flannel's role was changed");
     let [manifest, chart] = block("docs/guides/kubernetes.md#the-daemonset", 1)?
@@ -409,7 +409,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
     is_flannel()?;
     edit.set(Some(json!({"revisionHistoryLimit": 5})));
     let install = "install --image weft:1 --node b";
-    let started = run(install, "", Some(1), &["somebody else has changed the DaemonSet"])?;
+    let started = run(install, "", Some(1), &["another client has changed the DaemonSet"])?;
     ensure!(started == "b weft:1", "{started}");
     let started = run(install, "", Some(0), &["a: the daemon runs, and a new pod reaches others (2 of 2)"])?;
     ensure!(started == "a weft:1" && patch(json!({}))?["spec"]["revisionHistoryLimit"] == 5, "{started}");
@@ -424,7 +424,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
 fn nothing_is_left(fabric: &Fabric, api: &ApiServer<'_>, kubelets: &mut Kubelets<'_, '_>) -> Result<()> {
     wait_for("the Nodes' reports", TIMEOUT, || {
         let out = command::run(&mut cli(fabric, api, "health --kube")?)?;
-        check_output(out, 1, &["the data path is kernel, although rust was asked for"])
+        check_output(out, 1, &["using the kernel data path, although rust was requested"])
     })?;
     wait_for("the probes to be gone", TIMEOUT, || {
         kubelets.step()?;

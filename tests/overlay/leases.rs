@@ -283,7 +283,7 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     let _relay = fabric.outside.enter(|| Relay::inspecting(relayed, store, inspect))??;
     let mut successor =
         overlayd(&overlay, ns, "heir", &[flag, &format!("-etcd-endpoints=http://{relayed}")])?;
-    let words = format!("{name:?} advertises this host's public address 203.0.113.7: asking again in 3 s");
+    let words = format!("{name:?} advertises this host's public address 203.0.113.7: checking again in 3 s");
     successor.wait_for_log(&words, SOON)?;
     successor.wait_for_log(": ready subnet=", SOON)?;
     Ok(())
@@ -318,7 +318,7 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
     let reported = overlay_health(&fabric)?;
     let words = format!(
-        "another machine in its LAN, with the MAC address {mac}, has the same address 192.168.31.99; "
+        "another machine on its LAN, with the MAC address {mac}, has the same address 192.168.31.99; "
     );
     ensure!(reported.len() == 2 && reported[1].contains(&words), "{reported:#?}");
 
@@ -377,8 +377,7 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     let mut copy = overlay.node(B, &[])?;
     let log = copy.process()?.log();
     let words = format!(
-        "this host has the VTEP address of {}/24 at 192.168.31.63: one of the two is a copy of the other. Taking a new \
-         one",
+        "this host has the same VTEP address as the holder of {}/24 at 192.168.31.63, so one of the two is a clone: generating a new one",
         original.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");
@@ -396,7 +395,7 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     let log = copy.process()?.log();
     ensure!(status.code() == Some(1), "{status}\n{log}");
     let words = format!(
-        "this host has the VTEP address of another one, which has leased {}/24 and was there first",
+        "this host has the same VTEP address as the host with the older lease {}/24",
         original.env.base
     );
     ensure!(log.contains(&words), "no {words:?} in\n{log}");

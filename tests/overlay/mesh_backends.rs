@@ -136,8 +136,10 @@ fn tunnel_is_suggested_for_host_gw_across_a_router() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     behind_the_router(&fabric)?;
     let mut pair = ContainerPair::start(&fabric, &config("host-gw"), &[])?;
-    let text =
-        wait_broken(&pair, &[&format!("{FAR} is not in the LAN of {A}, and the backend has no tunnel")])?;
+    let text = wait_broken(
+        &pair,
+        &[&format!("{FAR} is not on the same LAN as {A}, and the backend has no tunnel")],
+    )?;
     ensure!(!text.contains("firewall"), "{text}");
     pair.wait_health_contains("DirectRouting")?;
     apply_fixes(&mut pair, &text)?;
@@ -213,7 +215,7 @@ fn encryption_status_reflects_the_hosts_and_not_the_config() -> Result<()> {
     pair.cli(&["set", CONFIG_KEY, &config("wireguard")])?.ok()?;
     let text = wait_complete(&pair)?;
     ensure!(
-        text.contains("encryption was seen on no path") && text.contains("restart overlayd there"),
+        text.contains("encryption was not seen on any path") && text.contains("restart overlayd there"),
         "{text}"
     );
     pair.wait_health_contains("they do not encrypt")?;

@@ -116,7 +116,7 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     };
     ns.sysctl("net/ipv4/ip_forward", "0")?;
     let out = wait_for_fault(&format!(
-        "it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: sysctl -w \
+        "it does not forward container packets: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: sysctl -w \
          net.ipv4.ip_forward=1"
     ))?;
     pair.run_suggested_command(&out)?;
@@ -162,7 +162,7 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     pair.wait_mesh_lines(&[
         &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"),
         &format!(
-            "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or it is a flanneld",
+            "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or the host runs flanneld",
             name.trim()
         ),
         &format!(
@@ -186,7 +186,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
 
     host.ns.sysctl("net/ipv4/ip_forward", "0")?;
     let forwarding = format!(
-        "{B} (<S>): it forwards no packets of containers: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: \
+        "{B} (<S>): it does not forward container packets: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: \
          sysctl -w net.ipv4.ip_forward=1"
     );
     pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &cut, &back, broken])?)?;
@@ -437,7 +437,7 @@ fn drop_rule_for_a_single_container_is_reported() -> Result<()> {
     ns.run("iptables", &format!("-t raw -A {rule}"))?.ok()?;
     pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): iptables drops what other hosts' containers send to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
+            "{B} (<S>): iptables drops packets from other hosts' containers to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
         ),
         "mesh is broken: 2 hosts, 2 of 2 paths pass the probes, but see the problems above",
     ])?;
@@ -455,7 +455,7 @@ fn bridge_address_outside_the_subnet_is_reported() -> Result<()> {
     host.ns.ip("address add 172.30.0.1/16 dev docker0")?;
     pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so no container there is reached; to fix that, let docker \
+            "{B} (<S>): docker0 has 172.30.0.1 and not <W>, so its containers are unreachable; to fix that, configure Docker to \
              take its options from subnet.env, and run on {B}: systemctl restart docker"
         ),
         &format!("{A} -> {B}: containers cannot reach each other"),
@@ -486,7 +486,7 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
         let named = format!(
-            "{B} (<S>): {program} drops what other hosts send through the tunnel: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
+            "{B} (<S>): {program} drops tunnel packets from other hosts: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
         );
         pair.apply_fix(&pair.wait_mesh_lines(&[&named, there, back, broken])?)?;
     }
@@ -533,7 +533,7 @@ fn mismatched_tunnel_ports_and_vnis_are_reported() -> Result<()> {
     pair.cli(&["set", "/coreos.com/network/config", config])?.ok()?;
     let restart = |node: &mut Node<'_>| node.kill9().and_then(|()| node.start());
     restart(&mut pair.nodes[1])?;
-    pair.wait_health_contains(&format!("({A}): \"overlayd runs with another network config"))?;
+    pair.wait_health_contains(&format!("({A}): \"overlayd runs with a different network config"))?;
     wait_for("the strict exit code", SOON, || {
         let strict = pair.cli(&["health", "--strict"])?;
         ensure!(strict.code == Some(1) && strict.stdout.contains("2 report, 1 problem"), "{strict}");
@@ -604,7 +604,7 @@ fn drop_rule_for_the_udp_backends_port_is_reported() -> Result<()> {
     fabric.hosts[1].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
     pair.wait_mesh_contains(
         1,
-        &format!("{B} (<S>): \"iptables drops what other hosts send through the tunnel: `{rule}`\""),
+        &format!("{B} (<S>): \"iptables drops tunnel packets from other hosts: `{rule}`\""),
     )?;
     let out = wait_for("the fix", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
@@ -641,7 +641,7 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
 
     host.ns.sysctl("net/ipv6/conf/all/forwarding", "0")?;
     let forwarding = format!(
-        "{B} (<S6>): it forwards no packets of containers: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
+        "{B} (<S6>): it does not forward container packets: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
          {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
     );
     pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
@@ -659,7 +659,7 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
     let table = "nft add table inet t; nft add chain inet t in '{ type filter hook input priority 0; }'";
     shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
     let port = format!(
-        "{B} (<S6>): nftables drops what other hosts send through the tunnel: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
+        "{B} (<S6>): nftables drops tunnel packets from other hosts: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
          chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in ip6 saddr \
          fd99::63/128 udp dport 8472 accept"
     );
@@ -753,8 +753,10 @@ fn source_check_drops_are_reported_when_a_host_sends_from_another_address() -> R
     fabric.hosts[0].ns.run("nft", disguise)?.ok()?;
     wait_for("the diagnosis", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
-        let line =
-            out.stdout.lines().find(|line| line.contains("the source check drops what other hosts send"));
+        let line = out
+            .stdout
+            .lines()
+            .find(|line| line.contains("the source check drops tunnel packets from other hosts"));
         ensure!(
             line.is_some_and(|it| it.starts_with(&format!("{B} ")) && it.contains("-public-ip")),
             "{out}"

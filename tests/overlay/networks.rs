@@ -187,7 +187,7 @@ fn conflicts_between_networks_are_rejected_before_a_lease_is_taken() -> Result<(
     lchown(&link, Some(4711), None)?;
     let file = format!("-subnet-file={}", link.join("subnet.env").display());
     let why = BlueDaemon::start(&overlay, host, second, &[&file])?.refused(&overlay)?;
-    let words = "link/subnet.env: link is a symbolic link that belongs to user 4711, and is not followed: give a path without it";
+    let words = "link/subnet.env: link is a symbolic link that belongs to user 4711, and is not followed: use a path without it";
     ensure!(why.contains("flag -subnet-file: ") && why.contains(words), "{why}");
     Ok(())
 }
