@@ -111,7 +111,7 @@ fn members_with_one_socket_path_are_not_taken_for_each_other() -> Result<()> {
         let out = cli(args)?;
         ensure!(out.ok().is_err() && out.stderr.contains("reaches a different member ("), "{out}");
     }
-    let expected = "1 of 2 members are healthy, and 1 could not be queried from here";
+    let expected = "1 of 2 members are healthy, and 1 could not be asked from here";
     check_health(&dir.path().join("a"), "unix:s", expected)?;
     start("proxy", "--proxy=on")?.wait_for_log("advertises only Unix sockets", TIMEOUT)?;
     Ok(())

@@ -278,7 +278,7 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             0 => writeln!(out)?,
             left => writeln!(
                 out,
-                ", and {left} could not be queried from here; a healthy member has reached a majority"
+                ", and {left} could not be asked from here; a healthy one has reached a majority"
             )?,
         }
     }

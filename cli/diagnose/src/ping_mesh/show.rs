@@ -36,7 +36,7 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
         }
         return writeln!(
             out,
-            "there is no mesh: {found} under {prefix}/subnets; on a host without one, overlayd's log shows the cause"
+            "there is no mesh: {found} under {prefix}/subnets; on a host without one, the log of overlayd says why"
         );
     }
     let shown = hosts_to_show(mesh);
@@ -303,7 +303,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
         );
         assert_eq!(
             render(&Mesh::new(&[], &Reports::new())),
-            "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, overlayd's log shows the cause\n"
+            "there is no mesh: no lease under /coreos.com/network/subnets; on a host without one, the log of overlayd says why\n"
         );
         assert_eq!(
             render(&Mesh::new(&[lease(1)], &Reports::new())),
