@@ -76,7 +76,7 @@ pub(crate) fn run(
     operation: LoadOperation,
     clients: usize,
     warm_up: Duration,
-    length: Duration,
+    duration: Duration,
 ) -> Result<LoadResult> {
     let measure = async |connections: Vec<Connection>| {
         let mut watches = Vec::new();
@@ -101,22 +101,22 @@ pub(crate) fn run(
         let begin = Instant::now() + warm_up;
         let mut tasks = JoinSet::new();
         for (connection, objects) in ready {
-            tasks.spawn(client(connection, operation, objects, begin, begin + length));
+            tasks.spawn(client(connection, operation, objects, begin, begin + duration));
         }
         let mut latencies = Vec::new();
-        let mut last = 0;
+        let mut last_revision = 0;
         for done in tasks.join_all().await {
-            let (own, revision) = done?;
-            latencies.extend(own);
-            last = last.max(revision);
+            let (client_latencies, revision) = done?;
+            latencies.extend(client_latencies);
+            last_revision = last_revision.max(revision);
         }
         let ended = Instant::now();
         for mut last_seen in watches {
-            last_seen.wait_for(|revision| *revision >= last).await.context("a watch has failed")?;
+            last_seen.wait_for(|revision| *revision >= last_revision).await.context("a watch has failed")?;
         }
-        summary(latencies, length + ended.elapsed())
+        summary(latencies, duration + ended.elapsed())
     };
-    let limit = warm_up + length + 3 * RESPONSE_TIMEOUT;
+    let limit = warm_up + duration + 3 * RESPONSE_TIMEOUT;
     with_connections(targets, async |all| timeout(limit, measure(all)).await.context("no answer")?)
 }
 
@@ -142,7 +142,7 @@ async fn client(
     end: Instant,
 ) -> Result<(Vec<u32>, i64)> {
     let mut latencies = Vec::new();
-    let mut written = 0;
+    let mut last_revision = 0;
     let mut next_page = None;
     for at in (0..objects.len()).cycle() {
         let sent = Instant::now();
@@ -151,7 +151,7 @@ async fn client(
         }
         if operation == LoadOperation::Update {
             update(&connection, &mut objects[at]).await?;
-            written = objects[at].revision;
+            last_revision = objects[at].revision;
         } else {
             next_page = page(&connection, next_page, operation == LoadOperation::Keys).await?;
         }
@@ -160,7 +160,7 @@ async fn client(
             latencies.push(u32::try_from((now - sent).as_micros()).unwrap_or(u32::MAX));
         }
     }
-    Ok((latencies, written))
+    Ok((latencies, last_revision))
 }
 
 /// Watches all objects with their previous values, as the API server's watch cache does. The returned channel
@@ -172,8 +172,8 @@ async fn watch_objects(connection: &Connection) -> Result<watch::Receiver<i64>> 
     let mut watcher = BenchWatcher::create(connection, create).await?;
     let (sender, receiver) = watch::channel(0);
     tokio::spawn(async move {
-        while let Ok(answer) = watcher.next().await {
-            for event in answer.events {
+        while let Ok(response) = watcher.next().await {
+            for event in response.events {
                 let before = *sender.borrow();
                 let revision = event.kv.map_or(0, |kv| kv.mod_revision);
                 if event.prev_kv.is_none() || before != 0 && revision != before + 1 {
@@ -206,13 +206,13 @@ async fn try_update(connection: &Connection, object: &mut Object) -> Result<bool
     let get = Request::RequestRange(RangeRequest { key: key(), ..RangeRequest::default() });
     let [success, failure] = [put, get].map(|request| vec![RequestOp { request: Some(request) }]);
     let request = TxnRequest { compare: vec![guard], success, failure };
-    let answer: TxnResponse = call(connection, "/etcdserverpb.KV/Txn", &request).await?;
-    object.revision = match answer.responses.first().and_then(|op| op.response.as_ref()) {
-        Some(Response::ResponsePut(_)) => answer.header.context("no header")?.revision,
+    let response: TxnResponse = call(connection, "/etcdserverpb.KV/Txn", &request).await?;
+    object.revision = match response.responses.first().and_then(|op| op.response.as_ref()) {
+        Some(Response::ResponsePut(_)) => response.header.context("no header")?.revision,
         Some(Response::ResponseRange(found)) => found.kvs.first().map_or(0, |kv| kv.mod_revision),
-        _ => bail!("unexpected response to an update: {answer:?}"),
+        _ => bail!("unexpected response to an update: {response:?}"),
     };
-    Ok(answer.succeeded)
+    Ok(response.succeeded)
 }
 
 fn pseudo_random_value(seed: i64) -> Vec<u8> {
@@ -235,11 +235,11 @@ async fn page(
     let range_end = PREFIX_END.into();
     let request =
         request.unwrap_or(RangeRequest { key, range_end, limit: PAGE, keys_only, ..RangeRequest::default() });
-    let answer: RangeResponse = call(connection, "/etcdserverpb.KV/Range", &request).await?;
-    ensure!(i64::try_from(answer.kvs.len()) == Ok(PAGE), "a page has {} objects", answer.kvs.len());
-    let Some(last) = answer.kvs.last().filter(|_| answer.more) else { return Ok(None) };
+    let response: RangeResponse = call(connection, "/etcdserverpb.KV/Range", &request).await?;
+    ensure!(i64::try_from(response.kvs.len()) == Ok(PAGE), "a page has {} objects", response.kvs.len());
+    let Some(last) = response.kvs.last().filter(|_| response.more) else { return Ok(None) };
     let key = [&last.key[..], &[0]].concat().into();
     let revision =
-        if request.revision == 0 { answer.header.context("no header")?.revision } else { request.revision };
+        if request.revision == 0 { response.header.context("no header")?.revision } else { request.revision };
     Ok(Some(RangeRequest { key, revision, ..request }))
 }

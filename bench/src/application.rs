@@ -31,9 +31,9 @@ pub(crate) fn run() -> Result<BenchReport> {
     let swarm = measure(true)?;
     let cell = |outcome: Option<&Outcome>| match outcome {
         None => String::new(),
-        Some(Outcome { sent, failed: 0, wrong: 0, .. }) => format!("0 of {sent}"),
-        Some(Outcome { sent, failed, wrong, failing, .. }) => {
-            format!("{failed} of {sent}, for {:.1} s; {wrong} wrong", failing.as_secs_f64())
+        Some(Outcome { sent, failed: 0, misrouted: 0, .. }) => format!("0 of {sent}"),
+        Some(Outcome { sent, failed, misrouted, outage, .. }) => {
+            format!("{failed} of {sent}, for {:.1} s; {misrouted} wrong", outage.as_secs_f64())
         }
     };
     let row = |(at, (name, _)): (usize, &(&str, Event))| {

@@ -97,13 +97,13 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
     let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
     store.start()?;
     let mut overlay = Overlay::with_store(&fabric, store)?;
-    let others = fabric.outside.enter(|| SimulatedHosts::start(args))??;
+    let simulated = fabric.outside.enter(|| SimulatedHosts::start(args))??;
 
     let file = overlay.file("list.json");
     let mut writer = Writer::new(&file)?;
     writer.write(&List::default())?;
     let mut node = overlay.node(0, &[])?;
-    let without_kib = node.process()?.resident_kib()?;
+    let baseline_kib = node.process()?.resident_kib()?;
     node.stop()?;
     let begin = Instant::now();
     node.start_with(&[
@@ -113,14 +113,14 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
     ])?;
     let server = IpAddr::from(nth(node.env.base, 1));
     let client = node.host.ns.enter(|| DnsClient::new(server, TIMEOUT))??;
-    wait_until_known(&client, &name(args.hosts - 1, 0))?;
+    wait_until_resolves(&client, &name(args.hosts - 1, 0))?;
     let mut figures = vec![("overlayd start-up until all names resolve, ms", vec![ms(begin.elapsed())])];
-    let more_kib = node.process()?.resident_kib()?.saturating_sub(without_kib);
-    figures.push(("overlayd's memory for DNS, MiB", vec![f64::from(u32::try_from(more_kib)?) / 1024.0]));
+    let dns_kib = node.process()?.resident_kib()?.saturating_sub(baseline_kib);
+    figures.push(("overlayd's memory for DNS, MiB", vec![f64::from(u32::try_from(dns_kib)?) / 1024.0]));
 
-    others.watch();
+    simulated.watch();
     figures.extend(measure_idle_cpu(overlay.store.members[0].process()?, node.process()?)?);
-    figures.extend(measure_container_starts(args, &others, &client, &node, &mut writer)?);
+    figures.extend(measure_container_starts(args, &simulated, &client, &node, &mut writer)?);
     figures.extend(measure_query_latency(args, &fabric, &node)?);
     Ok(BenchReport {
         method: vec![format!(
@@ -168,9 +168,13 @@ impl SimulatedHosts {
         let seen = table.subscribe();
         let client = clients[0].clone();
         runtime.spawn(async move { follow(&client, PREFIX, &table).await });
-        let all = usize::try_from(args.hosts * (args.containers + 1))?;
+        let expected = usize::try_from(args.hosts * (args.containers + 1))?;
         wait_for("all records", TIMEOUT, || {
-            ensure!(seen.borrow().records().len() == all, "{} of {all}", seen.borrow().records().len());
+            ensure!(
+                seen.borrow().records().len() == expected,
+                "{} of {expected}",
+                seen.borrow().records().len()
+            );
             Ok(())
         })?;
         Ok(Self { runtime, clients, lists, received: Arc::default() })
@@ -187,9 +191,9 @@ impl SimulatedHosts {
                 client.watch(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
             let received = Arc::clone(&self.received);
             self.runtime.spawn(async move {
-                while let Ok(answer) = watch.next().await {
-                    received.bytes.fetch_add(answer.encoded_len(), Relaxed);
-                    received.events.fetch_add(answer.events.len(), Relaxed);
+                while let Ok(response) = watch.next().await {
+                    received.bytes.fetch_add(response.encoded_len(), Relaxed);
+                    received.events.fetch_add(response.events.len(), Relaxed);
                 }
             });
         }
@@ -201,9 +205,9 @@ impl SimulatedHosts {
         let Received { events, bytes } = &*self.received;
         spin("an event at every host", || events.load(Relaxed) >= self.clients.len())?;
         let hosts = f64::from(u32::try_from(self.clients.len())?);
-        let each =
+        let per_host =
             |count: &AtomicUsize| anyhow::Ok(f64::from(u32::try_from(count.swap(0, Relaxed))?) / hosts);
-        Ok([each(events)?, each(bytes)?])
+        Ok([per_host(events)?, per_host(bytes)?])
     }
 }
 
@@ -223,7 +227,7 @@ fn measure_idle_cpu(store: &Process, overlayd: &Process) -> Result<[Measurement;
 /// simulated one.
 fn measure_container_starts(
     args: &NamesArgs,
-    others: &SimulatedHosts,
+    simulated: &SimulatedHosts,
     client: &DnsClient,
     node: &Node<'_>,
     writer: &mut Writer,
@@ -235,37 +239,39 @@ fn measure_container_starts(
         "remote container start: from publishing until the name resolves, ms",
     ]
     .map(|what| (what, Vec::new()));
-    let mut own = Vec::new();
+    let mut local_containers = Vec::new();
     for round in 0..args.rounds {
-        own.push(container(&format!("own-{round}"), nth(node.env.base, 100 + round))?);
+        local_containers.push(container(&format!("own-{round}"), nth(node.env.base, 100 + round))?);
         // Vary the delay, so that the write falls at different points of overlayd's polling interval for the
         // file.
         thread::sleep(Duration::from_millis(200 + 37 * u64::from(round)));
         let begin = Instant::now();
-        writer.write(&List::new(own.clone(), Vec::new()))?;
-        let [events, bytes] = others.wait_for_event()?;
-        let everywhere = ms(begin.elapsed());
+        writer.write(&List::new(local_containers.clone(), Vec::new()))?;
+        let [events, bytes] = simulated.wait_for_event()?;
+        let propagation_ms = ms(begin.elapsed());
 
         let records = published(0, args.containers + round + 1)?;
         let begin = Instant::now();
-        others.lists[0].send_replace(Some(records));
-        wait_until_known(client, &name(0, args.containers + round))?;
-        for ((_, values), value) in figures.iter_mut().zip([everywhere, events, bytes, ms(begin.elapsed())]) {
+        simulated.lists[0].send_replace(Some(records));
+        wait_until_resolves(client, &name(0, args.containers + round))?;
+        for ((_, values), value) in
+            figures.iter_mut().zip([propagation_ms, events, bytes, ms(begin.elapsed())])
+        {
             values.push(value);
         }
-        others.wait_for_event()?;
+        simulated.wait_for_event()?;
     }
     Ok(figures.into())
 }
 
 /// Measures the latency of sequential DNS queries from a container on a Docker network.
 fn measure_query_latency(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> Result<Vec<Measurement>> {
-    let stage = TutorialHosts::new(fabric, Server::Weft)?;
+    let fixture = TutorialHosts::new(fabric, Server::Weft)?;
     let server = nth(node.env.base, 1);
-    let options = stage.hosts[0].file("/run/flannel/subnet.env");
-    std::fs::create_dir_all(stage.hosts[0].file("/run/flannel"))?;
+    let options = fixture.hosts[0].file("/run/flannel/subnet.env");
+    std::fs::create_dir_all(fixture.hosts[0].file("/run/flannel"))?;
     std::fs::write(options, format!("DOCKER_NETWORK_OPTIONS=\"--bip={} --dns={server}\"\n", node.env.bip))?;
-    let dockerd = Dockerd::start(&stage.hosts[0], &stage.log("dockerd"))?;
+    let dockerd = Dockerd::start(&fixture.hosts[0], &fixture.log("dockerd"))?;
     dockerd.import_busybox()?;
     dockerd.docker(&["network", "create", "--subnet=172.18.0.0/24", "bench"])?;
     dockerd.docker(&["run", "-d", "--name=asker", "--network=bench", IMAGE, "sleep", "600"])?;
@@ -274,14 +280,14 @@ fn measure_query_latency(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> 
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         Ok([DnsClient::new(server.into(), TIMEOUT)?, DnsClient::new(DOCKER_DNS.into(), TIMEOUT)?])
     };
-    let [ours, dockers] = thread::spawn(connect)
+    let [overlayd_client, docker_client] = thread::spawn(connect)
         .join()
         .map_err(|_| anyhow!("the thread that opens the container's sockets panicked"))??;
     let remote = format!("{}.{}", name(args.hosts / 2, 0), overlay_api::dns::ZONE);
     let mut cases = [
-        ("query to overlayd, µs", &ours, remote.as_str()),
-        ("query to Docker's DNS for a local container, µs", &dockers, "asker"),
-        ("query to overlayd through Docker's DNS, µs", &dockers, remote.as_str()),
+        ("query to overlayd, µs", &overlayd_client, remote.as_str()),
+        ("query to Docker's DNS for a local container, µs", &docker_client, "asker"),
+        ("query to overlayd through Docker's DNS, µs", &docker_client, remote.as_str()),
     ]
     .map(|case| (case, Vec::new()));
     for _ in 0..args.rounds {
@@ -297,7 +303,7 @@ fn measure_query_latency(args: &NamesArgs, fabric: &Fabric, node: &Node<'_>) -> 
     Ok(cases.map(|((what, ..), rounds)| (what, rounds)).into())
 }
 
-fn wait_until_known(client: &DnsClient, name: &str) -> Result<()> {
+fn wait_until_resolves(client: &DnsClient, name: &str) -> Result<()> {
     let name = format!("{name}.{}", overlay_api::dns::ZONE);
     spin(&name, || client.lookup(&name).is_ok_and(|found| !found.is_empty()))
 }
@@ -359,7 +365,7 @@ mod tests {
 
     #[test]
     #[ignore = "takes minutes: the whole measurement, with the binaries in WEFT_BIN_DIR"]
-    fn all_names_of_a_large_cluster_are_known() -> Result<()> {
+    fn all_names_of_a_large_cluster_resolve() -> Result<()> {
         run(&NamesArgs { hosts: 500, containers: 20, rounds: 9 })?.print()
     }
 }

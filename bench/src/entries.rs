@@ -89,20 +89,20 @@ fn route(peer: &LeaseOnlyHost, device: [u8; 4]) -> Vec<u8> {
 fn request(kind: u16, body: &[u8], attributes: &[(u16, &[u8])]) -> Vec<u8> {
     // The flags are `NLM_F_REQUEST | NLM_F_REPLACE | NLM_F_CREATE`.
     const FLAGS: u16 = 0x501;
-    let mut rest = body.to_vec();
+    let mut payload = body.to_vec();
     for (kind, value) in attributes {
         let length = 4 + value.len();
-        rest.extend(u16::try_from(length).unwrap_or_default().to_ne_bytes());
-        rest.extend(kind.to_ne_bytes());
-        rest.extend(*value);
-        rest.resize(rest.len().next_multiple_of(4), 0);
+        payload.extend(u16::try_from(length).unwrap_or_default().to_ne_bytes());
+        payload.extend(kind.to_ne_bytes());
+        payload.extend(*value);
+        payload.resize(payload.len().next_multiple_of(4), 0);
     }
     // The 16-byte `struct nlmsghdr` ends with a sequence number and a port ID, which are both zero here.
-    let length = u32::try_from(16 + rest.len()).unwrap_or_default();
+    let length = u32::try_from(16 + payload.len()).unwrap_or_default();
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
     message.extend(FLAGS.to_ne_bytes());
     message.extend([0; 8]);
-    message.extend(rest);
+    message.extend(payload);
     message
 }

@@ -50,9 +50,9 @@ pub(crate) async fn call<A: Message + Default>(
     path: &str,
     request: &impl Message,
 ) -> Result<A> {
-    let mut pieces = Vec::new();
-    exchange(connection, path, frame(request), |piece| pieces.push(piece)).await?;
-    Ok(A::decode(Bytes::from(pieces.concat()).slice(PREFIX_BYTES..))?)
+    let mut chunks = Vec::new();
+    exchange(connection, path, frame(request), |piece| chunks.push(piece)).await?;
+    Ok(A::decode(Bytes::from(chunks.concat()).slice(PREFIX_BYTES..))?)
 }
 
 /// Sends a pre-encoded request, checks that it succeeds, and discards the response.
@@ -69,16 +69,16 @@ async fn exchange(
     mut on_chunk: impl FnMut(Bytes),
 ) -> Result<()> {
     let mut connection = connection.clone().ready().await?;
-    let (answer, mut stream) = connection.send_request(post(path)?, false)?;
+    let (response, mut stream) = connection.send_request(post(path)?, false)?;
     stream.send_data(frame, true)?;
-    let answer = answer.await?;
+    let response = response.await?;
     let status = |headers: &http::HeaderMap| {
         let text =
             |name| headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
         text("grpc-status").map(|status| (status, text("grpc-message").unwrap_or_default()))
     };
-    let mut grpc_status = status(answer.headers());
-    let mut body = answer.into_body();
+    let mut grpc_status = status(response.headers());
+    let mut body = response.into_body();
     let mut bytes = 0;
     while let Some(data) = body.data().await {
         let data = data?;

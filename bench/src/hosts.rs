@@ -58,7 +58,7 @@ pub(crate) fn run(args: &HostsArgs) -> Result<BenchReport> {
         columns: ["", "seconds", "result"].map(str::to_owned).to_vec(),
         rows: figures
             .iter()
-            .map(|(what, s, end)| vec![what.clone(), format!("{s:.1}"), end.clone()])
+            .map(|(what, s, outcome)| vec![what.clone(), format!("{s:.1}"), outcome.clone()])
             .collect(),
         rounds: json!(figures),
     })
@@ -80,8 +80,8 @@ fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
     let _nodes = (0..addresses.len()).map(|host| overlay.node(host, &[])).collect::<Result<Vec<_>>>()?;
 
     let mut figures = Vec::new();
-    for closed in [None, Some(&fabric.hosts[1])] {
-        if let Some(host) = closed {
+    for blocked in [None, Some(&fabric.hosts[1])] {
+        if let Some(host) = blocked {
             host.ns.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
         }
         for flag in ["--all", "--sample"] {
@@ -94,8 +94,8 @@ fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
             let out = command::run(&mut cli)?;
             let seconds = begin.elapsed().as_secs_f64();
             let report = serde_json::from_str(&out.stdout).with_context(|| out.to_string())?;
-            let what = if closed.is_some() { "one closed firewall" } else { "all healthy" };
-            let result = check_findings(&report, closed.map(|host| host.address))?;
+            let what = if blocked.is_some() { "one closed firewall" } else { "all healthy" };
+            let result = check_findings(&report, blocked.map(|host| host.address))?;
             figures.push((format!("{daemons} daemons, {what}: ping-mesh {flag}"), seconds, result));
         }
     }
@@ -104,19 +104,22 @@ fn time_ping_mesh(daemons: u8) -> Result<Vec<Measurement>> {
 
 /// Checks that the report has errors for the `blocked` host, whose firewall drops VXLAN packets, and for no
 /// other host.
-fn check_findings(report: &Value, closed: Option<Ipv4Addr>) -> Result<String> {
+fn check_findings(report: &Value, blocked: Option<Ipv4Addr>) -> Result<String> {
     let findings = report["findings"].as_array().context("the report has no findings field")?;
     let with_severity = |severity: &'static str| findings.iter().filter(move |it| it["severity"] == severity);
-    let is_closed = |word: &str| closed.is_some_and(|address| word == address.to_string());
+    let is_blocked_host = |word: &str| blocked.is_some_and(|address| word == address.to_string());
     for finding in with_severity("error") {
         let subjects = finding["subjects"].to_string();
         ensure!(
-            subjects.split([' ', '"']).any(is_closed),
+            subjects.split([' ', '"']).any(is_blocked_host),
             "an error was reported for a healthy host: {finding}"
         );
     }
-    let is_named = with_severity("error").any(|it| it["code"] == "packet-filter");
-    ensure!(is_named == closed.is_some(), "the findings do not match the firewall rules: {findings:?}");
+    let reports_firewall = with_severity("error").any(|it| it["code"] == "packet-filter");
+    ensure!(
+        reports_firewall == blocked.is_some(),
+        "the findings do not match the firewall rules: {findings:?}"
+    );
     Ok(format!(
         "{} errors, {} not tested",
         with_severity("error").count(),

@@ -115,15 +115,15 @@ pub(crate) fn run(args: &LeasesArgs) -> Result<BenchReport> {
         let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
         store.start()?;
         let dir = tempfile::tempdir()?;
-        let at = SocketAddr::from((ROUTER, 2379));
-        let stage = LeaseBench { fabric: &fabric, store: at, dir, api: args.api };
-        stage.change(&mut stage.connect(), "config", Some(CONFIG))?;
-        stage.write(0..count, true)?;
+        let store_address = SocketAddr::from((ROUTER, 2379));
+        let bench = LeaseBench { fabric: &fabric, store: store_address, dir, api: args.api };
+        bench.change(&mut bench.connect(), "config", Some(CONFIG))?;
+        bench.write(0..count, true)?;
         for round in 1..=args.rounds {
             for implementation in &implementations {
                 eprintln!("{count} leases, round {round} of {}: {}", args.rounds, implementation.name);
-                let one = stage.measure_round(implementation, count, args.burst, round);
-                measured.push(one.with_context(|| format!("{count} leases, {}", implementation.name))?);
+                let timing = bench.measure_round(implementation, count, args.burst, round);
+                measured.push(timing.with_context(|| format!("{count} leases, {}", implementation.name))?);
             }
         }
     }
@@ -185,8 +185,8 @@ impl LeaseBench<'_> {
         self.write(count..count + burst, false)?;
         // Delete the host's own lease. Otherwise the next daemon would find a lease with its address and
         // check whether another host holds it.
-        let own = SubnetEnv::read(&files.join("subnet.env"))?.base;
-        self.change(&mut self.connect(), &format!("subnets/{own}-24"), None)?;
+        let own_subnet = SubnetEnv::read(&files.join("subnet.env"))?.base;
+        self.change(&mut self.connect(), &format!("subnets/{own_subnet}-24"), None)?;
         Ok(result(start_ms, Some(burst_ms), Some(peak_mib)))
     }
 

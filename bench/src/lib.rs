@@ -105,8 +105,9 @@ pub fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     // Cargo runs a benchmark in its package directory, but paths on the command line are relative to the
     // caller's directory.
-    if let Some(folder) = std::env::var_os("PWD") {
-        std::env::set_current_dir(&folder).with_context(|| PathBuf::from(folder).display().to_string())?;
+    if let Some(caller_dir) = std::env::var_os("PWD") {
+        std::env::set_current_dir(&caller_dir)
+            .with_context(|| PathBuf::from(caller_dir).display().to_string())?;
     }
     unwind_on_signals()?;
     let report = match args.what {
@@ -134,7 +135,7 @@ pub fn main() -> anyhow::Result<()> {
 fn unwind_on_signals() -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (mut int, mut term) = {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?)
     };
     std::thread::spawn(move || {

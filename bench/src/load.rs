@@ -93,12 +93,12 @@ pub(crate) fn run(
     operation: LoadOperation,
     connections: usize,
     warm_up: Duration,
-    length: Duration,
+    duration: Duration,
 ) -> Result<LoadResult> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let (latencies, took) = runtime.block_on(async {
         let begin = Instant::now() + warm_up;
-        let end = begin + length;
+        let end = begin + duration;
         let mut tasks = JoinSet::new();
         for n in 0..connections {
             let target = targets[n % targets.len()];
@@ -117,7 +117,7 @@ pub(crate) fn run(
         while let Some(done) = tasks.join_next().await {
             latencies.extend(done??);
         }
-        anyhow::Ok((latencies, length))
+        anyhow::Ok((latencies, duration))
     })?;
     summary(latencies, took)
 }
@@ -128,9 +128,9 @@ pub(crate) fn run(
 /// Fails if `latencies` is empty.
 pub(crate) fn summary(mut latencies: Vec<u32>, took: Duration) -> Result<LoadResult> {
     latencies.sort_unstable();
-    let at = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(f64::from);
-    let p50 = at(50);
-    let p99 = at(99);
+    let percentile = |percent: usize| latencies.get(latencies.len() * percent / 100).copied().map(f64::from);
+    let p50 = percentile(50);
+    let p99 = percentile(99);
     let (Some(p50_us), Some(p99_us)) = (p50, p99) else { bail!("no request completed in {took:?}") };
     let count = u32::try_from(latencies.len())?;
     Ok(LoadResult { per_second: f64::from(count) / took.as_secs_f64(), p50_us, p99_us })
@@ -192,14 +192,14 @@ async fn read_response(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> Result<(
         if stream.read_buf(buffer).await? == 0 {
             bail!("connection closed mid-response: {}", String::from_utf8_lossy(buffer));
         }
-        if complete(buffer)? {
+        if is_complete(buffer)? {
             return Ok(());
         }
     }
 }
 
 /// Returns whether `bytes` is a complete response. Fails unless the status is 200 or 201.
-fn complete(bytes: &[u8]) -> Result<bool> {
+fn is_complete(bytes: &[u8]) -> Result<bool> {
     let mut headers = [httparse::EMPTY_HEADER; 16];
     let mut head = httparse::Response::new(&mut headers);
     let httparse::Status::Complete(length) = head.parse(bytes)? else { return Ok(false) };
@@ -226,14 +226,14 @@ mod tests {
     #[test]
     fn response_is_complete_only_with_its_entire_body() {
         let whole = b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nabc";
-        assert!(complete(whole).unwrap());
-        assert!(!complete(&whole[..whole.len() - 1]).unwrap());
-        assert!(!complete(b"HTTP/1.1 200 OK\r\nCont").unwrap());
+        assert!(is_complete(whole).unwrap());
+        assert!(!is_complete(&whole[..whole.len() - 1]).unwrap());
+        assert!(!is_complete(b"HTTP/1.1 200 OK\r\nCont").unwrap());
         assert!(
-            complete(b"HTTP/1.1 201 Created\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
+            is_complete(b"HTTP/1.1 201 Created\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\n\r\n")
                 .unwrap()
         );
-        assert!(complete(b"HTTP/1.1 500 no\r\n\r\n").is_err());
+        assert!(is_complete(b"HTTP/1.1 500 no\r\n\r\n").is_err());
     }
 
     #[test]

@@ -45,10 +45,10 @@ pub(crate) fn run(
     operation: LoadOperation,
     clients: usize,
     warm_up: Duration,
-    length: Duration,
+    duration: Duration,
 ) -> Result<LoadResult> {
     let begin = Instant::now() + warm_up;
-    let end = begin + length;
+    let end = begin + duration;
     let latencies = in_parallel(targets, clients, move |n, connection| async move {
         let load = async {
             let mut watcher = match operation {
@@ -88,7 +88,7 @@ pub(crate) fn run(
         };
         timeout_at((end + RESPONSE_TIMEOUT).into(), load).await.context("no answer")?
     })?;
-    summary(latencies, length)
+    summary(latencies, duration)
 }
 
 /// Runs `clients` instances of `client` concurrently on shared connections, and returns all their latencies.
@@ -102,12 +102,12 @@ where
 {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let sharing = if clients > 64 { CLIENTS_PER_CONNECTION } else { 1 };
+        let per_connection = if clients > 64 { CLIENTS_PER_CONNECTION } else { 1 };
         let mut tasks = JoinSet::new();
-        for first in (0..clients).step_by(sharing) {
-            let target = targets[first / sharing % targets.len()];
+        for first in (0..clients).step_by(per_connection) {
+            let target = targets[first / per_connection % targets.len()];
             let sender = connect(target).await?;
-            for n in first..clients.min(first + sharing) {
+            for n in first..clients.min(first + per_connection) {
                 let running = client(n, sender.clone());
                 tasks.spawn(async move { running.await.with_context(|| format!("load on {target}")) });
             }

@@ -67,15 +67,15 @@ struct PathMeasurement<'a> {
 pub(crate) fn run(args: &OverlayArgs) -> Result<BenchReport> {
     programs::tool("iperf3")?;
     let fabrics = args.backends.iter().map(|_| Fabric::new(&HOSTS)).collect::<Result<Vec<_>>>()?;
-    let mut ours = Vec::new();
+    let mut networks = Vec::new();
     for (fabric, backend) in fabrics.iter().zip(&args.backends) {
         let has_ipv6 = args.ipv6 && !["udp", "ipip"].contains(&backend.as_str());
-        ours.push(Network::new(fabric, backend, has_ipv6).with_context(|| format!("backend {backend}"))?);
+        networks.push(Network::new(fabric, backend, has_ipv6).with_context(|| format!("backend {backend}"))?);
     }
     let baseline_fabric = Fabric::new(&HOSTS)?;
     let reference = baseline::flannel([&baseline_fabric.hosts[0], &baseline_fabric.hosts[1]], "vxlan", 1500)?;
     let mut paths = Vec::new();
-    for (Network { containers: [from, to], .. }, backend) in ours.iter().zip(&args.backends) {
+    for (Network { containers: [from, to], .. }, backend) in networks.iter().zip(&args.backends) {
         paths.push(NamedPath::new(format!("overlayd, {backend}"), [from, to], to.address));
         if let Some(address) = to.ipv6 {
             paths.push(NamedPath::new(format!("overlayd, {backend}, IPv6"), [from, to], address));

@@ -52,16 +52,16 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let mut nodes = Vec::new();
     let mut daemons = Vec::new();
     let mut pods = Vec::new();
-    for (at, host) in fabric.hosts.iter().enumerate() {
-        let name = format!("node-{at}");
-        let bip = format!("10.0.{at}.1/24");
-        api.add_node(&name, host.address, &[&format!("10.0.{at}.0/24")])?;
+    for (index, host) in fabric.hosts.iter().enumerate() {
+        let name = format!("node-{index}");
+        let bip = format!("10.0.{index}.1/24");
+        api.add_node(&name, host.address, &[&format!("10.0.{index}.0/24")])?;
         host.add_docker0(&bip, 1450)?;
-        host.ns.ip(&format!("link set docker0 address 02:00:00:00:00:0{at}"))?;
+        host.ns.ip(&format!("link set docker0 address 02:00:00:00:00:0{index}"))?;
         pods.push(host.add_container("pod", &bip, 1450)?);
-        nodes.push(api.pod(at, &name, NET_CONF)?);
-        let flags: &[&str] = if at < 2 { &["--network-policy"] } else { &[] };
-        daemons.push(nodes[at].start_with_fast_path(&api.admin_kubeconfig()?, flags)?);
+        nodes.push(api.pod(index, &name, NET_CONF)?);
+        let flags: &[&str] = if index < 2 { &["--network-policy"] } else { &[] };
+        daemons.push(nodes[index].start_with_fast_path(&api.admin_kubeconfig()?, flags)?);
     }
     // The third path also has no policies, and serves as a control for measurement noise.
     let paths = [
@@ -156,10 +156,10 @@ fn path<'a>(from: &'a Container, to: &'a Container) -> Path<'a> {
 fn fill(api: &ApiServer<'_>, namespaces: u32) -> Result<()> {
     eprintln!("creating {} policies and {} pods", namespaces * APPS, namespaces * PODS);
     let app = |n: u32| json!({"matchLabels": {"app": format!("app-{}", n % APPS)}});
-    for space in 0..namespaces {
-        api.add_namespace(&format!("ns-{space}"), &json!({"team": format!("team-{}", space % 10)}))?;
+    for namespace in 0..namespaces {
+        api.add_namespace(&format!("ns-{namespace}"), &json!({"team": format!("team-{}", namespace % 10)}))?;
         let policy = |n| {
-            let team = json!({"namespaceSelector": {"matchLabels": {"team": format!("team-{}", (space + 1) % 10)}}, "podSelector": app(n)});
+            let team = json!({"namespaceSelector": {"matchLabels": {"team": format!("team-{}", (namespace + 1) % 10)}}, "podSelector": app(n)});
             let spec = json!({
                 "podSelector": app(n),
                 "ingress": [
@@ -172,14 +172,14 @@ fn fill(api: &ApiServer<'_>, namespaces: u32) -> Result<()> {
                 ],
             });
             let policy = json!({"metadata": {"name": format!("app-{n}")}, "spec": spec});
-            ("POST", format!("/apis/networking.k8s.io/v1/namespaces/ns-{space}/networkpolicies"), policy)
+            ("POST", format!("/apis/networking.k8s.io/v1/namespaces/ns-{namespace}/networkpolicies"), policy)
         };
-        let pods = format!("/api/v1/namespaces/ns-{space}/pods");
+        let pods = format!("/api/v1/namespaces/ns-{namespace}/pods");
         let new = (0..PODS).map(|n| ("POST", pods.clone(), pod(&format!("pod-{n}"), n % APPS, n)));
         api.request_all(new.chain((0..APPS).map(policy)))?;
-        let report =
-            |n| ("PATCH", format!("{pods}/pod-{n}/status"), running(&format!("10.0.{n}.{}", space + 2)));
-        api.request_all((0..PODS).map(report))?;
+        let set_running =
+            |n| ("PATCH", format!("{pods}/pod-{n}/status"), running(&format!("10.0.{n}.{}", namespace + 2)));
+        api.request_all((0..PODS).map(set_running))?;
     }
     Ok(())
 }
@@ -208,7 +208,7 @@ fn remote_pod_ms(
     let client = node.host.add_container_at("new", "10.0.2.1/24", 1450, address)?;
     SocketPair::new(Path { from: &client.ns, to: &node.host.ns, address: [10, 0, 2, 1].into() })?
         .exchange([64])?;
-    let SocketPair { near, far } = SocketPair::new(path(&client, server))?;
+    let SocketPair { sender: near, receiver } = SocketPair::new(path(&client, server))?;
     api.request("POST", NEW_PODS, &pod(&name, 0, 2))?;
     let mut curl = fabric.outside.command(programs::tool("curl")?)?;
     curl.args([
@@ -230,7 +230,7 @@ fn remote_pod_ms(
     std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|_| sender.send(Instant::now())));
     let times = std::thread::scope(|scope| {
         events.recv().context("the watch did not list the pod")?;
-        let arrival = scope.spawn(|| first_arrival(&near, &far));
+        let arrival = scope.spawn(|| first_arrival(&near, &receiver));
         std::thread::sleep(Duration::from_millis(500));
         ensure!(!arrival.is_finished(), "an unknown pod is allowed");
         api.request("PATCH", &format!("{NEW_PODS}/{name}/status"), &running(&address.to_string()))?;
@@ -243,12 +243,12 @@ fn remote_pod_ms(
     Ok((arrival.duration_since(event).as_secs_f64() - event.duration_since(arrival).as_secs_f64()) * 1e3)
 }
 
-fn first_arrival(near: &UdpSocket, far: &UdpSocket) -> Result<Instant> {
+fn first_arrival(sender: &UdpSocket, receiver: &UdpSocket) -> Result<Instant> {
     let start = Instant::now();
-    far.set_nonblocking(true)?;
+    receiver.set_nonblocking(true)?;
     loop {
-        near.send(b"now?")?;
-        if far.recv(&mut [0; 4]).is_ok() {
+        sender.send(b"now?")?;
+        if receiver.recv(&mut [0; 4]).is_ok() {
             return Ok(Instant::now());
         }
         ensure!(start.elapsed() < TIMEOUT, "the new pod is not allowed");
@@ -267,7 +267,7 @@ fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last_oc
     node.announce(&new, &[IpAddr::V4(address)])?;
     let took = start.elapsed();
     api.request("PATCH", &format!("{NEW_PODS}/{name}/status"), &running(&address.to_string()))?;
-    let SocketPair { near, far } = SocketPair::new(path(&client, server))?;
-    first_arrival(&near, &far)?;
+    let SocketPair { sender, receiver } = SocketPair::new(path(&client, server))?;
+    first_arrival(&sender, &receiver)?;
     Ok(took.as_secs_f64() * 1e3)
 }

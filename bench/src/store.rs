@@ -271,21 +271,21 @@ fn measure_cluster(
         let (fill, run) = args.api.load();
         fill(&targets, connections).context("writing the keys")?;
         for (operation, name) in args.operations() {
-            let length = Duration::from_secs(args.seconds);
+            let duration = Duration::from_secs(args.seconds);
             let before = cpu_time(&mut cluster)?;
             let own_before = own_cpu_time()?;
-            let outcome = run(&targets, operation, connections, WARM_UP, length)
+            let outcome = run(&targets, operation, connections, WARM_UP, duration)
                 .with_context(|| format!("{name} at {connections} connections"))?;
-            let requests = outcome.per_second * (WARM_UP + length).as_secs_f64();
-            let us_each = |busy: Duration| busy.as_secs_f64() * 1e6 / requests;
+            let requests = outcome.per_second * (WARM_UP + duration).as_secs_f64();
+            let us_per_request = |busy: Duration| busy.as_secs_f64() * 1e6 / requests;
             measured.push(StoreMeasurement {
                 round,
                 side: side.name,
                 operation: name,
                 connections,
                 outcome,
-                cpu_us: us_each(cpu_time(&mut cluster)?.saturating_sub(before)),
-                generator_us: us_each(own_cpu_time()?.saturating_sub(own_before)),
+                cpu_us: us_per_request(cpu_time(&mut cluster)?.saturating_sub(before)),
+                generator_us: us_per_request(own_cpu_time()?.saturating_sub(own_before)),
             });
         }
     }

@@ -29,11 +29,11 @@ pub(crate) fn tcp(path: Path<'_>, streams: u32, seconds: u64) -> Result<f64> {
 /// Fails if Redis is not installed or reports no result.
 pub(crate) fn redis_get(path: Path<'_>, clients: u32, requests: u128) -> Result<f64> {
     let address = path.address.to_string();
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     let mut server =
         path.to.command(programs::tool("redis-server").context("run `apt-get install redis-server`")?)?;
-    server.args(["--protected-mode", "no", "--save", "", "--dir"]).arg(folder.path());
-    let mut server = Process::spawn("redis-server", server, &folder.path().join("log"))?;
+    server.args(["--protected-mode", "no", "--save", "", "--dir"]).arg(dir.path());
+    let mut server = Process::spawn("redis-server", server, &dir.path().join("log"))?;
     server.wait_until("Redis to accept a key", Duration::from_secs(10), |_| {
         path.from.run("redis-cli", &format!("-e -h {address} set key:__rand_int__ xxx"))?.ok().map(drop)
     })?;
@@ -68,12 +68,12 @@ pub(crate) fn nginx(path: Path<'_>, requests: u128) -> Result<f64> {
     // Use a new port each time, so that no connection collides with an earlier one in `TIME_WAIT`.
     let port = path.to.enter(|| TcpListener::bind("0.0.0.0:0")?.local_addr())??.port();
     let url = format!("http://{}:{port}/", path.address);
-    let folder = tempfile::tempdir()?;
-    std::fs::write(folder.path().join("config"), CONFIG.replace("PORT", &port.to_string()))?;
+    let dir = tempfile::tempdir()?;
+    std::fs::write(dir.path().join("config"), CONFIG.replace("PORT", &port.to_string()))?;
     let program = programs::tool("ab").and(programs::tool("nginx"));
     let mut server = path.to.command(program.context("run `apt-get install nginx apache2-utils`")?)?;
-    server.args(["-c", "config", "-p"]).arg(folder.path());
-    let mut server = Process::spawn("nginx", server, &folder.path().join("log"))?;
+    server.args(["-c", "config", "-p"]).arg(dir.path());
+    let mut server = Process::spawn("nginx", server, &dir.path().join("log"))?;
     server.wait_until("nginx to answer", TIMEOUT, |_| path.from.run("ab", &url)?.ok().map(drop))?;
     let out = path.from.run("ab", &format!("-q -c 16 -n {requests} {url}"))?;
     let text = out.ok()?;

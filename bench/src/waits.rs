@@ -91,8 +91,9 @@ fn overlay() -> Result<Vec<Wait>> {
 
 fn stop_with_many_ports(node: &mut Node<'_>) -> Result<Duration> {
     let host = &node.host.ns;
-    let many = Namespace::new("many")?;
-    let add = |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", many.name());
+    let peer_ns = Namespace::new("many")?;
+    let add =
+        |n| format!("link add p{n} master docker0 up type veth peer name e{n} netns {}", peer_ns.name());
     host.run_with_input("ip", &["-batch", "-"], &(1..250).map(add).collect::<Vec<_>>().join("\n"))?;
     // Without TCX, idle ports get no eBPF programs, and overlayd detaches none when it stops.
     if tcx_programs(host, "eth0")?.is_some() {

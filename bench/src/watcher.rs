@@ -40,12 +40,12 @@ impl BenchWatcher {
         create: WatchCreateRequest,
     ) -> Result<BenchWatcher> {
         let mut connection = connection.clone().ready().await?;
-        let (answer, mut requests) = connection.send_request(post("/etcdserverpb.Watch/Watch")?, false)?;
+        let (response, mut requests) = connection.send_request(post("/etcdserverpb.Watch/Watch")?, false)?;
         requests.send_data(
             frame(&WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }),
             false,
         )?;
-        let responses = answer.await?.into_body();
+        let responses = response.await?.into_body();
         let mut watcher = BenchWatcher { responses, buffer: BytesMut::new(), _requests: requests };
         let created = watcher.next().await?;
         ensure!(created.created && !created.canceled, "cannot create the watch: {}", created.cancel_reason);
@@ -57,8 +57,8 @@ impl BenchWatcher {
     /// # Errors
     /// Fails if the connection breaks or the watch has ended.
     pub(crate) async fn changed(&mut self) -> Result<()> {
-        let answer = self.next().await?;
-        ensure!(answer.events.len() == 1, "expected exactly one watch event, got {answer:?}");
+        let response = self.next().await?;
+        ensure!(response.events.len() == 1, "expected exactly one watch event, got {response:?}");
         Ok(())
     }
 

@@ -193,9 +193,9 @@ mod tests {
             ("etcdctl --ca-file=ca.pem cluster-health", "etcdctl cluster-health --ca-file=ca.pem"),
             ("./cli cfssl", "./cli cfssl"),
         ] {
-            let words: Vec<OsString> = written.split(' ').map(OsString::from).collect();
-            let found = command_line::for_clap(&words, &Cli::command());
-            assert_eq!(found, for_clap.split(' ').map(OsString::from).collect::<Vec<_>>(), "{written}");
+            let argv: Vec<OsString> = written.split(' ').map(OsString::from).collect();
+            let normalized = command_line::for_clap(&argv, &Cli::command());
+            assert_eq!(normalized, for_clap.split(' ').map(OsString::from).collect::<Vec<_>>(), "{written}");
         }
     }
 }

@@ -100,7 +100,7 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
         return v3::etcdctl(&argv);
     }
     let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(&argv);
-    let done = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
+    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(mut cli) => {
             if let Command::Health(args) = &mut cli.command {
                 args.as_etcdctl = command == "cluster-health";
@@ -109,7 +109,7 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
         }
         Err(error) => return usage(error, &argv),
     };
-    done.unwrap_or_else(|error| {
+    result.unwrap_or_else(|error| {
         if output::is_closed_pipe(&error) {
             return Exit::Success.into();
         }
@@ -161,7 +161,7 @@ fn hint(argv: &[OsString]) -> Option<String> {
 /// Runs a command. The process must still have a single thread, because the demo enters a user namespace.
 fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
     if let Some(store) = command.store_mut() {
-        cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD)?;
+        cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD_PROMPT)?;
     }
     let mut out = io::stdout();
     let exit = match command {

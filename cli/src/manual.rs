@@ -35,8 +35,8 @@ const ALIASES: [(&str, &str); 5] = [
 ];
 
 /// Returns the page if the command line is `cli help TOPIC`.
-pub(crate) fn page(words: &[OsString]) -> Option<&'static str> {
-    let [_, help, topic] = words else { return None };
+pub(crate) fn page(argv: &[OsString]) -> Option<&'static str> {
+    let [_, help, topic] = argv else { return None };
     let topic = topic.to_str()?;
     let topic = ALIASES.into_iter().find(|(alias, _)| topic == *alias).map_or(topic, |(_, name)| name);
     PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name).map(|(_, page)| page)

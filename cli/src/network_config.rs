@@ -69,11 +69,11 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
     let unset = args.unset.iter().map(|key| Setting(key.clone(), None));
     let settings: Vec<Setting> = unset.chain(args.settings.iter().cloned()).collect();
     if settings.is_empty() {
-        let shown = cli_common::network_config::redacted(&text)?;
+        let redacted = cli_common::network_config::redacted(&text)?;
         if is_json {
-            print_json(out, &shown)?;
+            print_json(out, &redacted)?;
         } else {
-            format!("{shown:#}").lines().try_for_each(|line| writeln!(out, "{line}"))?;
+            format!("{redacted:#}").lines().try_for_each(|line| writeln!(out, "{line}"))?;
         }
         return Ok(Exit::Success);
     }

@@ -21,10 +21,10 @@ fn main() -> ExitCode {
 fn dispatch() -> ExitCode {
     let args: Vec<String> = match std::env::args_os().skip(1).map(OsString::into_string).collect() {
         Ok(args) => args,
-        Err(wrong) => {
+        Err(invalid) => {
             eprintln!(
                 "overlayd: the argument {} is not UTF-8: rename the file, or link to it",
-                wrong.to_string_lossy().escape_debug()
+                invalid.to_string_lossy().escape_debug()
             );
             return ExitCode::from(2);
         }

@@ -50,7 +50,7 @@ pub mod leases {
             id: HostId::Vtep(mac),
             network: network.network,
             range: network.range,
-            host: HostNetworks::default(),
+            host_networks: HostNetworks::default(),
             previous: None,
             ipv6: None,
             has_moved: false,

@@ -93,11 +93,11 @@ impl Envelope {
     /// Fails if the input is invalid, or if it is an API response that reports a failure. In that case the
     /// error contains the response's messages.
     pub fn parse(file: &str, json: &[u8]) -> Result<Self, ApiError> {
-        let owned = || file.to_owned();
+        let file_name = || file.to_owned();
         if json.iter().all(u8::is_ascii_whitespace) {
-            return Err(ApiError::Empty { file: owned() });
+            return Err(ApiError::Empty { file: file_name() });
         }
-        let syntax = |why: String| ApiError::Syntax { file: owned(), why };
+        let syntax = |why: String| ApiError::Syntax { file: file_name(), why };
         let value: Value = serde_json::from_slice(json).map_err(|e| syntax(e.to_string()))?;
         let Value::Object(outer) = value else { return Err(syntax("not an object {...}".to_owned())) };
         let fields = match outer.get("success") {
@@ -106,11 +106,11 @@ impl Envelope {
                 Some(Value::Object(result)) => result,
                 _ => return Err(syntax("no object \"result\" in it".to_owned())),
             },
-            Some(_) => return Err(ApiError::Failed { file: owned(), messages: messages(&outer) }),
+            Some(_) => return Err(ApiError::Failed { file: file_name(), messages: messages(&outer) }),
         };
         for field in ["encrypted_key", "ocspResponse", "bundle", "result"] {
             if fields.contains_key(field) {
-                return Err(ApiError::Unsupported { file: owned(), field });
+                return Err(ApiError::Unsupported { file: file_name(), field });
             }
         }
         let envelope = Self {
@@ -118,7 +118,7 @@ impl Envelope {
             csr: pem_field(file, fields, CSR)?,
             key: pem_field(file, fields, KEY)?,
         };
-        if envelope == Self::default() { Err(ApiError::Nothing { file: owned() }) } else { Ok(envelope) }
+        if envelope == Self::default() { Err(ApiError::Nothing { file: file_name() }) } else { Ok(envelope) }
     }
 }
 

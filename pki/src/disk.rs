@@ -117,8 +117,8 @@ pub fn write_all(files: &[File], overwrite: bool) -> Result<(), DiskError> {
     }
     let staged = files.iter().map(Staged::write).collect::<Result<Vec<_>, _>>()?;
     let mut placed: Vec<&Path> = Vec::new();
-    for (stage, file) in staged.iter().zip(files) {
-        if let Err(error) = stage.place(&file.path, overwrite) {
+    for (staged_file, file) in staged.iter().zip(files) {
+        if let Err(error) = staged_file.persist(&file.path, overwrite) {
             if !overwrite {
                 // None of these files existed before, so removing them restores the directory.
                 for path in placed {
@@ -178,7 +178,7 @@ impl Staged {
 
     /// Gives the file its final name. Without `overwrite` it uses a hard link, which fails atomically if
     /// `path` exists.
-    fn place(&self, path: &Path, overwrite: bool) -> Result<(), DiskError> {
+    fn persist(&self, path: &Path, overwrite: bool) -> Result<(), DiskError> {
         if overwrite {
             return fs::rename(&self.0, path).map_err(io_error(path, "put it in place"));
         }

@@ -75,7 +75,7 @@ fn concurrently_created_file_is_kept_and_the_batch_is_rolled_back() {
     let new = file(path("a"), "new", Access::Public);
     let staged = Staged::write(&new).unwrap();
     fs::write(path("a"), "other").unwrap();
-    assert!(matches!(staged.place(&new.path, false), Err(DiskError::Exists { .. })));
+    assert!(matches!(staged.persist(&new.path, false), Err(DiskError::Exists { .. })));
     drop(staged);
     assert_eq!(fs::read_to_string(path("a")).unwrap(), "other");
     assert_eq!(names(dir.path()), ["a"]);

@@ -169,9 +169,9 @@ fn dns(text: &str) -> Result<(), HostProblem> {
         return Err(HostProblem::Wildcard);
     }
     for label in name.split('.') {
-        let characters = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
-        let ends = !label.starts_with('-') && !label.ends_with('-');
-        if !(1..=63).contains(&label.len()) || !characters || !ends {
+        let has_valid_chars = label.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'_');
+        let has_valid_ends = !label.starts_with('-') && !label.ends_with('-');
+        if !(1..=63).contains(&label.len()) || !has_valid_chars || !has_valid_ends {
             return Err(HostProblem::BadLabel { label: label.to_owned() });
         }
     }

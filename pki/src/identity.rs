@@ -298,15 +298,15 @@ mod tests {
     fn a_certificate_is_revoked_by_its_host_and_by_its_key() {
         let [key, other] = [(); 2].map(|()| PrivateKey::generate(KEY).unwrap());
         let addresses = ["10.0.0.7", "fd00::7"].map(|address| address.parse().unwrap()).into();
-        let node = HostIdentity { id: ID, is_node: true, addresses };
-        assert_eq!(node.uri(), format!("weft://node/{}?address=10.0.0.7&address=fd00::7", "ab".repeat(16)));
+        let worker = HostIdentity { id: ID, is_node: true, addresses };
+        assert_eq!(worker.uri(), format!("weft://node/{}?address=10.0.0.7&address=fd00::7", "ab".repeat(16)));
         let member = HostIdentity { id: ID, is_node: false, addresses: Vec::new() };
         let without_addresses = HostIdentity { is_node: true, ..member.clone() };
 
         let unnamed = issued(&key, None, &["spiffe://cluster/web1"]).unwrap();
         assert_eq!(unnamed.revocations().collect::<Vec<_>>(), [Revocation::Key(unnamed.key)]);
         assert_ne!(issued(&other, None, &[]).unwrap().key, unnamed.key);
-        for host in [node, member, without_addresses] {
+        for host in [worker, member, without_addresses] {
             let named = issued(&key, Some(&host), &[]).unwrap();
             let revocations: Vec<_> = named.revocations().collect();
             assert_eq!(revocations, [Revocation::Key(unnamed.key), Revocation::Host(ID)]);

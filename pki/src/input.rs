@@ -246,17 +246,20 @@ impl<'a> InputObject<'a> {
         };
         let object = Self { file, path, map, notes };
         for (name, value) in map {
-            let is = |other: &&str| other.eq_ignore_ascii_case(name);
-            let unsupported = fields.unsupported.iter().find(|(names, _)| names.iter().any(is));
+            let matches_name = |other: &&str| other.eq_ignore_ascii_case(name);
+            let unsupported = fields.unsupported.iter().find(|(names, _)| names.iter().any(matches_name));
             if let Some((_, hint)) = unsupported {
                 if is_set(value) {
                     return Err(object.error(name, Problem::Unsupported { hint }));
                 }
-            } else if fields.without_effect.iter().any(is) {
+            } else if fields.without_effect.iter().any(matches_name) {
                 if is_set(value) {
                     object.note(name, Problem::Unsupported { hint: "" });
                 }
-            } else if !(name.starts_with('_') || name.starts_with("//") || fields.known.iter().any(is)) {
+            } else if !(name.starts_with('_')
+                || name.starts_with("//")
+                || fields.known.iter().any(matches_name))
+            {
                 object.note(name, Problem::Unknown { known: fields.known });
             }
         }

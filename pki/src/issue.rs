@@ -82,29 +82,30 @@ impl Authority {
         key_file: &str,
         key_pem: &[u8],
     ) -> Result<Self, IssueError> {
-        let owned = || file.to_owned();
-        let bad = |why: String| IssueError::BadCertificate { file: owned(), why };
+        let file_name = || file.to_owned();
+        let bad = |why: String| IssueError::BadCertificate { file: file_name(), why };
         let der = first_certificate(file, cert_pem)?;
         let cert = x509::certificate(&der).map_err(|e| bad(e.to_string()))?;
         let constraints = cert.basic_constraints().map_err(|e| bad(e.to_string()))?.map(|c| c.value);
-        let constraints = constraints.filter(|c| c.ca).ok_or_else(|| IssueError::NotCa { file: owned() })?;
+        let constraints =
+            constraints.filter(|c| c.ca).ok_or_else(|| IssueError::NotCa { file: file_name() })?;
         let usage = cert.key_usage().map_err(|e| bad(e.to_string()))?;
         if usage.is_some_and(|u| !u.value.key_cert_sign()) {
-            return Err(IssueError::MayNotSign { file: owned() });
+            return Err(IssueError::MayNotSign { file: file_name() });
         }
         let extended = cert.extended_key_usage().map_err(|e| bad(e.to_string()))?.map(|usage| usage.value);
-        name::check(cert.subject()).map_err(|why| IssueError::IssuerName { file: owned(), why })?;
+        name::check(cert.subject()).map_err(|why| IssueError::IssuerName { file: file_name(), why })?;
         let key = PrivateKey::from_pem(key_file, key_pem)?;
         if cert.public_key().subject_public_key.data.as_ref() != key.public_key() {
             return Err(IssueError::KeyMismatch {
-                file: owned(),
+                file: file_name(),
                 cert_kind: crate::key::KeyKind::from_spki(cert.public_key()).to_string(),
                 key_file: key_file.to_owned(),
                 key_kind: key.kind().to_string(),
             });
         }
         Ok(Self {
-            file: owned(),
+            file: file_name(),
             key,
             not_before: cert.validity().not_before.to_datetime(),
             not_after: cert.validity().not_after.to_datetime(),
@@ -159,7 +160,7 @@ impl Authority {
     /// See [`Authority::issue`].
     pub fn issue_for(
         &self,
-        key: &SigningRequest,
+        csr: &SigningRequest,
         request: &CertRequest,
         profile: &Profile,
         serial: Serial,
@@ -167,8 +168,8 @@ impl Authority {
     ) -> Result<Issued, IssueError> {
         let subject = request.subject.to_distinguished_name();
         let params = params_from_profile(subject, &request.hosts, profile, serial, now)?;
-        let (cert_pem, warnings) = self.certify(params, profile, &key.key)?;
-        Ok(Issued { cert_pem, csr_pem: key.pem.clone(), warnings })
+        let (cert_pem, warnings) = self.certify(params, profile, &csr.key)?;
+        Ok(Issued { cert_pem, csr_pem: csr.pem.clone(), warnings })
     }
 
     /// Signs a certificate for this public key; returns it as PEM.

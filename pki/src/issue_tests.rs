@@ -126,9 +126,9 @@ fn ca_certificate_has_ca_constraints_and_path_length() {
             let usage = cert.key_usage().unwrap().unwrap();
             assert!(usage.critical && usage.value.key_cert_sign() && usage.value.crl_sign());
             assert!(!usage.value.digital_signature());
-            let years5 = cert.validity().not_after.timestamp() - cert.validity().not_before.timestamp();
+            let validity_s = cert.validity().not_after.timestamp() - cert.validity().not_before.timestamp();
             // By default, a CA is valid for five years.
-            assert_eq!(years5, 43_800 * 3_600);
+            assert_eq!(validity_s, 43_800 * 3_600);
         });
     }
 }
@@ -139,9 +139,10 @@ fn an_intermediate_ca_signs_and_a_path_length_of_zero_forbids_it() {
     let root = authority(&cert, ca_key.to_pem()).unwrap();
     let mut profile = Profile { ca: Some(CaConstraint { max_path_len: Some(0) }), ..Profile::default() };
     assert!(profile.usages.add("cert sign"));
-    let below = key();
-    let issued = root.issue(&request(&[]), &profile, &below, Serial::from_bytes([5; 20]), NOW).unwrap();
-    let intermediate = authority(&issued.cert_pem, below.to_pem()).unwrap();
+    let intermediate_key = key();
+    let issued =
+        root.issue(&request(&[]), &profile, &intermediate_key, Serial::from_bytes([5; 20]), NOW).unwrap();
+    let intermediate = authority(&issued.cert_pem, intermediate_key.to_pem()).unwrap();
     issue(&intermediate, &Profile::default(), &["a.example"]).unwrap();
     assert_eq!(issue(&intermediate, &profile, &[]), Err(IssueError::PathLength { file: "ca.pem".into() }));
 }
@@ -171,10 +172,11 @@ fn unusable_issuer_is_rejected_with_its_file_name() {
     assert_eq!(authority(&leaf.cert_pem, leaf_key.to_pem()).unwrap_err(), IssueError::NotCa { file: file() });
 
     let no_sign = Profile { ca: Some(CaConstraint { max_path_len: None }), ..Profile::default() };
-    let odd_key = key();
-    let odd = root.issue(&request(&[]), &no_sign, &odd_key, Serial::from_bytes([1; 20]), NOW).unwrap();
+    let no_sign_key = key();
+    let no_sign_ca =
+        root.issue(&request(&[]), &no_sign, &no_sign_key, Serial::from_bytes([1; 20]), NOW).unwrap();
     assert_eq!(
-        authority(&odd.cert_pem, odd_key.to_pem()).unwrap_err(),
+        authority(&no_sign_ca.cert_pem, no_sign_key.to_pem()).unwrap_err(),
         IssueError::MayNotSign { file: file() }
     );
 
@@ -184,8 +186,8 @@ fn unusable_issuer_is_rejected_with_its_file_name() {
         assert!(matches!(&err, IssueError::NotValidNow { .. }), "{err}");
         assert!(err.to_string().starts_with("ca.pem: this CA is valid from 2026-03-01"), "{err}");
     }
-    let nothing = Profile { usages: Usages::default(), ..Profile::default() };
-    assert_eq!(issue(&root, &nothing, &[]), Err(IssueError::NoUsages));
+    let no_usages = Profile { usages: Usages::default(), ..Profile::default() };
+    assert_eq!(issue(&root, &no_usages, &[]), Err(IssueError::NoUsages));
 }
 
 #[test]
@@ -193,8 +195,8 @@ fn likely_mistakes_produce_warnings() {
     let (cert, ca_key) = ca();
     let root = authority(&cert, ca_key.to_pem()).unwrap();
     assert_eq!(issue(&root, &Profile::default(), &[]).unwrap().warnings, [Warning::NoHosts]);
-    let of_ca = Profile { ca: Some(CaConstraint { max_path_len: Some(0) }), ..Profile::default() };
-    assert_eq!(issue(&root, &of_ca, &[]).unwrap().warnings, []);
+    let ca_profile = Profile { ca: Some(CaConstraint { max_path_len: Some(0) }), ..Profile::default() };
+    assert_eq!(issue(&root, &ca_profile, &[]).unwrap().warnings, []);
     let long = Profile { expiry: Duration::from_secs(87_600 * 3_600), ..Profile::default() };
     let warnings = issue(&root, &long, &["a"]).unwrap().warnings;
     assert!(matches!(warnings[..], [Warning::OutlivesCa { .. }]), "{warnings:?}");
@@ -211,15 +213,22 @@ fn keys_are_read_back_and_described() {
         (KeySpec::Ecdsa(Curve::P521), "EC PRIVATE KEY", "ECDSA P-521"),
         (KeySpec::Ed25519, "PRIVATE KEY", "Ed25519"),
     ] {
-        let made = PrivateKey::generate(spec).unwrap();
-        assert!(made.to_pem().starts_with(&format!("-----BEGIN {label}-----\n")));
-        assert!(made.to_pem().lines().all(|l| l.len() <= 64));
-        let read = PrivateKey::from_pem("k", made.to_pem().as_bytes()).unwrap();
-        assert_eq!(read.to_pem(), made.to_pem());
-        assert_eq!(read.public_key(), made.public_key());
-        assert_eq!((read.kind().to_string(), made.kind().to_string()), (kind.to_owned(), kind.to_owned()));
-        let shown = format!("{made:?}");
-        assert_eq!(shown, format!("PrivateKey({kind})"), "the debug output must not contain the secret");
+        let generated = PrivateKey::generate(spec).unwrap();
+        assert!(generated.to_pem().starts_with(&format!("-----BEGIN {label}-----\n")));
+        assert!(generated.to_pem().lines().all(|l| l.len() <= 64));
+        let read = PrivateKey::from_pem("k", generated.to_pem().as_bytes()).unwrap();
+        assert_eq!(read.to_pem(), generated.to_pem());
+        assert_eq!(read.public_key(), generated.public_key());
+        assert_eq!(
+            (read.kind().to_string(), generated.kind().to_string()),
+            (kind.to_owned(), kind.to_owned())
+        );
+        let debug_output = format!("{generated:?}");
+        assert_eq!(
+            debug_output,
+            format!("PrivateKey({kind})"),
+            "the debug output must not contain the secret"
+        );
     }
 }
 
@@ -234,8 +243,8 @@ fn each_invalid_key_has_its_own_error() {
     assert_eq!(read(old), KeyError::Encrypted { file: file() });
     let empty = "-----BEGIN PRIVATE KEY-----\nMA==\n-----END PRIVATE KEY-----\n";
     assert!(matches!(read(empty), KeyError::Unusable { .. }));
-    let cut = "-----BEGIN PRIVATE KEY-----\nMA==\n";
-    assert!(matches!(read(cut), KeyError::Pem { .. }), "{:?}", read(cut));
+    let truncated = "-----BEGIN PRIVATE KEY-----\nMA==\n";
+    assert!(matches!(read(truncated), KeyError::Pem { .. }), "{:?}", read(truncated));
 }
 
 proptest! {

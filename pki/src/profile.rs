@@ -201,16 +201,16 @@ fn ca_constraint(object: &InputObject<'_>) -> Result<Option<CaConstraint>, Input
 /// mark an explicit 0.
 pub(crate) fn path_length(
     object: &InputObject<'_>,
-    length: &str,
-    zero: &str,
+    length_field: &str,
+    zero_field: &str,
 ) -> Result<Option<u8>, InputError> {
-    let value = object.number(length)?;
-    let zero_is_meant = object.bool(zero)?;
+    let value = object.number(length_field)?;
+    let is_explicit_zero = object.bool(zero_field)?;
     match u8::try_from(value) {
-        Ok(0) => Ok(zero_is_meant.then_some(0)),
-        Ok(_) if zero_is_meant => Err(object.error(zero, Problem::PathLength)),
+        Ok(0) => Ok(is_explicit_zero.then_some(0)),
+        Ok(_) if is_explicit_zero => Err(object.error(zero_field, Problem::PathLength)),
         Ok(value) => Ok(Some(value)),
-        Err(_) => Err(object.error(length, Problem::Range { value, max: u8::MAX.into() })),
+        Err(_) => Err(object.error(length_field, Problem::Range { value, max: u8::MAX.into() })),
     }
 }
 

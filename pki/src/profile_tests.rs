@@ -8,7 +8,7 @@ use super::*;
 use crate::usage::{CLIENT_AUTH, SERVER_AUTH};
 
 /// A typical `ca-config.json` for an etcd cluster.
-const TUTORIAL: &[u8] = include_bytes!("../tests/fixtures/ca-config.json");
+const EXAMPLE_CONFIG: &[u8] = include_bytes!("../tests/fixtures/ca-config.json");
 
 fn hours(h: u64) -> Duration {
     Duration::from_secs(h * 3600)
@@ -28,8 +28,8 @@ fn one_profile(fields: &str) -> String {
 }
 
 #[test]
-fn the_tutorials_configuration_is_read() {
-    let config = Config::parse("ca-config.json", TUTORIAL).unwrap();
+fn example_config_is_parsed() {
+    let config = Config::parse("ca-config.json", EXAMPLE_CONFIG).unwrap();
     let www = config.profile("ca-config.json", Some("www")).unwrap();
     assert_eq!(www.expiry, hours(87_600));
     assert_eq!(www.backdate, Duration::from_secs(300));
@@ -40,7 +40,7 @@ fn the_tutorials_configuration_is_read() {
 
 #[test]
 fn unknown_profile_error_lists_the_known_profiles() {
-    let config = Config::parse("ca-config.json", TUTORIAL).unwrap();
+    let config = Config::parse("ca-config.json", EXAMPLE_CONFIG).unwrap();
     let err = config.profile("ca-config.json", Some("wwww")).unwrap_err();
     assert_eq!(err.to_string(), "ca-config.json: signing.profiles.wwww: no such profile; the file has www");
     // The example's default profile has an expiry and no usages: signing with it is an error, as in cfssl.
@@ -58,7 +58,7 @@ fn missing_default_profile_falls_back_to_cfssl_defaults() {
 }
 
 #[test]
-fn ca_constraints_follow_gos_zero_values() {
+fn ca_constraints_follow_go_zero_value_semantics() {
     for (constraint, want) in [
         (r#"{"is_ca": true}"#, Some(CaConstraint { max_path_len: None })),
         (r#"{"is_ca": true, "max_path_len": 0}"#, Some(CaConstraint { max_path_len: None })),
@@ -146,8 +146,8 @@ fn every_error_names_the_file_and_the_field() {
 #[test]
 fn ignored_settings_produce_notes() {
     let usages = r#""expiry": "1h", "usages": ["signing", "digital signing", "server auth"]"#;
-    let more = r#""key": {"algo": "ecdsa", "size": 256}, "ocsp_url": "http://o", "auth_key": "k""#;
-    let json = one_profile(&format!("{usages}, {more}"));
+    let ignored_fields = r#""key": {"algo": "ecdsa", "size": 256}, "ocsp_url": "http://o", "auth_key": "k""#;
+    let json = one_profile(&format!("{usages}, {ignored_fields}"));
     let json = json.replacen('{', r#"{"auth_keys": {"k": {"type": "standard", "key": "01"}}, "#, 1);
     let (config, notes) = Config::parse_with_notes("c", json.as_bytes()).unwrap();
     assert_eq!(config.profile("c", Some("p")).unwrap().usages.extended, [SERVER_AUTH]);
@@ -170,9 +170,9 @@ fn ignored_settings_produce_notes() {
         let json = one_profile(&format!("{usages}, {field}"));
         assert!(Config::parse_with_notes("c", json.as_bytes()).is_err(), "{field}");
     }
-    let only = one_profile(r#""expiry": "1h", "usages": ["digital signing"]"#);
-    let none = Config::parse_with_notes("c", only.as_bytes()).unwrap_err().to_string();
-    assert!(none.contains("no usages"), "{none}");
+    let only_unknown_usage = one_profile(r#""expiry": "1h", "usages": ["digital signing"]"#);
+    let error = Config::parse_with_notes("c", only_unknown_usage.as_bytes()).unwrap_err().to_string();
+    assert!(error.contains("no usages"), "{error}");
 }
 
 #[test]

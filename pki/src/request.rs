@@ -263,7 +263,7 @@ impl KeySpec {
     /// # Errors
     /// [`Problem::KeyAlgorithm`] or [`Problem::KeySize`].
     pub fn new(algorithm: &str, size: u64) -> Result<Self, Problem> {
-        let wrong = |algorithm, sizes| Problem::KeySize { algorithm, size, sizes };
+        let size_error = |algorithm, sizes| Problem::KeySize { algorithm, size, sizes };
         Ok(match (algorithm, size) {
             ("rsa", 2048) => Self::Rsa(RsaSize::Bits2048),
             ("rsa", 3072) => Self::Rsa(RsaSize::Bits3072),
@@ -272,9 +272,9 @@ impl KeySpec {
             ("ecdsa", 384) => Self::Ecdsa(Curve::P384),
             ("ecdsa", 521) => Self::Ecdsa(Curve::P521),
             ("ed25519", 0 | 256) => Self::Ed25519,
-            ("rsa", _) => return Err(wrong("rsa", "2048, 3072 or 4096")),
-            ("ecdsa", _) => return Err(wrong("ecdsa", "256, 384 or 521")),
-            ("ed25519", _) => return Err(wrong("ed25519", "256, or leave out the size")),
+            ("rsa", _) => return Err(size_error("rsa", "2048, 3072 or 4096")),
+            ("ecdsa", _) => return Err(size_error("ecdsa", "256, 384 or 521")),
+            ("ed25519", _) => return Err(size_error("ed25519", "256, or leave out the size")),
             _ => return Err(Problem::KeyAlgorithm { algorithm: algorithm.to_owned() }),
         })
     }

@@ -74,8 +74,8 @@ mod tests {
             let serial = Serial::random().unwrap();
             let issued = self_signed_server(&request, &profile, &key, serial, now).unwrap();
             let der = first_certificate("", issued.cert_pem.as_bytes()).unwrap();
-            let again = request_like(&der).unwrap();
-            assert_eq!(CertRequest::parse("", again.as_bytes()).unwrap(), request, "{again}");
+            let reconstructed = request_like(&der).unwrap();
+            assert_eq!(CertRequest::parse("", reconstructed.as_bytes()).unwrap(), request, "{reconstructed}");
         }
         assert_eq!(request_like(b"no certificate"), None);
     }

@@ -10,7 +10,7 @@ fn parse(json: &str) -> Result<CertRequest, InputError> {
 }
 
 #[test]
-fn the_tutorials_requests_are_read() {
+fn example_requests_are_parsed() {
     let ca = CertRequest::parse("ca", include_bytes!("../tests/fixtures/ca-csr.json")).unwrap();
     let location = Subject {
         country: Some("CN".into()),
@@ -163,10 +163,10 @@ fn unknown_field_produces_a_note() {
 
 #[test]
 fn empty_hosts_are_dropped_and_counted() {
-    for (hosts, left, empty) in [(r#"[""]"#, 0, 0), (r#"["", "a", "b", ""]"#, 2, 2), (r#"["a"]"#, 1, 0)] {
+    for (hosts, kept, empty) in [(r#"[""]"#, 0, 0), (r#"["", "a", "b", ""]"#, 2, 2), (r#"["a"]"#, 1, 0)] {
         let json = format!(r#"{{"CN": "x", "hosts": {hosts}}}"#);
         let (request, counted) = CertRequest::parse_and_count("f", json.as_bytes()).unwrap();
-        assert_eq!((request.hosts.len(), counted), (left, empty), "{hosts}");
+        assert_eq!((request.hosts.len(), counted), (kept, empty), "{hosts}");
     }
 }
 

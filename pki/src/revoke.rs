@@ -138,13 +138,13 @@ impl Authority {
         &self,
         serials: &SerialList,
         now: OffsetDateTime,
-        valid: Duration,
+        validity: Duration,
     ) -> Result<Vec<u8>, RevokeError> {
         let revoked = serials.0.iter().map(|serial| entry(serial, now)).collect();
         // CRL numbers must increase (RFC 5280 section 5.2.3). The previous number is unknown here, so use the
         // Unix time.
         let number = u64::try_from(now.unix_timestamp()).unwrap_or_default();
-        Ok(self.sign_list(revoked, number, now, valid)?.der().to_vec())
+        Ok(self.sign_list(revoked, number, now, validity)?.der().to_vec())
     }
 
     fn sign_list(
@@ -152,11 +152,11 @@ impl Authority {
         revoked: Vec<RevokedCertParams>,
         number: u64,
         now: OffsetDateTime,
-        valid: Duration,
+        validity: Duration,
     ) -> Result<rcgen::CertificateRevocationList, RevokeError> {
         let list = CertificateRevocationListParams {
             this_update: now,
-            next_update: now + valid,
+            next_update: now + validity,
             crl_number: number.into(),
             issuing_distribution_point: None,
             revoked_certs: revoked,

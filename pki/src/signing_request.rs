@@ -66,16 +66,16 @@ impl SigningRequest {
     /// # Errors
     /// Fails if the request is missing, malformed or wrongly signed, or has unsupported content.
     pub fn from_pem(file: &str, pem: &[u8]) -> Result<Self, SigningRequestError> {
-        let owned = || file.to_owned();
-        let damaged = |why: String| SigningRequestError::Damaged { file: owned(), why };
-        let unwritable = |what: String| SigningRequestError::Unwritable { file: owned(), what };
+        let file_name = || file.to_owned();
+        let damaged = |why: String| SigningRequestError::Damaged { file: file_name(), why };
+        let unwritable = |what: String| SigningRequestError::Unwritable { file: file_name(), what };
         let der = CertificateSigningRequestDer::from_pem_slice(pem).map_err(|e| match e {
-            pem::Error::NoItemsFound => SigningRequestError::Nothing { file: owned() },
+            pem::Error::NoItemsFound => SigningRequestError::Nothing { file: file_name() },
             e => damaged(e.to_string()),
         })?;
         let request = x509::request(&der).map_err(|e| damaged(e.to_string()))?;
         if !x509::proves_possession(&request) {
-            return Err(SigningRequestError::Signature { file: owned() });
+            return Err(SigningRequestError::Signature { file: file_name() });
         }
         let info = &request.certification_request_info;
         let mut hosts = Vec::new();
@@ -97,7 +97,7 @@ impl SigningRequest {
         }
         Ok(Self {
             hosts,
-            file: owned(),
+            file: file_name(),
             pem: to_pem("CERTIFICATE REQUEST", &der),
             subject: name::copy(&info.subject).map_err(|why| unwritable(why.to_owned()))?,
             key: rcgen::SubjectPublicKeyInfo::from_der(info.subject_pki.raw)

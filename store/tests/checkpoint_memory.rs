@@ -21,7 +21,7 @@ const WRITES: usize = 14;
 /// keys.
 const LIMIT_KIB: u64 = 80 << 10;
 /// The tolerated growth after the warm-up, in KiB, because the allocator's memory use varies.
-const ALLOWED_KIB: u64 = 16 << 10;
+const MAX_GROWTH_KIB: u64 = 16 << 10;
 
 fn resident_kib() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
@@ -36,7 +36,7 @@ fn checkpoint_writes_use_bounded_memory() {
     let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
     let mut state = SledState::open(dir.path()).unwrap();
     let identity = MemberIdentity { cluster_id: 1, member_id: 2 };
-    let mut renewed = 0;
+    let mut rebuilds = 0;
     state.replace(identity, &machine.freeze()).unwrap();
     machine.tree.take_dirty();
     let mut before = 0;
@@ -53,17 +53,17 @@ fn checkpoint_writes_use_bounded_memory() {
         state.write(&delta).unwrap();
         if state.needs_rewrite() {
             state.replace(identity, &machine.freeze()).unwrap();
-            renewed += 1;
+            rebuilds += 1;
         }
         if round + 1 == WARM_UP {
             before = resident_kib();
         }
     }
     assert!(before <= LIMIT_KIB, "{WARM_UP} writes took {before} KiB");
-    assert!(renewed >= 4, "the checkpoint was rebuilt {renewed} times");
+    assert!(rebuilds >= 4, "the checkpoint was rebuilt {rebuilds} times");
     let after = resident_kib();
     assert!(
-        after <= before + ALLOWED_KIB,
+        after <= before + MAX_GROWTH_KIB,
         "{WRITES} writes increased the memory from {before} to {after} KiB"
     );
 }

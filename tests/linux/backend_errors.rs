@@ -25,9 +25,9 @@ fn backend_errors_name_the_cause_and_the_fix() {
     // The other host is behind a router.
     hosts.set("subnets/172.17.50.0-24", r#"{"PublicIP":"10.50.0.9","BackendType":"host-gw"}"#);
     let (daemon, _) = hosts.ready(0, &[]);
-    let why =
+    let expected_error =
         "containers in 172.17.50.0/24 cannot be reached: their host 10.50.0.9 is not in the LAN of eth0";
-    eventually(why, SOON, || daemon.log().contains(why).then_some(()));
+    eventually(expected_error, SOON, || daemon.log().contains(expected_error).then_some(()));
     assert!(daemon.log().contains("set Backend.Type to vxlan and Backend.DirectRouting to true"));
     assert!(!hosts.ip(0, &["route"]).contains("172.17.50.0"), "packets would go to a router that drops them");
     drop(daemon);
@@ -35,11 +35,11 @@ fn backend_errors_name_the_cause_and_the_fix() {
     // Another process has bound the ports of the `udp` and `wireguard` backends.
     hosts.set("config", &config("udp"));
     let namespace = format!("/run/netns/{}", hosts.exec(0, &["ip", "netns", "identify"]).trim());
-    let others = std::thread::spawn(move || {
+    let blocking_sockets = std::thread::spawn(move || {
         setns(File::open(namespace).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
         ["0.0.0.0:8285", "0.0.0.0:51820"].map(|address| UdpSocket::bind(address).unwrap())
     });
-    let others = others.join().unwrap();
+    let blocking_sockets = blocking_sockets.join().unwrap();
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
     let log = daemon.log();
@@ -47,9 +47,10 @@ fn backend_errors_name_the_cause_and_the_fix() {
     assert!(log.contains("`ss -lunp` shows which program has the port"), "{log}");
     hosts.set("config", &config("wireguard"));
     let daemon = hosts.overlayd(0, &[], &[]);
-    let why = "another program is using UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
-    eventually(why, SOON, || daemon.log().contains(why).then_some(()));
-    drop((daemon, others));
+    let expected_error =
+        "another program is using UDP port 51820, which WireGuard needs; `ss -lunp` shows it";
+    eventually(expected_error, SOON, || daemon.log().contains(expected_error).then_some(()));
+    drop((daemon, blocking_sockets));
     hosts.set("config", &config("udp"));
     drop(hosts.ready(0, &[]));
 

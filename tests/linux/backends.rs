@@ -109,8 +109,8 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
         let routes = hosts.ip(0, &["route", "show", "table", "all"]);
         // `proto 70` marks overlayd's routes. The local route for the address that answers probes is
         // expected.
-        let is_left = |route: &str| route.contains("proto 70") && !route.starts_with("local 172.20.");
-        (!routes.lines().any(is_left) && !routes.contains("172.17.")).then_some(routes)
+        let is_stale = |route: &str| route.contains("proto 70") && !route.starts_with("local 172.20.");
+        (!routes.lines().any(is_stale) && !routes.contains("172.17.")).then_some(routes)
     });
     assert!(routes.contains("172.20.9.0/24 via 10.99.0.9"), "{routes}");
 }
@@ -149,33 +149,35 @@ fn assert_lossless_key_rotation(
         assert_ne!(hosts.get(&lease_key).unwrap(), before);
         daemon
     };
-    let answers = || [0, 1].map(|host| counter(hosts, host, "IcmpInEchoReps"));
-    let wait_for_answers = |expected: [u32; 2]| {
-        eventually(&format!("{expected:?} replies in total"), SOON, || (answers() == expected).then_some(()));
+    let reply_counts = || [0, 1].map(|host| counter(hosts, host, "IcmpInEchoReps"));
+    let wait_for_replies = |expected: [u32; 2]| {
+        eventually(&format!("{expected:?} replies in total"), SOON, || {
+            (reply_counts() == expected).then_some(())
+        });
     };
     // The reply to this ping arrives after all replies that are still in flight.
     hosts.ping(1, &hosts.subnet(0));
-    let [a, b] = answers();
+    let [a, b] = reply_counts();
 
     // The first host sends throughout the rotation, and must never use a key that its peer has dropped.
     let mut ping = send_echoes(hosts, 0, 100);
     let daemon = with_new_key(daemon);
     ping.wait_exit(SOON).unwrap();
-    wait_for_answers([a + 100, b]);
+    wait_for_replies([a + 100, b]);
 
     // Both hosts send while the second host does not know the new key yet.
     freeze(&other);
     let daemon = with_new_key(daemon);
-    let asked = counter(hosts, 0, "IcmpInEchos");
+    let requests_before = counter(hosts, 0, "IcmpInEchos");
     for mut ping in [0, 1].map(|from| send_echoes(hosts, from, 40)) {
         ping.wait_exit(SOON).unwrap();
     }
     eventually("the other host's echoes", SOON, || {
-        (counter(hosts, 0, "IcmpInEchos") == asked + 40).then_some(())
+        (counter(hosts, 0, "IcmpInEchos") == requests_before + 40).then_some(())
     });
-    assert_eq!(answers(), [a + 100, b], "the old key is still in use");
+    assert_eq!(reply_counts(), [a + 100, b], "the old key is still in use");
     other.signal(Signal::SIGCONT).unwrap();
-    wait_for_answers([a + 140, b + 40]);
+    wait_for_replies([a + 140, b + 40]);
     [daemon, other]
 }
 
@@ -191,15 +193,15 @@ fn is_plaintext_on_underlay(hosts: &Hosts, to: &str) -> bool {
     hosts.exec(0, &["ping", "-c", "3", "-i", "0.1", "-w", &limit, "-p", "77", to]);
     // Send a marker outside the tunnel. Once the capture contains it, it also contains the earlier packets.
     hosts.exec(0, &["ping", "-c", "1", "-W", &limit, "-p", "6d", "10.99.0.3"]);
-    let has = |captured: &[u8], byte: u8| captured.windows(16).any(|bytes| bytes == [byte; 16]);
+    let contains_pattern = |captured: &[u8], byte: u8| captured.windows(16).any(|bytes| bytes == [byte; 16]);
     let captured = eventually("the captured packets", SOON, || {
-        Some(std::fs::read(&file).unwrap()).filter(|captured| has(captured, 0x6d))
+        Some(std::fs::read(&file).unwrap()).filter(|captured| contains_pattern(captured, 0x6d))
     });
     capture.terminate(SOON).unwrap();
     // Remove the files, so that the next call does not read stale data.
     std::fs::remove_file(&file).unwrap();
     std::fs::remove_file(hosts.dir.path().join("tcpdump.log")).unwrap();
-    has(&captured, 0x77)
+    contains_pattern(&captured, 0x77)
 }
 
 #[test]
@@ -213,9 +215,9 @@ fn wireguard_encrypts_even_without_kernel_support() {
     hosts.set("config", &config(r#"{"Type":"wireguard","PersistentKeepaliveInterval":5}"#));
     // Switch the hosts one at a time.
     drop(first);
-    let kept = hosts.dir.path().join("kept");
-    let saves = format!("-saved-subnet-file={}/subnet.env", kept.display());
-    let args = ["--ip-masq", &saves];
+    let state_dir = hosts.dir.path().join("kept");
+    let saved_subnet_flag = format!("-saved-subnet-file={}/subnet.env", state_dir.display());
+    let args = ["--ip-masq", &saved_subnet_flag];
     // If overlayd cannot remove flannel's key file, flannel could still use the key, so every start must
     // fail.
     hosts.exec(0, &["chattr", "+i", flannel_key.to_str().unwrap()]);
@@ -235,12 +237,12 @@ fn wireguard_encrypts_even_without_kernel_support() {
     });
     assert!(!is_plaintext_on_underlay(&hosts, &b));
     let lease = hosts.get(&format!("subnets/{a}-24")).unwrap();
-    let known = [
+    let expected_fields = [
         r#""PublicIP":"10.99.0.2","BackendType":"wireguard""#,
         r#""PublicKey":"uOdB7zXjAmV+IAAIS1yz2VOJglrJfYcw0bFLMaZ5ulc=""#,
         r#""Port":51820"#,
     ];
-    assert!(known.iter().all(|part| lease.contains(part)), "{lease}");
+    assert!(expected_fields.iter().all(|part| lease.contains(part)), "{lease}");
     assert_eq!(mtu(&hosts, 0), "1420");
     // The VXLAN device must be removed. flannel leaves it behind with its routes, which take precedence and
     // keep the traffic unencrypted.
@@ -256,10 +258,10 @@ fn wireguard_encrypts_even_without_kernel_support() {
     let (first, again) = hosts.ready(0, &args);
     assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
     assert_eq!(pings.received(), 300);
-    let is_slow = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
-    assert_eq!(first.log().contains("so wireguard-go encrypts"), is_slow, "{}", first.log());
+    let uses_wireguard_go = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
+    assert_eq!(first.log().contains("so wireguard-go encrypts"), uses_wireguard_go, "{}", first.log());
 
-    drop(assert_lossless_key_rotation(&hosts, [first, second], &args, &kept.join("overlayd.wgkey")));
+    drop(assert_lossless_key_rotation(&hosts, [first, second], &args, &state_dir.join("overlayd.wgkey")));
 
     // After a reboot, containers start before the store responds, but their overlay traffic must not leak to
     // the default router.

@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 
 use nix::sys::signal::Signal;
 use overlay_api::wire::mesh::{Probe, ProbeReport};
-use weft_test_support::wait::{ECHOES, SILENCE, SOON, TIMEOUT, eventually};
+use weft_test_support::wait::{PROBE_TIMEOUT, SILENCE, SOON, TIMEOUT, eventually};
 
 use crate::support::{Hosts, PREFIX, exit_code, freeze, lines};
 
@@ -60,12 +60,12 @@ fn kernel_and_store_state_match_flannel() {
 
     // Check each attribute of the device.
     let link = hosts.ip(0, &["-d", "link", "show", "flannel.1"]);
-    for words in [
+    for attribute in [
         "mtu 1450 qdisc noqueue",
         "vxlan id 1 local 10.99.0.2 dev eth0 srcport 0 0 dstport 8472 nolearning",
         "UP,LOWER_UP",
     ] {
-        assert!(link.contains(words), "{words}: {link}");
+        assert!(link.contains(attribute), "{attribute}: {link}");
     }
     for unwanted in ["l2miss", "l3miss", " proxy", " rsc", "gbp"] {
         assert!(!link.contains(unwanted), "{unwanted}: {link}");
@@ -134,7 +134,7 @@ fn probe_of(report: &str, host: u8) -> Option<Probe> {
 
 #[test]
 fn the_mesh_is_probed_on_request() {
-    let [long_timeout, short_timeout] = &[ECHOES, SILENCE].map(|wait| {
+    let [long_timeout, short_timeout] = &[PROBE_TIMEOUT, SILENCE].map(|wait| {
         format!(r#"{{"version":1,"count":3,"interval_ms":20,"timeout_ms":{}}}"#, wait.as_millis())
     });
     let hosts = Hosts::new(CONFIG);
@@ -146,7 +146,7 @@ fn the_mesh_is_probed_on_request() {
             (hosts.routes(0).len() == count && hosts.routes(1).len() == count).then_some(())
         });
     };
-    let ask = |id: &str, request: &str| {
+    let request_probes = |id: &str, request: &str| {
         hosts.set(&format!("mesh/requests/{id}"), request);
         [&a, &b]
             .map(|subnet| eventually("report", SOON, || hosts.get(&format!("mesh/results/{id}/{subnet}-24"))))
@@ -155,7 +155,7 @@ fn the_mesh_is_probed_on_request() {
     // too late.
     hosts.set("subnets/172.17.45.0-24", &peer(44));
     wait_for_peers(2);
-    for (report, other) in ask("0123456789abcdeb", short_timeout).iter().zip([3, 2]) {
+    for (report, other) in request_probes("0123456789abcdeb", short_timeout).iter().zip([3, 2]) {
         assert_eq!(probe_of(report, other).unwrap().sent, 3);
         let dead = probe_of(report, 44).unwrap();
         assert_eq!((dead.sent, dead.received, dead.rtt_us), (3, 0, None));
@@ -164,14 +164,16 @@ fn the_mesh_is_probed_on_request() {
     // With a long timeout, every reply arrives.
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/172.17.45.0-24")]);
     wait_for_peers(1);
-    for (report, other) in ask("0123456789abcdef", long_timeout).iter().zip([3, 2]) {
+    for (report, other) in request_probes("0123456789abcdef", long_timeout).iter().zip([3, 2]) {
         let alive = probe_of(report, other).unwrap();
         assert_eq!((alive.sent, alive.received, &alive.error), (3, 3, &None));
         let rtt = alive.rtt_us.unwrap();
         assert!(0 < rtt.min && rtt.min <= rtt.median && rtt.median <= rtt.max, "{rtt:?}");
     }
     // An unsupported request gets a report with the reason.
-    for report in ask("0123456789abcdee", r#"{"version":9,"count":3,"interval_ms":20,"timeout_ms":300}"#) {
+    for report in
+        request_probes("0123456789abcdee", r#"{"version":9,"count":3,"interval_ms":20,"timeout_ms":300}"#)
+    {
         assert!(report.contains("a request has version 9, but overlayd supports version 1"), "{report}");
     }
     // If the requester cleans up before the report is ready, no key is left behind. The report becomes ready
@@ -287,15 +289,15 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
         hosts.exec(0, &["iptables", "-t", table, "-N", chain]);
         hosts.exec(0, &["iptables", "-t", table, "-A", chain, "-s", network, "-d", network, "-j", "RETURN"]);
     }
-    let (mut first, other) = hosts.ready(0, &["--ip-masq"]);
-    assert_ne!(other, a);
+    let (mut first, new_subnet) = hosts.ready(0, &["--ip-masq"]);
+    assert_ne!(new_subnet, a);
     assert!(first.log().contains("held by another host now"), "{}", first.log());
     eventually("the route to the old subnet", SOON, || {
         hosts.routes(0).contains(&format!("{a}/24 via {a} onlink")).then_some(())
     });
     eventually("masquerade rules", SOON, || {
         let nat = hosts.exec(0, &["iptables", "-t", "nat", "-S", "POSTROUTING"]);
-        (nat.contains(&format!("-d {other}/24 -j RETURN")) && !nat.contains(&format!("-d {a}/24")))
+        (nat.contains(&format!("-d {new_subnet}/24 -j RETURN")) && !nat.contains(&format!("-d {a}/24")))
             .then_some(())
     });
     eventually("an empty chain", SOON, || {
@@ -305,7 +307,7 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     assert!(hosts.exec(0, &["iptables", "-S", "FLANNEL-FWD"]).contains("10.9.0.0/16"));
 
     // Corrupt this host's lease and a peer's lease. overlayd rewrites its own, and keeps the peer's route.
-    let own = format!("subnets/{other}-24");
+    let own = format!("subnets/{new_subnet}-24");
     let routes = hosts.routes(0);
     hosts.set(&format!("subnets/{a}-24"), "{bad");
     hosts.set(&own, "{bad");
@@ -313,7 +315,7 @@ fn lease_changes_are_applied_and_invalid_keys_are_ignored() {
     assert_eq!(hosts.routes(0), routes);
 
     // Another host overwrites this host's lease.
-    hosts.set(&format!("subnets/{other}-24"), &peer(78));
+    hosts.set(&format!("subnets/{new_subnet}-24"), &peer(78));
     assert_eq!(exit_code(&mut first), 1);
     assert!(first.log().contains("belongs to 10.99.0.78 now"), "{}", first.log());
 
@@ -392,8 +394,8 @@ fn hosts_of_both_data_paths_share_a_network_and_a_restart_loses_nothing() {
     assert_eq!(mode & 0o777, 0o600);
     let socket = socket.to_str().unwrap();
     let report = || hosts.exec(0, &["curl", "-s", "--unix-socket", socket, "http://overlayd/v1/datapath"]);
-    for words in [r#""datapath":"rust""#, r#""device":"flannel.1""#, r#""peers":1"#, r#""running":true"#] {
-        assert!(report().contains(words), "{words}: {}", report());
+    for field in [r#""datapath":"rust""#, r#""device":"flannel.1""#, r#""peers":1"#, r#""running":true"#] {
+        assert!(report().contains(field), "{field}: {}", report());
     }
 
     // Restart the daemon while the other host sends a packet every 10 ms.
@@ -455,8 +457,8 @@ fn docker_keeps_its_subnet_when_all_keys_are_deleted() {
     assert!(first.log().contains("has been deleted or has expired"), "{}", first.log());
     // Restart the daemon, as systemd would. If Docker started now, it would still find its subnet.
     let again = hosts.overlayd(0, &[], &[]);
-    let words = "Couldn't fetch network config: 100: Key not found (/coreos.com/network/config); write the network config there";
-    eventually("the missing config", SOON, || again.log().contains(words).then_some(()));
+    let expected_error = "Couldn't fetch network config: 100: Key not found (/coreos.com/network/config); write the network config there";
+    eventually("the missing config", SOON, || again.log().contains(expected_error).then_some(()));
     assert_eq!(hosts.subnet(0), a);
     hosts.set("config", CONFIG);
     eventually("readiness", SOON, || again.log().contains(": ready subnet=").then_some(()));
@@ -542,7 +544,7 @@ fn empty_flags_and_a_minimal_config_use_defaults() {
 #[test]
 fn startup_failures_have_exit_codes_and_name_the_cause() {
     let hosts = Hosts::new(r#"{"Network":"172.17.0.0/16","Backend":{"Type":"ipsec"}}"#);
-    for (args, code, words) in [
+    for (args, code, expected_output) in [
         (vec!["-bogus"], 2, "flag provided but not defined: -bogus"),
         (vec!["-vmodule=x=1"], 2, "-vmodule of flanneld is not supported"),
         (vec!["-ip-masq", "true"], 2, "unexpected argument"),
@@ -560,7 +562,7 @@ fn startup_failures_have_exit_codes_and_name_the_cause() {
     ] {
         let mut daemon = hosts.overlayd(0, &args, &[]);
         assert_eq!(exit_code(&mut daemon), code, "{args:?}: {}", daemon.log());
-        assert!(daemon.log().contains(words), "{args:?}: {}", daemon.log());
+        assert!(daemon.log().contains(expected_output), "{args:?}: {}", daemon.log());
     }
     // The failed starts changed neither the store nor the host's devices.
     assert_eq!(lines(&hosts.etcdctl(&["ls", PREFIX])), [format!("{PREFIX}/config")]);

@@ -39,7 +39,7 @@ const PORT: u16 = 8472;
 /// which would then keep receiving.
 fn in_own_namespace(body: impl FnOnce() + Send + 'static) {
     static SERIAL: Mutex<()> = Mutex::new(());
-    let _turn = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SERIAL.lock().unwrap_or_else(PoisonError::into_inner);
     let thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNET).expect("cannot create a network namespace (these tests need root)");
         sh("ip link set lo up");
@@ -139,7 +139,7 @@ struct Datagram {
     bytes: Vec<u8>,
     ecn: u8,
     from: SocketAddr,
-    run: bool,
+    coalesced: bool,
 }
 
 /// Receives exactly `count` datagrams.
@@ -149,13 +149,13 @@ fn collect(receive: &mut ReceiveSocket, count: usize) -> Vec<Datagram> {
     let mut out = Vec::new();
     eventually(&format!("{count} datagrams"), || {
         receive.receive(&mut buffers, &mut out).unwrap();
-        for (what, buffer) in out.iter().zip(&buffers) {
-            let length = what.segment.map_or(what.len, usize::from);
-            seen.extend(buffer[..what.len].chunks(length.max(1)).map(|bytes| Datagram {
+        for (metadata, buffer) in out.iter().zip(&buffers) {
+            let length = metadata.segment.map_or(metadata.len, usize::from);
+            seen.extend(buffer[..metadata.len].chunks(length.max(1)).map(|bytes| Datagram {
                 bytes: bytes.to_vec(),
-                ecn: what.ecn,
-                from: what.from,
-                run: what.segment.is_some(),
+                ecn: metadata.ecn,
+                from: metadata.from,
+                coalesced: metadata.segment.is_some(),
             }));
         }
         (seen.len() >= count).then_some(())
@@ -180,8 +180,8 @@ fn restart_adopts_the_device_with_its_addresses_and_routes() {
         sh("ip addr add 10.32.5.0/32 dev flannel.1 && ip link set flannel.1 up && \
             ip route add 10.32.6.0/24 via 10.32.6.0 dev flannel.1 onlink");
         let link = sh("ip -d link show flannel.1");
-        for words in ["tun type tap pi off vnet_hdr on", "multi_queue", "numqueues 1", "persist on"] {
-            assert!(link.contains(words), "{words}: {link}");
+        for attribute in ["tun type tap pi off vnet_hdr on", "multi_queue", "numqueues 1", "persist on"] {
+            assert!(link.contains(attribute), "{attribute}: {link}");
         }
         let before = inspect();
         drop(taps);
@@ -207,12 +207,12 @@ fn errors_identify_a_device_in_use_or_of_another_type() {
             "{error}"
         );
         drop(taps);
-        for (device, make) in [
+        for (device, create_command) in [
             ("flannel.2", "ip link add flannel.2 type vxlan id 2 dstport 8472 local 127.0.0.1"),
             ("flannel.3", "ip tuntap add dev flannel.3 mode tap"),
             ("flannel.4", "ip tuntap add dev flannel.4 mode tun multi_queue"),
         ] {
-            sh(make);
+            sh(create_command);
             let error = tap::open(device, 1).unwrap_err();
             assert!(matches!(&error, TapError::OtherKind(name) if name == device), "{device}: {error}");
             assert!(error.to_string().contains(&format!("ip link del {device}")), "{error}");
@@ -373,11 +373,15 @@ const ENDS: [[&str; 2]; 2] = [["10.99.0.2", "10.99.0.3"], ["fd99::2", "fd99::3"]
 
 /// Sends and verifies each kind of message: single datagrams and GSO batches, with each ECN value, in one
 /// slice and in many.
-fn exchange(local: IpAddr, transmit: &mut TransmitSocket, receive: &mut ReceiveSocket) -> Vec<Datagram> {
+fn exchange(
+    destination: IpAddr,
+    transmit: &mut TransmitSocket,
+    receive: &mut ReceiveSocket,
+) -> Vec<Datagram> {
     let payloads = [pattern(60, 1), pattern(1450 * 3 + 20, 2), pattern(64 * 90, 3), pattern(1400, 4)];
     let slices: Vec<Vec<IoSlice<'_>>> =
         payloads.iter().zip([60, 61, 7, 1]).map(|(p, n)| p.chunks(n).map(IoSlice::new).collect()).collect();
-    let to = SocketAddr::new(local, PORT);
+    let to = SocketAddr::new(destination, PORT);
     let kinds = [(None, 0), (Some(1450), 1), (Some(90), 2), (None, 3)];
     let messages: Vec<Message<'_>> = slices
         .iter()
@@ -420,13 +424,13 @@ fn gso_batches_cross_loopback_and_veth_with_their_ecn_bits() {
             let [here, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
             (here, peer, first_queue(sockets(here, 1)), first_queue(there.enter(|| sockets(peer, 1))))
         });
-        for (here, peer, (receive, transmit), (far, _)) in &mut open {
-            assert!(receive.coalescing() && transmit.iter().all(TransmitSocket::segmentation));
+        for (here, peer, (receive, transmit), (peer_receive, _)) in &mut open {
+            assert!(receive.supports_gro() && transmit.iter().all(TransmitSocket::supports_gso));
             assert_eq!(receive.queue_bytes(), 8 << 20);
             let seen = exchange(*here, &mut transmit[0], receive);
-            assert!(seen.iter().any(|d| d.run), "loopback must deliver coalesced batches");
-            exchange(*peer, &mut transmit[1], far);
-            assert_eq!(far.overflows(), 0);
+            assert!(seen.iter().any(|d| d.coalesced), "loopback must deliver coalesced batches");
+            exchange(*peer, &mut transmit[1], peer_receive);
+            assert_eq!(peer_receive.overflows(), 0);
         }
     });
 }
@@ -501,7 +505,7 @@ fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
         for ends in ENDS {
             let [local, peer] = ends.map(|ip| ip.parse::<IpAddr>().unwrap());
             let mut transmit = first_queue(sockets(local, 1)).1.remove(0);
-            let mut far = first_queue(there.enter(|| sockets(peer, 1))).0;
+            let mut peer_receive = first_queue(there.enter(|| sockets(peer, 1))).0;
             let payload = pattern(1400 * 4 + 1, 9);
             let to = SocketAddr::new(peer, PORT);
             let small = [0; 50];
@@ -516,7 +520,7 @@ fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
             );
             assert!(matches!(transmit.send_without_gso(&message), (5, None)));
             assert!(matches!(transmit.send(&[fits]), (1, None)));
-            let seen = collect(&mut far, 8);
+            let seen = collect(&mut peer_receive, 8);
             let lengths: Vec<usize> = seen.iter().map(|d| d.bytes.len()).collect();
             assert_eq!(lengths, [50, 50, 1400, 1400, 1400, 1400, 1, 50]);
             assert_eq!(seen[2..7].iter().flat_map(|d| d.bytes.clone()).collect::<Vec<_>>(), payload);
@@ -529,9 +533,13 @@ fn unroutable_and_oversized_messages_are_unsendable() {
     in_own_namespace(|| {
         let mut transmit = first_queue(sockets(LOOPBACK, 1)).1.remove(0);
         let parts = [IoSlice::new(b"x")];
-        let lost = Message { to: "192.0.2.1:8472".parse().unwrap(), parts: &parts, segment: None, ecn: 0 };
-        let (taken, error) = transmit.send(&[lost]);
-        assert_eq!((taken, SendFailure::classify(&error.unwrap(), &lost)), (0, SendFailure::Unsendable));
+        let unroutable =
+            Message { to: "192.0.2.1:8472".parse().unwrap(), parts: &parts, segment: None, ecn: 0 };
+        let (taken, error) = transmit.send(&[unroutable]);
+        assert_eq!(
+            (taken, SendFailure::classify(&error.unwrap(), &unroutable)),
+            (0, SendFailure::Unsendable)
+        );
         let huge = pattern(65_508, 0);
         let parts = [IoSlice::new(&huge)];
         let huge = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
@@ -694,10 +702,10 @@ fn check_handover(loopback: IpAddr) {
     assert_eq!((taps.len(), offloads > TapOffloads::Nothing), (QUEUES, true));
     assert_eq!(received([&mut sockets, &mut other], 2 * EACH), [[0, EACH, 0, 0], [0, 0, EACH, 0]]);
     // Descriptors that do not match the expected configuration are closed.
-    let refusal = handover::adopt(into_descriptors(taps, sockets), Expected { queues: 1, ..wanted })
+    let error = handover::adopt(into_descriptors(taps, sockets), Expected { queues: 1, ..wanted })
         .unwrap_err()
         .to_string();
-    assert!(refusal.contains("expected 1 queues of flannel.1 at port 8472, but found"), "{refusal}");
+    assert!(error.contains("expected 1 queues of flannel.1 at port 8472, but found"), "{error}");
     assert!(sh("ip -d link show flannel.1").contains("numqueues 0"));
     open(1, 1);
 }

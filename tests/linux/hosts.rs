@@ -88,8 +88,8 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     let part = [&format!("{free}/26"), "via", "10.99.0.9"];
     hosts.ip(0, &[&["route", "add"], &part[..]].concat());
     hosts.trigger_host_check();
-    let words = "which this host reaches via 10.99.0.9, cannot be reached from here";
-    wait_for_log(&first, &format!("containers in {free}/26, {words}"));
+    let expected_warning = "which this host reaches via 10.99.0.9, cannot be reached from here";
+    wait_for_log(&first, &format!("containers in {free}/26, {expected_warning}"));
     assert!(programmed());
     hosts.ip(0, &[&["route", "del"], &part[..]].concat());
     hosts.etcdctl(&["rm", &format!("{PREFIX}/subnets/{free}-24")]);
@@ -114,8 +114,8 @@ fn subnets_that_overlap_host_networks_are_not_leased_or_routed() {
     hosts.ip(0, &["addr", "add", &format!("{address}/24"), "dev", "lan1"]);
     hosts.ip(0, &["route", "del", &format!("{b}/24"), "dev", "lan1"]);
     assert_eq!(hosts.routes(0), [format!("{b}/24 via {b} onlink")]);
-    let (first, other) = hosts.ready(0, &[]);
-    assert_eq!(other, free, "{}", first.log());
+    let (first, new_subnet) = hosts.ready(0, &[]);
+    assert_eq!(new_subnet, free, "{}", first.log());
     wait_for_log(
         &first,
         &format!("deleted the overlay's route to {b}/24: this host is connected to a network there"),
@@ -149,14 +149,15 @@ fn host_without_containers_changes_subnet_when_a_host_network_overlaps() {
              a different one"
         ),
     );
-    let other = eventually("another subnet", SOON, || hosts.env_file(0).exists().then(|| hosts.subnet(0)));
-    assert_ne!(other, a);
+    let new_subnet =
+        eventually("another subnet", SOON, || hosts.env_file(0).exists().then(|| hosts.subnet(0)));
+    assert_ne!(new_subnet, a);
     eventually("the new lease to be the only one", SOON, || {
         let leases = hosts.etcdctl(&["ls", &format!("{PREFIX}/subnets")]);
-        (leases.trim_end() == format!("{PREFIX}/subnets/{other}-24")).then_some(())
+        (leases.trim_end() == format!("{PREFIX}/subnets/{new_subnet}-24")).then_some(())
     });
     let device = hosts.ip(0, &["-o", "-4", "addr", "show", "dev", "flannel.1"]);
-    assert!(device.contains(&format!("inet {other}/32")) && !device.contains(&a), "{device}");
+    assert!(device.contains(&format!("inet {new_subnet}/32")) && !device.contains(&a), "{device}");
     stop(daemon);
 }
 
@@ -183,13 +184,13 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
     hosts.stop_etcd();
     // A LAN now overlaps the saved subnet.
     hosts.add_second_link(["172.20.0.2/16", "172.20.0.3/16"]);
-    let waits = |words| {
+    let assert_containers_wait = |expected_log| {
         let daemon = hosts.overlayd(1, &args, &[]);
-        wait_for_log(&daemon, words);
+        wait_for_log(&daemon, expected_log);
         assert!(!hosts.env_file(1).exists());
         stop(daemon);
     };
-    waits(
+    assert_containers_wait(
         "this host's subnet from before the reboot overlaps 172.20.0.0/16, the network of interface eth1: containers wait",
     );
     hosts.ip(1, &["link", "del", "eth1"]);
@@ -207,7 +208,9 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
     hosts.ip(0, &["link", "set", "eth0", "address", "02:00:00:00:00:77"]);
     hosts.ip(0, &["addr", "flush", "dev", "eth0"]);
     hosts.ip(0, &["addr", "add", "10.99.0.3/24", "dev", "eth0"]);
-    waits("has this host's public address 10.99.0.3 too, and the lease may be that machine's");
+    assert_containers_wait(
+        "has this host's public address 10.99.0.3 too, and the lease may be that machine's",
+    );
 }
 
 #[test]
@@ -215,9 +218,9 @@ fn startup_fails_with_a_fix_when_the_overlay_equals_the_host_network() {
     let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
-    let words = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
+    let expected_error = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
                  interface eth0. Set Network in the network config to a range that no host uses";
-    assert!(daemon.log().contains(words), "{}", daemon.log());
+    assert!(daemon.log().contains(expected_error), "{}", daemon.log());
     hosts.ping(0, "10.99.0.3");
 }
 
@@ -227,8 +230,8 @@ fn inside_the_network_of_an_interface_only_reserved_subnets_are_used() {
     hosts.add_second_link(["10.77.0.2/8", "10.77.0.3/8"]);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
-    let words = "the unleased part of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
-    assert!(daemon.log().contains(words), "{}", daemon.log());
+    let expected_error = "the unleased part of the overlay network 10.32.0.0/16 overlaps 10.0.0.0/8, the network of interface eth1";
+    assert!(daemon.log().contains(expected_error), "{}", daemon.log());
     for host in [2, 3] {
         let value = format!(r#"{{"PublicIP":"10.99.0.{host}"}}"#);
         hosts.set(&format!("subnets/10.32.{host}.0-24"), &value);
@@ -291,15 +294,15 @@ fn check_address_change(hosts: &Hosts, args: &[&str]) {
     eventually("the overlay", SOON, || {
         hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
     });
-    let ready = || {
-        let code = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:8089/readyz"];
-        hosts.try_exec(1, &code).stdout
+    let readyz_status = || {
+        let curl = ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", "http://127.0.0.1:8089/readyz"];
+        hosts.try_exec(1, &curl).stdout
     };
-    assert_eq!(ready(), "200");
+    assert_eq!(readyz_status(), "200");
 
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     wait_for_log(&second, "no packets can pass: eth0 no longer has the address 10.99.0.3");
-    eventually("status 503 from /readyz", SOON, || (ready() == "503").then_some(()));
+    eventually("status 503 from /readyz", SOON, || (readyz_status() == "503").then_some(()));
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
     wait_for_log(&second, "this host now has the address 10.99.0.33 on eth0: restarting");
@@ -312,7 +315,7 @@ fn check_address_change(hosts: &Hosts, args: &[&str]) {
         hosts.try_exec(0, &["ping", "-c1", "-W1", &b]).ok().is_ok().then_some(())
     });
     hosts.ping(1, &a);
-    eventually("readiness", SOON, || (ready() == "200").then_some(()));
+    eventually("readiness", SOON, || (readyz_status() == "200").then_some(()));
     assert_eq!(hosts.subnet(1), b);
     stop(second);
 }
@@ -368,11 +371,11 @@ fn repeated_startup_failure_is_logged_once() {
         assert_eq!(exit_code(&mut daemon), 1);
         daemon.log()
     };
-    let managed = [("NOTIFY_SOCKET", "/nowhere")];
-    let first = start(&["-iface=eth7"], &managed);
+    let systemd_env = [("NOTIFY_SOCKET", "/nowhere")];
+    let first = start(&["-iface=eth7"], &systemd_env);
     assert!(first.contains("starting: ") && first.contains("no interface can be used: eth7"), "{first}");
-    assert_eq!(start(&["-iface=eth7"], &managed), "");
-    let other = start(&["-iface=eth8"], &managed);
+    assert_eq!(start(&["-iface=eth7"], &systemd_env), "");
+    let other = start(&["-iface=eth8"], &systemd_env);
     assert!(other.contains("starting: ") && other.contains("no interface can be used: eth8"), "{other}");
     // A manual start, without `NOTIFY_SOCKET`, always logs everything.
     assert_eq!(start(&["-iface=eth8"], &[]).lines().count(), other.lines().count());
@@ -437,10 +440,10 @@ fn a_store_behind_the_default_route_stays_reachable() {
         hosts.set("config", &config);
         let mut daemon = hosts.overlayd(1, &["-etcd-endpoints=http://10.50.1.9:2379"], &[]);
         assert_eq!(exit_code(&mut daemon), 1);
-        let words = format!(
+        let expected_error = format!(
             "the store's address 10.50.1.9 lies in the overlay network, and the {backend} backend would capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
         );
-        assert!(daemon.log().contains(&words), "{}", daemon.log());
+        assert!(daemon.log().contains(&expected_error), "{}", daemon.log());
     }
 }
 
@@ -455,8 +458,9 @@ fn second_overlay_network_avoids_the_subnets_of_the_first() {
     let file = format!("-subnet-file={}", hosts.dir.path().join("blue.env").display());
     let mut second = hosts.overlayd(0, &["-etcd-prefix=/blue/network", &file], &[]);
     assert_eq!(exit_code(&mut second), 1);
-    let words = format!("overlaps {own}, in this host's subnet of another overlay network (flannel.1)");
-    assert!(second.log().contains(&words), "{}", second.log());
+    let expected_error =
+        format!("overlaps {own}, in this host's subnet of another overlay network (flannel.1)");
+    assert!(second.log().contains(&expected_error), "{}", second.log());
 
     // The networks must not replace each other's routes either. No real host leases this subnet, because
     // hosts pick one of the first hundred.
@@ -484,13 +488,13 @@ fn startup_fails_when_the_host_lacks_the_configured_public_ip() {
     hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
     hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
     hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
-    let words = "flag -public-ip: 10.99.0.3 is not an address of this host, and lies in 10.99.0.0/24, the network of its \
+    let expected_error = "flag -public-ip: 10.99.0.3 is not an address of this host, and lies in 10.99.0.0/24, the network of its \
                  interface eth0";
     // Every start fails in the same way.
     for _ in 0..2 {
         let mut daemon = hosts.overlayd(1, &args, &[]);
         assert_eq!(exit_code(&mut daemon), 1);
-        assert!(daemon.log().contains(words), "{}", daemon.log());
+        assert!(daemon.log().contains(expected_error), "{}", daemon.log());
     }
 }
 

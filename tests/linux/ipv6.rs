@@ -114,8 +114,8 @@ fn an_ipv4_network_gets_ipv6_host_by_host_and_loses_nothing() {
     );
     hosts.set("config", r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#);
     let _daemon = start(&hosts, 0);
-    let left = hosts.ip(0, &["-6", "route", "show", "proto", "70"]) + &hosts.ip(0, &["link"]);
-    assert!(!left.contains("fd00:17") && !left.contains("flannel-wg-v6"), "{left}");
+    let leftovers = hosts.ip(0, &["-6", "route", "show", "proto", "70"]) + &hosts.ip(0, &["link"]);
+    assert!(!leftovers.contains("fd00:17") && !leftovers.contains("flannel-wg-v6"), "{leftovers}");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
     };
     // These hosts have no IPv6 addresses.
     let hosts = Hosts::new(&config("ipv4"));
-    let reach_by_both = |device: &str| {
+    let start_and_check_both_families = |device: &str| {
         let daemons = [start(&hosts, 0), start(&hosts, 1)];
         reach_each_other(&hosts, &format!("dev {device} "));
         let ping = ["ping", "-c", "1", "-W", "1", &hosts.subnet(1)];
@@ -133,7 +133,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
         assert_eq!(hosts.ip(0, &["link"]).contains("flannel-wg-v6"), device == "flannel-wg-v6");
         daemons
     };
-    let [first, second] = reach_by_both("flannel-wg");
+    let [first, second] = start_and_check_both_families("flannel-wg");
 
     // A restart keeps both subnets in the peer's allowed IPs.
     let pings = [hosts.subnet(0), ipv6_subnet(&hosts, 0)].map(|to| hosts.background_ping(1, &to, 150));
@@ -145,11 +145,11 @@ fn one_tunnel_of_wireguard_carries_both_families() {
     // Only one of the hosts has an IPv6 address.
     hosts.set("config", &config("auto"));
     add_ipv6(&hosts, 0);
-    drop(reach_by_both("flannel-wg"));
+    drop(start_and_check_both_families("flannel-wg"));
 
     add_ipv6(&hosts, 1);
     hosts.set("config", &config("separate"));
-    drop(reach_by_both("flannel-wg-v6"));
+    drop(start_and_check_both_families("flannel-wg-v6"));
 
     hosts.set("config", &config("ipv6"));
     hosts.exec(1, &["iptables", "-A", "INPUT", "-p", "udp", "--dport", "51820", "-j", "DROP"]);
@@ -157,7 +157,7 @@ fn one_tunnel_of_wireguard_carries_both_families() {
     for host in [0, 1] {
         hosts.ip(host, &["link", "delete", "flannel-wg"]);
     }
-    drop(reach_by_both("flannel-wg"));
+    drop(start_and_check_both_families("flannel-wg"));
 }
 
 #[test]

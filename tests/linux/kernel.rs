@@ -34,9 +34,9 @@ fn error_names_a_vxlan_device_with_the_same_vni_or_port() {
             "ip link del other; ip link add cilium_vxlan type vxlan external dstport 8472; ip link set cilium_vxlan up",
         );
         let error = open(&VXLAN).await.map(drop).unwrap_err();
-        let words = "flannel.1: bring it up: UDP port 8472 is taken by the VXLAN device cilium_vxlan, which does not share it: set another \
+        let expected_error = "flannel.1: bring it up: UDP port 8472 is taken by the VXLAN device cilium_vxlan, which does not share it: set another \
                      Backend.Port in the network config";
-        assert!(error.contains(words), "{error}");
+        assert!(error.contains(expected_error), "{error}");
     });
 }
 
@@ -59,14 +59,14 @@ fn a_device_of_another_type_is_replaced_and_all_options_are_set() {
             ("flannel.9", 1550, "02:00:00:00:00:01")
         );
         let link = sh("ip -d link show flannel.9").join("\n");
-        for words in [
+        for attribute in [
             "vxlan id 9 local 10.99.0.2 dev up0",
             "dstport 4789 ttl auto",
             "gbp",
             "mtu 1550",
             "02:00:00:00:00:01",
         ] {
-            assert!(link.contains(words), "{words}: {link}");
+            assert!(link.contains(attribute), "{attribute}: {link}");
         }
         assert!(!link.contains("nolearning"), "{link}");
         // The value 3 is `NET_ADDR_SET`: the address was set explicitly at creation, so systemd's

@@ -52,8 +52,8 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
         eprintln!("5,000 peers: programmed and compared in {:?}", start.elapsed());
         assert_programmed(&want);
         // Counts the routes that use a nexthop object, and the nexthop objects themselves.
-        let by_object = || (sh("ip route show dev flannel.1 | grep nhid").len(), sh("ip nexthop").len());
-        assert_eq!(by_object(), (5000 - PLAIN_ROUTES, 5000 - PLAIN_ROUTES));
+        let nexthop_counts = || (sh("ip route show dev flannel.1 | grep nhid").len(), sh("ip nexthop").len());
+        assert_eq!(nexthop_counts(), (5000 - PLAIN_ROUTES, 5000 - PLAIN_ROUTES));
 
         // 200 hosts are removed, 200 get a new MAC address, and 100 are added.
         want.retain(|subnet, _| {
@@ -80,7 +80,7 @@ fn five_thousand_peers_and_a_burst_of_changes_are_programmed() {
         // neighbours.
         assert_eq!(vxlan.sync(&want).await.unwrap(), 3 + want.len());
         assert_programmed(&want);
-        assert_eq!(by_object().0, by_object().1);
+        assert_eq!(nexthop_counts().0, nexthop_counts().1);
 
         vxlan.sync(&BTreeMap::new()).await.unwrap();
         assert_programmed(&BTreeMap::new());

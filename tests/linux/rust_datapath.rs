@@ -40,10 +40,10 @@ fn host_options(choice: DatapathChoice, dir: &Path) -> HostOptions {
     HostOptions { options, handover: dir.join("handover.json"), fd_store: FdStore::default() }
 }
 
-fn backend_context(netlink: Netlink, external: External, local: &HostOptions) -> BackendContext {
+fn backend_context(netlink: Netlink, external: External, options: &HostOptions) -> BackendContext {
     let network = "10.32.0.0/16".parse().unwrap();
-    let key_file = local.handover.with_file_name("wgkey");
-    BackendContext { netlink, external, network, former: None, key_file, has_blackhole: false }
+    let key_file = options.handover.with_file_name("wgkey");
+    BackendContext { netlink, external, network, previous_network: None, key_file, has_blackhole: false }
 }
 
 fn own_subnet() -> Subnet {
@@ -58,8 +58,8 @@ async fn open_with(config: &VxlanConfig, local: HostOptions) -> Result<Box<dyn D
     let netlink = if has_vxlan { netlink } else { netlink.without_vxlan() };
     let external = external(&netlink).await;
     let resumed = carrier::resume(&netlink, &external, &local).await;
-    let place = backend_context(netlink, external, &local);
-    let opened = carrier::open(&place, &Vxlan::from(*config), local, [2, 0, 0, 0, 0, 1], resumed).await;
+    let context = backend_context(netlink, external, &local);
+    let opened = carrier::open(&context, &Vxlan::from(*config), local, [2, 0, 0, 0, 0, 1], resumed).await;
     opened.map_err(|e| e.to_string())
 }
 
@@ -82,7 +82,7 @@ async fn resume(dir: &Path) -> Option<UserspaceVxlan> {
 }
 
 fn report(vxlan: &dyn DataPath) -> Report {
-    vxlan.source().report()
+    vxlan.status_source().report()
 }
 
 fn is_running(vxlan: &dyn DataPath) -> bool {
@@ -107,14 +107,14 @@ fn tap_device_matches_flannel_except_for_its_type() {
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 4);
         assert_eq!(vxlan.sync(&peers(2)).await.unwrap(), 0);
         let link = sh("ip -d link show flannel.1").join("\n");
-        for words in [
+        for attribute in [
             "mtu 1550",
             "link/ether 02:00:00:00:00:01",
             "UP,LOWER_UP",
             "tun type tap pi off vnet_hdr on multi_queue",
             "persist on",
         ] {
-            assert!(link.contains(words), "{words}: {link}");
+            assert!(link.contains(attribute), "{attribute}: {link}");
         }
         let addresses = sh("ip -4 -o addr show flannel.1");
         assert!(
@@ -198,7 +198,7 @@ fn switching_data_paths_replaces_the_device_and_keeps_its_mac() {
 
 /// Builds a VXLAN payload with an inner UDP packet. `to` and `from` each hold a MAC address and an IP
 /// address.
-fn in_vxlan(to: (&str, IpAddr), from: (VtepMac, IpAddr)) -> Vec<u8> {
+fn vxlan_payload(to: (&str, IpAddr), from: (VtepMac, IpAddr)) -> Vec<u8> {
     let frame = PacketBuilder::ethernet2(from.0.octets(), to.0.parse::<VtepMac>().unwrap().octets());
     let packet = match (from.1, to.1) {
         (IpAddr::V4(from), IpAddr::V4(to)) => frame.ipv4(from.octets(), to.octets(), 64),
@@ -233,24 +233,24 @@ async fn share_a_port(has_vxlan: bool) {
     // Each family has a tuple: the data path, its status, the local and the peer's overlay address, the
     // peer's MAC address, and the peer map.
     let mut stacks = Vec::new();
-    for (family, subnets, last) in
+    for (family, subnets, mac_suffix) in
         [(Family::V4, ["10.32.77.0/24", "10.32.1.0/24"], 3), (Family::V6, ["fd00:77::/64", "fd00:1::/64"], 4)]
     {
         let [own, other] = subnets.map(|subnet| subnet.parse::<Subnet>().unwrap());
         let external = namespace::external_of(&netlink, family).await;
         let local = host_options(DatapathChoice::Rust, dir.path());
-        let place = backend_context(netlink.for_family(family), external, &local);
-        let opened = carrier::open(&place, &network, local, [2, 0, 0, 0, 1, last], None);
+        let context = backend_context(netlink.for_family(family), external, &local);
+        let opened = carrier::open(&context, &network, local, [2, 0, 0, 0, 1, mac_suffix], None);
         let mut datapath = opened.await.unwrap();
         datapath.configure(own).await.unwrap();
-        let mac = VtepMac::try_from([2, 0, 0, 0, 2, last]).unwrap();
+        let mac = VtepMac::try_from([2, 0, 0, 0, 2, mac_suffix]).unwrap();
         let public_ip = UNDERLAY[stacks.len()][1].parse().unwrap();
         let peers: BTreeMap<Subnet, Peer> = [(other, VxlanPeer { mac, public_ip }.into())].into();
         datapath.sync(&peers).await.unwrap();
         let check = datapath
             .source_check()
             .map(|(vni, port)| SourceCheck::start(family, vni, port, [VxlanPeer { mac, public_ip }].into()));
-        let status = SourceCheckStatus { source: datapath.source(), checks: Vec::from_iter(check) };
+        let status = SourceCheckStatus { source: datapath.status_source(), checks: Vec::from_iter(check) };
         stacks.push((datapath, status, own.base(), other.base(), mac, peers));
     }
     for (round, last_up) in ["flannel-v6.1", "flannel.1"].into_iter().enumerate() {
@@ -276,7 +276,7 @@ async fn share_a_port(has_vxlan: bool) {
             let unknown_mac = VtepMac::try_from([2, 0, 0, 0, 9, 9]).unwrap();
             for (host, sender) in [(unknown_ip, *peer), (there, unknown_mac), (there, *peer)] {
                 let outer = UdpSocket::bind((host, 0)).unwrap();
-                let datagram = in_vxlan((&address, *own), (sender, *other));
+                let datagram = vxlan_payload((&address, *own), (sender, *other));
                 outer.send_to(&datagram, (here, 8472)).unwrap();
             }
             let mut buffer = [0; 9];
@@ -300,12 +300,12 @@ async fn share_a_port(has_vxlan: bool) {
     }
     // A frame for one family's device that arrives over the other family's underlay is dropped by the other
     // family's source check.
-    for (to, by) in [(0, 1), (1, 0)] {
-        let (datapath, _, own, other, peer, _) = &stacks[to];
-        let [here, there, _] = UNDERLAY[by];
-        let datagram = in_vxlan((&mac(&**datapath), *own), (*peer, *other));
+    for (device_family, underlay_family) in [(0, 1), (1, 0)] {
+        let (datapath, _, own, other, peer, _) = &stacks[device_family];
+        let [here, there, _] = UNDERLAY[underlay_family];
+        let datagram = vxlan_payload((&mac(&**datapath), *own), (*peer, *other));
         UdpSocket::bind((there, 0)).unwrap().send_to(&datagram, (here, 8472)).unwrap();
-        let unknown = || stacks[by].1.report().engine.unwrap().total.drops["unknown_source"];
+        let unknown = || stacks[underlay_family].1.report().engine.unwrap().total.drops["unknown_source"];
         eventually("the drop", SOON, || (unknown() == 3).then_some(()));
     }
 }
@@ -365,7 +365,7 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         let resumed = resume(dir.path())
             .await
             .expect("resuming must succeed while the device and the handover file exist");
-        let report = resumed.source().report();
+        let report = resumed.status_source().report();
         assert_eq!((report.peers, report.subnet, report.mac), (2, own_subnet(), address.clone()));
         assert!(report.engine.is_some_and(|engine| engine.running));
         assert!(sh("ip link show flannel.1").join(" ").contains("LOWER_UP"));
@@ -375,8 +375,8 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         let netlink = Netlink::open().unwrap().without_vxlan();
         let external = external(&netlink).await;
         let local = host_options(DatapathChoice::Rust, dir.path());
-        let place = backend_context(netlink, external, &local);
-        let opened = carrier::open(&place, &VXLAN.into(), local, [9; 6], Some(resumed)).await;
+        let context = backend_context(netlink, external, &local);
+        let opened = carrier::open(&context, &VXLAN.into(), local, [9; 6], Some(resumed)).await;
         let mut second = opened.map_err(|e| e.to_string()).unwrap();
         second.configure(own_subnet()).await.unwrap();
         assert_eq!((mac(&*second), index()), (address.clone(), device.clone()));
@@ -391,8 +391,9 @@ fn a_restart_adopts_the_device_and_carries_on_before_the_store_answers() {
         third.sync(&peers(1)).await.unwrap();
         assert!(sh("ip -4 -o addr show flannel.1")[0].contains("inet 10.32.78.0/32"));
         drop(third);
-        let narrow = VxlanConfig { mtu: Some(1400u64.try_into().unwrap()), ..VXLAN };
-        let fourth = open_with(&narrow, self::host_options(DatapathChoice::Rust, dir.path())).await.unwrap();
+        let small_mtu = VxlanConfig { mtu: Some(1400u64.try_into().unwrap()), ..VXLAN };
+        let fourth =
+            open_with(&small_mtu, self::host_options(DatapathChoice::Rust, dir.path())).await.unwrap();
         assert_eq!((fourth.mtu().get(), mac(&*fourth), index()), (1350, address, device));
         assert!(sh("ip link show flannel.1").join(" ").contains("mtu 1350"));
     });

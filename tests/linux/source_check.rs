@@ -56,19 +56,20 @@ fn passes(from: &str, here: &str, datagram: &[u8]) -> bool {
 fn each_network_lets_in_only_its_own_peers_also_in_fragments() {
     in_own_namespace(|| async {
         sh("ip link set lo mtu 1280 && sysctl -qw net.ipv6.ip_nonlocal_bind=1");
-        for [here, there, nobody] in [["127.0.0.1", "127.0.0.3", "127.0.0.4"], ["::1", "fd99::3", "fd99::4"]]
+        for [local_ip, peer_ip, other_ip] in
+            [["127.0.0.1", "127.0.0.3", "127.0.0.4"], ["::1", "fd99::3", "fd99::4"]]
         {
-            drop((start(1, PEER, there), start(2, UNKNOWN_PEER, nobody)));
+            drop((start(1, PEER, peer_ip), start(2, UNKNOWN_PEER, other_ip)));
             for (from, vni, mac, is_allowed) in [
-                (there, 1, PEER, true),
-                (nobody, 1, PEER, false),
-                (there, 1, UNKNOWN_PEER, false),
-                (nobody, 1, UNKNOWN_PEER, false),
-                (nobody, 2, UNKNOWN_PEER, true),
-                (there, 2, PEER, false),
+                (peer_ip, 1, PEER, true),
+                (other_ip, 1, PEER, false),
+                (peer_ip, 1, UNKNOWN_PEER, false),
+                (other_ip, 1, UNKNOWN_PEER, false),
+                (other_ip, 2, UNKNOWN_PEER, true),
+                (peer_ip, 2, PEER, false),
             ] {
                 for padding in [40, 3000] {
-                    let has_passed = passes(from, here, &datagram(vni, mac, padding));
+                    let has_passed = passes(from, local_ip, &datagram(vni, mac, padding));
                     assert_eq!(has_passed, is_allowed, "{from}, VNI {vni}, {mac:?}, {padding} bytes");
                 }
             }
@@ -86,14 +87,14 @@ fn an_ipv6_fragment_that_ends_before_the_vni_or_the_mac_is_dropped() {
         let whole = [&udp.to_bytes()[..], &payload].concat();
         // Protocol 44 is the IPv6 fragment header.
         let socket = Socket::new(Domain::IPV6, Type::RAW, Some(44.into())).unwrap();
-        let send = |cut: u8| {
-            let (first, second) = whole.split_at(cut.into());
-            for (offset_and_more, part) in [(1, first), (cut, second)] {
-                let fragment = [&[17, 0, 0, offset_and_more, 0, 0, 0, cut], part].concat();
+        let send = |split_offset: u8| {
+            let (first, second) = whole.split_at(split_offset.into());
+            for (offset_and_more, part) in [(1, first), (split_offset, second)] {
+                let fragment = [&[17, 0, 0, offset_and_more, 0, 0, 0, split_offset], part].concat();
                 socket.send_to(&fragment, &SocketAddr::new(IpAddr::V6(here), 0).into()).unwrap();
             }
         };
-        let arrived = || [8, 16, 24, 32].map(|cut| arrives("::1", || send(cut)));
+        let arrived = || [8, 16, 24, 32].map(|split_offset| arrives("::1", || send(split_offset)));
         assert_eq!(arrived(), [true; 4]);
         start(1, PEER, "::1");
         assert_eq!(arrived(), [false; 4]);
@@ -150,7 +151,7 @@ fn engine(hosts: &Hosts) -> Engine {
     serde_json::from_str::<Report>(&report).unwrap().engine.unwrap()
 }
 
-fn reaches(hosts: &Hosts, to: &str) {
+fn wait_until_reachable(hosts: &Hosts, to: &str) {
     let ping = ["ping", "-c", "1", "-W", "1", to];
     eventually(&format!("a reply from {to}"), SOON, || hosts.try_exec(0, &ping).ok().ok().map(drop));
 }
@@ -164,13 +165,13 @@ fn table(hosts: &Hosts) -> String {
 fn the_daemon_repairs_the_table_and_counts_from_its_start() {
     let hosts = Hosts::new(VXLAN_CONFIG);
     let [(first, a), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-    reaches(&hosts, &b);
+    wait_until_reachable(&hosts, &b);
     let spoofed = || {
         let engine = engine(&hosts);
         (engine.total.drops["spoofed_source"], engine.peers[0].counters.dropped)
     };
-    let disguise = "add table ip disguise { chain out { type filter hook postrouting priority 300; udp dport 8472 ip saddr set 10.99.0.9; }; }";
-    hosts.exec(1, &["nft", disguise]);
+    let spoofing_table = "add table ip disguise { chain out { type filter hook postrouting priority 300; udp dport 8472 ip saddr set 10.99.0.9; }; }";
+    hosts.exec(1, &["nft", spoofing_table]);
     assert!(
         hosts.try_exec(1, &["ping", "-c", "1", "-W", &SILENCE.as_secs_f32().to_string(), &a]).ok().is_err()
     );
@@ -202,7 +203,7 @@ fn the_check_comes_and_goes_with_the_settings_and_no_packet_is_lost() {
     let hosts = Hosts::new(VXLAN_CONFIG);
     let (_second, b) = hosts.ready(1, &[]);
     drop(hosts.ready(0, &[]));
-    reaches(&hosts, &b);
+    wait_until_reachable(&hosts, &b);
     let has_check = |flags| {
         drop(hosts.ready(0, flags));
         hosts.exec(0, &["nft", "list tables"]).contains("overlayd-sources")
@@ -230,28 +231,28 @@ fn a_check_that_cannot_be_set_is_a_warning_and_is_reported_as_off() {
     let owner = hosts.start(0, &["sh", "-ec", &script, pipe.to_str().unwrap()], &[], "nft.log");
     eventually("the other table", SOON, || table(&hosts).contains("owner").then_some(()));
     let [(first, _), (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-    reaches(&hosts, &b);
+    wait_until_reachable(&hosts, &b);
     assert!(first.log().contains("the source check cannot be set") && !engine(&hosts).settings.source_check);
     drop(owner);
     eventually("the check", SOON, || engine(&hosts).settings.source_check.then_some(()));
-    reaches(&hosts, &b);
+    wait_until_reachable(&hosts, &b);
 }
 
 #[test]
 fn warns_when_a_saved_copy_of_the_table_breaks_nftables_conf() {
     let hosts = Hosts::new(VXLAN_CONFIG);
     let loads = || hosts.try_exec(0, &["unshare", "--net", "nft", "-f", "/etc/nftables.conf"]).ok().is_ok();
-    let complaints = || hosts.try_exec(0, &["curl", "-s", "http://127.0.0.1:8080/metrics"]).stdout;
-    let has_complaints = |count| {
+    let metrics = || hosts.try_exec(0, &["curl", "-s", "http://127.0.0.1:8080/metrics"]).stdout;
+    let wait_for_problem_count = |count| {
         let line = format!("\noverlayd_complaints {count}\n");
-        eventually(&line, SOON, || complaints().contains(&line).then_some(()));
+        eventually(&line, SOON, || metrics().contains(&line).then_some(()));
     };
     hosts.write_etc(0, "nftables.conf", include_str!("saved_by_nft_0.9.8.nft"));
     let (first, _) = hosts.ready(0, &[RUST, &["-healthz-port=8080"]].concat());
-    has_complaints(1);
+    wait_for_problem_count(1);
     assert!(!loads() && first.log().contains("/etc/nftables.conf will not load"), "{}", first.log());
     hosts.write_etc(0, "nftables.conf", &hosts.exec(0, &["nft", "list table", TABLE]));
-    has_complaints(0);
+    wait_for_problem_count(0);
     assert!(loads());
 }
 
@@ -267,7 +268,7 @@ fn the_external_devices_of_release_0_2_0_are_replaced_and_keep_their_addresses()
         }
         hosts.bridge(0, &["vni", "add", "dev", "flannel.1", "vni", "1"]);
         let [_first, (_second, b)] = [0, 1].map(|host| hosts.ready(host, RUST));
-        reaches(&hosts, &b);
+        wait_until_reachable(&hosts, &b);
         if devices.len() == 2 {
             crate::ipv6::reach_each_other(&hosts, "flannel-v6.1");
         }

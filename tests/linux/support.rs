@@ -217,10 +217,10 @@ impl Hosts {
         // wireguard-go's socket and flannel's key file.
         std::fs::create_dir_all(self.run_dir(host).join("wireguard")).unwrap();
         std::fs::create_dir_all(self.run_dir(host).join("flannel")).unwrap();
-        let own = "mkdir -p /run/wireguard /run/flannel
+        let mount_script = "mkdir -p /run/wireguard /run/flannel
             mount --bind \"$0/wireguard\" /run/wireguard && mount --bind \"$0/flannel\" /run/flannel && exec \"$@\"";
         let run = self.run_dir(host);
-        let shell = ["sh", "-c", own, run.to_str().unwrap()];
+        let shell = ["sh", "-c", mount_script, run.to_str().unwrap()];
         self.start(host, &[&shell, base.as_slice(), args].concat(), env, &format!("overlayd{host}.{n}.log"))
     }
 

@@ -96,8 +96,9 @@ impl Fixture {
             let before = echoes(1 - from);
             reaches(&self.hosts, from, args) || echoes(1 - from) != before
         };
-        [(REMOTE[0].0, "10.99.0.3"), (REMOTE[1].0, "fd99::3")]
-            .map(|(far, own)| [arrives(1, far), arrives(0, &format!("-I {far} {own}"))])
+        [(REMOTE[0].0, "10.99.0.3"), (REMOTE[1].0, "fd99::3")].map(|(remote_ip, local_ip)| {
+            [arrives(1, remote_ip), arrives(0, &format!("-I {remote_ip} {local_ip}"))]
+        })
     }
 
     fn assert_no_leaks(&self) {
@@ -142,10 +143,10 @@ fn filter_is_active_from_boot_until_encryption_is_disabled() {
 }
 
 /// Bind-mounts the file `replacement` over `program`, for this thread and its child processes.
-fn replace(program: &str, by: &str) {
+fn replace(program: &str, replacement: &str) {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNS).unwrap();
     run(&["mount", "--make-rprivate", "/"]);
-    run(&["mount", "--bind", by, program]);
+    run(&["mount", "--bind", replacement, program]);
 }
 
 #[test]
@@ -163,8 +164,8 @@ fn warns_when_neither_nft_nor_iptables_is_installed() {
         replace(&format!("/usr/sbin/{program}"), "/dev/null");
     }
     let log = Fixture::new("", "").start().log();
-    let words = "172.17.0.0/16 can leave and enter this host unencrypted, because neither nft nor iptables is installed";
-    assert!(log.contains(words), "{log}");
+    let expected_warning = "172.17.0.0/16 can leave and enter this host unencrypted, because neither nft nor iptables is installed";
+    assert!(log.contains(expected_warning), "{log}");
 }
 
 #[test]
@@ -221,9 +222,10 @@ fn a_policy_route_to_an_unleased_part_passes_and_drops_are_logged() {
     assert!(!daemon.log().contains("hosts may lease"), "{}", daemon.log());
     sh(hosts, 0, "ip addr add 172.17.250.2 dev lo");
     sh(hosts, 1, "ip route add 172.17.250.0/24 via 10.99.0.2 table 52");
-    let words = "the route to 172.17.250.0/24 through eth0 bypasses the tunnel, and hosts may lease";
+    let expected_warning =
+        "the route to 172.17.250.0/24 through eth0 bypasses the tunnel, and hosts may lease";
     eventually("the exemption", SOON, || {
-        (daemon.log().contains(words) && reaches(hosts, 1, "172.17.250.2")).then_some(())
+        (daemon.log().contains(expected_warning) && reaches(hosts, 1, "172.17.250.2")).then_some(())
     });
     // The tunnel's address is in the host's subnet, and is masqueraded as a container's is.
     sh(hosts, 1, "iptables -t nat -I POSTROUTING -o eth0 -s 172.17.0.0/16 -j MASQUERADE");

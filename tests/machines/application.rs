@@ -18,7 +18,7 @@ type Event = fn(&mut Application<'_>) -> Result<()>;
 fn survives(app: &mut Application<'_>, what: &str, event: Event) -> Result<Outcome> {
     let outcome = app.under_load(event).context(what.to_owned())?;
     println!("{what}: {outcome:?}");
-    ensure!(outcome.wrong == 0, "{what}: {outcome:?}");
+    ensure!(outcome.misrouted == 0, "{what}: {outcome:?}");
     Ok(outcome)
 }
 
@@ -64,14 +64,14 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     fails_no_request(app, "a removal", |app| {
         app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)
     })?;
-    let alone = running(app)?;
-    ensure!(alone.matches(" 172.18.").count() == 2, "{alone}");
+    let after_removal = running(app)?;
+    ensure!(after_removal.matches(" 172.18.").count() == 2, "{after_removal}");
     app.machine(1)?
         .run(&format!("docker exec shop-web-1 busybox ping -c 1 -W {} cache", SOON.as_secs()))?
         .ok()?;
     app.run(&format!("cli cluster up root@{} --yes --restart-docker", HOSTS[1]))?.ok()?;
-    let back = running(app)?;
-    ensure!(back.matches(" 172.17.").count() == 2, "{back}");
+    let after_rejoin = running(app)?;
+    ensure!(after_rejoin.matches(" 172.17.").count() == 2, "{after_rejoin}");
     app.wait_for_both_replicas()
 }
 
@@ -105,9 +105,9 @@ fn stream_flows(app: &Application<'_>) -> Result<f64> {
 
 /// Returns the number of hosts that have the eBPF fast path, which only the `rust` data path provides.
 fn hosts_with_fast_path(app: &Application<'_>) -> Result<usize> {
-    let has_one =
+    let count_on_host =
         |at| Ok(usize::from(app.machine(at)?.run("cli overlay datapath")?.ok()?.contains("\n  fast path ")));
-    (0..HOSTS.len()).map(has_one).sum()
+    (0..HOSTS.len()).map(count_on_host).sum()
 }
 
 /// Returns a command for a container that sends one `PING` to Redis, which replies `PONG`.
@@ -117,39 +117,39 @@ fn ping_redis(name: &str) -> String {
 
 /// Runs the manual's first examples after the installation. The images are substitutes that lack `redis-cli`.
 fn the_first_containers_find_each_other(app: &Application<'_>) -> Result<()> {
-    let on = |at, line: &str| app.machine(at)?.run(line);
-    let answers =
-        |at, line: &str| wait_for("an answer from db", TIMEOUT, || expect_stdout(&on(at, line)?, "PONG"));
+    let run_on = |at, line: &str| app.machine(at)?.run(line);
+    let wait_for_pong =
+        |at, line: &str| wait_for("an answer from db", TIMEOUT, || expect_stdout(&run_on(at, line)?, "PONG"));
     let ping = ping_redis("db");
     let [db, client] = block("docs/install/README.md#installing-weft", 1)?
         .with("redis-cli -h db ping", &ping)?
         .commands()?;
-    on(0, &db)?.ok()?;
-    answers(1, &client)?;
-    on(0, "docker rm --force db")?.ok()?;
+    run_on(0, &db)?.ok()?;
+    wait_for_pong(1, &client)?;
+    run_on(0, "docker rm --force db")?.ok()?;
 
     let [db, web] = block("README.md#three-hosts", 1)?
         .with(" postgres", " redis")?
         .with(" adminer", " my-shop")?
         .commands()?;
-    on(0, &db)?.ok()?;
-    on(2, &web)?.ok()?;
-    answers(2, &format!("docker exec web {ping}"))?;
-    on(0, "docker rm --force db")?.ok()?;
-    on(2, "docker rm --force web")?.ok().map(drop)
+    run_on(0, &db)?.ok()?;
+    run_on(2, &web)?.ok()?;
+    wait_for_pong(2, &format!("docker exec web {ping}"))?;
+    run_on(0, "docker rm --force db")?.ok()?;
+    run_on(2, "docker rm --force web")?.ok().map(drop)
 }
 
 /// Enables network isolation, and checks that the other project's container on web2 can reach the
 /// application's Redis on web3 only once a label allows it.
 fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
-    let blog_gets_in = |app: &Application<'_>, is_expected: bool| {
+    let expect_blog_access = |app: &Application<'_>, is_expected: bool| {
         wait_for("the other project at the application's Redis", TIMEOUT, || {
             let output = app.machine(1)?.run(&format!("docker exec redis {}", ping_redis("redis.shop")))?;
             ensure!(output.stdout.contains("PONG") == is_expected, "{output}");
             Ok(())
         })
     };
-    blog_gets_in(app, true)?;
+    expect_blog_access(app, true)?;
     survives(app, "isolation", |app| {
         let isolate = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
         expect_stdout(
@@ -157,12 +157,12 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
             "sink would refuse source at port 7000; to allow that",
         )
     })?;
-    blog_gets_in(app, false)?;
+    expect_blog_access(app, false)?;
     survives(app, "a reboot with isolation", |app| {
         app.shut_down(2)?;
         app.boot(2)
     })?;
-    blog_gets_in(app, false)?;
+    expect_blog_access(app, false)?;
     wait_for("the reason", TIMEOUT, || {
         expect_stdout(
             &app.run("cli reach cache.blog redis.shop:6379")?,
@@ -172,14 +172,14 @@ fn projects_are_isolated(app: &mut Application<'_>) -> Result<()> {
     let label = r#"cd shop; sed -i 's/^  redis:$/&\n    labels: {weft.allow: "shop, cache.blog:6379"}/' compose.yaml
         docker compose up -d --no-deps redis"#;
     app.machine(2)?.run(&format!("cd /root; {label}"))?.ok()?;
-    blog_gets_in(app, true)
+    expect_blog_access(app, true)
 }
 
 #[test]
 #[expect(clippy::print_stdout, reason = "the test prints its measurements")]
 fn the_network_changes_while_the_application_runs() -> Result<()> {
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, Variant::Guide)?;
+    let app = &mut Application::new(&fabric, Variant::Documented)?;
     app.start_on_weft()?;
     app.machine(1)?.run(STREAM[0])?.ok()?;
     app.machine(0)?.run(STREAM[1])?.ok()?;
@@ -244,8 +244,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     projects_are_isolated(app)?;
 
     fabric.add_ipv6()?;
-    let asked = app.run("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
-    expect_stdout(&asked, "containers are stopped only if you also pass --restart-docker")?;
+    let refused = app.run("cli cluster up --ipv6-network fd00:17::/48 --yes")?;
+    expect_stdout(&refused, "containers are stopped only if you also pass --restart-docker")?;
     app.run("cli cluster up --ipv6-network fd00:17::/48 --mtu 1400 --datapath rust --yes --restart-docker")?
         .ok()?;
     ensure!(hosts_with_fast_path(app)? == HOSTS.len(), "a host still uses the kernel data path");

@@ -60,10 +60,10 @@ impl Site<'_> {
     }
 
     /// Runs a command as the operator, once. It must succeed and print all of these texts.
-    pub(crate) fn run_expecting(&self, command: &str, all: &[&str]) -> Result<Output> {
+    pub(crate) fn run_expecting(&self, command: &str, expected: &[&str]) -> Result<Output> {
         let output = self.run(command)?;
         output.ok()?;
-        all.iter().try_for_each(|words| expect_stdout(&output, words))?;
+        expected.iter().try_for_each(|text| expect_stdout(&output, text))?;
         Ok(output)
     }
 
@@ -96,7 +96,7 @@ impl Site<'_> {
     }
 
     /// Creates an encrypted cluster of three hosts, of which web2 has a firewall.
-    fn make_cluster(&self, machines: &[Machine]) -> Result<()> {
+    fn create_cluster(&self, machines: &[Machine]) -> Result<()> {
         machines[1].run(FIREWALL)?.ok()?;
         for disk in &self.disks {
             std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
@@ -113,8 +113,8 @@ fn run_hello(host: &Machine) -> Result<String> {
 
 fn reaches_hello(client: &Machine, is_expected: bool) -> Result<()> {
     wait_for("the expected result of a ping to hello", TIMEOUT, || {
-        let words = if is_expected { "1 packets received" } else { "0 packets received" };
-        expect_stdout(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, words)
+        let expected = if is_expected { "1 packets received" } else { "0 packets received" };
+        expect_stdout(&client.run("docker run --rm busybox ping -c 1 -w 1 hello")?, expected)
     })
 }
 
@@ -128,9 +128,9 @@ fn cluster_up_installs_a_cluster_on_fresh_hosts() -> Result<()> {
 
         // Containers are stopped only with `--restart-docker`.
         machines[2].run("docker run --detach --name old-api busybox sleep 9999")?.ok()?;
-        let asked = site.run_confirmed(up)?;
-        ensure!(asked.code == Some(3), "{asked}");
-        expect_stdout(&asked, "These come back with new addresses: old-api")?;
+        let refused = site.run_confirmed(up)?;
+        ensure!(refused.code == Some(3), "{refused}");
+        expect_stdout(&refused, "These come back with new addresses: old-api")?;
         // After each kill, also cut the power of the host that ran the last step.
         site.run_interrupted_with(&format!("{up} --restart-docker"), &mut |address| {
             let at = HOSTS
@@ -166,7 +166,7 @@ fn cluster_up_installs_a_cluster_on_fresh_hosts() -> Result<()> {
 #[test]
 fn containers_survive_a_restore_certificate_renewal_and_an_upgrade() -> Result<()> {
     on_hosts(3, |site, machines| {
-        site.make_cluster(machines)?;
+        site.create_cluster(machines)?;
         run_hello(&machines[0])?;
         restores_a_backup(&machines[0], site)?;
 
@@ -197,7 +197,7 @@ fn containers_survive_a_restore_certificate_renewal_and_an_upgrade() -> Result<(
 fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
     on_hosts(4, |site, machines| {
         machines[1].run("ufw allow 2379/tcp comment mine")?.ok()?;
-        site.make_cluster(machines)?;
+        site.create_cluster(machines)?;
         run_hello(&machines[0])?;
         // A host that is missing from the inventory is not removed.
         let old = site.run_confirmed("sed -i /web3/d weft.hosts; cli cluster up root@192.168.31.66")?;
@@ -227,9 +227,9 @@ fn hosts_are_replaced_come_back_and_leave() -> Result<()> {
         reaches_hello(&machines[2], true)?;
         site.run_confirmed("sed -i s/ops@/root@/ weft.hosts; cli cluster renew --new-ca")?.ok()?;
         machines.push(site.disks[2].boot(&site.fabric.hosts[2].ns)?);
-        let back = site.run_confirmed("cli cluster up root@192.168.31.66 --restart-docker")?;
-        expect_stdout(&back, "web3: move aside the files from its earlier cluster membership")?;
-        expect_stdout(&back, "mesh is complete: 4 hosts, 12 of 12 paths")?;
+        let rejoined = site.run_confirmed("cli cluster up root@192.168.31.66 --restart-docker")?;
+        expect_stdout(&rejoined, "web3: move aside the files from its earlier cluster membership")?;
+        expect_stdout(&rejoined, "mesh is complete: 4 hosts, 12 of 12 paths")?;
         // Removing a host must also remove its service record. Until then overlayd keeps the record, because
         // its runtime does not respond.
         let service = r#". /run/flannel/subnet.env
@@ -319,7 +319,7 @@ fn finds_hello_by_name(client: &Machine, address: &str) -> Result<()> {
 /// Sends a megabyte from a container to `hello`, which has `address` on `server`, and checks that it takes
 /// the fast path.
 fn tcp_takes_the_fast_path(server: &Machine, client: &Machine, address: &str) -> Result<()> {
-    let taken = |machine: &Machine, direction: &str| -> Result<u64> {
+    let fast_path_packets = |machine: &Machine, direction: &str| -> Result<u64> {
         let status = machine.run("bash -lc 'cli overlay datapath -o json'")?;
         let report: serde_json::Value = serde_json::from_str(status.ok()?)?;
         report["shortcut"][direction]["shortcut"]
@@ -333,9 +333,9 @@ fn tcp_takes_the_fast_path(server: &Machine, client: &Machine, address: &str) ->
     let send =
         format!("docker exec sender sh -c 'busybox head -c 1000000 /dev/zero | busybox nc {address} 7000'");
     wait_for("TCP on the fast path", TIMEOUT, || {
-        let before = [taken(client, "sent")?, taken(server, "received")?];
+        let before = [fast_path_packets(client, "sent")?, fast_path_packets(server, "received")?];
         expect_stdout(&client.run(&send)?, "1000000")?;
-        let after = [taken(client, "sent")?, taken(server, "received")?];
+        let after = [fast_path_packets(client, "sent")?, fast_path_packets(server, "received")?];
         // The threshold is more than half of the transfer's 770 packets, and far more than the probes of
         // `cli ping-mesh`.
         ensure!(after[0] > before[0] + 400 && after[1] > before[1] + 400, "{before:?}, then {after:?}");
@@ -380,10 +380,10 @@ fn preflight_checks_report_blockers(
     // Make the path to web2 drop large packets.
     fabric.outside.ip(&format!("link set {} mtu 1400", fabric.hosts[1].port))?;
     let fix = "ip link set eth0 mtu 1400";
-    let short = up("")?;
-    ensure!(short.code == Some(3), "{short}");
-    expect_stdout(&short, "web2: large packets between it and web1, web3 are silently dropped")?;
-    expect_stdout(&short, fix)?;
+    let mtu_blocked = up("")?;
+    ensure!(mtu_blocked.code == Some(3), "{mtu_blocked}");
+    expect_stdout(&mtu_blocked, "web2: large packets between it and web1, web3 are silently dropped")?;
+    expect_stdout(&mtu_blocked, fix)?;
     web2.run(&format!("{fix}; test ! -e /etc/weft"))?.ok()?;
     Ok(())
 }

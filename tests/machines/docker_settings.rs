@@ -28,14 +28,14 @@ fn up_reports_restarted_containers_and_host_keeps_its_subnet_at_a_new_address() 
         host.run(start)?.ok()?;
         let up =
             site.run("cli cluster up root@192.168.31.63 --network 10.77.0.0/16 --yes --restart-docker")?;
-        for words in [
+        for expected in [
             "with new addresses: paused, sidecar, onfail.",
             "so run them again: temp.",
             "with the new one: bridgeonly",
             "web1: the container bridgeonly was not restored: ",
             "Docker has the network weft",
         ] {
-            expect_exit_and_stdout(&up, 1, words)?;
+            expect_exit_and_stdout(&up, 1, expected)?;
         }
         expect_exit_and_stdout(
             &host.run("docker exec sidecar busybox ip address show eth0")?,
@@ -79,14 +79,14 @@ fn joins_and_leaves(site: &Site<'_>, host: &Machine) -> Result<()> {
     host.run("systemctl stop other-dns")?.ok()?;
 
     // Give Docker's unit a custom option, and make it fail whenever our drop-in is present.
-    let own = r#"echo '{"mtu": 1300, "live-restore": true, "dns": ["192.168.31.53"]}' >/etc/docker/daemon.json
+    let customize = r#"echo '{"mtu": 1300, "live-restore": true, "dns": ["192.168.31.53"]}' >/etc/docker/daemon.json
         mkdir -p /etc/systemd/system/docker.service.d; cd /etc/systemd/system/docker.service.d
         printf '[Service]\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// --label=own=yes\n' >override.conf
         printf '[Service]\nExecStartPre=/usr/bin/test ! -e %s/weft.conf\n' $PWD >picky.conf
         systemctl daemon-reload; systemctl reset-failed docker; systemctl restart docker
         docker network create own
         docker run --detach --restart unless-stopped --stop-timeout 0 --name shop busybox sleep 9999"#;
-    host.run(own)?.ok()?;
+    host.run(customize)?.ok()?;
     let failed = up()?;
     let printed = format!("{}{}", failed.exits(1)?, failed.stderr);
     ensure!(

@@ -23,7 +23,7 @@ const ENCRYPTED: &str = "packets were seen encrypted on 2 of 2 paths";
 
 /// The operator's workstation, and three hosts. The last two hosts run containers.
 struct Site<'f> {
-    reader: Operator<'f>,
+    operator: Operator<'f>,
     machines: Vec<Machine>,
 }
 
@@ -31,7 +31,7 @@ impl Site<'_> {
     /// Runs commands on the operator's machine. All must succeed.
     fn run(&self, lines: impl Display) -> Result<Output> {
         let path = programs::directory()?.display();
-        let done = self.reader.run(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
+        let done = self.operator.run(&format!("set -e; PATH={path}:$PATH\n{lines}"), LONG)?;
         done.ok()?;
         Ok(done)
     }
@@ -44,7 +44,7 @@ impl Site<'_> {
     }
 
     /// Runs commands on each host with containers.
-    fn on_both(&self, lines: impl Display) -> Result<()> {
+    fn on_container_hosts(&self, lines: impl Display) -> Result<()> {
         // systemd starts Docker only three times a minute.
         let script = format!("systemctl reset-failed docker\n{lines}");
         self.machines[1..].iter().try_for_each(|machine| machine.run(&script)?.ok().map(drop))
@@ -77,15 +77,15 @@ impl Site<'_> {
 
     /// Adds the end of the services' journals to an error.
     fn with_journals(&self, result: Result<()>) -> Result<()> {
-        let last = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 20";
-        let journals = self.machines.iter().filter_map(|machine| machine.run(last).ok());
+        let command = "journalctl -u store -u overlayd -u etcd -u flanneld -u docker -u 'weft-*' -n 20";
+        let journals = self.machines.iter().filter_map(|machine| machine.run(command).ok());
         result.with_context(|| journals.map(|output| output.stdout).collect::<String>())
     }
 }
 
 /// Creates the operator's source directory, with a prebuilt package.
-fn source(reader: &Operator<'_>) -> Result<()> {
-    let file = |path: &str| reader.directory().join(path);
+fn create_source_tree(operator: &Operator<'_>) -> Result<()> {
+    let file = |path: &str| operator.directory().join(path);
     fs::create_dir_all(file("packaging"))?;
     fs::create_dir_all(file("target/packages"))?;
     let deb = prepared::package()?.deb;
@@ -96,8 +96,8 @@ fn source(reader: &Operator<'_>) -> Result<()> {
 }
 
 /// Creates the hosts' disks, and copies in the files that the hosts cannot download.
-fn disks(reader: &Operator<'_>) -> Result<Vec<Root>> {
-    let disks = host_disks(reader, &["debian-docker"; 3])?;
+fn disks(operator: &Operator<'_>) -> Result<Vec<Root>> {
+    let disks = host_disks(operator, &["debian-docker"; 3])?;
     for disk in &disks {
         fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
     }
@@ -113,10 +113,10 @@ fn disks(reader: &Operator<'_>) -> Result<Vec<Root>> {
 #[test]
 fn manual_installation_commands_produce_a_working_cluster() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let reader = Operator::new(&fabric)?;
-    source(&reader)?;
-    let disks = disks(&reader)?;
-    let site = Site { machines: boot(&fabric, &disks)?, reader };
+    let operator = Operator::new(&fabric)?;
+    create_source_tree(&operator)?;
+    let disks = disks(&operator)?;
+    let site = Site { machines: boot(&fabric, &disks)?, operator };
     let steps = || {
         installs(&site)?;
         site.machines[1].run(HELLO)?.ok()?;
@@ -158,8 +158,8 @@ fn installs(site: &Site<'_>) -> Result<()> {
         block("docs/install/manual.md#4-verify-connectivity", 1)?.to_string(),
     ];
     let done = site.run(script.concat())?;
-    for words in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
-        expect_stdout(&done, words)?;
+    for expected in ["cluster is healthy", "mesh is complete: 2 hosts", "3 packets received"] {
+        expect_stdout(&done, expected)?;
     }
     // The service's limited capabilities must be enough to probe container traffic.
     let unprobed = "container traffic was not probed";
@@ -171,8 +171,8 @@ fn encrypts(site: &Site<'_>) -> Result<()> {
     let [config, overlayd, docker] =
         block("docs/guides/overlay.md#encryption-and-other-backends", 0)?.commands()?;
     site.on_first(config)?;
-    site.on_both(overlayd)?;
-    site.on_both(docker)?;
+    site.on_container_hosts(overlayd)?;
+    site.on_container_hosts(docker)?;
     site.wait_healthy()
 }
 
@@ -188,29 +188,29 @@ fn unrelated_changes_keep_the_network(site: &Site<'_>) -> Result<()> {
     let config = block("docs/guides/overlay.md#multiple-networks-on-a-host", 0)?;
     site.on_first(config)?;
     let units = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
-    site.on_both(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
+    site.on_container_hosts(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
     wait_for("the second network", TIMEOUT, || {
         let mesh = site.on_first("cli ping-mesh --prefix /blue/network")?;
         expect_stdout(&mesh, "mesh is complete: 2 hosts")
     })?;
     site.on_first("cli rm /coreos.com/network/subnets/172.17.72.0-24")?;
     site.wait_healthy()?;
-    site.on_both("systemctl disable --now overlayd-blue")
+    site.on_container_hosts("systemctl disable --now overlayd-blue")
 }
 
 fn adds_ipv6_and_dns(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
     fabric.add_ipv6()?;
     let [config, overlayd, docker] = block("docs/guides/ipv6.md#ipv6-for-containers", 0)?.commands()?;
     site.on_first(config)?;
-    site.on_both(format!("{overlayd}\n{docker}"))?;
+    site.on_container_hosts(format!("{overlayd}\n{docker}"))?;
     site.reaches_address("GlobalIPv6Address")?;
 
     // Both enabling and disabling the network `weft` change the length of docker0's prefixes.
-    site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 0)?)?;
+    site.on_container_hosts(block("docs/guides/compose.md#on-manually-installed-hosts", 0)?)?;
     site.reaches("hello")?;
-    wait_for("the network weft", TIMEOUT, || site.on_both("docker network inspect weft"))?;
-    site.on_both(block("docs/guides/compose.md#on-manually-installed-hosts", 1)?)?;
-    site.on_both("! docker network inspect weft")?;
+    wait_for("the network weft", TIMEOUT, || site.on_container_hosts("docker network inspect weft"))?;
+    site.on_container_hosts(block("docs/guides/compose.md#on-manually-installed-hosts", 1)?)?;
+    site.on_container_hosts("! docker network inspect weft")?;
     site.reaches_address("GlobalIPv6Address")
 }
 
@@ -281,17 +281,17 @@ fn changes_to_cni(site: &Site<'_>) -> Result<()> {
 #[test]
 fn migration_commands_switch_from_etcd_and_roll_back() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let reader = Operator::new(&fabric)?;
-    let disks = disks(&reader)?;
-    tutorial::make_certificates(&reader.directory())?;
+    let operator = Operator::new(&fabric)?;
+    let disks = disks(&operator)?;
+    tutorial::make_certificates(&operator.directory())?;
     let package = prepared::package()?;
     for (number, (host, disk)) in (1..).zip(fabric.hosts.iter().zip(&disks)) {
-        Installation::new(host, &disk.file("/"), number, &reader.directory(), Server::Debian)?;
+        Installation::new(host, &disk.file("/"), number, &operator.directory(), Server::Debian)?;
         fs::write(disk.file("/etc/systemd/system/etcd.service"), tutorial::ETCD_UNIT)?;
         fs::write(disk.file("/etc/systemd/system/flanneld.service"), tutorial::FLANNELD_UNIT)?;
         fs::copy(&package.deb, disk.file("/root/weft.deb"))?;
     }
-    let site = Site { machines: boot(&fabric, &disks)?, reader };
+    let site = Site { machines: boot(&fabric, &disks)?, operator };
     site.with_journals(starts_etcd_and_flanneld(&site).and_then(|()| migrates_and_rolls_back(&site)))
 }
 
@@ -307,7 +307,7 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     let config = tutorial::NETWORK_CONFIG.replace("vxlan", "wireguard");
     let config = format!("{ETCDCTL} set /coreos.com/network/config '{config}'");
     wait_for("etcd", TIMEOUT, || site.machines[0].run(&config)?.ok().map(drop))?;
-    site.on_both(
+    site.on_container_hosts(
         r"systemctl start flanneld; cd /etc/systemd/system; mkdir docker.service.d
         printf '[Service]\nEnvironmentFile=/run/flannel/subnet.env\nExecStart=\nExecStart=/usr/sbin/dockerd -H fd:// $DOCKER_NETWORK_OPTIONS\n' \
             >docker.service.d/flannel.conf
@@ -320,12 +320,12 @@ fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
 fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
     let on_all =
         |lines: &str| site.machines.iter().try_for_each(|machine| machine.run(lines)?.ok().map(drop));
-    let runs = |unit: &str, program: &str| {
+    let unit_runs_binary = |unit: &str, program: &str| {
         format!("test /proc/$(systemctl show --value --property=MainPID {unit})/exe -ef {program}")
     };
     let has_the_keys = |program: &str| {
         let leases = format!("{ETCDCTL} ls --quorum /coreos.com/network/subnets | wc -l | grep -x 2");
-        wait_for(program, TIMEOUT, || on_all(&format!("{}; {leases}", runs("etcd", program))))
+        wait_for(program, TIMEOUT, || on_all(&format!("{}; {leases}", unit_runs_binary("etcd", program))))
     };
     site.run(block("docs/install/migration.md#1-stop-etcd-and-copy-its-data", 0)?)?;
     on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
@@ -336,8 +336,8 @@ fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
             "cluster is healthy",
         )
     })?;
-    site.on_both(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
-    site.on_both(runs("flanneld", "/usr/bin/overlayd"))?;
+    site.on_container_hosts(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
+    site.on_container_hosts(unit_runs_binary("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_address("IPAddress")?;
     wait_for("encryption", TIMEOUT, || {
         expect_stdout(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
@@ -346,7 +346,7 @@ fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
     let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;
     on_all(&etcd.join("\n"))?;
     has_the_keys("/opt/etcd/bin/real")?;
-    site.on_both(flanneld)?;
-    site.on_both(format!("! {}", runs("flanneld", "/usr/bin/overlayd")))?;
+    site.on_container_hosts(flanneld)?;
+    site.on_container_hosts(format!("! {}", unit_runs_binary("flanneld", "/usr/bin/overlayd")))?;
     site.reaches_address("IPAddress")
 }

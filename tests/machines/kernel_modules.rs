@@ -221,9 +221,9 @@ grep 'flag -public-ip: 10.99.0.3 is not an address of this host' /log
 /// Runs the script, which must succeed and print all of the `expected` texts.
 fn run_script(script: &str, expected: &[&str]) -> Result<()> {
     let files = [("fast_path.sh", include_str!("fast_path.sh")), ("flows.pl", include_str!("flows.pl"))];
-    let shown = emulated::run(&[HOSTS, script].concat(), &files)?;
-    for words in ["\nexit status 0\n"].iter().chain(expected) {
-        ensure!(shown.contains(words), "no {words:?} in {shown}");
+    let console = emulated::run(&[HOSTS, script].concat(), &files)?;
+    for text in ["\nexit status 0\n"].iter().chain(expected) {
+        ensure!(console.contains(text), "no {text:?} in {console}");
     }
     Ok(())
 }

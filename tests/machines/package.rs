@@ -162,7 +162,7 @@ fn debug_symbols_are_in_a_file_of_their_own() -> Result<()> {
 fn package_installs_man_pages_and_shell_completions() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
-    for (page, holds) in [
+    for (page, expected) in [
         ("store", "initial-cluster"),
         ("overlayd", "etcd-endpoints"),
         ("weft-cli", "ping-mesh"),
@@ -172,8 +172,8 @@ fn package_installs_man_pages_and_shell_completions() -> Result<()> {
         // In the source of a page, a hyphen has a backslash before it.
         let text = page.ok()?.replace('\\', "");
         ensure!(
-            [".SH NAME", ".SH DESCRIPTION", holds].iter().all(|part| text.contains(part)),
-            "{holds}: {page}"
+            [".SH NAME", ".SH DESCRIPTION", expected].iter().all(|part| text.contains(part)),
+            "{expected}: {page}"
         );
     }
     let completed = "bash -ec '. /usr/share/bash-completion/completions/cli
@@ -198,22 +198,22 @@ fn upgrade_and_removal_keep_settings_keys_and_data() -> Result<()> {
     ensure!(enabled.stdout == "disabled\ndisabled\n", "installing has enabled something: {enabled}");
 
     // The operator's settings, keys and data.
-    let mine = "sed -i s/etcd01/mine/ /etc/weft/store.env
+    let customize = "sed -i s/etcd01/mine/ /etc/weft/store.env
         echo key >/etc/weft/ssl/server-key.pem
         mkdir -p /var/lib/weft/store && echo data >/var/lib/weft/store/data";
-    root.run(mine)?.ok()?;
-    let kept =
+    root.run(customize)?.ok()?;
+    let check_kept =
         "grep -q mine /etc/weft/store.env && cat /etc/weft/ssl/server-key.pem /var/lib/weft/store/data";
     root.run("dpkg -i /root/weft.deb")?.ok()?;
-    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    ensure!(root.run(check_kept)?.ok()? == "key\ndata\n");
     build_newer_package(&root)?;
     root.run("dpkg -i --force-confdef /root/newer.deb")?.ok()?;
-    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    ensure!(root.run(check_kept)?.ok()? == "key\ndata\n");
     expect_output(&root.run("cat /etc/weft/store.env.dpkg-dist")?, "# of the new version")?;
     expect_output(&root.run("cat /etc/weft/overlayd.env")?, "# of the new version")?;
 
     root.run("dpkg -r weft")?.ok()?;
-    ensure!(root.run(kept)?.ok()? == "key\ndata\n");
+    ensure!(root.run(check_kept)?.ok()? == "key\ndata\n");
     root.run("! command -v store && ! command -v overlayd && ! command -v cli")?.ok()?;
 
     let purged = root.run("dpkg -P weft")?;
@@ -403,7 +403,7 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
         subnet.starts_with("FLANNEL_SUBNET=172.17.") && subnet.ends_with("FLANNEL_MTU=1450\n"),
         "{subnet}"
     );
-    rules_are_there(&machine)?;
+    wait_for_firewall_rules(&machine)?;
     expect_output(&machine.run(DATAPATH)?, "the kernel's vxlan device")?;
     expect_output(&machine.run("ls -l /etc/weft/ssl/server-key.pem")?, "-rw------- 1 weft-store")?;
     // `give-keys` must refuse a directory in which the service could plant a symlink.
@@ -508,9 +508,9 @@ fn the_older_unit_sets_the_filter_at_boot(
     machine.power_off()?;
     let machine = root.boot(network)?;
     wait_for("the filter", TIMEOUT, || expect_output(&machine.run(LIST_FILTER)?, "172.17.0.0/16"))?;
-    let back = "systemctl stop overlayd; rm /etc/systemd/system/overlayd*.service; systemctl daemon-reload
+    let restore = "systemctl stop overlayd; rm /etc/systemd/system/overlayd*.service; systemctl daemon-reload
         chown -R weft-overlay: /var/lib/weft/overlay; systemctl --no-block start overlayd";
-    machine.run(back)?.ok()?;
+    machine.run(restore)?.ok()?;
     Ok(machine)
 }
 
@@ -521,19 +521,19 @@ fn the_older_unit_sets_the_filter_at_boot(
 /// receives. `tests/overlay` checks that the packets arrive.
 fn systemd_keeps_packet_queues_across_restarts(machine: &Machine) -> Result<()> {
     let dir = "/etc/systemd/system/overlayd.service.d";
-    let without = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
+    let deny_bpf = "[Service]\\nSystemCallFilter=~bpf\\nSystemCallErrorNumber=EPERM\\n";
     machine
-        .run(&format!("mkdir {dir}; printf '{without}' >{dir}/bpf.conf; systemctl daemon-reload"))?
+        .run(&format!("mkdir {dir}; printf '{deny_bpf}' >{dir}/bpf.conf; systemctl daemon-reload"))?
         .ok()?;
     machine.run("systemctl restart overlayd")?.ok()?;
     expect_output(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     let pid = "systemctl show --value --property=MainPID overlayd";
-    for (end, files) in [("restart", "weft-waiting-"), ("kill --signal=KILL", "weft-running")] {
-        let before = machine.run(&format!("{pid}; systemctl {end} overlayd"))?.ok()?.trim().to_owned();
+    for (action, fd_name) in [("restart", "weft-waiting-"), ("kill --signal=KILL", "weft-running")] {
+        let before = machine.run(&format!("{pid}; systemctl {action} overlayd"))?.ok()?.trim().to_owned();
         let environment = format!(
             "pid=$({pid}); test $pid != {before}; systemctl is-active overlayd; tr '\\0' '\\n' </proc/$pid/environ"
         );
-        wait_for("the next overlayd", TIMEOUT, || expect_output(&machine.run(&environment)?, files))?;
+        wait_for("the next overlayd", TIMEOUT, || expect_output(&machine.run(&environment)?, fd_name))?;
         expect_output(&machine.run(DATAPATH)?, "overlayd's own data path")?;
     }
     let log = machine.run("journalctl --sync; journalctl -u overlayd")?;
@@ -561,11 +561,11 @@ fn blocking_rule_is_reported(machine: &Machine, network: &Namespace, subnet: &st
         machine
             .run(&format!("{program} -I FORWARD -o flannel.1 -j DROP; systemctl restart overlayd"))?
             .ok()?;
-        let words = format!(
+        let expected = format!(
             "{program} drops packets between containers of different hosts: `FORWARD -o flannel.1 -j DROP`"
         );
         wait_for("the rule to be reported", TIMEOUT, || {
-            expect_output(&machine.run("journalctl -u overlayd")?, &words)
+            expect_output(&machine.run("journalctl -u overlayd")?, &expected)
         })?;
         machine.run(&format!("{program} -D FORWARD -o flannel.1 -j DROP"))?.ok()?;
     }
@@ -579,7 +579,7 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
     let dir = "/etc/cni/net.d";
     // Create the directory with the mode that containerd uses.
     machine.run(&format!("mkdir -p {dir}; chmod 700 {dir}; {}; rm {dir}/*", use_cni()?))?.ok()?;
-    let is_back = || {
+    let wait_restored = || {
         wait_for("the CNI config to be restored", TIMEOUT, || {
             expect_output(
                 &machine.run(&format!("stat -c '%a %U %G' {dir} {dir}/* | xargs"))?,
@@ -587,11 +587,11 @@ fn container_runtimes_get_the_subnet(machine: &Machine, subnet: &str) -> Result<
             )
         })
     };
-    is_back()?;
+    wait_restored()?;
     machine
         .run(&format!("chown :root {dir}; chmod 700 {dir}; echo changed >{dir}/10-weft.conflist"))?
         .ok()?;
-    is_back()?;
+    wait_restored()?;
     machine.run(&format!("systemctl stop overlayd-cni; rm {dir}/*"))?.ok()?;
     wait_for("the missing CNI config to be reported", TIMEOUT, || {
         expect_output(&machine.run(HEALTH)?, "10-weft.conflist is missing")
@@ -664,7 +664,7 @@ fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
     Ok(())
 }
 
-fn rules_are_there(machine: &Machine) -> Result<()> {
+fn wait_for_firewall_rules(machine: &Machine) -> Result<()> {
     wait_for("the firewall rules", TIMEOUT, || {
         let rules = machine.run("iptables -S FORWARD; iptables -t nat -S POSTROUTING")?;
         expect_output(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;

@@ -110,8 +110,11 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
     let refused = run("./client kv put --user shop:secret /other 1")?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     // The previous release may not be able to read the data any more.
-    let back = run("$old/cli cluster upgrade --yes")?;
-    ensure!(back.code == Some(3) && back.stdout.contains("run the `cli` of that release"), "{back}");
+    let downgrade = run("$old/cli cluster upgrade --yes")?;
+    ensure!(
+        downgrade.code == Some(3) && downgrade.stdout.contains("run the `cli` of that release"),
+        "{downgrade}"
+    );
     Ok(())
 }
 
@@ -133,7 +136,7 @@ fn application_survives_an_upgrade_with_the_rust_data_path() -> Result<()> {
 fn upgrade_under_the_application(options: &str) -> Result<()> {
     let old = old_binaries()?;
     let fabric = Fabric::new(&HOSTS)?;
-    let app = &mut Application::new(&fabric, Variant::Guide)?;
+    let app = &mut Application::new(&fabric, Variant::Documented)?;
     let run = |app: &Application<'_>, script: &str| app.run(&format!("old={old}\n{script}"));
     expect_success_with(&run(app, &format!("$old/cli {UP} {options}"))?, "mesh is complete: 3 hosts")?;
     app.machine(0)?.run(&format!(". /etc/profile.d/weft-cli.sh\n{USERS}"))?.ok()?;
@@ -152,7 +155,7 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
             done.ok().map(drop)
         })?;
         println!("{command}: {outcome:?}");
-        ensure!(outcome.wrong == 0, "{command}: {outcome:?}");
+        ensure!(outcome.misrouted == 0, "{command}: {outcome:?}");
         no_key_is_lost(&|script| run(app, script))?;
         for at in 0..HOSTS.len() {
             println!("{command}: web{}: {}", at + 1, pauses(app.machine(at)?)?);

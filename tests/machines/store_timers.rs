@@ -28,11 +28,11 @@ echo events: $(cat /events)
 
 #[test]
 fn idle_and_stalled_connections_are_closed_after_their_timeouts() -> Result<()> {
-    let shown = emulated::run(IDLE, &[])?;
+    let console = emulated::run(IDLE, &[])?;
     // These are prefixes: "30" matches 300 to 309 s, and "10" matches 100 to 109 s.
     let closed = ["silent was closed after 30", "used was closed after 30", "stalled was closed after 10"];
-    for words in ["answers: 3, connections: 2\n", "events: PUT key late\n"].iter().chain(&closed) {
-        ensure!(shown.contains(words), "no {words:?} in {shown}");
+    for expected in ["answers: 3, connections: 2\n", "events: PUT key late\n"].iter().chain(&closed) {
+        ensure!(console.contains(expected), "no {expected:?} in {console}");
     }
     Ok(())
 }

@@ -94,7 +94,7 @@ impl<'f> FakeCloud<'f> {
     }
 
     /// Starts two hosts in 172.17.1.0/24 and 172.17.2.0/24. `extra_flags` holds extra flags for the second host.
-    fn pair(&self, mut options: Value, second: &[String]) -> Result<ContainerPair<'f>> {
+    fn pair(&self, mut options: Value, extra_flags: &[String]) -> Result<ContainerPair<'f>> {
         options["Type"] = self.backend.into();
         let config = json!({"Network": "172.17.0.0/16", "SubnetMin": "172.17.1.0", "SubnetMax": "172.17.2.0", "Backend": options});
         let overlay = Overlay::new(self.fabric, &config.to_string())?;
@@ -102,7 +102,7 @@ impl<'f> FakeCloud<'f> {
             let flags = [&self.flags(), more].concat();
             overlay.node(host, &flags.iter().map(String::as_str).collect::<Vec<_>>())
         };
-        let nodes = vec![node(0, &[])?, node(1, second)?];
+        let nodes = vec![node(0, &[])?, node(1, extra_flags)?];
         let containers = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
         Ok(ContainerPair { fabric: self.fabric, nodes, containers, overlay })
     }
@@ -115,8 +115,8 @@ impl<'f> FakeCloud<'f> {
             output += &node.process()?.log();
         }
         let secrets: Vec<String> = serde_json::from_value(self.state("secrets")?)?;
-        let shown = secrets.iter().find(|secret| output.contains(&secret[..secret.len().min(20)]));
-        ensure!(!secrets.is_empty() && shown.is_none(), "{shown:?} is in {output}");
+        let leaked = secrets.iter().find(|secret| output.contains(&secret[..secret.len().min(20)]));
+        ensure!(!secrets.is_empty() && leaked.is_none(), "{leaked:?} is in {output}");
         Ok(())
     }
 }
@@ -187,9 +187,9 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     pair.wait_health_contains("without a lease, such as 172.17.9.0/24")?;
     cloud.call("route", &json!([second, TERMINATED]))?;
     cloud.wait_route(&second, Value::Null)?;
-    let left =
+    let remaining =
         foreign.into_iter().chain([("172.17.9.0/24", FOREIGN_INSTANCE), (&first, A)]).collect::<Value>();
-    ensure!(cloud.state("routes")? == left, "{}", cloud.state("routes")?);
+    ensure!(cloud.state("routes")? == remaining, "{}", cloud.state("routes")?);
     Ok(())
 }
 
@@ -205,10 +205,10 @@ fn gce_routes_follow_the_leases() -> Result<()> {
 
 /// Checks that `cli health` reports each cloud failure. `forbidden` lists the actions that are forbidden at
 /// first, each with the expected fix.
-fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &str); 2]) -> Result<()> {
+fn problems_are_reported_with_fixes(backend: &'static str, forbidden: [(&str, &str); 2]) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let cloud = FakeCloud::start(&fabric, backend)?;
-    cloud.set("forbidden", refusals.map(|(action, _)| action))?;
+    cloud.set("forbidden", forbidden.map(|(action, _)| action))?;
     cloud.set("fault", "away")?;
     // The second host uses a key file, and calls the API over TLS through a proxy.
     let file = |name: &str| cloud.dir.path().join(name).display().to_string();
@@ -219,7 +219,7 @@ fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &st
     let mut command = fabric.outside.command(programs::tool("tinyproxy")?)?;
     command.args(["-d", "-c", &file("proxy.conf")]);
     let mut proxy = Process::spawn("tinyproxy", command, file("proxy.log").as_ref())?;
-    let second = [
+    let extra_flags = [
         format!("AWS_SHARED_CREDENTIALS_FILE={}", file("key")),
         format!("GOOGLE_APPLICATION_CREDENTIALS={}", file("key")),
         format!("SSL_CERT_FILE={}", file("cloud.pem")),
@@ -229,10 +229,10 @@ fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &st
         format!("HTTP_PROXY=http://me:word@{ROUTER}:3128"),
         "NO_PROXY=localhost".to_owned(),
     ];
-    let mut pair = cloud.pair(json!({}), &second)?;
+    let mut pair = cloud.pair(json!({}), &extra_flags)?;
     pair.wait_health_contains("returned HTTP 502")?;
     cloud.set("fault", Value::Null)?;
-    refusals.iter().try_for_each(|(_, fix)| pair.wait_health_contains(fix))?;
+    forbidden.iter().try_for_each(|(_, fix)| pair.wait_health_contains(fix))?;
     wait_for("ping-mesh to blame the cloud", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         // The cause is either diagnosed for the path, or one of the cloud problems that a host reports.
@@ -248,9 +248,9 @@ fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &st
     pair.wait_complete()?;
     proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
 
-    for (fault, words) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
+    for (fault, expected) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
-        pair.wait_health_contains(words)?;
+        pair.wait_health_contains(expected)?;
         ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)?;
         cloud.check_requests_and_secrets(&mut pair)?;
     }
@@ -267,18 +267,18 @@ fn problems_are_reported_with_fixes(backend: &'static str, refusals: [(&str, &st
 
 #[test]
 fn aws_problems_are_reported_with_fixes() -> Result<()> {
-    let refusals = [
+    let forbidden = [
         ("CreateRoute", "allow ec2:CreateRoute"),
         ("ModifyNetworkInterfaceAttribute", "--no-source-dest-check"),
     ];
-    problems_are_reported_with_fixes("aws-vpc", refusals)
+    problems_are_reported_with_fixes("aws-vpc", forbidden)
 }
 
 #[test]
 fn gce_problems_are_reported_with_fixes() -> Result<()> {
-    let refusals =
+    let forbidden =
         [("compute.routes.insert", "grant it compute.routes.create"), ("canIpForward", "--can-ip-forward")];
-    problems_are_reported_with_fixes("gce", refusals)
+    problems_are_reported_with_fixes("gce", forbidden)
 }
 
 #[test]

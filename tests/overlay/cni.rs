@@ -67,8 +67,8 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     }
 
     // Add the masquerade rule that container runtimes add. overlayd's rules must precede it to take effect.
-    let theirs = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
-    nodes[0].host.ns.run("iptables", &theirs)?.ok()?;
+    let runtime_rule = format!("-t nat -I POSTROUTING -s {} ! -o cni0 -j MASQUERADE", nodes[0].env.bip);
+    nodes[0].host.ns.run("iptables", &runtime_rule)?.ok()?;
     wait_for("overlayd's rules to be the first", TIMEOUT, || {
         let rules = nodes[0].host.ns.run("iptables", "-t nat -S POSTROUTING 1")?;
         ensure!(!rules.ok()?.contains("! -o cni0"), "{rules}");
@@ -83,9 +83,9 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     // The other host sees the container's own address, because overlayd's rules precede the masquerade rule.
     let listener = pod.ns.enter(|| TcpListener::bind((address, 7000)))??;
     let base = u32::from(nodes[0].env.base);
-    let own = [2, 3].map(|number| IpAddr::from(Ipv4Addr::from(base + number)));
+    let expected = [2, 3].map(|number| IpAddr::from(Ipv4Addr::from(base + number)));
     let seen = std::thread::spawn(move || {
-        own.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
+        expected.iter().map(|_| listener.accept().map(|(_, peer)| peer.ip())).collect::<io::Result<Vec<_>>>()
     });
     // The containers send only one echo each.
     wait_for("connectivity to the pod", SOON, || ping(&fabric.hosts[0].ns, address, 56))?;
@@ -95,7 +95,7 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     // containers connected.
     run_containers(&fabric.hosts[0], &lists, &overlay.file("containerd"), &script)?.ok()?;
     let seen = seen.join().map_err(|_| anyhow::anyhow!("the listener panicked"))??;
-    ensure!(seen == own, "{seen:?} were seen instead of {own:?}");
+    ensure!(seen == expected, "{seen:?} were seen instead of {expected:?}");
     // The first address of a host's subnet is its bridge's.
     ping_with_long_timeout(&pod.ns, Ipv4Addr::from(base + 1), 1400)?;
 
@@ -171,37 +171,37 @@ fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -
     let lists = overlay.file("net.d");
     let state = overlay.file("state");
     let file = lists.join("10-weft.conflist");
-    let own = own_list_path(&state, &file);
+    let overlayd_list = own_list_path(&state, &file);
     let flags = [format!("-cni-conf={}", file.display()), format!("-cni-state-dir={}", state.display())];
     let mut node = overlay.node(0, &[&flags[0], &flags[1]])?;
-    let wait_health_contains = |words: &str, is_expected: bool| {
+    let wait_health_contains = |text: &str, is_expected: bool| {
         wait_for("cli health to report the state of the CNI list", TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             cli.arg("health").env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379"));
             let out = command::run(&mut cli)?;
-            ensure!(out.ok()?.contains(words) == is_expected, "{out}");
+            ensure!(out.ok()?.contains(text) == is_expected, "{out}");
             Ok(())
         })
     };
-    let written = std::fs::read_to_string(&own)?;
+    let written = std::fs::read_to_string(&overlayd_list)?;
     let wait_restored = || {
         wait_for("overlayd's list", TIMEOUT, || {
-            ensure!(std::fs::read_to_string(&own)? == written, "it differs");
+            ensure!(std::fs::read_to_string(&overlayd_list)? == written, "it differs");
             Ok(())
         })
     };
     wait_health_contains(&format!("{} is missing", file.display()), true)?;
     std::fs::create_dir(&lists)?;
     std::fs::write(&file, &written)?;
-    std::fs::write(&own, "{}")?;
+    std::fs::write(&overlayd_list, "{}")?;
     wait_health_contains(&format!("{} has been changed", file.display()), true)?;
     wait_restored()?;
-    std::fs::write(&file, root_owned_list(&file, &own).to_string())?;
+    std::fs::write(&file, root_owned_list(&file, &overlayd_list).to_string())?;
     wait_health_contains(&format!("the CNI list {}", file.display()), false)?;
 
     node.stop()?;
     node.host.ns.ip("link del docker0")?;
-    std::fs::remove_file(&own)?;
+    std::fs::remove_file(&overlayd_list)?;
     let mut overlayd = node.host.ns.command(programs::ours("overlayd")?)?;
     let subnet_env = overlay.file(&node.host.address.to_string()).join("subnet.env");
     overlayd.args(["-iface=eth0", "-etcd-endpoints=http://127.0.0.1:2379"]).args(flags);
@@ -215,7 +215,7 @@ fn cni_lists_are_repaired_or_reported_and_containers_start_without_the_store() -
 #[test]
 fn pods_take_the_fast_path_unless_their_bandwidth_is_limited() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    fabric.hosts.iter().try_for_each(Host::add_dockers_rules)?;
+    fabric.hosts.iter().try_for_each(Host::add_docker_rules)?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let nodes = [overlay.node(0, RUST)?, overlay.node(1, RUST)?];
     let host = &fabric.hosts[1];
@@ -226,10 +226,10 @@ fn pods_take_the_fast_path_unless_their_bandwidth_is_limited() -> Result<()> {
     // Attaches the pod. Returns its paths from and to the other host, its bridge port, and the CNI result.
     let connect = || -> Result<_> {
         let (address, added) = pod.add(&config)?;
-        let there = flows::Path { from: &container.ns, to: &pod.ns, address: address.into() };
-        let back = flows::Path { from: &pod.ns, to: &container.ns, address: container.address.into() };
+        let inbound = flows::Path { from: &container.ns, to: &pod.ns, address: address.into() };
+        let outbound = flows::Path { from: &pod.ns, to: &container.ns, address: container.address.into() };
         let port = added["interfaces"][1]["name"].as_str().context("the port")?.to_owned();
-        Ok(([there, back], port, added))
+        Ok(([inbound, outbound], port, added))
     };
 
     let (paths, ..) = connect()?;
@@ -278,11 +278,11 @@ fn pod_gets_the_dns_names_that_its_runtime_passes() -> Result<()> {
     watch.args(["watch-containers", "--docker=", "--podman=", "--list"]).arg(list);
     watch.arg("--cni-state").arg(pod.dir.join("data"));
     let mut watcher = Process::spawn("watch-containers", watch, &overlay.file("watcher.log"))?;
-    let wait_cli_prints = |args: &[&str], words: &str| {
-        wait_for(words, TIMEOUT, || {
+    let wait_cli_prints = |args: &[&str], expected: &str| {
+        wait_for(expected, TIMEOUT, || {
             let mut cli = fabric.outside.command(programs::ours("cli")?)?;
             let out = command::run(cli.args(args).env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")))?;
-            ensure!(out.ok()?.contains(words), "{out}");
+            ensure!(out.ok()?.contains(expected), "{out}");
             Ok(())
         })
     };
@@ -340,11 +340,11 @@ impl<'f> Pod<'f> {
     }
 
     /// Calls the configuration's plugin as container runtimes do.
-    fn call(&self, what: &str, config: &Value) -> Result<Output> {
+    fn call(&self, cni_command: &str, config: &Value) -> Result<Output> {
         let name = config["type"].as_str().context("a plugin")?;
         let dir = if name == "flannel" { &self.dir } else { Path::new(PLUGINS) };
         let mut plugin = self.host.ns.command(dir.join(name))?;
-        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
+        plugin.env("CNI_COMMAND", cni_command).env("CNI_CONTAINERID", "pod").env("CNI_NETNS", self.ns.path());
         plugin.env("CNI_IFNAME", "eth0").env("CNI_PATH", PLUGINS);
         plugin.env("CNI_ARGS", "IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0");
         command::run_with(&mut plugin, config.to_string().as_bytes(), TIMEOUT)

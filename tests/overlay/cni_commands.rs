@@ -34,7 +34,11 @@ fn del_releases_each_attachment_independently() -> Result<()> {
         let mut config = host.config(network);
         // A second route to the same network would be refused.
         config["delegate"]["isDefaultGateway"] = json!(false);
-        host.lease(network, &format!("10.{network}.7"), &format!("10.{}.0.0/16", &interface[3..]))?;
+        host.write_subnet_env(
+            network,
+            &format!("10.{network}.7"),
+            &format!("10.{}.0.0/16", &interface[3..]),
+        )?;
         host.ok("ADD", ("pod", &pod, interface), &config)?;
     }
     host.fails("ADD", ("pod", &pod, "eth0"), &host.config(1), None)?;
@@ -63,7 +67,7 @@ fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
     let pod = ("pod", &ns, "eth0");
     host.fails("STATUS", pod, &config, Some(50))?;
     host.fails("ADD", pod, &config, Some(11))?;
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
     host.ok("STATUS", pod, &config)?;
     for (key, value, command, code) in [
         ("delegate", json!({"type": "absent"}), "STATUS", 50),
@@ -83,8 +87,8 @@ fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
         let mut config = config.clone();
         config["cniVersion"] = json!(version);
         let added = host.ok("ADD", pod, &config)?;
-        let names_family = added["ips"][0].get("version").is_some();
-        ensure!(added["cniVersion"] == version && names_family == (version == "0.4.0"), "{added}");
+        let has_ip_version = added["ips"][0].get("version").is_some();
+        ensure!(added["cniVersion"] == version && has_ip_version == (version == "0.4.0"), "{added}");
         config["prevResult"] = added;
         host.ok("CHECK", pod, &config)?;
         let port = config["prevResult"]["interfaces"][1]["name"].as_str().context("the host's end")?;
@@ -121,7 +125,7 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
     let mut config = host.config(1);
     let pod = ("pod", &ns, "eth0");
     let subnet_env = host.path("1.env");
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
     let network =
         CniNetwork::from_subnet_env(&fs::read_to_string(&subnet_env)?, Vni::DEFAULT).context("a network")?;
     fs::write(host.path("list"), network.render_waiting_for(&subnet_env))?;
@@ -139,7 +143,7 @@ fn after_a_boot_containers_wait_for_overlayd() -> Result<()> {
             ensure!(adding.is_finished() || host.has_sleeping_process()?, "the plugin is not waiting yet");
             Ok(())
         })?;
-        host.lease(1, "10.1.7", "10.1.0.0/16")?;
+        host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
         adding.join().ok().context("the ADD thread panicked")?.map(drop)
     })
 }
@@ -149,7 +153,7 @@ fn del_enters_only_the_namespace_of_a_live_container() -> Result<()> {
     let host = Host::new()?;
     let [gone, other] = [Namespace::new("gone")?, Namespace::new("other")?];
     let config = host.config(1);
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
     host.ok("ADD", ("other", &other, "eth0"), &config)?;
     host.ok("ADD", ("gone", &gone, "eth0"), &config)?;
     // An unmounted namespace leaves an empty file behind.
@@ -173,7 +177,7 @@ fn check_tolerates_changes_by_chained_plugins() -> Result<()> {
     let ns = Namespace::new("pod")?;
     let mut config = host.config(1);
     let pod = ("pod", &ns, "eth0");
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
     config["prevResult"] = json!({
         "cniVersion": "1.1.0", "interfaces": [{"name": "x0", "sandbox": ns.path()}], "ips": [{"address": "192.0.2.2/24", "interface": 0}],
         "routes": [{"dst": "198.51.100.0/24", "gw": "192.0.2.1"}],
@@ -201,10 +205,10 @@ fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<
     let config = host.config(1);
     let old = ("old", &old, "eth0");
     let new = ("new", &new, "eth0");
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
     let mut checked = config.clone();
     checked["prevResult"] = host.ok("ADD", old, &config)?;
-    host.lease(1, "10.1.8", "10.1.0.0/16")?;
+    host.write_subnet_env(1, "10.1.8", "10.1.0.0/16")?;
     host.fails("CHECK", old, &checked, Some(100))?;
     host.fails("STATUS", new, &config, Some(50))?;
     host.fails("ADD", new, &config, Some(11))?;
@@ -218,26 +222,26 @@ fn a_new_subnet_is_used_when_the_containers_of_the_old_one_are_gone() -> Result<
 #[test]
 fn addresses_of_dead_containers_are_released_even_with_legacy_state() -> Result<()> {
     let host = Host::new()?;
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
-    host.lease(2, "10.2.7", "10.2.0.0/16")?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
+    host.write_subnet_env(2, "10.2.7", "10.2.0.0/16")?;
     let mut config = host.config(1);
     let mut pods = Vec::new();
     for name in ["live", "old-live", "dead", "old-dead", "old-deleted", "leaked", "rebooted"] {
         let ns = Namespace::new("pod")?;
         host.ok("ADD", (name, &ns, "eth0"), &config)?;
-        let kept = host.path(&format!("data/_networks/net1/{name}:eth0"));
+        let state_file = host.path(&format!("data/_networks/net1/{name}:eth0"));
         if name.starts_with("old-") {
             let text = LEGACY_STATE.replace("IPAM", &host.path("ipam").to_string_lossy());
             fs::write(host.path("data").join(name), text)?;
         }
         if name.starts_with("old-") || name == "leaked" {
-            fs::remove_file(kept)?;
+            fs::remove_file(state_file)?;
         } else if name == "rebooted" {
             host.backdate_to_earlier_boot(name)?;
         }
         pods.push(ns);
     }
-    let taken = |last: &[u8]| {
+    let expect_allocated = |last: &[u8]| {
         let expected: Vec<String> = last.iter().map(|last| format!("10.1.7.{last}")).collect();
         ensure!(host.allocated(1) == expected, "{:?} are taken instead of {expected:?}", host.allocated(1));
         Ok(())
@@ -248,26 +252,26 @@ fn addresses_of_dead_containers_are_released_even_with_legacy_state() -> Result<
     // podman starts a container again under the same name.
     let restarted = Namespace::new("pod")?;
     host.ok("ADD", ("rebooted", &restarted, "eth0"), &config)?;
-    taken(&[2, 3, 4, 5, 6, 7, 9])?;
+    expect_allocated(&[2, 3, 4, 5, 6, 7, 9])?;
 
     // The legacy state applies to one network only, and is sufficient for DEL in that network.
     host.ok("DEL", ("old-deleted", &pods[4], "eth1"), &host.config(2))?;
     fs::remove_file(host.path("1.env"))?;
     host.ok("DEL", ("old-deleted", &pods[4], "eth0"), &config)?;
-    taken(&[2, 3, 4, 5, 7, 9])?;
-    host.lease(1, "10.1.7", "10.1.0.0/16")?;
+    expect_allocated(&[2, 3, 4, 5, 7, 9])?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
 
-    let none = ("", &restarted, "");
-    host.fails("GC", none, &config, Some(7))?;
+    let no_attachment = ("", &restarted, "");
+    host.fails("GC", no_attachment, &config, Some(7))?;
     let mut other = host.config(2);
     other["cni.dev/valid-attachments"] = Value::Null;
-    host.ok("GC", none, &other)?;
-    taken(&[2, 3, 4, 5, 7, 9])?;
+    host.ok("GC", no_attachment, &other)?;
+    expect_allocated(&[2, 3, 4, 5, 7, 9])?;
     config["cni.dev/valid-attachments"] =
         json!(["live", "old-live"].map(|name| json!({"containerID": name, "ifname": "eth0"})));
     damage()?;
-    host.ok("GC", none, &config)?;
-    taken(&[2, 3])?;
+    host.ok("GC", no_attachment, &config)?;
+    expect_allocated(&[2, 3])?;
     let left = [host.file_names("data"), host.file_names("data/_networks/net1")].concat();
     ensure!(left == ["_networks", "old-live", "live:eth0"], "{left:?}");
     Ok(())
@@ -294,7 +298,7 @@ impl Host {
     }
 
     /// Writes the `subnet.env` of a network. `subnet` is the first three octets of a /24.
-    fn lease(&self, network: u8, subnet: &str, overlay: &str) -> Result<()> {
+    fn write_subnet_env(&self, network: u8, subnet: &str, overlay: &str) -> Result<()> {
         let text = format!(
             "FLANNEL_NETWORK={overlay}\nFLANNEL_SUBNET={subnet}.1/24\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"
         );
@@ -319,11 +323,11 @@ impl Host {
 
     /// Changes a container's record in the first network so that it appears to be from an earlier boot.
     fn backdate_to_earlier_boot(&self, container: &str) -> Result<()> {
-        let kept = self.path(&format!("data/_networks/net1/{container}:eth0"));
-        let mut record: Value = serde_json::from_slice(&fs::read(&kept)?)?;
+        let state_file = self.path(&format!("data/_networks/net1/{container}:eth0"));
+        let mut record: Value = serde_json::from_slice(&fs::read(&state_file)?)?;
         ensure!(record["bootId"].is_string(), "{record}");
         record["bootId"] = json!("an earlier one");
-        Ok(fs::write(kept, record.to_string())?)
+        Ok(fs::write(state_file, record.to_string())?)
     }
 
     /// Returns whether a process in this namespace is sleeping, as the plugin does while it polls for a file.
@@ -344,40 +348,46 @@ impl Host {
     /// Runs a CNI command. Returns whether it succeeded, and the plugin's response.
     fn call(
         &self,
-        what: &str,
+        cni_command: &str,
         (name, namespace, interface): (&str, &Path, &str),
         config: &Value,
     ) -> Result<(bool, Value)> {
         let mut plugin = self.ns.command(self.path("flannel"))?;
-        plugin.env("CNI_COMMAND", what).env("CNI_CONTAINERID", name).env("CNI_NETNS", namespace);
+        plugin.env("CNI_COMMAND", cni_command).env("CNI_CONTAINERID", name).env("CNI_NETNS", namespace);
         plugin.env("CNI_IFNAME", interface).env("CNI_PATH", PLUGINS);
         let out = command::run_with(&mut plugin, config.to_string().as_bytes(), TIMEOUT)?;
         let answer = if out.stdout.is_empty() { Value::Null } else { serde_json::from_str(&out.stdout)? };
         Ok((out.code == Some(0), answer))
     }
 
-    fn ok(&self, what: &str, attachment: Attachment<'_>, config: &Value) -> Result<Value> {
-        let (is_done, answer) =
-            self.call(what, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
+    fn ok(&self, cni_command: &str, attachment: Attachment<'_>, config: &Value) -> Result<Value> {
+        let (succeeded, answer) =
+            self.call(cni_command, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
         ensure!(
-            is_done && answer.is_null() == (what != "ADD"),
-            "{what} of {} with {config}: {answer}",
+            succeeded && answer.is_null() == (cni_command != "ADD"),
+            "{cni_command} of {} with {config}: {answer}",
             attachment.0
         );
         Ok(answer)
     }
 
     /// Checks that the command fails with `code`. With `None`, the error must come from the `bridge` plugin.
-    fn fails(&self, what: &str, attachment: Attachment<'_>, config: &Value, code: Option<u64>) -> Result<()> {
-        let (is_done, answer) =
-            self.call(what, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
+    fn fails(
+        &self,
+        cni_command: &str,
+        attachment: Attachment<'_>,
+        config: &Value,
+        code: Option<u64>,
+    ) -> Result<()> {
+        let (succeeded, answer) =
+            self.call(cni_command, (attachment.0, attachment.1.path().as_ref(), attachment.2), config)?;
         let is_expected = match code {
             Some(code) => answer["code"] == code,
             None => answer["msg"].as_str().is_some_and(|text| text.starts_with("plugin bridge: ")),
         };
         ensure!(
-            !is_done && is_expected && answer["cniVersion"] == config["cniVersion"],
-            "{what} with {config}: {answer}"
+            !succeeded && is_expected && answer["cniVersion"] == config["cniVersion"],
+            "{cni_command} with {config}: {answer}"
         );
         Ok(())
     }

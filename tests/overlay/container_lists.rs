@@ -78,19 +78,19 @@ impl Host {
     fn wait_for_list(&self, wanted: &str) -> Result<()> {
         wait_for("the list", TIMEOUT, || {
             let list = Follower::new(&self.list()).poll()?.context("a first list")?;
-            let mut words: Vec<String> =
+            let mut summary: Vec<String> =
                 list.unreachable.iter().map(|runtime| format!("no {runtime}")).collect();
             for container in &list.containers {
-                words.extend(container.names().keys().map(ToString::to_string));
-                words.extend(container.is_withdrawn.then(|| "withdrawn".to_owned()));
-                words.extend(container.addresses().map(|address| address.to_string()));
+                summary.extend(container.names().keys().map(ToString::to_string));
+                summary.extend(container.is_withdrawn.then(|| "withdrawn".to_owned()));
+                summary.extend(container.addresses().map(|address| address.to_string()));
             }
             let name = |it: &Container| it.own_name().map(|name| name.to_string()).unwrap_or_default();
-            words.extend(
+            summary.extend(
                 list.guests().into_iter().map(|(owner, guest)| format!("{} in {}", name(guest), name(owner))),
             );
-            words.sort();
-            ensure!(words.join(", ") == wanted, "it has {words:?}, not {wanted}");
+            summary.sort();
+            ensure!(summary.join(", ") == wanted, "it has {summary:?}, not {wanted}");
             Ok(())
         })
     }

@@ -13,7 +13,7 @@ use weft_tests::flows::Path;
 use weft_tests::flows::tcp::{Flow, both_ways, reordered, transfer};
 use weft_tests::flows::udp::{datagrams, segmented_datagrams};
 use weft_tests::ns::Namespace;
-use weft_tests::tcpdump::PacketWatch;
+use weft_tests::tcpdump::PacketCapture;
 use weft_tests::testbed::{A, B, K, KERNEL, PORTABLE, Testbed, on_each_data_path};
 use weft_tests::vxlan::{self, InnerPacket, put_on_device};
 use weft_tests::wait::{ONE_TRY, SOON};
@@ -36,17 +36,17 @@ const WAIT: u64 = SOON.as_secs();
 #[test]
 fn tcp_arrives_unchanged_with_and_without_offloads() -> Result<()> {
     on_each_data_path(1500, |_, testbed| {
-        for (at_a, at_peer) in [("on", "on"), ("off", "off"), ("off", "on")] {
-            testbed.set_offloads(A, at_a)?;
+        for (offloads_a, offloads_peer) in [("on", "on"), ("off", "off"), ("off", "on")] {
+            testbed.set_offloads(A, offloads_a)?;
             for (peer, name) in [(B, "Rust"), (K, "kernel")] {
-                testbed.set_offloads(peer, at_peer)?;
+                testbed.set_offloads(peer, offloads_peer)?;
                 both_ways(testbed.path(A, peer), testbed.path(peer, A), BULK)
-                    .with_context(|| format!("Rust and {name}, offloads {at_a} and {at_peer}"))?;
+                    .with_context(|| format!("Rust and {name}, offloads {offloads_a} and {offloads_peer}"))?;
                 // Without offloads, two CPUs send packets concurrently, so even the kernel's device reorders
                 // them.
-                for place in [A, peer].into_iter().filter(|_| at_a == "on") {
-                    let count = reordered(&testbed.containers[place].ns)?;
-                    ensure!(count < REORDERING_LIMIT, "{count} reorderings, seen from {place}");
+                for host in [A, peer].into_iter().filter(|_| offloads_a == "on") {
+                    let count = reordered(&testbed.containers[host].ns)?;
+                    ensure!(count < REORDERING_LIMIT, "{count} reorderings, seen from {host}");
                 }
             }
         }
@@ -83,18 +83,33 @@ fn pin_to_one_cpu() -> Result<()> {
 #[test]
 fn datagrams_of_every_size_arrive_with_and_without_segmentation() -> Result<()> {
     on_each_data_path(1500, |_, testbed| {
-        let fits = usize::try_from(MTU - HEADERS)?;
-        let sizes =
-            [0, 1, 2, 17, 63, 64, 512, fits - 1, fits, fits + 1, fits + 8, 2 * fits, 9_000, 30_001, 65_507];
+        let max_payload = usize::try_from(MTU - HEADERS)?;
+        let sizes = [
+            0,
+            1,
+            2,
+            17,
+            63,
+            64,
+            512,
+            max_payload - 1,
+            max_payload,
+            max_payload + 1,
+            max_payload + 8,
+            2 * max_payload,
+            9_000,
+            30_001,
+            65_507,
+        ];
         for offloads in ["on", "off"] {
             for node in [A, B, K] {
                 testbed.set_offloads(node, offloads)?;
             }
             for (from, to) in [(A, B), (A, K), (K, A)] {
-                let place = || format!("from {from} to {to}, offloads {offloads}");
-                datagrams(testbed.path(from, to), sizes).with_context(place)?;
-                for (segment, count) in [(1_000, 30), (u16::try_from(fits)?, 45), (100, 64), (1, 64)] {
-                    segmented_datagrams(testbed.path(from, to), segment, count).with_context(place)?;
+                let describe = || format!("from {from} to {to}, offloads {offloads}");
+                datagrams(testbed.path(from, to), sizes).with_context(describe)?;
+                for (segment, count) in [(1_000, 30), (u16::try_from(max_payload)?, 45), (100, 64), (1, 64)] {
+                    segmented_datagrams(testbed.path(from, to), segment, count).with_context(describe)?;
                 }
             }
         }
@@ -109,12 +124,12 @@ fn jumbo_frames_fill_an_underlay_of_9000() -> Result<()> {
         for node in &testbed.nodes {
             ensure!(node.env.mtu == mtu, "MTU of {} is {}", node.host.address, node.env.mtu);
         }
-        let fits = usize::try_from(mtu - HEADERS)?;
+        let max_payload = usize::try_from(mtu - HEADERS)?;
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let path = testbed.path(from, to);
             ping_with_long_timeout(path.from, path.address, mtu - HEADERS).context("a full-sized packet")?;
-            datagrams(path, [1, fits, fits + 1, 40_000])?;
-            segmented_datagrams(path, u16::try_from(fits)?, 7)?;
+            datagrams(path, [1, max_payload, max_payload + 1, 40_000])?;
+            segmented_datagrams(path, u16::try_from(max_payload)?, 7)?;
         }
         both_ways(testbed.path(A, B), testbed.path(B, A), BULK)?;
         both_ways(testbed.path(A, K), testbed.path(K, A), BULK)
@@ -159,36 +174,38 @@ fn ecn_marks_and_vlan_tags_are_preserved_and_tcpdump_sees_packets() -> Result<()
             for (name, mark) in [("ECT(1)", 1), ("ECT(0)", 2), ("CE", 3)] {
                 let path = testbed.path(from, to);
                 let inner = format!("icmp[icmptype] == icmp-echo and ip[1] & 3 == {mark}");
-                let inner = PacketWatch::start(path.to, "eth0", &inner, 2)?;
+                let inner = PacketCapture::start(path.to, "eth0", &inner, 2)?;
                 path.from
                     .run("ping", &format!("-n -c 2 -i 0.05 -W {WAIT} -Q {mark} {}", path.address))?
                     .ok()?;
-                inner.seen().with_context(|| format!("{name} from {from} to {to}"))?;
+                inner.wait_for_packets().with_context(|| format!("{name} from {from} to {to}"))?;
             }
             let path = testbed.path(from, to);
             let outer = format!("src host {} and udp port 8472 and ip[1] & 3 == 2", HOSTS[from]);
-            let outer = PacketWatch::start(&fabric.hosts[to].ns, "eth0", &outer, 2)?;
+            let outer = PacketCapture::start(&fabric.hosts[to].ns, "eth0", &outer, 2)?;
             path.from.run("ping", &format!("-n -c 2 -i 0.05 -W {WAIT} -Q 2 {}", path.address))?.ok()?;
-            outer.seen().with_context(|| format!("ECT(0) on the underlay from {from} to {to}"))?;
+            outer
+                .wait_for_packets()
+                .with_context(|| format!("ECT(0) on the underlay from {from} to {to}"))?;
         }
         for node in [A, B] {
             let ns = &fabric.hosts[node].ns;
-            let watch = |kind| PacketWatch::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
+            let watch = |kind| PacketCapture::start(ns, "flannel.1", &format!("icmp[icmptype] == {kind}"), 2);
             let requests = watch("icmp-echo")?;
             let replies = watch("icmp-echoreply")?;
             let path = testbed.path(A, B);
             // Keep pinging, because the first packets may still bypass the device.
             let _pings = keep_pinging(path.from, path.address)?;
-            requests.seen()?;
-            replies.seen()?;
+            requests.wait_for_packets()?;
+            replies.wait_for_packets()?;
         }
         // The overlay must carry a VLAN-tagged frame unchanged, whatever the receiving stack then does with
         // the tag.
         for (from, to) in [(A, B), (A, K), (K, A)] {
             let filter = "vlan 5 and udp port 9";
-            let tagged = PacketWatch::start(&fabric.hosts[to].ns, "flannel.1", filter, 1)?;
+            let tagged = PacketCapture::start(&fabric.hosts[to].ns, "flannel.1", filter, 1)?;
             send_tagged(&fabric.hosts[from].ns, &fabric.hosts[to].ns)?;
-            tagged.seen().with_context(|| format!("a tagged frame from {from} to {to}"))?;
+            tagged.wait_for_packets().with_context(|| format!("a tagged frame from {from} to {to}"))?;
         }
         Ok(())
     })
@@ -213,7 +230,7 @@ fn send_tagged(from: &Namespace, to: &Namespace) -> Result<()> {
 
 #[test]
 fn ipv6_packets_cross_the_tunnel() -> Result<()> {
-    on_each_data_path(1500, |fabric, _scene| {
+    on_each_data_path(1500, |fabric, _testbed| {
         let address =
             |node: usize| Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, u16::try_from(node).unwrap_or(0) + 1);
         for node in [A, B, K] {

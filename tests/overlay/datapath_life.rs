@@ -13,7 +13,7 @@ use weft_tests::flows::tcp::{Flow, both_ways, transfer};
 use weft_tests::flows::udp::UdpReceiver;
 use weft_tests::nodes::Overlay;
 use weft_tests::ns::Namespace;
-use weft_tests::tcpdump::PacketWatch;
+use weft_tests::tcpdump::PacketCapture;
 use weft_tests::testbed::{A, B, DATA_PATH_COMBINATIONS, K, PORTABLE, RUST, Testbed};
 use weft_tests::vxlan::{self, InnerPacket, inject};
 use weft_tests::wait::{SOON, wait_for};
@@ -26,9 +26,9 @@ fn firewall_rule_that_blocks_a_peer_is_enforced() -> Result<()> {
     DATA_PATH_COMBINATIONS.iter().try_for_each(check_rule_is_enforced)
 }
 
-fn check_rule_is_enforced(trio: &[&[&str]; 3]) -> Result<()> {
+fn check_rule_is_enforced(host_flags: &[&[&str]; 3]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let testbed = Testbed::new(&fabric, trio)?;
+    let testbed = Testbed::new(&fabric, host_flags)?;
     let ns = &fabric.hosts[B].ns;
     let [a, b, k] = [A, B, K].map(|n| &testbed.containers[n]);
     for rule in
@@ -51,9 +51,9 @@ fn transfers_survive_a_peer_that_moves() -> Result<()> {
     DATA_PATH_COMBINATIONS.iter().try_for_each(check_moving_peer)
 }
 
-fn check_moving_peer(trio: &[&[&str]; 3]) -> Result<()> {
+fn check_moving_peer(host_flags: &[&[&str]; 3]) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let mut testbed = Testbed::new(&fabric, trio)?;
+    let mut testbed = Testbed::new(&fabric, host_flags)?;
     let mut moving = testbed.nodes.remove(B);
     let base = moving.env.base;
     let flows = [Flow::new(testbed.path(A, B)), Flow::new(testbed.path(B, K))];
@@ -104,9 +104,9 @@ fn five_thousand_peers_are_loaded_with_bounded_memory() -> Result<()> {
         writers.into_iter().try_for_each(|w| w.join().map_err(|_| anyhow!("a writer panicked"))?)
     })?;
     let mut nodes = vec![overlay.node(0, PORTABLE)?, overlay.node(1, &[])?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
-    wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
-    let path = Path { from: &boxes[0].ns, to: &boxes[1].ns, address: boxes[1].address.into() };
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    wait_for("the first echo", SOON, || ping(&containers[0].ns, containers[1].address, 56))?;
+    let path = Path { from: &containers[0].ns, to: &containers[1].ns, address: containers[1].address.into() };
     transfer(path, SMALL_TRANSFER)?;
     for node in &mut nodes {
         let status = node.datapath_status()?;
@@ -144,13 +144,13 @@ fn check_unknown_peers(flags: &[&str]) -> Result<()> {
         Ok(())
     })?;
 
-    let mailbox = UdpReceiver::open(&testbed.containers[A].ns, testbed.containers[A].address)?;
+    let receiver = UdpReceiver::open(&testbed.containers[A].ns, testbed.containers[A].address)?;
     let to_a = |from_mac, payload: &'static str| InnerPacket {
         from_mac,
         to_mac: macs[A],
         from: testbed.containers[B].address,
         to: testbed.containers[A].address,
-        port: mailbox.address().map_or(0, |a| a.port()),
+        port: receiver.address().map_or(0, |a| a.port()),
         tos: 0,
         payload: payload.as_bytes(),
     };
@@ -163,7 +163,7 @@ fn check_unknown_peers(flags: &[&str]) -> Result<()> {
     inject(unknown_peer, HOSTS[A], 0, &to_a(macs[B], "known MAC from an unknown address"))?;
     inject(peer, HOSTS[A], 0, &to_a(other, "known MAC from another peer's address"))?;
     inject(peer, HOSTS[A], 0, &to_a(macs[B], "genuine"))?;
-    let first = mailbox.wait()?;
+    let first = receiver.wait()?;
     ensure!(first == "genuine", "a forged frame was delivered: {first:?}");
     // An eBPF program may deliver the last frame before a worker thread has dropped the others.
     wait_for("the drop counters", SOON, || {
@@ -174,18 +174,18 @@ fn check_unknown_peers(flags: &[&str]) -> Result<()> {
 
     check_ecn_decapsulation(&testbed, peer, |tos, payload| InnerPacket { tos, ..to_a(macs[B], payload) })?;
 
-    let mailbox = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
+    let receiver = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
     let to_b = InnerPacket {
         from_mac: unknown,
         to_mac: macs[B],
         from: testbed.containers[A].address,
         to: testbed.containers[B].address,
-        port: mailbox.address()?.port(),
+        port: receiver.address()?.port(),
         tos: 0,
         payload: b"from an unknown peer",
     };
     inject(unknown_peer, HOSTS[B], 0, &to_b)?;
-    let first = mailbox.wait()?;
+    let first = receiver.wait()?;
     ensure!(
         first == "from an unknown peer",
         "without the source check, the frame must be delivered: {first:?}"
@@ -203,11 +203,11 @@ fn check_ecn_decapsulation<'a>(
     // The ECN codepoints are 0 for Not-ECT, 2 for ECT(0) and 3 for CE.
     let marked = inner(2, "capable");
     let filter = format!("udp port {} and ip[1] & 3 == 3", marked.port);
-    let watch = PacketWatch::start(&testbed.containers[A].ns, "eth0", &filter, 1)?;
+    let watch = PacketCapture::start(&testbed.containers[A].ns, "eth0", &filter, 1)?;
     let before = testbed.dropped(A, "ecn_mismatch")?;
     inject(peer, HOSTS[A], 3, &inner(0, "not capable"))?;
     inject(peer, HOSTS[A], 3, &marked)?;
-    watch.seen().context("the inner header must carry the CE mark")?;
+    watch.wait_for_packets().context("the inner header must carry the CE mark")?;
     wait_for("the count of ECN mismatches", SOON, || {
         let dropped = testbed.dropped(A, "ecn_mismatch")? - before;
         ensure!(dropped == 1, "{dropped} packets");
@@ -219,10 +219,10 @@ fn check_ecn_decapsulation<'a>(
 #[test]
 fn containers_replaced_under_traffic_receive_only_their_own_packets() -> Result<()> {
     const PORT: u16 = 9000;
-    const READ: u64 = 200;
-    for trio in &DATA_PATH_COMBINATIONS {
+    const DATAGRAMS_TO_READ: u64 = 200;
+    for host_flags in &DATA_PATH_COMBINATIONS {
         let fabric = Fabric::tutorial()?;
-        let testbed = Testbed::new(&fabric, trio)?;
+        let testbed = Testbed::new(&fabric, host_flags)?;
         let node = &testbed.nodes[B];
         let targets = [1, 2, 3].map(|n| Ipv4Addr::from(u32::from(testbed.containers[B].address) + n));
         let sender = testbed.containers[A].ns.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
@@ -234,10 +234,10 @@ fn containers_replaced_under_traffic_receive_only_their_own_packets() -> Result<
                     // Resolve the address first: packets that are queued for an ARP reply may be overtaken by
                     // later ones.
                     wait_for("an echo of the new container", SOON, || ping(&node.host.ns, *target, 56))?;
-                    let mailbox = UdpReceiver::open_at(&container.ns, (*target, PORT))?;
+                    let receiver = UdpReceiver::open_at(&container.ns, (*target, PORT))?;
                     let mut last = None;
-                    for _ in 0..READ {
-                        let got = mailbox.wait().context("a new container received nothing")?;
+                    for _ in 0..DATAGRAMS_TO_READ {
+                        let got = receiver.wait().context("a new container received nothing")?;
                         let (address, number) = got.split_once(' ').context("malformed payload")?;
                         ensure!(address == target.to_string(), "{target} received a datagram for {address}");
                         let number: u64 = number.parse()?;

@@ -10,7 +10,7 @@ use weft_tests::fabric::{Fabric, HOSTS, keep_pinging, ping, ping_with_long_timeo
 use weft_tests::flows::tcp::both_ways;
 use weft_tests::flows::udp::UdpReceiver;
 use weft_tests::programs;
-use weft_tests::tcpdump::PacketWatch;
+use weft_tests::tcpdump::PacketCapture;
 use weft_tests::testbed::{A, B, K, KERNEL, PORTABLE, RUST, Testbed};
 use weft_tests::wait::{SOON, wait_for};
 
@@ -22,14 +22,14 @@ const PORT: u16 = 7000;
 
 #[test]
 fn all_data_paths_interoperate_without_misdelivery() -> Result<()> {
-    for trio in [[RUST, PORTABLE, KERNEL], [PORTABLE, PORTABLE, KERNEL]] {
+    for host_flags in [[RUST, PORTABLE, KERNEL], [PORTABLE, PORTABLE, KERNEL]] {
         let fabric = Fabric::new(&HOSTS)?;
-        let testbed = Testbed::new(&fabric, &trio)?;
+        let testbed = Testbed::new(&fabric, &host_flags)?;
         for (one, other) in [(A, B), (A, K), (B, K)] {
             both_ways(testbed.path(one, other), testbed.path(other, one), SMALL_TRANSFER)
-                .with_context(|| format!("{:?} and {:?}", trio[one], trio[other]))?;
+                .with_context(|| format!("{:?} and {:?}", host_flags[one], host_flags[other]))?;
         }
-        check_datagram_delivery(&testbed).with_context(|| format!("{trio:?}"))?;
+        check_datagram_delivery(&testbed).with_context(|| format!("{host_flags:?}"))?;
     }
     Ok(())
 }
@@ -37,33 +37,34 @@ fn all_data_paths_interoperate_without_misdelivery() -> Result<()> {
 /// Sends from each container to both others at the same time, and checks that each datagram arrives exactly
 /// once, at the destination named in its payload.
 fn check_datagram_delivery(testbed: &Testbed<'_>) -> Result<()> {
-    let places = [A, B, K];
-    let at = |place: usize| (testbed.containers[place].address, PORT);
-    let mail = places.map(|place| UdpReceiver::open_at(&testbed.containers[place].ns, at(place)));
-    let mail = mail.into_iter().collect::<Result<Vec<_>>>()?;
-    let senders = places.map(|place| testbed.containers[place].ns.enter(|| UdpSocket::bind("0.0.0.0:0")));
+    let hosts = [A, B, K];
+    let address_of = |host: usize| (testbed.containers[host].address, PORT);
+    let receivers = hosts.map(|host| UdpReceiver::open_at(&testbed.containers[host].ns, address_of(host)));
+    let receivers = receivers.into_iter().collect::<Result<Vec<_>>>()?;
+    let senders = hosts.map(|host| testbed.containers[host].ns.enter(|| UdpSocket::bind("0.0.0.0:0")));
     let senders = senders.into_iter().map(|socket| Ok(socket??)).collect::<Result<Vec<_>>>()?;
-    let others = |place: usize| places.into_iter().filter(move |other| *other != place);
-    let marked = |from: usize, to: usize, n: usize| format!("{n} from {from} to {to}");
+    let others = |host: usize| hosts.into_iter().filter(move |other| *other != host);
+    let payload = |from: usize, to: usize, n: usize| format!("{n} from {from} to {to}");
     for n in 0..DATAGRAMS_PER_PAIR {
-        for from in places {
+        for from in hosts {
             for to in others(from) {
-                senders[from].send_to(marked(from, to, n).as_bytes(), at(to))?;
+                senders[from].send_to(payload(from, to, n).as_bytes(), address_of(to))?;
             }
         }
     }
-    for place in places {
-        let mut wanted: BTreeSet<String> = others(place)
-            .flat_map(|from| (0..DATAGRAMS_PER_PAIR).map(move |n| marked(from, place, n)))
+    for host in hosts {
+        let mut wanted: BTreeSet<String> = others(host)
+            .flat_map(|from| (0..DATAGRAMS_PER_PAIR).map(move |n| payload(from, host, n)))
             .collect();
         while !wanted.is_empty() {
-            let received = mail[place].wait().with_context(|| format!("missing at {place}: {wanted:?}"))?;
-            ensure!(wanted.remove(&received), "misdelivered or duplicated at {place}: {received}");
+            let received =
+                receivers[host].wait().with_context(|| format!("missing at {host}: {wanted:?}"))?;
+            ensure!(wanted.remove(&received), "misdelivered or duplicated at {host}: {received}");
         }
     }
-    for (place, mail) in mail.iter().enumerate() {
-        let more = mail.next()?;
-        ensure!(more.is_none(), "{more:?} at {place}");
+    for (host, receivers) in receivers.iter().enumerate() {
+        let more = receivers.next()?;
+        ensure!(more.is_none(), "{more:?} at {host}");
     }
     Ok(())
 }
@@ -95,9 +96,9 @@ fn user_firewall_rules_published_ports_and_captures_work() -> Result<()> {
     })?;
 
     // A capture on the bridge shows the incoming packets.
-    let seen = PacketWatch::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
+    let capture = PacketCapture::start(host, "docker0", &format!("icmp and src host {}", from.address), 2)?;
     let _pings = keep_pinging(&from.ns, to.address)?;
-    seen.seen()?;
+    capture.wait_for_packets()?;
     ping_with_long_timeout(&from.ns, to.address, 56)
 }
 
@@ -153,8 +154,8 @@ fn removed_bpf_programs_are_reattached() -> Result<()> {
         fabric.hosts[A].ns.run("tc", filters)?.ok()?;
         wait_for("the programs", SOON, || {
             for side in ["ingress", "egress"] {
-                let shown = fabric.hosts[A].ns.run("tc", &format!("filter show dev flannel.1 {side}"))?;
-                ensure!(shown.ok()?.contains("pref 8472 "), "{side}: {shown}");
+                let output = fabric.hosts[A].ns.run("tc", &format!("filter show dev flannel.1 {side}"))?;
+                ensure!(output.ok()?.contains("pref 8472 "), "{side}: {output}");
             }
             Ok(())
         })?;

@@ -13,7 +13,7 @@ use weft_tests::flows::pulse::Pulse;
 use weft_tests::flows::tcp::{Flow, both_ways};
 use weft_tests::ns::Namespace;
 use weft_tests::testbed::{A, B, DATA_PATH_COMBINATIONS, K, KERNEL, PORTABLE, RUST, Testbed, VXLAN};
-use weft_tests::trips::{Trip, Trips, by_both_families};
+use weft_tests::trips::{Trip, Trips, with_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
 use crate::fast_path_rules::iptables_dual_stack;
@@ -24,12 +24,12 @@ const SMALL_TRANSFER: u64 = 4 << 20;
 /// Stops and starts overlayd as `systemctl restart` does.
 #[test]
 fn an_orderly_restart_loses_no_packet_of_either_family() -> Result<()> {
-    for trio in &DATA_PATH_COMBINATIONS {
+    for host_flags in &DATA_PATH_COMBINATIONS {
         let fabric = Fabric::tutorial()?;
-        let mut testbed = Testbed::dual_stack(&fabric, trio)?;
-        for place in [A, B] {
-            check_lossless_restart(&mut testbed, place)
-                .with_context(|| format!("{:?} in {trio:?}", trio[place]))?;
+        let mut testbed = Testbed::dual_stack(&fabric, host_flags)?;
+        for index in [A, B] {
+            check_lossless_restart(&mut testbed, index)
+                .with_context(|| format!("{:?} in {host_flags:?}", host_flags[index]))?;
         }
     }
     Ok(())
@@ -58,15 +58,15 @@ fn after_a_crash_packets_wait_for_the_next_process() -> Result<()> {
         killed.start()?;
         flows.iter().try_for_each(|flow| flow.wait_more(500))
     })?;
-    ensure!(outcomes.iter().all(|it| it.lost <= MAX_IN_FLIGHT && it.late == 0), "{outcomes:?}");
+    ensure!(outcomes.iter().all(|it| it.lost <= MAX_IN_FLIGHT && it.reordered == 0), "{outcomes:?}");
     Ok(())
 }
 
-fn check_lossless_restart(testbed: &mut Testbed<'_>, place: usize) -> Result<()> {
-    let mut restarted = testbed.nodes.remove(place);
+fn check_lossless_restart(testbed: &mut Testbed<'_>, index: usize) -> Result<()> {
+    let mut restarted = testbed.nodes.remove(index);
     restarted.stop_clock()?;
-    let other = if place == A { B } else { A };
-    let directions = [(place, other), (other, place), (place, K), (K, place)];
+    let other = if index == A { B } else { A };
+    let directions = [(index, other), (other, index), (index, K), (K, index)];
     let paths: Vec<_> = directions.iter().flat_map(|&(from, to)| testbed.paths(from, to)).collect();
     let outcomes = NumberedFlow::during(&paths, |flows| {
         flows.iter().try_for_each(|flow| flow.wait_more(200))?;
@@ -74,8 +74,8 @@ fn check_lossless_restart(testbed: &mut Testbed<'_>, place: usize) -> Result<()>
         restarted.start()?;
         flows.iter().try_for_each(|flow| flow.wait_more(500))
     })?;
-    ensure!(outcomes.iter().all(|it| it.lost == 0 && it.late == 0), "{directions:?}: {outcomes:?}");
-    testbed.nodes.insert(place, restarted);
+    ensure!(outcomes.iter().all(|it| it.lost == 0 && it.reordered == 0), "{directions:?}: {outcomes:?}");
+    testbed.nodes.insert(index, restarted);
     Ok(())
 }
 
@@ -117,7 +117,7 @@ fn masqueraded_connections_survive_device_recreation() -> Result<()> {
     iptables_dual_stack(trips.host(), "-I DOCKER-USER -m conntrack --ctstate INVALID -j DROP")?;
     for flags in [PORTABLE, RUST] {
         let mut connections = Vec::new();
-        for (trip, family) in by_both_families(&[Trip::Masqueraded]) {
+        for (trip, family) in with_both_families(&[Trip::Masqueraded]) {
             let (path, ports) = trips.open(trip, family)?;
             connections.push(Connection::at(path, ports)?);
         }
@@ -139,7 +139,7 @@ fn masqueraded_connections_survive_replacing_the_device_of_release_0_2_0() -> Re
     let mut testbed = Testbed::ipv4_with_docker(&fabric, VXLAN, &[RUST, RUST])?;
     testbed.nodes[A].stop()?;
     let host = &fabric.hosts[A].ns;
-    let there = &fabric.hosts[B];
+    let peer_host = &fabric.hosts[B];
     let own = testbed.nodes[A].env.base;
     let peer = testbed.nodes[B].env.base;
     host.sh(&format!(
@@ -150,11 +150,11 @@ fn masqueraded_connections_survive_replacing_the_device_of_release_0_2_0() -> Re
          ip route add {peer}/24 encap ip id 1 dst {} via {peer} dev flannel.1 onlink
          iptables -t nat -I POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999",
         flannel::mac(host)?,
-        flannel::mac(&there.ns)?,
-        there.address
+        flannel::mac(&peer_host.ns)?,
+        peer_host.address
     ))?;
     let connection = Connection::open(testbed.path(A, B))?;
-    ensure!(connection.far.peer_addr()? == (own, 999).into(), "{connection:?}");
+    ensure!(connection.server.peer_addr()? == (own, 999).into(), "{connection:?}");
     host.sh("iptables -t nat -D POSTROUTING -p tcp -o flannel.1 -j MASQUERADE --to-ports 999")?;
     testbed.nodes[A].start()?;
     connection.exchange(1 << 20)
@@ -164,23 +164,23 @@ fn masqueraded_connections_survive_replacing_the_device_of_release_0_2_0() -> Re
 fn a_restart_keeps_the_device_and_running_flows() -> Result<()> {
     let each_tier =
         [(&DATA_PATH_COMBINATIONS[0], A), (&DATA_PATH_COMBINATIONS[1], A), (&DATA_PATH_COMBINATIONS[2], B)];
-    each_tier.into_iter().try_for_each(|(trio, place)| {
-        check_restart(trio, place).with_context(|| format!("{:?} in {trio:?}", trio[place]))
+    each_tier.into_iter().try_for_each(|(host_flags, index)| {
+        check_restart(host_flags, index).with_context(|| format!("{:?} in {host_flags:?}", host_flags[index]))
     })
 }
 
-fn check_restart(trio: &[&[&str]; 3], place: usize) -> Result<()> {
+fn check_restart(host_flags: &[&[&str]; 3], index: usize) -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let mut testbed = Testbed::new(&fabric, trio)?;
-    let mut killed = testbed.nodes.remove(place);
-    let other = if place == A { B } else { A };
+    let mut testbed = Testbed::new(&fabric, host_flags)?;
+    let mut killed = testbed.nodes.remove(index);
+    let other = if index == A { B } else { A };
     let before = device_ifindex(&killed.host.ns)?;
-    Pulse::during(testbed.path(other, place), |pulse| {
+    Pulse::during(testbed.path(other, index), |pulse| {
         killed.kill9()?;
         killed.start()?;
         pulse.wait_more(20, SOON)
     })?;
-    let flows = [Flow::new(testbed.path(place, other)), Flow::new(testbed.path(K, place))];
+    let flows = [Flow::new(testbed.path(index, other)), Flow::new(testbed.path(K, index))];
     Flow::during(&flows, || {
         flows.iter().try_for_each(|f| f.wait_more(SMALL_TRANSFER)).context("before the restart")?;
         killed.kill9()?;

@@ -130,11 +130,11 @@ impl Resolvers {
 }
 
 /// Starts a dnsmasq that is configured only by `args`.
-fn name_server(overlay: &Overlay<'_>, on: &Namespace, args: &str) -> Result<Process> {
-    let mut dnsmasq = on.command(programs::tool("dnsmasq")?)?;
+fn name_server(overlay: &Overlay<'_>, ns: &Namespace, args: &str) -> Result<Process> {
+    let mut dnsmasq = ns.command(programs::tool("dnsmasq")?)?;
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-hosts", "--no-resolv"]).args(args.split(' '));
     let mut process =
-        Process::spawn("dnsmasq", dnsmasq, &overlay.file(&format!("dnsmasq-{}.log", on.name())))?;
+        Process::spawn("dnsmasq", dnsmasq, &overlay.file(&format!("dnsmasq-{}.log", ns.name())))?;
     process.wait_for_log("started", SOON)?;
     Ok(process)
 }
@@ -149,8 +149,8 @@ fn cli(fabric: &Fabric, args: &[&str]) -> Result<String> {
 fn glibc_and_musl_resolve_remote_containers_and_external_names() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let known = "--local=/#/ --host-record=wiki.corp.example,192.0.2.1 --host-record=example.org,192.0.2.2";
-    let mut upstream = name_server(&overlay, &fabric.outside, known)?;
+    let records = "--local=/#/ --host-record=wiki.corp.example,192.0.2.1 --host-record=example.org,192.0.2.2";
+    let mut upstream = name_server(&overlay, &fabric.outside, records)?;
     let mut a = DnsHost::new(&overlay, A)?;
     let mut b = DnsHost::new(&overlay, B)?;
     let resolvers = Resolvers::new(&overlay, &a)?;
@@ -363,7 +363,7 @@ fn name_resolves_only_to_reachable_undrained_replicas() -> Result<()> {
     let both = [first.min(second), first.max(second)].concat();
     a.wait_for("web.shop", &both)?;
 
-    let drain = |words: &[&str]| cli(&fabric, &[&["drain", "--wait=1ms"], words].concat());
+    let drain = |args: &[&str]| cli(&fabric, &[&["drain", "--wait=1ms"], args].concat());
     ensure!(!drain(&["shop-web-1"])?.contains("clients still go there"));
     a.wait_for("web.shop", &second)?;
     let last = drain(&[&HOSTS[K].to_string()])?;
@@ -431,10 +431,12 @@ fn daemon_that_cannot_start_leaves_the_port_to_the_fallback_dns_server() -> Resu
     let mut a = DnsHost::new(&overlay, A)?;
     a.set_containers(&[("db", 2)])?;
     a.wait_for("db", &[a.address(2)])?;
-    for (wrong, word) in [("-etcd-cafile=/missing.pem", "/missing.pem"), ("-ip-masq=perhaps", "perhaps")] {
+    for (bad_flag, expected) in
+        [("-etcd-cafile=/missing.pem", "/missing.pem"), ("-ip-masq=perhaps", "perhaps")]
+    {
         a.node.stop()?;
-        let failed = a.node.start_with(&["-dns", wrong]).expect_err("overlayd must reject the flag");
-        ensure!(format!("{failed:#}").contains(word), "{failed:#}");
+        let failed = a.node.start_with(&["-dns", bad_flag]).expect_err("overlayd must reject the flag");
+        ensure!(format!("{failed:#}").contains(expected), "{failed:#}");
 
         let mut fallback = fabric.hosts[A].ns.command(programs::ours("overlayd")?)?;
         fallback.args(["-dns", "-dns-only"]).env("FLANNELD_IP_MASQ", "perhaps");

@@ -19,21 +19,21 @@ use weft_tests::wait::{LONG, ONE_TRY, SOON, wait_for};
 #[test]
 fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
-    let stores = stage.start_stores()?;
-    stage.write_network_config()?;
-    let mut overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
+    let setup = TutorialHosts::new(&fabric, Server::Weft)?;
+    let stores = setup.start_stores()?;
+    setup.write_network_config()?;
+    let mut overlays = [setup.start_overlay(1)?, setup.start_overlay(2)?];
     // Replace the certificate file, as a renewal does. overlayd must reload it for its next connection.
-    std::fs::copy(stage.certs().join("server.pem"), stage.hosts[1].file("/opt/etcd/ssl/server.pem"))?;
+    std::fs::copy(setup.certs().join("server.pem"), setup.hosts[1].file("/opt/etcd/ssl/server.pem"))?;
     drop(stores);
-    let _stores = stage.start_stores()?;
+    let _stores = setup.start_stores()?;
 
-    let mut docks = Vec::new();
+    let mut daemons = Vec::new();
     for host in [1, 2] {
-        let env = flannel::checked_subnet_env(&stage, host)?;
-        stage.run_docker_opts(host)?;
+        let env = flannel::checked_subnet_env(&setup, host)?;
+        setup.run_docker_opts(host)?;
         let name = format!("dockerd-{}", fabric.hosts[host].address);
-        let dockerd = Dockerd::start(&stage.hosts[host], &stage.log(&name)).context(name)?;
+        let dockerd = Dockerd::start(&setup.hosts[host], &setup.log(&name)).context(name)?;
         let line = dockerd.command_line()?;
         let options = format!(" --bip={} --ip-masq=false --mtu=1450", env.bip);
         ensure!(line.ends_with(&options), "dockerd runs as `{line}`, not with `{options}`");
@@ -41,9 +41,9 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
         dockerd.import_busybox()?;
         let address = dockerd.run_idle("box")?;
         ensure!(address.octets()[..3] == env.base.octets()[..3], "container {address} outside {}", env.bip);
-        docks.push((dockerd, address));
+        daemons.push((dockerd, address));
     }
-    let [(first, a), (second, b)] = &docks[..] else { anyhow::bail!("expected exactly two dockerds") };
+    let [(first, a), (second, b)] = &daemons[..] else { anyhow::bail!("expected exactly two dockerds") };
     for (from, to) in [(first, b), (second, a)] {
         let to = to.to_string();
         // Retry, because the first ping may be sent too early.
@@ -63,15 +63,15 @@ fn containers_of_two_dockerds_reach_each_other() -> Result<()> {
     for overlay in &mut overlays {
         overlay.process.terminate(SOON)?;
     }
-    stage.etcdctl(0, &["set", CONFIG_KEY, config])?.ok()?;
-    let _overlays = [stage.start_overlay(1)?, stage.start_overlay(2)?];
-    check_transfer_uses_fast_path(&stage, first, *a, second)
+    setup.etcdctl(0, &["set", CONFIG_KEY, config])?.ok()?;
+    let _overlays = [setup.start_overlay(1)?, setup.start_overlay(2)?];
+    check_transfer_uses_fast_path(&setup, first, *a, second)
 }
 
 /// Checks that a file transfer from the container on the second host to the one on the third uses the fast
 /// path.
 fn check_transfer_uses_fast_path(
-    stage: &TutorialHosts<'_>,
+    setup: &TutorialHosts<'_>,
     server: &Dockerd,
     address: Ipv4Addr,
     client: &Dockerd,
@@ -84,7 +84,7 @@ fn check_transfer_uses_fast_path(
     wait_for("a file over the fast path", SOON, || {
         client.exec("box", &["sh", "-c", &fetch])?;
         for (host, direction) in [(1, "sent"), (2, "received")] {
-            let status = datapath_status(&stage.hosts[host].file("/run/flannel/overlayd.sock"))?;
+            let status = datapath_status(&setup.hosts[host].file("/run/flannel/overlayd.sock"))?;
             let fast_path = &status["shortcut"];
             ensure!(fast_path[direction]["shortcut"].as_u64() > Some(PACKETS), "{direction}: {fast_path}");
         }
@@ -101,12 +101,12 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
         .arg(prepared::directory("newest-docker")?)
         .env(programs::BIN_DIR_VARIABLE, programs::directory()?);
     let out = command::run_with(&mut command, b"", LONG)?;
-    for seen in [
+    for expected in [
         "docker makes networks elsewhere",
         "also when dockerd was there before overlayd",
         "a host that is not in the overlay does not",
     ] {
-        ensure!(out.ok()?.contains(seen), "{out}");
+        ensure!(out.ok()?.contains(expected), "{out}");
     }
     Ok(())
 }

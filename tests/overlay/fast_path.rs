@@ -60,9 +60,9 @@ fn check_each_offload_mode(fabric: &Fabric, testbed: &Testbed<'_>, pairs: &[(usi
         fabric.set_offloads(features)?;
         for &(from, to) in pairs {
             let ends = [(from, sent_by(&testbed.nodes[from])), (to, received_by(&testbed.nodes[to]))];
-            let passages: Vec<_> = ends.iter().filter(|(node, _)| *node != K).map(|(_, it)| *it).collect();
+            let directions: Vec<_> = ends.iter().filter(|(node, _)| *node != K).map(|(_, it)| *it).collect();
             for path in testbed.paths(from, to) {
-                check_fast_path(path, &passages, testbed.nodes[from].env.mtu)
+                check_fast_path(path, &directions, testbed.nodes[from].env.mtu)
                     .with_context(|| format!("from {from} to {to} at {}, packets {name}", path.address))?;
             }
         }
@@ -71,21 +71,21 @@ fn check_each_offload_mode(fabric: &Fabric, testbed: &Testbed<'_>, pairs: &[(usi
 }
 
 /// Checks that UDP, segmented UDP and TCP take the fast path at each of the given hosts and directions.
-pub(crate) fn check_fast_path(path: Path<'_>, passages: &[HostDirection<'_>], mtu: u32) -> Result<()> {
+pub(crate) fn check_fast_path(path: Path<'_>, directions: &[HostDirection<'_>], mtu: u32) -> Result<()> {
     // Subtract the IP and UDP headers.
-    let fits = u16::try_from(mtu)? - if path.address.is_ipv4() { 28 } else { 48 };
-    let sizes = [0, 1, 17, 64, 512, 513, usize::from(fits) - 1, usize::from(fits)];
-    wait_taken(passages, || datagrams(path, sizes.repeat(8))).context("UDP")?;
+    let max_payload = u16::try_from(mtu)? - if path.address.is_ipv4() { 28 } else { 48 };
+    let sizes = [0, 1, 17, 64, 512, 513, usize::from(max_payload) - 1, usize::from(max_payload)];
+    wait_taken(directions, || datagrams(path, sizes.repeat(8))).context("UDP")?;
     // Some datagrams of this flow are fragmented, and fragments take the slow path.
     datagrams(path, [64, 64, 64, 5000, 64])?;
-    wait_taken(passages, || {
-        segmented_flow(path, fits, 20, 12)?;
+    wait_taken(directions, || {
+        segmented_flow(path, max_payload, 20, 12)?;
         // These datagrams are echoed, which exercises the reverse direction.
         datagrams(path, [64; 20])
     })
     .context("UDP in super-frames")?;
     let connection = Connection::open(path)?;
-    wait_taken(passages, || connection.exchange(1 << 20)).context("TCP")?;
+    wait_taken(directions, || connection.exchange(1 << 20)).context("TCP")?;
     connection.close()
 }
 
@@ -94,19 +94,19 @@ pub(crate) fn check_fast_path(path: Path<'_>, passages: &[HostDirection<'_>], mt
 pub(crate) fn check_fast_path_at(
     path: Path<'_>,
     ports: Ports,
-    passages: &[HostDirection<'_>],
+    directions: &[HostDirection<'_>],
 ) -> Result<IpAddr> {
     let pair = SocketPair::at(path, ports)?.with_long_timeout()?;
-    wait_taken(passages, || pair.exchange([1300, 0, 1, 17, 64, 513].repeat(10))).context("UDP")?;
+    wait_taken(directions, || pair.exchange([1300, 0, 1, 17, 64, 513].repeat(10))).context("UDP")?;
     // Routers do not fragment IPv6, so fragments from an external host would exceed the MTU.
     pair.exchange([64, 5000, 64].into_iter().filter(|bytes| *bytes < 1300 || path.address.is_ipv4()))
         .context("fragments")?;
     let connection = Connection::at(path, ports)?;
-    wait_taken(passages, || {
+    wait_taken(directions, || {
         [200_000, 1, 64, 1301].repeat(5).into_iter().try_for_each(|it| connection.exchange(it))
     })
     .context("TCP")?;
-    let seen = connection.far.peer_addr()?.ip();
+    let seen = connection.server.peer_addr()?.ip();
     connection.close()?;
     [path.from, path.to].into_iter().try_for_each(check_no_checksum_errors)?;
     Ok(seen)
@@ -128,11 +128,11 @@ fn peers_are_counted(testbed: &Testbed<'_>) -> Result<()> {
         datagrams(testbed.path(A, B), [100; DATAGRAMS])
     })?;
     wait_for("the peers' counts", SOON, || {
-        let grown: Vec<u64> = counts()?.iter().zip(&before).map(|(now, was)| now - was).collect();
+        let increases: Vec<u64> = counts()?.iter().zip(&before).map(|(now, was)| now - was).collect();
         // The hosts send each other a few packets of their own.
         ensure!(
-            grown.iter().all(|count| (sent..sent + 100).contains(count)),
-            "{grown:?} for {sent} datagrams"
+            increases.iter().all(|count| (sent..sent + 100).contains(count)),
+            "{increases:?} for {sent} datagrams"
         );
         Ok(())
     })

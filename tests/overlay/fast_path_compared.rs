@@ -18,7 +18,7 @@ use weft_tests::flows::{check_no_checksum_errors, payload_filter};
 use weft_tests::ns::Namespace;
 use weft_tests::rng::Rng;
 use weft_tests::testbed::{A, B, HOST_GW, KERNEL, RUST, RUST_OUTSIDE, VXLAN};
-use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trip, Trips, by_both_families};
+use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trip, Trips, with_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
 /// The number of changes in each mixture. The empty mixture uses the fast path whatever the seed.
@@ -47,27 +47,28 @@ fn fast_path_matches_the_kernel_with_host_gw_and_external_traffic() -> Result<()
 fn compare(test: u64, backend: &str, flags: &[&str]) -> Result<()> {
     let seed: u64 = std::env::var("WEFT_FAULT_SEED").map_or(Ok(1), |text| text.parse())?;
     let fabrics = [Fabric::new(&HOSTS[..2])?, Fabric::new(&HOSTS[..2])?];
-    let both = [Trips::new(&fabrics[0], backend, KERNEL)?, Trips::new(&fabrics[1], backend, flags)?];
+    let networks = [Trips::new(&fabrics[0], backend, KERNEL)?, Trips::new(&fabrics[1], backend, flags)?];
     // Namespaces that receive mirrored packets must not forward them.
-    both.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
+    networks.iter().flat_map(ends).try_for_each(|ns| ns.sysctl("net/ipv4/ip_forward", "0"))?;
     // Add spare containers to both networks, so that the bridges are alike.
-    let spares = [spare_containers(&both[0])?, spare_containers(&both[1])?];
+    let spares = [spare_containers(&networks[0])?, spare_containers(&networks[1])?];
     // This must come after adding containers, because a change of the bridge's MAC address flushes its
     // neighbour table.
-    both.iter().try_for_each(pin_neighbours)?;
+    networks.iter().try_for_each(pin_neighbours)?;
     let mut rng = Rng::new(seed ^ (test << 56));
-    let mut taken = Vec::new();
+    let mut fast_path_counts = Vec::new();
     for count in MIXTURES {
-        let own = rng.below(u64::MAX);
-        let changes = both.each_ref().map(|trips| mixture(trips, backend, Rng::new(own), count));
+        let mixture_seed = rng.below(u64::MAX);
+        let changes = networks.each_ref().map(|trips| mixture(trips, backend, Rng::new(mixture_seed), count));
         let scripts: Vec<_> =
             changes[1].iter().map(|(ns, [add, _])| format!("{}: {add}", ns.name())).collect();
-        let count = try_mixture(&both, &spares[1], &changes.concat(), &mut rng);
-        taken.push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
+        let count = try_mixture(&networks, &spares[1], &changes.concat(), &mut rng);
+        fast_path_counts
+            .push(count.with_context(|| format!("WEFT_FAULT_SEED={seed}, with\n{}", scripts.join("\n")))?);
     }
-    eprintln!("packets on the fast path in each mixture: {taken:?}");
+    eprintln!("packets on the fast path in each mixture: {fast_path_counts:?}");
     ensure!(
-        taken.iter().filter(|count| **count > 4 * u64::from(ROUNDS)).count() >= 2,
+        fast_path_counts.iter().filter(|count| **count > 4 * u64::from(ROUNDS)).count() >= 2,
         "the fast path was hardly taken"
     );
     Ok(())
@@ -127,15 +128,18 @@ fn catch_up(trips: &Trips<'_>, spares: &[Container], meanwhile: impl FnOnce() ->
 /// Applies `changes`, compares what arrives in the two networks, and undoes the changes. Returns how many
 /// packets took the fast path.
 fn try_mixture(
-    both: &[Trips<'_>; 2],
+    networks: &[Trips<'_>; 2],
     spares: &[Container],
     changes: &[Change<'_>],
     rng: &mut Rng,
 ) -> Result<u64> {
     let mut flows = Vec::new();
-    for (trip, family) in by_both_families(&Trip::ALL) {
+    for (trip, family) in with_both_families(&Trip::ALL) {
         let tos = pick(rng, &[0, 0, 2, 8 << 2]);
-        flows.push([Flow::open(&both[0], trip, family, tos)?, Flow::open(&both[1], trip, family, tos)?]);
+        flows.push([
+            Flow::open(&networks[0], trip, family, tos)?,
+            Flow::open(&networks[1], trip, family, tos)?,
+        ]);
     }
     // Half of the flows are active while the hosts change, and the others start later.
     rng.shuffle(&mut flows);
@@ -143,10 +147,10 @@ fn try_mixture(
     (0..5).try_for_each(|_| run_half())?;
     changes.iter().try_for_each(|(ns, [add, _])| ns.sh(add))?;
     if !changes.is_empty() {
-        catch_up(&both[1], spares, || for_a_second(&mut run_half))?;
+        catch_up(&networks[1], spares, || for_a_second(&mut run_half))?;
     }
 
-    let counts = counts_during(&both[1].directions(Trip::Direct), || {
+    let counts = counts_during(&networks[1].directions(Trip::Direct), || {
         for (round, bytes) in (1..=ROUNDS).zip(SIZES.iter().cycle()) {
             let mut datagram = vec![if round % 7 == 0 { payload_filter::BANNED } else { round }; *bytes];
             datagram[0] = round;
@@ -175,8 +179,9 @@ fn try_mixture(
         }
     }
     // With TEE in PREROUTING, the mirror target gets bad checksums even without the fast path.
-    let valid =
-        ends(&both[0]).zip(ends(&both[1])).filter(|(kernel, _)| check_no_checksum_errors(kernel).is_ok());
+    let valid = ends(&networks[0])
+        .zip(ends(&networks[1]))
+        .filter(|(kernel, _)| check_no_checksum_errors(kernel).is_ok());
     valid.map(|(_, rust)| rust).try_for_each(check_no_checksum_errors)?;
     // Ignore errors, because a change that was made twice can be undone only once.
     changes.iter().try_for_each(|(ns, [_, remove])| ns.sh(&format!("set +e; {remove}; true")))?;
@@ -239,18 +244,18 @@ fn rule(rng: &mut Rng) -> [String; 2] {
 
 /// Returns the scripts for a random TEE rule, which mirrors packets to another address.
 fn tee_rule(trips: &Trips<'_>, at: usize, rng: &mut Rng) -> [String; 2] {
-    let near = if at == A { &trips.neighbour } else { &trips.testbed.containers[B] };
-    let (program, sensor) = pick(
+    let local = if at == A { &trips.neighbour } else { &trips.testbed.containers[B] };
+    let (program, mirror) = pick(
         rng,
         &[
             ("iptables", ROUTER.into()),
-            ("iptables", Family::V4.address_of(near)),
-            ("ip6tables", Family::V6.address_of(near)),
+            ("iptables", Family::V4.address_of(local)),
+            ("ip6tables", Family::V6.address_of(local)),
         ],
     );
     let chain = pick(rng, &["PREROUTING", "FORWARD", "POSTROUTING"]);
     ["-A", "-D"].map(|verb| {
-        format!("{program} -t mangle {verb} {chain} -p udp --dport 11000:12999 -j TEE --gateway {sensor}")
+        format!("{program} -t mangle {verb} {chain} -p udp --dport 11000:12999 -j TEE --gateway {mirror}")
     })
 }
 

@@ -3,7 +3,9 @@
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::fast_path::{for_a_second, in_a_second, tcx_programs, through, wait_named, wait_taken};
+use weft_tests::fast_path::{
+    for_a_second, in_a_second, tcx_programs, through, wait_blocker_reported, wait_taken,
+};
 use weft_tests::flows::payload_filter;
 use weft_tests::flows::stamped::{FlowOptions, SAMPLE_SIZE, wait_for_arrivals};
 use weft_tests::flows::udp::SocketPair;
@@ -59,16 +61,16 @@ fn check_filters<T>(
             // flows run.
             host.sh("tc qdisc replace dev flannel.1 clsact; tc qdisc replace dev eth0 clsact")?;
             let pair = if faces_containers == (side == "ingress") { &outgoing } else { &incoming };
-            let place = || format!("the filter at the {side} of {device}");
+            let describe = || format!("the filter at the {side} of {device}");
             wait_taken(&through(&testbed.nodes), || pair.exchange([payload_filter::BYTES; SAMPLE_SIZE]))
-                .with_context(|| format!("before {}", place()))?;
+                .with_context(|| format!("before {}", describe()))?;
             let added = add(host, device, side)?;
-            for_a_second(|| pair.exchange([payload_filter::BYTES])).with_context(place)?;
+            for_a_second(|| pair.exchange([payload_filter::BYTES])).with_context(describe)?;
             // The fast path does not bypass the uplink's egress filter, so overlayd need not report it.
             if (device, side, sees_redirected) != ("eth0", "egress", true) {
-                wait_named(&testbed.nodes[A], device).with_context(place)?;
+                wait_blocker_reported(&testbed.nodes[A], device).with_context(describe)?;
             }
-            payload_filter::check_enforced(pair).with_context(place)?;
+            payload_filter::check_enforced(pair).with_context(describe)?;
             remove(host, added)?;
         }
     }
@@ -106,7 +108,7 @@ fn checksums_are_computed_in_software_when_the_overlay_device_has_offload_disabl
         Ok(())
     })?;
     fabric.hosts[A].ns.sh("ethtool -K flannel.1 tx-checksum-ip-generic off")?;
-    wait_named(&testbed.nodes[A], "flannel.1")?;
+    wait_blocker_reported(&testbed.nodes[A], "flannel.1")?;
     flows[0].arrivals_after(in_a_second())?;
     for _ in 0..SAMPLE_SIZE {
         ensure!(next()?.had_complete_checksum, "a checksum is offloaded to the NIC");

@@ -38,7 +38,7 @@ fn services_use_the_fast_path_and_follow_endpoint_changes() -> Result<()> {
     let modes = [(A, "iptables"), (B, "nftables")];
     for (at, mode) in modes {
         let host = &fabric.hosts[at];
-        host.add_dockers_rules()?;
+        host.add_docker_rules()?;
         api.add_node(mode, host.address, &[])?;
         let mut proxy = host.ns.command(prepared::directory("kubernetes")?.join("bin/kube-proxy"))?;
         proxy.args(["--proxy-mode", mode, "--hostname-override", mode, "--cluster-cidr=172.17.0.0/16"]);
@@ -61,34 +61,34 @@ fn services_use_the_fast_path_and_follow_endpoint_changes() -> Result<()> {
 /// Checks a pod on the Node `at` that calls a Service whose endpoint moves from the other Node to its own.
 fn check_endpoint_move(api: &ApiServer<'_>, nodes: &[Node<'_>], pods: &[Container], at: usize) -> Result<()> {
     let client = &pods[at];
-    let far = &pods[1 - at];
-    let near = nodes[at].host.add_neighbour(&pods[at])?;
-    let [to_far, to_near] =
-        [far, &near].map(|pod| Path { from: &client.ns, to: &pod.ns, address: pod.address.into() });
+    let remote = &pods[1 - at];
+    let local = nodes[at].host.add_neighbour(&pods[at])?;
+    let [to_remote, to_local] =
+        [remote, &local].map(|pod| Path { from: &client.ns, to: &pod.ns, address: pod.address.into() });
     let name = format!("web{at}");
-    let both =
+    let tcp_and_udp =
         |port: u16| json!([{"name": "t", "port": port}, {"name": "u", "port": port, "protocol": "UDP"}]);
-    let service = json!({"metadata": {"name": name}, "spec": {"ports": both(80)}});
+    let service = json!({"metadata": {"name": name}, "spec": {"ports": tcp_and_udp(80)}});
     let service = api.request("POST", "/api/v1/namespaces/default/services", &service)?;
     let address: Ipv4Addr = service["spec"]["clusterIP"].as_str().context("no address")?.parse()?;
     let slice = |pod: &Container| {
         json!({
             "metadata": {"name": name, "labels": {"kubernetes.io/service-name": name}},
-            "addressType": "IPv4", "ports": both(7000), "endpoints": [{"addresses": [pod.address]}],
+            "addressType": "IPv4", "ports": tcp_and_udp(7000), "endpoints": [{"addresses": [pod.address]}],
         })
     };
-    api.request("POST", SLICES, &slice(far))?;
+    api.request("POST", SLICES, &slice(remote))?;
     let ports = Ports { listening: 7000, dialled: Some((address, 80).into()), source: 0 };
-    wait_for("the Service", TIMEOUT, || SocketPair::at(to_far, ports)?.exchange([64]))?;
-    ensure!(check_fast_path_at(to_far, ports, &through(nodes))? == client.address);
+    wait_for("the Service", TIMEOUT, || SocketPair::at(to_remote, ports)?.exchange([64]))?;
+    ensure!(check_fast_path_at(to_remote, ports, &through(nodes))? == client.address);
 
-    let flows = [StampedFlow::with_options(to_far, FlowOptions { ports, ..FlowOptions::default() })?];
+    let flows = [StampedFlow::with_options(to_remote, FlowOptions { ports, ..FlowOptions::default() })?];
     wait_taken(&[sent_by(&nodes[at])], || wait_for_arrivals(&flows))?;
-    let mailbox = UdpReceiver::open_at(&near.ns, (near.address, 7000))?;
-    api.request("PATCH", &format!("{SLICES}/{name}"), &slice(&near))?;
-    wait_for("the flow at the new endpoint", TIMEOUT, || mailbox.next()?.context("nothing"))?;
+    let receiver = UdpReceiver::open_at(&local.ns, (local.address, 7000))?;
+    api.request("PATCH", &format!("{SLICES}/{name}"), &slice(&local))?;
+    wait_for("the flow at the new endpoint", TIMEOUT, || receiver.next()?.context("nothing"))?;
     flows[0].check_blocked_after(in_a_second())?;
-    drop((flows, mailbox));
-    ensure!(check_fast_path_at(to_near, ports, &through(&nodes[at..=at]))? == client.address);
+    drop((flows, receiver));
+    ensure!(check_fast_path_at(to_local, ports, &through(&nodes[at..=at]))? == client.address);
     Ok(())
 }

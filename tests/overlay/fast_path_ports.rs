@@ -83,8 +83,8 @@ fn qdiscs_added_while_flows_run_receive_their_packets() -> Result<()> {
         tc(&format!("qdisc add dev {device} {TBF}"))?;
         wait_for("the status to name the qdisc", SOON, || {
             let status = fast_path::status(node)?;
-            let names_it = status["reason"].as_str().is_some_and(|reason| reason.contains(device));
-            ensure!(status["on"] == stays_on && names_it, "{status}");
+            let is_reported = status["reason"].as_str().is_some_and(|reason| reason.contains(device));
+            ensure!(status["on"] == stays_on && is_reported, "{status}");
             Ok(())
         })?;
         check_passes_qdisc(host, device, flow)?;
@@ -120,11 +120,12 @@ fn a_running_flow_follows_its_address_to_the_next_container() -> Result<()> {
 
     host.ip(&format!("link del {}", old.port()))?;
     let new = node.container_at("new", old.address)?;
-    let mailbox = UdpReceiver::open_at(&new.ns, (new.address, flows[0].target.port()))?;
+    let receiver = UdpReceiver::open_at(&new.ns, (new.address, flows[0].target.port()))?;
     // Without TCX, the fast path is attached to a port only after its container has sent a packet.
     let _back = StampedFlow::start(Path { from: &new.ns, ..testbed.path(B, A) })?;
     wait_taken(&[received_by(node)], || {
-        let next = |_| wait_for("a datagram for the new container", SOON, || mailbox.next()?.context("none"));
+        let next =
+            |_| wait_for("a datagram for the new container", SOON, || receiver.next()?.context("none"));
         (0..SAMPLE_SIZE).map(next).try_for_each(|datagram| datagram.map(drop))
     })
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
-use weft_tests::fast_path::{check_not_taken, for_a_second, in_a_second, through, wait_named, wait_taken};
+use weft_tests::fast_path::{
+    check_not_taken, for_a_second, in_a_second, through, wait_blocker_reported, wait_taken,
+};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{Arrival, FlowOptions, SAMPLE_SIZE, StampedFlow};
 use weft_tests::flows::udp::UdpReceiver;
@@ -48,7 +50,7 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
     let flows = testbed.flows_on_the_fast_path(FlowOptions::default())?;
     let (outgoing, incoming) = flows.split_at(2);
     let host = &fabric.hosts[A].ns;
-    let are_stopped = |flows: &[StampedFlow]| {
+    let check_blocked = |flows: &[StampedFlow]| {
         let moment = in_a_second();
         flows.iter().try_for_each(|flow| flow.check_blocked_after(moment))
     };
@@ -60,7 +62,7 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
     }
     for (packets, stopped) in drops {
         iptables_dual_stack(host, &format!("-I {packets} -j DROP"))?;
-        are_stopped(stopped).context(packets.clone())?;
+        check_blocked(stopped).context(packets.clone())?;
         iptables_dual_stack(host, &format!("-D {packets} -j DROP"))?;
         testbed.wait_on_the_fast_path(&flows).with_context(|| format!("after {packets}"))?;
     }
@@ -71,7 +73,7 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
         flows.iter().try_for_each(change)
     };
     blackholes("add")?;
-    are_stopped(&flows).context("blackhole routes")?;
+    check_blocked(&flows).context("blackhole routes")?;
     blackholes("del")?;
     testbed.wait_on_the_fast_path(&flows).context("after the routes")?;
 
@@ -82,7 +84,7 @@ fn check_drop_rules_and_routes(backend: &str, tunnel_port: Option<&str>) -> Resu
     fabric.outside.ip(&format!("route add {source} via {}", HOSTS[A]))?;
     let elsewhere = UdpReceiver::open_at(&fabric.outside, (target, outgoing[0].target.port()))?;
     host.ip(&format!("route add {target} via {ROUTER}"))?;
-    are_stopped(&outgoing[..1]).context("a route to a different machine")?;
+    check_blocked(&outgoing[..1]).context("a route to a different machine")?;
     if backend == WIREGUARD {
         ensure!(elsewhere.next()?.is_none(), "a packet has left unencrypted");
         return Ok(());
@@ -138,10 +140,10 @@ fn flows_that_the_host_marks_or_changes_leave_the_fast_path() -> Result<()> {
     all_arrive(unchanged)?;
     let before = fabric.outside.nft_packet_count("bridge plain")?;
     all_arrive(unchanged)?;
-    let plain = fabric.outside.nft_packet_count("bridge plain")? - before;
+    let unmarked = fabric.outside.nft_packet_count("bridge plain")? - before;
     ensure!(
-        before > 0 && plain == 0,
-        "{before} packets lacked the DSCP value before the rule took effect, and {plain} afterwards"
+        before > 0 && unmarked == 0,
+        "{before} packets lacked the DSCP value before the rule took effect, and {unmarked} afterwards"
     );
     Ok(())
 }
@@ -243,12 +245,12 @@ fn conntrack_helper_sees_every_packet_of_its_connection() -> Result<()> {
     };
     for path in testbed.paths(A, B) {
         let open = |listening| Connection::at(path, Ports { listening, ..Ports::default() });
-        let Connection { near, far } = open(21)?;
-        send_line(&far, &near, "220 hello\r\n")?;
+        let Connection { client, server } = open(21)?;
+        send_line(&server, &client, "220 hello\r\n")?;
         ensure!(open(7000).is_err(), "a port is open that the server has not announced");
         for port in 7001..7020 {
-            send_line(&near, &far, "EPSV\r\n")?;
-            send_line(&far, &near, &format!("229 Entering Extended Passive Mode (|||{port}|)\r\n"))?;
+            send_line(&client, &server, "EPSV\r\n")?;
+            send_line(&server, &client, &format!("229 Entering Extended Passive Mode (|||{port}|)\r\n"))?;
             open(port)?.exchange(10_000)?;
         }
     }
@@ -271,7 +273,7 @@ fn tee_rule_mirrors_every_packet_of_a_flow() -> Result<()> {
         let since = Instant::now();
         fabric.hosts[A].ns.sh(&format!("iptables -t mangle -A {rule} -s {source}"))?;
         flows[0].arrivals_after(in_a_second())?;
-        wait_named(&testbed.nodes[A], "copies packets")?;
+        wait_blocker_reported(&testbed.nodes[A], "copies packets")?;
         let before = fabric.outside.nft_packet_count("ip sensor")?;
         flows[0].check_lossless_since(since).context(rule.clone())?;
         let copies = fabric.outside.nft_packet_count("ip sensor")? - before;
@@ -290,17 +292,17 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
             "table inet strict { chain forward { type filter hook forward priority -10; ct state invalid counter drop; }; }",
         )?;
     }
-    let passages = through(&testbed.nodes);
+    let directions = through(&testbed.nodes);
     let invalid = || {
         fabric.hosts.iter().map(|host| host.ns.nft_packet_count("inet strict")).collect::<Result<Vec<_>>>()
     };
     for path in testbed.paths(A, B) {
         let before = invalid()?;
         let [closed, reset] = [Connection::open(path)?, Connection::open(path)?];
-        let port = closed.far.local_addr()?.port();
+        let port = closed.server.local_addr()?.port();
         for _ in 0..3 {
             // Send more than a TCP window on the fast path, where conntrack does not see it.
-            wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
+            wait_taken(&directions, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
             closed.exchange_until(in_a_second())?;
             // Whichever packet conntrack saw last, the entry of an idle connection must not expire within
             // minutes.
@@ -313,9 +315,9 @@ fn connections_survive_and_close_when_invalid_packets_are_dropped() -> Result<()
                 );
             }
         }
-        wait_taken(&passages, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
+        wait_taken(&directions, || closed.exchange(2 << 20).and_then(|()| reset.exchange(2 << 20)))?;
         ensure!(invalid()? == before, "invalid packets on each host: {before:?}, then {:?}", invalid()?);
-        let reset_port = reset.far.local_addr()?.port();
+        let reset_port = reset.server.local_addr()?.port();
         closed.close()?;
         reset.reset()?;
         for host in &fabric.hosts {
@@ -348,7 +350,7 @@ pub(crate) fn conntrack_entry(host: &Namespace, address: IpAddr, port: u16) -> R
     let family = if address.is_ipv4() { "ipv4" } else { "ipv6" };
     let out = host
         .run("conntrack", &format!("-L -f {family} -p tcp --reply-src {address} --reply-port-src {port}"))?;
-    let words: Vec<&str> = out.ok()?.split_ascii_whitespace().collect();
-    let ["tcp", _, seconds, state, ..] = words[..] else { anyhow::bail!("no entry: {out}") };
+    let fields: Vec<&str> = out.ok()?.split_ascii_whitespace().collect();
+    let ["tcp", _, seconds, state, ..] = fields[..] else { anyhow::bail!("no entry: {out}") };
     Ok((state.to_owned(), seconds.parse()?))
 }

@@ -17,7 +17,7 @@ use weft_tests::testbed::{A, B, HOST_GW, RUST, RUST_OUTSIDE, VXLAN, WIREGUARD};
 use weft_tests::trips::Trip::{
     self, Direct, Hairpin, Local, LocalService, Masqueraded, Outside, Published, Service,
 };
-use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trips, by_both_families};
+use weft_tests::trips::{CHECKSUM_AT_SOURCE, CHECKSUM_ON_ARRIVAL, Family, Trips, with_both_families};
 use weft_tests::wait::{SOON, wait_for};
 
 use crate::fast_path::check_fast_path_at;
@@ -58,13 +58,13 @@ fn check_with_each_offload(backend: &str, flags: &[&str], chosen: &[Trip]) -> Re
     {
         fabric.set_offloads(offloads)?;
         trips.containers().iter().try_for_each(|it| it.ns.sh(begin))?;
-        for (trip, family) in by_both_families(chosen) {
+        for (trip, family) in with_both_families(chosen) {
             let (path, ports) = trips.open(trip, family)?;
             let seen = check_fast_path_at(path, ports, &trips.directions(trip))
                 .with_context(|| format!("{trip:?}, {family:?}, links with {offloads}"))?;
-            let is_kept = matches!(trip, Service | Local | LocalService);
+            let keeps_source = matches!(trip, Service | Local | LocalService);
             ensure!(
-                (seen == family.address_of(&trips.testbed.containers[A])) == is_kept,
+                (seen == family.address_of(&trips.testbed.containers[A])) == keeps_source,
                 "{trip:?}: the receiver sees the source {seen}"
             );
         }
@@ -78,7 +78,7 @@ fn external_traffic_uses_the_slow_path_by_default() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
     drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
-    for (trip, family) in by_both_families(&[Published, Outside]) {
+    for (trip, family) in with_both_families(&[Published, Outside]) {
         let (path, ports) = trips.open(trip, family)?;
         check_not_taken(&trips.directions(trip), || check_fast_path_at(path, ports, &[]).map(drop))
             .with_context(|| format!("{trip:?}, {family:?}"))?;
@@ -110,7 +110,7 @@ fn flow_keeps_its_endpoint_until_its_conntrack_entry_is_deleted() -> Result<()> 
         let next = trips.path(new, family);
         let connection = Connection::at(path, ports)?;
         let flow = StampedFlow::with_options(path, FlowOptions { ports, ..FlowOptions::default() })?;
-        let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.with_long_timeout()?.far;
+        let successor = SocketPair::at(next, Ports { source: 0, ..ports })?.with_long_timeout()?.receiver;
         trips.add_dnat(next, ports)?;
         flow.arrivals_after(in_a_second())?;
         wait_flows_on_fast_path(&trips, slice::from_ref(&flow))?;
@@ -119,8 +119,8 @@ fn flow_keeps_its_endpoint_until_its_conntrack_entry_is_deleted() -> Result<()> 
         ["udp", "tcp"].iter().try_for_each(|protocol| delete_conntrack_entries(&trips, protocol, ports))?;
         flow.check_blocked_after(in_a_second())?;
         // The new endpoint does not know the connection.
-        (&connection.near).write_all(b"?")?;
-        let answer = (&connection.near).read(&mut [0]).map_err(|error| error.kind());
+        (&connection.client).write_all(b"?")?;
+        let answer = (&connection.client).read(&mut [0]).map_err(|error| error.kind());
         ensure!(answer == Err(ErrorKind::ConnectionReset), "{family:?}: {answer:?} instead of a reset");
         (0..SAMPLE_SIZE).try_for_each(|_| successor.recv(&mut [0]).map(drop))?;
         // Receiving would not wait for new datagrams, because earlier ones are queued.
@@ -132,7 +132,7 @@ fn flow_keeps_its_endpoint_until_its_conntrack_entry_is_deleted() -> Result<()> 
 #[test]
 fn client_port_can_be_reused_immediately_for_another_endpoint() -> Result<()> {
     // The server closes first, so that TIME_WAIT is on its side.
-    check_port_reuse(|it| Connection { near: it.far, far: it.near }.close(), false)
+    check_port_reuse(|it| Connection { client: it.server, server: it.client }.close(), false)
 }
 
 /// Reconnects only after the conntrack entry has been closed. An earlier SYN is held back for as long as
@@ -178,7 +178,7 @@ fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Re
     let trips = Trips::new(&fabric, VXLAN, RUST_OUTSIDE)?;
     iptables_dual_stack(trips.host(), "-I DOCKER-USER -m conntrack --ctstate INVALID -j DROP")?;
     let mut ended = Vec::new();
-    for (trip, family) in by_both_families(&[Service, Masqueraded, LocalService, Published, Outside]) {
+    for (trip, family) in with_both_families(&[Service, Masqueraded, LocalService, Published, Outside]) {
         for by in ["client", "server"] {
             let (path, ports) = trips.open(trip, family)?;
             let mut connection = Connection::at(path, ports)?;
@@ -186,7 +186,7 @@ fn reset_from_either_side_closes_the_conntrack_entry_of_a_nat_connection() -> Re
             wait_connection_on_fast_path(&trips, trip, &connection).context(name.clone())?;
             conntrack_entry(trips.host(), path.address, ports.listening)?;
             if by == "server" {
-                std::mem::swap(&mut connection.near, &mut connection.far);
+                std::mem::swap(&mut connection.client, &mut connection.server);
             }
             connection.reset().context(name.clone())?;
             ended.push((path.address, ports.listening, name));
@@ -202,10 +202,10 @@ fn start_flows(trips: &Trips<'_>, chosen: &[Trip]) -> Result<Vec<StampedFlow>> {
         let (path, ports) = trips.open(trip, family)?;
         StampedFlow::with_options(path, FlowOptions { ports, ..FlowOptions::default() })
     };
-    by_both_families(chosen).map(start).collect()
+    with_both_families(chosen).map(start).collect()
 }
 
-fn are_stopped(flows: &[StampedFlow]) -> Result<()> {
+fn check_blocked(flows: &[StampedFlow]) -> Result<()> {
     let moment = in_a_second();
     flows.iter().try_for_each(|flow| flow.check_blocked_after(moment))
 }
@@ -219,13 +219,13 @@ fn isolation_between_containers_of_one_host_applies_within_a_second() -> Result<
     let flows = start_flows(&trips, &[Local, LocalService])?;
     wait_flows_on_fast_path(&trips, &flows)?;
     iptables_dual_stack(trips.host(), &format!("-I {NO_ICC}"))?;
-    are_stopped(&flows).context("by a rule")?;
+    check_blocked(&flows).context("by a rule")?;
     iptables_dual_stack(trips.host(), &format!("-D {NO_ICC}"))?;
     wait_flows_on_fast_path(&trips, &flows)?;
     for container in &trips.containers()[..2] {
         trips.host().sh(&format!("bridge link set dev {} isolated on", container.port()))?;
     }
-    are_stopped(&flows).context("by isolated ports")
+    check_blocked(&flows).context("by isolated ports")
 }
 
 #[test]
@@ -234,14 +234,14 @@ fn container_reaches_itself_through_a_service_only_in_hairpin_mode() -> Result<(
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
     drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
     trips.testbed.containers[A].ns.sh(CHECKSUM_ON_ARRIVAL[0])?;
-    for (trip, family) in by_both_families(&[Hairpin]) {
+    for (trip, family) in with_both_families(&[Hairpin]) {
         let (path, ports) = trips.open(trip, family)?;
         check_fast_path_at(path, ports, &[])?;
     }
     let flows = start_flows(&trips, &[Hairpin])?;
     wait_for_arrivals(&flows)?;
     trips.host().sh(&format!("bridge link set dev {} hairpin off", trips.testbed.containers[A].port()))?;
-    are_stopped(&flows)
+    check_blocked(&flows)
 }
 
 #[test]
@@ -251,26 +251,27 @@ fn fast_and_slow_path_counters_count_each_container_packet_once() -> Result<()> 
     let trips = Trips::new(&fabric, VXLAN, RUST)?;
     wait_flows_on_fast_path(&trips, &start_flows(&trips, &[Direct])?)?;
     wait_taken(&trips.directions(Local), || datagrams(trips.path(Local, Family::V4), [64; SAMPLE_SIZE]))?;
-    let are_counted = |name: &str, times: usize, traffic: &dyn Fn() -> Result<()>| {
+    let check_counted = |name: &str, times: usize, traffic: &dyn Fn() -> Result<()>| {
         let counts = counts_during(&trips.directions(Local), traffic)?;
-        let least = (times * PACKETS) as u64;
+        let minimum = (times * PACKETS) as u64;
         // IPv6 sends a few packets of its own.
-        let is_right = counts.iter().all(|ways| (least..least + 100).contains(&ways.iter().sum::<u64>()));
-        ensure!(is_right, "{name}: {counts:?} for {least} packets each way");
+        let is_right =
+            counts.iter().all(|paths| (minimum..minimum + 100).contains(&paths.iter().sum::<u64>()));
+        ensure!(is_right, "{name}: {counts:?} for {minimum} packets each way");
         Ok(())
     };
-    for (trip, family) in by_both_families(&Trip::ALL) {
+    for (trip, family) in with_both_families(&Trip::ALL) {
         let (path, ports) = trips.open(trip, family)?;
         let times = if matches!(trip, Local | LocalService | Hairpin) { 2 } else { 1 };
-        are_counted(&format!("{trip:?}, {family:?}"), times, &|| {
+        check_counted(&format!("{trip:?}, {family:?}"), times, &|| {
             SocketPair::at(path, ports)?.with_long_timeout()?.exchange([64; PACKETS])
         })?;
     }
     let own = &trips.testbed.containers[A].ns;
     let to_host = Path { from: own, to: trips.host(), address: HOSTS[A].into() };
-    are_counted("to the host", 1, &|| datagrams(to_host, [64; PACKETS]))?;
+    check_counted("to the host", 1, &|| datagrams(to_host, [64; PACKETS]))?;
     for path in trips.testbed.paths(A, B) {
-        are_counted("ICMP", 1, &|| {
+        check_counted("ICMP", 1, &|| {
             own.sh(&format!("ping -qfc {PACKETS} -w {} {}", SOON.as_secs(), path.address))
         })?;
     }
@@ -279,13 +280,13 @@ fn fast_and_slow_path_counters_count_each_container_packet_once() -> Result<()> 
     trips.host().sh(&format!("tc qdisc add dev {port} root pfifo limit 1000"))?;
     wait_listed(&trips.testbed.nodes[A], "shaped_ports", &port)?;
     for (trip, times) in [(Direct, 1), (Local, 2)] {
-        are_counted(&format!("{trip:?}, from a port with a queue"), times, &|| {
+        check_counted(&format!("{trip:?}, from a port with a queue"), times, &|| {
             datagrams(trips.path(trip, Family::V4), [64; PACKETS])
         })?;
     }
     // The port sees a TCP stream as a few large GSO packets, but every segment must be counted.
     let stream = Connection::open(trips.path(Direct, Family::V4))?;
     let counts = counts_during(&trips.directions(Local), || stream.exchange(1450 * PACKETS * 10))?;
-    ensure!(counts.iter().all(|[_, ordinary]| *ordinary > 9 * PACKETS as u64), "a stream: {counts:?}");
+    ensure!(counts.iter().all(|[_, slow_path]| *slow_path > 9 * PACKETS as u64), "a stream: {counts:?}");
     Ok(())
 }

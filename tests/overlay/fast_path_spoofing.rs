@@ -133,10 +133,10 @@ fn check_unencapsulated_packets_are_blocked(backend: &str) -> Result<()> {
     let testbed = Testbed::ipv4_with_docker(&fabric, backend, &[RUST, RUST])?;
     let host = &fabric.hosts[B].ns;
     let unknown_peer = &fabric.hosts[UNKNOWN_PEER].ns;
-    let filter_sources = |mode| {
+    let set_rp_filter = |mode| {
         ["all", "eth0"].iter().try_for_each(|it| host.sysctl(&format!("net/ipv4/conf/{it}/rp_filter"), mode))
     };
-    filter_sources("0")?;
+    set_rp_filter("0")?;
     let rule = format!("DOCKER-USER -m mac --mac-source {} -j DROP", mac(unknown_peer, "eth0")?);
     // In an encrypted network, overlayd's own filter drops these packets.
     if backend != WIREGUARD {
@@ -152,8 +152,11 @@ fn check_unencapsulated_packets_are_blocked(backend: &str) -> Result<()> {
     let send = spoofer(unknown_peer, &flows[0], 63)?;
     check_blocked(&flows[0], &send)?;
     wait_for_arrivals(&flows)?;
-    let plain = fabric.outside.nft_packet_count("bridge plain")?;
-    ensure!((plain > 0) == (backend == HOST_GW), "the hosts have sent {plain} packets outside a tunnel");
+    let unencapsulated = fabric.outside.nft_packet_count("bridge plain")?;
+    ensure!(
+        (unencapsulated > 0) == (backend == HOST_GW),
+        "the hosts have sent {unencapsulated} packets outside a tunnel"
+    );
 
     if backend == WIREGUARD {
         let dropped = host.nft_packet_count("ip overlayd-tunnel-only")?;

@@ -35,10 +35,10 @@ fn flows_adapt(backend: &str) -> Result<()> {
     let connections = testbed.paths(A, B).map(Connection::open).collect::<Result<Vec<_>>>()?;
     let exchange = || connections.iter().try_for_each(|it| it.exchange(300_000));
     let host = &fabric.hosts[A].ns;
-    let passages = through(&testbed.nodes);
+    let directions = through(&testbed.nodes);
 
     let flows = testbed.flows_on_the_fast_path(FlowOptions { bytes: 1380, ..FlowOptions::default() })?;
-    wait_taken(&passages, exchange)?;
+    wait_taken(&directions, exchange)?;
     for host in &fabric.hosts {
         host.ns.ip("link set eth0 mtu 1400")?;
         fabric.outside.ip(&format!("link set {} mtu 1400", host.port))?;
@@ -98,7 +98,7 @@ fn datagrams_corrupted_by_a_switch_are_not_delivered() -> Result<()> {
     // Datagrams without a UDP checksum are protected only by the tunnel's checksum.
     for no_check in [0, 1] {
         let pair = SocketPair::new(testbed.path(A, B))?.with_long_timeout()?;
-        set_option(&pair.near, libc::SOL_SOCKET, libc::SO_NO_CHECK, no_check)?;
+        set_option(&pair.sender, libc::SOL_SOCKET, libc::SO_NO_CHECK, no_check)?;
         for_a_second(|| payload_filter::check_enforced(&pair))
             .with_context(|| format!("SO_NO_CHECK {no_check}"))?;
     }
@@ -123,14 +123,14 @@ fn a_flow_stays_in_one_queue_of_the_uplink() -> Result<()> {
         let out = host.run("tc", "-s class show dev eth0")?;
         Ok(out.ok()?.lines().filter(|line| line.contains("Sent")).map(str::to_owned).collect())
     };
-    let mailbox = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
+    let receiver = UdpReceiver::open(&testbed.containers[B].ns, testbed.containers[B].address)?;
     for _ in 0..5 {
         // A connected socket would give its packets a hash.
         let socket = testbed.containers[A].ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
         let before = counts()?;
         let send = |_| {
-            socket.send_to(&[0; 1000], mailbox.address()?)?;
-            mailbox.wait().map(drop)
+            socket.send_to(&[0; 1000], receiver.address()?)?;
+            receiver.wait().map(drop)
         };
         wait_taken(&[sent_by(&testbed.nodes[A])], || (0..SAMPLE_SIZE).try_for_each(send))?;
         let after = counts()?;

@@ -77,13 +77,15 @@ fn iptables(host: &Host, rules: &str) -> Result<()> {
 /// Starts overlayd and one container on each of the first two hosts.
 fn start<'f>(overlay: &Overlay<'f>, flags: [&[&str]; 2]) -> Result<(Vec<Node<'f>>, Vec<Container>)> {
     let nodes = vec![overlay.node(0, flags[0])?, overlay.node(1, flags[1])?];
-    let boxes = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
-    Ok((nodes, boxes))
+    let containers = vec![nodes[0].container("box0")?, nodes[1].container("box1")?];
+    Ok((nodes, containers))
 }
 
-fn wait_reachable(boxes: &[Container]) -> Result<()> {
+fn wait_reachable(containers: &[Container]) -> Result<()> {
     for (from, to) in [(0, 1), (1, 0)] {
-        wait_for("an echo between containers", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
+        wait_for("an echo between containers", SOON, || {
+            ping(&containers[from].ns, containers[to].address, 56)
+        })?;
     }
     Ok(())
 }
@@ -137,8 +139,8 @@ fn accept_rules_are_inserted_before_a_final_reject() -> Result<()> {
     for host in &fabric.hosts {
         iptables(host, REJECT)?;
     }
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    wait_reachable(&boxes)?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
+    wait_reachable(&containers)?;
     let rules = fabric.hosts[0].ns.run("iptables", "-S FORWARD")?;
     let expected = "-P FORWARD ACCEPT\n-A FORWARD -m state --state RELATED,ESTABLISHED -j ACCEPT\n\
                     -A FORWARD -s 172.17.0.0/16 -j ACCEPT\n-A FORWARD -d 172.17.0.0/16 -j ACCEPT\n\
@@ -148,10 +150,10 @@ fn accept_rules_are_inserted_before_a_final_reject() -> Result<()> {
     // A user's rule that explicitly blocks the overlay is left in place and reported.
     iptables(&fabric.hosts[1], "*filter\n-I FORWARD -i flannel+ -j DROP\nCOMMIT\n")?;
     let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "FORWARD -i flannel+ -j DROP`")?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     ensure!(fix == format!("until the next boot, run: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"), "{fix}");
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 /// Runs `start` in a mount namespace in which the second path of each pair is bind-mounted over the first.
@@ -162,8 +164,9 @@ fn with_files<T: Send>(replaced: &[(&Path, &Path)], start: impl FnOnce() -> Resu
             unshare(CloneFlags::CLONE_NEWNS).context("a mount namespace")?;
             mount(None, Path::new("/"), MsFlags::MS_REC | MsFlags::MS_SLAVE)
                 .context("changing the mount propagation")?;
-            for (path, instead) in replaced {
-                mount(Some(instead), path, MsFlags::MS_BIND).with_context(|| path.display().to_string())?;
+            for (path, replacement) in replaced {
+                mount(Some(replacement), path, MsFlags::MS_BIND)
+                    .with_context(|| path.display().to_string())?;
             }
             start()
         });
@@ -177,12 +180,12 @@ fn iptables_legacy_drop_is_reported_on_an_iptables_nft_host() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     fabric.hosts[1].ns.run("iptables-legacy", "-P FORWARD DROP")?.ok()?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
     let fix = wait_for_suggested_fix(&mut nodes[1], "iptables-legacy", "FORWARD policy DROP`")?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     ensure!(fix == format!("until the next boot, run: iptables-legacy -A FORWARD {ACCEPT_OVERLAY}"), "{fix}");
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 /// Simulates a host whose `iptables` was switched to `iptables-legacy` with `update-alternatives`.
@@ -190,27 +193,27 @@ fn iptables_legacy_drop_is_reported_on_an_iptables_nft_host() -> Result<()> {
 fn iptables_nft_drop_is_reported_on_an_iptables_legacy_host() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let set = Path::new("/etc/alternatives");
+    let alternatives = Path::new("/etc/alternatives");
     let links = overlay.file("alternatives");
-    command::run(Command::new("cp").arg("-a").args([set, links.as_path()]))?.ok()?;
+    command::run(Command::new("cp").arg("-a").args([alternatives, links.as_path()]))?.ok()?;
     for name in ["iptables", "iptables-save", "iptables-restore"] {
         fs::remove_file(links.join(name))?;
         symlink(format!("/usr/sbin/{}", name.replace("iptables", "iptables-legacy")), links.join(name))?;
     }
     fabric.hosts[1].ns.run("iptables-nft", "-P FORWARD DROP")?.ok()?;
-    let second = with_files(&[(set, links.as_path())], || overlay.node(1, &[]))?;
+    let second = with_files(&[(alternatives, links.as_path())], || overlay.node(1, &[]))?;
     let mut nodes = [overlay.node(0, &[])?, second];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     wait_for("overlayd's rules", SOON, || {
         let ours = fabric.hosts[1].ns.run("iptables-legacy", "-S FORWARD")?;
         ensure!(ours.ok()?.contains("-A FORWARD -s 172.17.0.0/16 -j ACCEPT"), "{ours}");
         Ok(())
     })?;
     let fix = wait_for_suggested_fix(&mut nodes[1], "iptables-nft", "FORWARD policy DROP`")?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     ensure!(fix == format!("until the next boot, run: iptables-nft -A FORWARD {ACCEPT_OVERLAY}"), "{fix}");
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 #[test]
@@ -226,10 +229,10 @@ fn iptables_legacy_rules_are_reported_once_if_the_binary_fails() -> Result<()> {
 
 /// Replaces the `iptables-legacy` binary with the file `replacement`, and checks that overlayd reports the
 /// unreadable rules exactly once.
-fn check_reported_once(instead: &str, fix: &str) -> Result<()> {
+fn check_reported_once(replacement: &str, fix: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let missing = [(Path::new("/usr/sbin/xtables-legacy-multi"), Path::new(instead))];
+    let missing = [(Path::new("/usr/sbin/xtables-legacy-multi"), Path::new(replacement))];
     let _other = overlay.node(0, &[])?;
     let mut node = with_files(&missing, || overlay.node(1, &[]))?;
     let ns = &fabric.hosts[1].ns;
@@ -262,12 +265,12 @@ fn dropping_nftables_table_is_reported_with_a_fix() -> Result<()> {
         }
     }\n";
     fabric.hosts[1].ns.nft(guard)?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
     let fix =
         wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 /// The kernel sends a trace event for each rule that matches a probe, in one burst, with the drop last.
@@ -278,11 +281,11 @@ fn drop_after_many_rules_is_reported() -> Result<()> {
     let rules = "counter\n".repeat(1000);
     let chain = format!("type filter hook forward priority 10; policy drop;\n{rules}");
     fabric.hosts[1].ns.nft(&format!("table inet guard {{\nchain forward {{\n{chain}}}\n}}\n"))?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
     let fix =
         wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table inet guard, chain forward")?;
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 /// Hosts have such tables for their virtual machines, or to prevent address spoofing.
@@ -290,8 +293,8 @@ fn drop_after_many_rules_is_reported() -> Result<()> {
 fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    wait_reachable(&boxes)?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
+    wait_reachable(&containers)?;
     let host = &fabric.hosts[1];
     let guard = "table bridge guard {
         chain input {
@@ -301,16 +304,16 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
     host.ns.nft(guard)?;
     let fix =
         wait_for_suggested_fix(&mut nodes[1], "nftables", "policy drop` in table bridge guard, chain input")?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     apply_fix(&mut nodes[1], &fix)?;
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
 
     // Anti-spoofing rules do not block the container and must not be reported. `apply_fix` counts the
     // warnings.
-    let link = boxes[1].ns.run("ip", "-o link show eth0")?;
+    let link = containers[1].ns.run("ip", "-o link show eth0")?;
     let mac =
         link.ok()?.split_once("link/ether ").and_then(|(_, rest)| rest.split(' ').next()).context("eth0")?;
-    let own = format!(
+    let anti_spoofing = format!(
         "table bridge own {{
         chain prerouting {{
             type filter hook prerouting priority 0; policy drop;
@@ -318,10 +321,10 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
             ether saddr {mac} arp saddr ip {0} accept
         }}
     }}\n",
-        boxes[1].address
+        containers[1].address
     );
-    host.ns.nft(&own)?;
-    wait_reachable(&boxes)?;
+    host.ns.nft(&anti_spoofing)?;
+    wait_reachable(&containers)?;
 
     let guard = "table netdev guard {
         chain uplink {
@@ -334,9 +337,9 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
     let what =
         "nftables drops tunnel packets from other hosts: `policy drop` in table netdev guard, chain uplink";
     let line = nodes[1].process()?.wait_for_log(what, SOON)?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     apply_fix(&mut nodes[1], &parse_fix(&line)?)?;
-    wait_reachable(&boxes)
+    wait_reachable(&containers)
 }
 
 /// Checks that, with `-datapath=rust`, flows take the fast path and still obey the second host's firewall.
@@ -344,31 +347,28 @@ fn dropping_bridge_and_netdev_chains_are_reported_with_a_fix() -> Result<()> {
 fn check_firewall_applies_to_fast_path(
     machine: &Machine,
     nodes: &mut [Node<'_>],
-    boxes: &[Container],
-    shut: &str,
-    open: &str,
+    containers: &[Container],
+    block_command: &str,
+    unblock_command: &str,
 ) -> Result<()> {
     for node in &mut *nodes {
         node.stop()?;
         node.start_with(RUST)?;
     }
-    wait_reachable(boxes)?;
-    let [there, back] = [(&boxes[0], &boxes[1]), (&boxes[1], &boxes[0])].map(|(from, to)| flows::Path {
-        from: &from.ns,
-        to: &to.ns,
-        address: to.address.into(),
-    });
+    wait_reachable(containers)?;
+    let [forward, reverse] = [(&containers[0], &containers[1]), (&containers[1], &containers[0])]
+        .map(|(from, to)| flows::Path { from: &from.ns, to: &to.ns, address: to.address.into() });
     // These firewalls reject packets that conntrack considers invalid, and conntrack sees few packets of this
     // connection.
-    let connection = Connection::open(there)?;
+    let connection = Connection::open(forward)?;
     for _ in 0..2 {
         wait_taken(&through(nodes), || connection.exchange_until(in_a_second()))?;
     }
-    let flows = [StampedFlow::start(there)?, StampedFlow::start(back)?];
+    let flows = [StampedFlow::start(forward)?, StampedFlow::start(reverse)?];
     wait_taken(&through(nodes), || wait_for_arrivals(&flows))?;
-    machine.run(shut)?.ok()?;
-    flows[0].check_blocked_after(in_a_second()).context(shut.to_owned())?;
-    machine.run(open)?.ok()?;
+    machine.run(block_command)?.ok()?;
+    flows[0].check_blocked_after(in_a_second()).context(block_command.to_owned())?;
+    machine.run(unblock_command)?.ok()?;
     wait_taken(&through(nodes), || wait_for_arrivals(&flows))?;
     connection.exchange(1 << 20)?;
     connection.close()
@@ -384,8 +384,8 @@ fn suggested_commands_unblock_the_overlay_in_firewalld() -> Result<()> {
     let machine = root.boot(&fabric.hosts[1].ns)?;
     machine.run("systemctl start firewalld && firewall-cmd --state")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     // The blocking rules are reported one at a time, in the order in which packets hit them.
     for (what, fix) in [
         (
@@ -401,10 +401,10 @@ fn suggested_commands_unblock_the_overlay_in_firewalld() -> Result<()> {
         ensure!(line.contains("in table inet firewalld") && line.ends_with(&format!("run: {fix}")), "{line}");
         machine.run(fix)?.ok()?;
     }
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
     nodes[1].process()?.wait_for_log(UNBLOCKED_MESSAGE, SOON)?;
     let [shut, open] = [&format!("firewall-cmd --remove-rich-rule='{TUNNEL}'"), "firewall-cmd --reload"];
-    check_firewall_applies_to_fast_path(&machine, &mut nodes, &boxes, shut, open)?;
+    check_firewall_applies_to_fast_path(&machine, &mut nodes, &containers, shut, open)?;
     machine.power_off()
 }
 
@@ -417,35 +417,35 @@ fn suggested_commands_unblock_the_overlay_in_ufw() -> Result<()> {
     let machine = root.boot(&fabric.hosts[1].ns)?;
     machine.run("ufw --force enable")?.ok()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &[]])?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &[]])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     let shut = "iptables drops tunnel packets from other hosts: `INPUT policy DROP`";
     let shut = nodes[1].process()?.wait_for_log(shut, SOON)?;
     let tunnel = "in proto udp from 192.168.31.63/32 to any port 8472";
     let fix = &format!("ufw prepend allow {tunnel}");
     ensure!(shut.ends_with(&format!("; to fix that, run: {fix}")), "{shut}");
     machine.run(fix)?.ok()?;
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
     nodes[1].process()?.wait_for_log(UNBLOCKED_MESSAGE, SOON)?;
     // Simulate a user who denies forwarded traffic.
     machine.run("ufw route prepend deny in on flannel.1")?.ok()?;
     let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "ufw-user-forward -i flannel.1 -j DROP`")?;
     ensure!(fix.starts_with("run: ufw route "), "{fix}");
     machine.run(&fix["run: ".len()..])?.ok()?;
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
     // The fixes survive a reload.
     machine.run("ufw reload")?.ok()?;
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
     // This deny rule has the same match as the suggested allow rule, so ufw treats them as one rule.
     machine.run(&format!("ufw delete allow {tunnel} && ufw deny {tunnel}"))?.ok()?;
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     let fix =
         parse_fix(&nodes[1].process()?.wait_for_log("`ufw-user-input -s 192.168.31.63/32 -p udp", SOON)?)?;
     machine.run(&fix["run: ".len()..])?.ok()?;
-    wait_reachable(&boxes)?;
-    let rule = format!("deny proto udp from {}", boxes[0].address);
+    wait_reachable(&containers)?;
+    let rule = format!("deny proto udp from {}", containers[0].address);
     let [shut, open] = ["prepend", "delete"].map(|verb| format!("ufw route {verb} {rule}"));
-    check_firewall_applies_to_fast_path(&machine, &mut nodes, &boxes, &shut, &open)?;
+    check_firewall_applies_to_fast_path(&machine, &mut nodes, &containers, &shut, &open)?;
     machine.power_off()
 }
 
@@ -453,24 +453,24 @@ fn suggested_commands_unblock_the_overlay_in_ufw() -> Result<()> {
 fn only_overlay_traffic_bypasses_dockerds_drop_rules() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let (nodes, containers) = start(&overlay, [&[], &[]])?;
     let external_host = &fabric.hosts[2];
-    for (node, container) in nodes.iter().zip(&boxes) {
+    for (node, container) in nodes.iter().zip(&containers) {
         node.host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
         iptables(node.host, &dockerd_28(container.address))?;
         external_host.ns.ip(&format!("route add {} via {}", container.address, node.host.address))?;
     }
-    wait_reachable(&boxes)?;
-    check_unreachable(&external_host.ns, &boxes[0])?;
+    wait_reachable(&containers)?;
+    check_unreachable(&external_host.ns, &containers[0])?;
 
     // Simulate a restart of dockerd, which recreates its chains and leaves DOCKER-USER unchanged.
-    for (node, container) in nodes.iter().zip(&boxes) {
+    for (node, container) in nodes.iter().zip(&containers) {
         node.host.ns.run("iptables", "-F FORWARD")?.ok()?;
         node.host.ns.run("iptables", "-t raw -F PREROUTING")?.ok()?;
         iptables(node.host, &dockerd_28(container.address))?;
     }
-    wait_reachable(&boxes)?;
-    check_unreachable(&external_host.ns, &boxes[0])?;
+    wait_reachable(&containers)?;
+    check_unreachable(&external_host.ns, &containers[0])?;
     Ok(())
 }
 
@@ -478,12 +478,12 @@ fn only_overlay_traffic_bypasses_dockerds_drop_rules() -> Result<()> {
 fn dockerds_drop_rules_apply_if_docker_forward_rules_is_off() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (mut nodes, boxes) = start(&overlay, [&[], &["-docker-forward-rules=false"]])?;
+    let (mut nodes, containers) = start(&overlay, [&[], &["-docker-forward-rules=false"]])?;
     nodes[1].host.ns.run("iptables", "-N DOCKER-USER")?.ok()?;
-    iptables(nodes[1].host, &dockerd_28(boxes[1].address))?;
+    iptables(nodes[1].host, &dockerd_28(containers[1].address))?;
     let fix = wait_for_suggested_fix(&mut nodes[1], "iptables", "DOCKER ! -i docker0 -o docker0 -j DROP`")?;
     ensure!(fix == "leave out -docker-forward-rules=false and -iptables-forward-rules=false", "{fix}");
-    check_unreachable(&boxes[0].ns, &boxes[1])?;
+    check_unreachable(&containers[0].ns, &containers[1])?;
     Ok(())
 }
 
@@ -491,14 +491,14 @@ fn dockerds_drop_rules_apply_if_docker_forward_rules_is_off() -> Result<()> {
 fn overlay_traffic_passes_dockerds_nftables_table() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
-    let (nodes, boxes) = start(&overlay, [&[], &[]])?;
+    let (nodes, containers) = start(&overlay, [&[], &[]])?;
     let external_host = &fabric.hosts[2];
-    external_host.ns.ip(&format!("route add {} via {}", boxes[1].address, nodes[1].host.address))?;
+    external_host.ns.ip(&format!("route add {} via {}", containers[1].address, nodes[1].host.address))?;
     // The second iteration simulates a restart of dockerd with `--bridge-accept-fwmark=0x1/0x3`.
     for accepting in ["", "meta mark and 3 == 1 counter accept comment \"ALLOW FW MARK\""] {
-        nodes[1].host.ns.nft(&dockerd_29(boxes[1].address, accepting))?;
-        wait_reachable(&boxes)?;
-        check_unreachable(&external_host.ns, &boxes[1])?;
+        nodes[1].host.ns.nft(&dockerd_29(containers[1].address, accepting))?;
+        wait_reachable(&containers)?;
+        check_unreachable(&external_host.ns, &containers[1])?;
     }
     wait_for("dockerd's table without a rule of ours", SOON, || {
         let table = nodes[1].host.ns.run("nft", "list table ip docker-bridges")?;
@@ -506,14 +506,15 @@ fn overlay_traffic_passes_dockerds_nftables_table() -> Result<()> {
         Ok(())
     })?;
     // dockerd rewrites this chain whenever a container starts. Other containers must not lose packets.
-    let others =
+    let rewrite =
         "flush chain ip docker-bridges raw-PREROUTING\nadd rule ip docker-bridges raw-PREROUTING ip daddr ";
-    let others = format!("{others}{} iifname != \"docker0\" counter drop\n", boxes[1].address);
-    let path = flows::Path { from: &boxes[0].ns, to: &boxes[1].ns, address: boxes[1].address.into() };
+    let rewrite = format!("{rewrite}{} iifname != \"docker0\" counter drop\n", containers[1].address);
+    let path =
+        flows::Path { from: &containers[0].ns, to: &containers[1].ns, address: containers[1].address.into() };
     let outcome = NumberedFlow::during(&[path], |sent| {
         for _ in 0..5 {
             sent[0].wait_more(100)?;
-            nodes[1].host.ns.nft(&others)?;
+            nodes[1].host.ns.nft(&rewrite)?;
         }
         sent[0].wait_more(100)
     })?;
@@ -535,25 +536,25 @@ fn table_that_nft_cannot_list_is_not_treated_as_deleted() -> Result<()> {
     fs::write(&script, format!("#!/bin/sh\n{crash}\nexec {real:?} \"$@\"\n"))?;
     fs::set_permissions(&script, fs::metadata(nft)?.permissions())?;
     let mut nodes = [overlay.node(0, &[])?, with_files(&[(nft, &script)], || overlay.node(1, &[]))?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     let host = &fabric.hosts[1].ns;
-    let ours = || anyhow::Ok(host.run("nft", "list tables ip")?.ok()?.contains("overlayd-docker-1"));
-    host.nft(&dockerd_29(boxes[1].address, ""))?;
-    wait_for("our table", SOON, || ours()?.then_some(()).context("it is missing"))?;
+    let has_our_table = || anyhow::Ok(host.run("nft", "list tables ip")?.ok()?.contains("overlayd-docker-1"));
+    host.nft(&dockerd_29(containers[1].address, ""))?;
+    wait_for("our table", SOON, || has_our_table()?.then_some(()).context("it is missing"))?;
 
     fs::write(&broken, "")?;
     host.nft("add table ip another\n")?;
     let logged = nodes[1].process()?.wait_for_log("list table ip docker-bridges failed", SOON);
-    ensure!(ours()?, "overlayd's table was removed");
+    ensure!(has_our_table()?, "overlayd's table was removed");
     logged?;
-    wait_reachable(&boxes)?;
+    wait_reachable(&containers)?;
 
     // overlayd gets no notification of this change, so it must retry by itself.
     fs::remove_file(&broken)?;
     nodes[1].process()?.wait_for_log("firewall rules are in place again", SOON)?;
     host.nft("delete table ip docker-bridges\n")?;
     wait_for("our table to be removed with dockerd's", SOON, || {
-        (!ours()?).then_some(()).context("it is there")
+        (!has_our_table()?).then_some(()).context("it is there")
     })
 }
 

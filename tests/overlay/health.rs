@@ -39,7 +39,7 @@ fn sections(out: &Output) -> Result<Vec<String>> {
     let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
     let lines = sections.lines().take_while(|line| !line.starts_with("disks: "));
     let is_left_out = |line: &str| {
-        line.starts_with("logs of overlayd: ") || STALL_WARNINGS.iter().any(|words| line.contains(words))
+        line.starts_with("logs of overlayd: ") || STALL_WARNINGS.iter().any(|warning| line.contains(warning))
     };
     Ok(lines.filter(|line| !is_left_out(line)).map(str::to_owned).collect())
 }
@@ -73,15 +73,15 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     );
     let renew = format!("--hosts {HOSTS} --out . --reuse-ca --force");
     // Once the certificates have expired, no connection succeeds, but the fix must still be shown.
-    let mut late = fabric.hosts[2].ns.command(programs::ours("cli")?)?;
-    late.arg("health").env("WEFT_ENDPOINTS", "https://192.168.31.66:2379");
+    let mut future_cli = fabric.hosts[2].ns.command(programs::ours("cli")?)?;
+    future_cli.arg("health").env("WEFT_ENDPOINTS", "https://192.168.31.66:2379");
     for (name, file) in [("CA", "ca.pem"), ("CERT", "admin.pem"), ("KEY", "admin-key.pem")] {
-        late.env(format!("WEFT_{name}_FILE"), certs.join(file));
+        future_cli.env(format!("WEFT_{name}_FILE"), certs.join(file));
     }
-    set_clock(&mut late, 300 * 3600)?;
+    set_clock(&mut future_cli, 300 * 3600)?;
     // The member has 2 s to show its certificate, and no option changes that.
     let out = wait_for("the expired certificates", SOON, || {
-        let out = command::run(&mut late)?;
+        let out = command::run(&mut future_cli)?;
         ensure!(out.exits(1)?.contains("certificates: 3 in use, one has expired, 2 problems\n"), "{out}");
         Ok(out)
     })?;
@@ -111,11 +111,11 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     second.wait_healthy(TIMEOUT)?;
     let output = sections(&health(&fabric, certs, &[])?)?;
     ensure!(output.len() == 3 && output[1] == "clocks: 3 compared, 1 problem", "{output:#?}");
-    let words = [
+    let expected = [
         "  the clock of member etcd02 is 2m",
         " behind this machine's: run `timedatectl set-ntp true` there",
     ];
-    ensure!(output[2].starts_with(words[0]) && output[2].ends_with(words[1]), "{output:#?}");
+    ensure!(output[2].starts_with(expected[0]) && output[2].ends_with(expected[1]), "{output:#?}");
 
     // Simulate a copied unit file: the third member advertises the first member's URL.
     let third = &mut cluster.members[2];
@@ -125,9 +125,9 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
     third.wait_healthy(TIMEOUT)?;
     let out = health(&fabric, certs, &[])?;
     let text = out.ok()?;
-    let words = " answers there: correct --advertise-client-urls of member etcd03, ";
+    let expected = " answers there: correct --advertise-client-urls of member etcd03, ";
     let fix = "or the proxy or DNS name in between\n";
-    ensure!(text.contains(words) && text.contains(fix), "{out}");
+    ensure!(text.contains(expected) && text.contains(fix), "{out}");
     ensure!(
         text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable (etcd03)\n"),
         "{out}"
@@ -283,11 +283,11 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
 
     // overlayd does not remove a rule that it did not create.
     ns.run("iptables", "-I FORWARD -i flannel.1 -j DROP")?.ok()?;
-    let words = "\"iptables drops packets between containers of different hosts: `FORWARD -i flannel.1 -j DROP`\"; to fix that \
+    let prefix = "\"iptables drops packets between containers of different hosts: `FORWARD -i flannel.1 -j DROP`\"; to fix that \
                  until the next boot, run on that host: ";
     let fix = wait_for("the rule to be reported", SOON, || {
         let output = hosts_section(&fabric)?;
-        let line = output.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(words));
+        let line = output.get(1).and_then(|line| line.strip_prefix(&node)?.strip_prefix(prefix));
         Ok(line.with_context(|| format!("{output:#?}"))?.to_owned())
     })?;
     command::run(ns.command(programs::tool("sh")?)?.args(["-c", &fix]))?.ok()?;
@@ -340,11 +340,11 @@ fn check_health_waits_for_slow_host(fabric: &Fabric, testbed: &mut Testbed<'_>) 
     let slow = testbed.nodes[B].process()?;
     slow.signal(Signal::SIGSTOP)?;
     let out = std::thread::scope(|scope| {
-        let asked = scope.spawn(|| health_outside(fabric, &[]));
+        let health_check = scope.spawn(|| health_outside(fabric, &[]));
         wait_for("the request", SOON, || (last_request()? > before).then_some(()).context("no new one"))?;
         std::thread::sleep(LATE);
         slow.signal(Signal::SIGCONT)?;
-        asked.join().ok().context("cli health")?
+        health_check.join().ok().context("cli health")?
     })?;
     ensure!(out.ok()?.contains("hosts: 2 of 2 report"), "{out}");
     Ok(())
@@ -464,21 +464,25 @@ fn repairs_are_logged_once_and_counted() -> Result<()> {
     ensure!(log.matches("repairing flannel.1: set the route").count() == 1, "{log}");
 
     // Check the packet counters of the kernel data path on one host, and of the Rust data path on the other.
-    let carried = || -> Result<Vec<u64>> {
+    let traffic_counters = || -> Result<Vec<u64>> {
         let names = ["packets_total", "bytes_total"].into_iter().flat_map(|what| {
-            ["sent", "received"].map(|way| {
-                let of_peer = format!("overlayd_peer_{way}_{what}{{peer=\"{a}/24\"}}");
-                [format!("overlayd_{what}{{direction=\"{way}\"}}"), of_peer]
+            ["sent", "received"].map(|direction| {
+                let per_peer = format!("overlayd_peer_{direction}_{what}{{peer=\"{a}/24\"}}");
+                [format!("overlayd_{what}{{direction=\"{direction}\"}}"), per_peer]
             })
         });
         names.flatten().map(|name| metric(ns, &name)).collect()
     };
-    let before = carried()?;
+    let before = traffic_counters()?;
     ping_with_long_timeout(&testbed.containers[A].ns, testbed.containers[B].address, 56)?;
-    let more: Vec<u64> = carried()?.iter().zip(before).map(|(now, before)| now - before).collect();
+    let increase: Vec<u64> =
+        traffic_counters()?.iter().zip(before).map(|(now, before)| now - before).collect();
     // Expect at least three echoes of 98 bytes. Other traffic may add to the counts.
-    let (packets, bytes) = more.split_at(4);
-    ensure!(packets.iter().all(|more| *more >= 3) && bytes.iter().all(|more| *more >= 3 * 98), "{more:?}");
+    let (packets, bytes) = increase.split_at(4);
+    ensure!(
+        packets.iter().all(|increase| *increase >= 3) && bytes.iter().all(|increase| *increase >= 3 * 98),
+        "{increase:?}"
+    );
     metric(ns, "overlayd_dropped_packets_total{reason=\"rx_errors\"}")?;
     let text = metrics(&fabric.hosts[A].ns)?;
     for begin in [
@@ -513,20 +517,20 @@ fn check_loss_counters(fabric: &Fabric, testbed: &Testbed<'_>) -> Result<()> {
         let sent = metric(from, &format!("overlayd_peer_sent_packets_total{{peer=\"{b}/24\"}}"))?;
         Ok(i128::from(sent) - i128::from(received))
     };
-    let near = &testbed.containers[A];
-    let far = &testbed.containers[B];
+    let client = &testbed.containers[A];
+    let server = &testbed.containers[B];
     // The counters include packets that were really lost while the hosts started, so compare only their
     // increase during an exchange.
     let before = wait_for("an exchange that adds the same to both counts", TIMEOUT, || {
         let before = lost()?;
         // TCP uses GSO super-frames, each of which must be counted as the packets that it contains.
-        tcp_exchange(&near.ns, &far.ns, far.address)?;
+        tcp_exchange(&client.ns, &server.ns, server.address)?;
         let after = lost()?;
         ensure!(after == before, "{before} packets were lost before it, and {after} after it");
         Ok(after)
     })?;
     to.run("iptables", "-I INPUT -p udp --dport 8472 -j DROP")?.ok()?;
-    near.ns.run("ping", &format!("-n -c 5 -i 0.05 -W {} {}", SILENCE.as_secs_f32(), far.address))?;
+    client.ns.run("ping", &format!("-n -c 5 -i 0.05 -W {} {}", SILENCE.as_secs_f32(), server.address))?;
     ensure!(lost()? >= before + 5, "{} packets are lost, and {before} were before", lost()?);
     Ok(())
 }

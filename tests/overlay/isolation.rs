@@ -78,33 +78,33 @@ impl<'f> Fixture<'f> {
     fn new(fabric: &'f Fabric, backend: &str) -> Result<Self> {
         fabric.add_ipv6()?;
         let overlay = Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?;
-        let mut testbed =
+        let mut fixture =
             Self { nodes: Vec::new(), lists: Vec::new(), containers: Default::default(), overlay, fabric };
         for host in [A, B] {
             // As with Docker 28, bridged packets do not pass iptables.
             for tables in ["iptables", "ip6tables"] {
                 fabric.hosts[host].ns.sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), "0")?;
             }
-            let file = testbed.overlay.file(&format!("list-{host}"));
-            testbed.lists.push(Some(Writer::new(&file)?));
-            testbed.write_list(host, None)?;
+            let file = fixture.overlay.file(&format!("list-{host}"));
+            fixture.lists.push(Some(Writer::new(&file)?));
+            fixture.write_list(host, None)?;
             let saved = format!(
                 "-saved-subnet-file={}",
-                testbed.overlay.file(&format!("saved-{host}.env")).display()
+                fixture.overlay.file(&format!("saved-{host}.env")).display()
             );
             let list = format!("-containers-file={}", file.display());
-            let node = testbed
+            let node = fixture
                 .overlay
                 .node(host, &["-dns", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
-            testbed.containers[host].push(node.container("first")?);
-            testbed.nodes.push(node);
-            (0..2 - host).try_for_each(|_| testbed.add(host))?;
-            testbed.write_list(host, None)?;
+            fixture.containers[host].push(node.container("first")?);
+            fixture.nodes.push(node);
+            (0..2 - host).try_for_each(|_| fixture.add_container(host))?;
+            fixture.write_list(host, None)?;
         }
-        Ok(testbed)
+        Ok(fixture)
     }
 
-    fn add(&mut self, host: usize) -> Result<()> {
+    fn add_container(&mut self, host: usize) -> Result<()> {
         let last = self.containers[host].last().context("a first container")?;
         let next = self.fabric.hosts[host]
             .add_neighbour_at(&self.containers[host][0], last.address.octets()[3] - 1)?;
@@ -115,10 +115,10 @@ impl<'f> Fixture<'f> {
     /// Writes a host's container list, with `label` as the first container's `weft.allow` value.
     fn write_list(&mut self, host: usize, label: Option<&str>) -> Result<()> {
         let names = &[("db", "shop"), ("web", "shop"), ("web", "blog")][host..];
-        let describe = |(place, ((service, project), container)): (usize, (&(&str, &str), &Container))| {
+        let describe = |(index, ((service, project), container)): (usize, (&(&str, &str), &Container))| {
             let name = format!("{project}-{service}-{host}");
             serde_json::from_value(json!({
-                "id": name, "name": name, "runtime": "docker", "allow": label.filter(|_| place == 0),
+                "id": name, "name": name, "runtime": "docker", "allow": label.filter(|_| index == 0),
                 "compose": {"project": project, "service": service, "replica": 1},
                 "networks": [{"name": "weft", "addresses": addresses(container).collect::<Vec<_>>()}],
             }))
@@ -154,14 +154,14 @@ impl<'f> Fixture<'f> {
         })
     }
 
-    fn cli(&self, words: &str) -> Result<Output> {
+    fn cli(&self, args: &str) -> Result<Output> {
         let mut cli = self.fabric.outside.command(programs::ours("cli")?)?;
-        command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(words.split(' ')))
+        command::run(cli.env("WEFT_ENDPOINTS", format!("http://{ROUTER}:2379")).args(args.split(' ')))
     }
 
-    fn wait_cli_prints(&self, words: &str, code: i32, text: &str) -> Result<()> {
-        wait_for(words, TIMEOUT, || {
-            let output = self.cli(words)?;
+    fn wait_cli_prints(&self, args: &str, code: i32, text: &str) -> Result<()> {
+        wait_for(args, TIMEOUT, || {
+            let output = self.cli(args)?;
             ensure!(output.code == Some(code) && output.stdout.contains(text), "no `{text}` in {output}");
             Ok(())
         })
@@ -172,39 +172,39 @@ impl<'f> Fixture<'f> {
 fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -> Result<()> {
     for backend in [VXLAN, HOST_GW, WIREGUARD] {
         let fabric = Fabric::new(&HOSTS[..2])?;
-        let mut testbed = Fixture::new(&fabric, backend)?;
-        reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)?;
+        let mut fixture = Fixture::new(&fabric, backend)?;
+        reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)?;
         ensure!(
             !fabric.hosts[A].ns.run("nft", "list tables")?.ok()?.contains(TABLE),
             "the isolation table must not exist without a label"
         );
-        let denied = [A, B].map(|host| StampedFlow::start(path(testbed.clients(host)[1], testbed.db())));
+        let denied = [A, B].map(|host| StampedFlow::start(path(fixture.clients(host)[1], fixture.db())));
         let denied = denied.into_iter().collect::<Result<Vec<_>>>()?;
-        let allowed = [StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?];
-        wait_taken(&[sent_by(&testbed.nodes[B]), received_by(&testbed.nodes[A])], || {
+        let allowed = [StampedFlow::start(path(fixture.clients(B)[0], fixture.db()))?];
+        wait_taken(&[sent_by(&fixture.nodes[B]), received_by(&fixture.nodes[A])], || {
             wait_for_arrivals(&allowed).and_then(|()| wait_for_arrivals(&denied))
         })?;
         // The label would block an allowed client that the server's host does not know yet.
         wait_for("the other host's containers", TIMEOUT, || {
             let names =
-                std::fs::read_to_string(testbed.overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
+                std::fs::read_to_string(fixture.overlay.file(&format!("overlayd-saved-{A}.names.json")))?;
             ensure!(names.contains("shop-web-1"), "{names}");
             Ok(())
         })?;
 
         let before = Instant::now();
-        testbed.write_list(A, Some("shop, web.blog:8080, hosts:22"))?;
-        testbed.check_only_shop_reaches_db().context(backend)?;
+        fixture.write_list(A, Some("shop, web.blog:8080, hosts:22"))?;
+        fixture.check_only_shop_reaches_db().context(backend)?;
         denied.iter().try_for_each(|flow| flow.check_blocked_after(in_a_second()))?;
         drop(denied);
         allowed[0].check_lossless_since(before)?;
-        wait_taken(&[sent_by(&testbed.nodes[B]), received_by(&testbed.nodes[A])], || {
+        wait_taken(&[sent_by(&fixture.nodes[B]), received_by(&fixture.nodes[A])], || {
             wait_for_arrivals(&allowed)
         })?;
-        reaches(&testbed.clients(B)[1].ns, testbed.db(), 8080, true)?;
-        reaches(&testbed.db().ns, testbed.clients(B)[1], 80, true)?;
+        reaches(&fixture.clients(B)[1].ns, fixture.db(), 8080, true)?;
+        reaches(&fixture.db().ns, fixture.clients(B)[1], 80, true)?;
         for (host, port, is_admitted) in [(A, 5432, true), (B, 22, true), (B, 5432, false)] {
-            reaches(&fabric.hosts[host].ns, testbed.db(), port, is_admitted).context(backend)?;
+            reaches(&fabric.hosts[host].ns, fixture.db(), port, is_admitted).context(backend)?;
         }
     }
     Ok(())
@@ -213,25 +213,25 @@ fn label_is_enforced_with_every_backend_and_allowed_flows_keep_the_fast_path() -
 #[test]
 fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut testbed = Fixture::new(&fabric, VXLAN)?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
     let host = &fabric.hosts[A].ns;
-    let [shop, blog] = testbed.clients(A);
-    let db = testbed.db();
+    let [shop, blog] = fixture.clients(A);
+    let db = fixture.db();
     let link_local = format!("{}%eth0", link_local(&db.ns)?);
     let attempts = [
         (shop.address.into(), db.address.to_string()),
-        (testbed.clients(B)[0].address.into(), db.address.to_string()),
+        (fixture.clients(B)[0].address.into(), db.address.to_string()),
         (shop.ipv6.context("IPv6")?.into(), db.ipv6.context("IPv6")?.to_string()),
         (IpAddr::from([0_u16; 8]), link_local),
     ];
-    let check_spoofing = |blog: &Container, db: &Container, gets_in: bool| {
+    let check_spoofing = |blog: &Container, db: &Container, must_arrive: bool| {
         attempts.iter().try_for_each(|(source, target)| {
             wait_for(target, TIMEOUT, || {
                 // Connect from the real address first, so that the sender has resolved the next hop.
                 drop(connect(&blog.ns, &db.ns, (addresses(db).last().context("none")?, 1).into())?);
                 ensure!(
-                    arrives(&blog.ns, *source, &db.ns, target)? == gets_in,
-                    "from {source}: expected arrival to be {gets_in}"
+                    arrives(&blog.ns, *source, &db.ns, target)? == must_arrive,
+                    "from {source}: expected arrival to be {must_arrive}"
                 );
                 Ok(())
             })
@@ -239,51 +239,37 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     };
     reaches(&blog.ns, db, 5432, true)?;
     check_spoofing(blog, db, true)?;
-    testbed.write_list(A, Some("shop"))?;
-    testbed.check_only_shop_reaches_db()?;
-    check_spoofing(testbed.clients(A)[1], testbed.db(), false)?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()?;
+    check_spoofing(fixture.clients(A)[1], fixture.db(), false)?;
     for from in [A, B] {
         wait_for("a quick refusal", TIMEOUT, || {
             let outcome =
-                connect(&testbed.clients(from)[1].ns, &testbed.db().ns, (testbed.db().address, 1).into())?;
+                connect(&fixture.clients(from)[1].ns, &fixture.db().ns, (fixture.db().address, 1).into())?;
             ensure!(outcome.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused));
             Ok(())
         })?;
     }
-    let db = testbed.db().address;
-    for tunnel in [HOSTS[A], HOSTS[B], testbed.nodes[A].env.base] {
-        let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
-        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
-        let sender = testbed.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
-        // The sender's host may learn of the label later than the receiver's.
-        wait_for("only the datagram that is not for the tunnel port", TIMEOUT, || {
-            ends.iter().try_for_each(|end| end.nft(count))?;
-            [8472, 8471]
-                .into_iter()
-                .try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
-            let counted = ends[0].nft_packet_count("ip t")? + ends[1].nft_packet_count("ip t")?;
-            ensure!(counted == 1, "{counted} at {tunnel}");
-            Ok(())
-        })?;
-    }
+    let db = fixture.db().address;
+    check_tunnel_port_is_closed(&fabric, &fixture)?;
     host.nft(&format!("add table ip p; add chain ip p in {{ type nat hook prerouting priority -100; }}; add rule ip p in tcp dport 81 dnat to {db}:80"))?;
-    let _published = testbed.db().ns.enter(|| TcpListener::bind((db, 80)))??;
+    let _published = fixture.db().ns.enter(|| TcpListener::bind((db, 80)))??;
     fabric.outside.enter(|| TcpStream::connect_timeout(&(HOSTS[A], 81).into(), TIMEOUT))??;
 
-    testbed.wait_cli_prints("reach web.shop db:5432", 0, "allowed by the label weft.allow=shop")?;
-    testbed.wait_cli_prints("reach blog-web-1 db.shop:53/udp", 1, "weft.allow=\"shop, web.blog:53/udp\"")?;
-    testbed.list_as_pod("blog")?;
-    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, false)?;
-    reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)?;
-    testbed.wait_cli_prints(
+    fixture.wait_cli_prints("reach web.shop db:5432", 0, "allowed by the label weft.allow=shop")?;
+    fixture.wait_cli_prints("reach blog-web-1 db.shop:53/udp", 1, "weft.allow=\"shop, web.blog:53/udp\"")?;
+    fixture.list_as_pod("blog")?;
+    reaches(&fixture.clients(B)[0].ns, fixture.db(), 5432, false)?;
+    reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)?;
+    fixture.wait_cli_prints(
         &format!("reach web.shop {db}:1"),
         1,
         "recreate member with the label weft.allow=\"blog, web.shop:1\"",
     )?;
-    testbed.wait_cli_prints("reach member web.blog:1", 0, &format!("member ({db} on "))?;
-    testbed.write_list(A, Some("shop"))?;
-    testbed.check_only_shop_reaches_db()?;
-    testbed.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
+    fixture.wait_cli_prints("reach member web.blog:1", 0, &format!("member ({db} on "))?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()?;
+    fixture.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
     let metrics = host.run("curl", "--silent --noproxy * http://127.0.0.1:8081/metrics")?;
     ensure!(
         metrics.ok()?.contains("refused_packets_total{direction=\"ingress\"} ")
@@ -295,44 +281,64 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
         + host.run("nft", "list ruleset bridge")?.ok()?;
     Namespace::new("saved")?.nft(&saved)?;
     host.nft("flush ruleset")?;
-    testbed.check_only_shop_reaches_db()?;
+    fixture.check_only_shop_reaches_db()?;
 
     // The other host loses its container list, then the store goes down, and then both daemons restart.
-    let flow = StampedFlow::start(path(testbed.clients(B)[0], testbed.db()))?;
+    let flow = StampedFlow::start(path(fixture.clients(B)[0], fixture.db()))?;
     let before = Instant::now();
-    testbed.lists[B] = None;
-    testbed.wait_cli_prints("containers", 0, "weft-containers")?;
-    testbed.overlay.store.members[0].kill9()?;
-    testbed.nodes.iter_mut().try_for_each(Node::kill9)?;
-    testbed.check_only_shop_reaches_db()?;
+    fixture.lists[B] = None;
+    fixture.wait_cli_prints("containers", 0, "weft-containers")?;
+    fixture.overlay.store.members[0].kill9()?;
+    fixture.nodes.iter_mut().try_for_each(Node::kill9)?;
+    fixture.check_only_shop_reaches_db()?;
     // While the daemons are down, another container takes the address of `web.shop`.
-    let old = testbed.clients(A)[0].port();
-    let last = testbed.clients(A)[0].address.octets()[3];
+    let old = fixture.clients(A)[0].port();
+    let last = fixture.clients(A)[0].address.octets()[3];
     host.ip(&format!("link delete {old}"))?;
-    let successor = fabric.hosts[A].add_neighbour_at(testbed.db(), 100)?;
+    let successor = fabric.hosts[A].add_neighbour_at(fixture.db(), 100)?;
     // podman also reuses the port's name.
     host.sh(&format!("ip link set {0} down; ip link set {0} name {old} up", successor.port()))?;
     let address = Ipv4Addr::from_bits(db.to_bits() - 2 + u32::from(last));
     successor.ns.ip(&format!("address add {address}/24 dev eth0"))?;
     ensure!(
-        !arrives(&successor.ns, address.into(), &testbed.db().ns, &db.to_string())?,
+        !arrives(&successor.ns, address.into(), &fixture.db().ns, &db.to_string())?,
         "the successor was not blocked"
     );
-    testbed.nodes.iter_mut().try_for_each(Node::spawn)?;
-    testbed.overlay.store.start()?;
-    testbed.wait_cli_prints("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
+    fixture.nodes.iter_mut().try_for_each(Node::spawn)?;
+    fixture.overlay.store.start()?;
+    fixture.wait_cli_prints("reach shop-db-0 shop-db-0:1", 0, "allowed")?;
     flow.check_lossless_since(before)?;
 
-    testbed.write_list(A, Some("shop blog"))?;
-    testbed.wait_cli_prints("health --strict", 1, "[label-unreadable]")?;
-    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, false)?;
-    testbed.write_list(A, None)?;
-    reaches(&testbed.clients(B)[1].ns, testbed.db(), 5432, true)
+    fixture.write_list(A, Some("shop blog"))?;
+    fixture.wait_cli_prints("health --strict", 1, "[label-unreadable]")?;
+    reaches(&fixture.clients(B)[0].ns, fixture.db(), 5432, false)?;
+    fixture.write_list(A, None)?;
+    reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)
+}
+
+/// Checks that a container cannot send its own encapsulated packets to a host's tunnel port.
+fn check_tunnel_port_is_closed(fabric: &Fabric, fixture: &Fixture<'_>) -> Result<()> {
+    for tunnel in [HOSTS[A], HOSTS[B], fixture.nodes[A].env.base] {
+        let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
+        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
+        let sender = fixture.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
+        // The sender's host may learn of the label later than the receiver's.
+        wait_for("only the datagram that is not for the tunnel port", TIMEOUT, || {
+            ends.iter().try_for_each(|end| end.nft(count))?;
+            [8472, 8471]
+                .into_iter()
+                .try_for_each(|port| sender.send_to(b"wrapped", (tunnel, port)).map(drop))?;
+            let counted = ends[0].nft_packet_count("ip t")? + ends[1].nft_packet_count("ip t")?;
+            ensure!(counted == 1, "{counted} at {tunnel}");
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 fn link_local(ns: &Namespace) -> Result<String> {
-    let shown = ns.ip("-6 -brief address show dev eth0 scope link")?;
-    Ok(shown
+    let output = ns.ip("-6 -brief address show dev eth0 scope link")?;
+    Ok(output
         .split_whitespace()
         .last()
         .and_then(|it| it.split('/').next())
@@ -343,32 +349,36 @@ fn link_local(ns: &Namespace) -> Result<String> {
 #[test]
 fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let mut testbed = Fixture::new(&fabric, VXLAN)?;
-    reaches(&testbed.clients(B)[0].ns, testbed.db(), 5432, true)?;
-    let [kept, cut] = testbed.clients(B).map(|client| Connection::open(path(client, testbed.db())));
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    reaches(&fixture.clients(B)[0].ns, fixture.db(), 5432, true)?;
+    let [kept, blocked] = fixture.clients(B).map(|client| Connection::open(path(client, fixture.db())));
     let kept = kept?;
-    let cut = cut?;
+    let blocked = blocked?;
     // Close this connection gracefully. After a reset, conntrack would forget it in ten seconds.
-    let ended = Connection::open(path(testbed.clients(B)[1], testbed.db()))?.far.local_addr()?.port();
-    let open = cut.far.local_addr()?.port();
-    let label =
-        format!("the label weft.allow=\"shop, web.blog:{}, web.blog:{}\"", open.min(ended), open.max(ended));
-    testbed.wait_cli_prints("reach --if-isolated", 0, &label)?;
+    let closed_port =
+        Connection::open(path(fixture.clients(B)[1], fixture.db()))?.server.local_addr()?.port();
+    let open_port = blocked.server.local_addr()?.port();
+    let label = format!(
+        "the label weft.allow=\"shop, web.blog:{}, web.blog:{}\"",
+        open_port.min(closed_port),
+        open_port.max(closed_port)
+    );
+    fixture.wait_cli_prints("reach --if-isolated", 0, &label)?;
 
-    testbed.cli("overlay config Isolate=true")?.ok()?;
-    testbed.wait_cli_prints("health --strict", 1, "[config-differs]")?;
-    for node in &mut testbed.nodes {
+    fixture.cli("overlay config Isolate=true")?.ok()?;
+    fixture.wait_cli_prints("health --strict", 1, "[config-differs]")?;
+    for node in &mut fixture.nodes {
         node.stop()?;
         node.start()?;
     }
-    testbed.check_only_shop_reaches_db()?;
+    fixture.check_only_shop_reaches_db()?;
     kept.exchange(1000)?;
-    testbed.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
-    reaches(&testbed.clients(A)[1].ns, testbed.clients(B)[1], 80, true)?;
+    fixture.wait_cli_prints("ping-mesh", 0, "mesh is complete")?;
+    reaches(&fixture.clients(A)[1].ns, fixture.clients(B)[1], 80, true)?;
 
     // The clients get their default route from a second network, which the runtime masquerades.
     let host = &fabric.hosts[B].ns;
-    let [shop, blog] = testbed.clients(B);
+    let [shop, blog] = fixture.clients(B);
     host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
     host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
     for (client, last, is_admitted) in [(shop, 2, true), (blog, 3, false)] {
@@ -377,21 +387,21 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
             "ip address add 172.20.0.{last}/16 dev eth1; ip route replace default via 172.20.0.1"
         ))?;
         host.ip(&format!("link set second{last} master private up"))?;
-        reaches(&client.ns, testbed.clients(A)[usize::from(!is_admitted)], 80, true)?;
-        reaches(&client.ns, testbed.db(), 5432, is_admitted)?;
+        reaches(&client.ns, fixture.clients(A)[usize::from(!is_admitted)], 80, true)?;
+        reaches(&client.ns, fixture.db(), 5432, is_admitted)?;
     }
     Namespace::new("saved")?.nft(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
 
     // This container starts while overlayd is stopped, and never appears in a container list.
-    testbed.nodes[B].stop()?;
-    testbed.add(B)?;
-    let new = testbed.containers[B].last().context("a container")?;
+    fixture.nodes[B].stop()?;
+    fixture.add_container(B)?;
+    let new = fixture.containers[B].last().context("a container")?;
     reaches(&fabric.hosts[B].ns, new, 80, true)?;
     for host in [A, B] {
-        reaches(&testbed.clients(host)[0].ns, new, 80, false)?;
+        reaches(&fixture.clients(host)[0].ns, new, 80, false)?;
     }
 
-    testbed.cli("overlay config Isolate=false")?.ok()?;
-    testbed.nodes[B].start()?;
-    reaches(&testbed.clients(B)[0].ns, &testbed.containers[B][2], 80, true)
+    fixture.cli("overlay config Isolate=false")?.ok()?;
+    fixture.nodes[B].start()?;
+    reaches(&fixture.clients(B)[0].ns, &fixture.containers[B][2], 80, true)
 }

@@ -54,7 +54,7 @@ fn flannelds_annotations(pod: &Pod<'_>) -> Result<Value> {
 }
 
 fn wait_ready(pod: &Pod<'_>, daemon: &mut Process, expected: bool) -> Result<()> {
-    daemon.wait_until("/readyz", TIMEOUT, |_| pod.is_ready(expected))
+    daemon.wait_until("/readyz", TIMEOUT, |_| pod.check_readiness(expected))
 }
 
 fn add_container(pod: &Pod<'_>, label: &str) -> Result<Container> {
@@ -76,7 +76,7 @@ impl<'f> Cluster<'f> {
         let pods = [api.pod(A, "a", NET_CONF)?, api.pod(B, "b", NET_CONF)?];
         let mut daemons = [pods[A].start(&[])?, pods[B].start(&[])?];
         daemons[A].wait_for_log("the Node a has no podCIDR: waiting for one. kube-controller-manager assigns it with --allocate-node-cidrs", TIMEOUT)?;
-        pods[A].is_ready(false)?;
+        pods[A].check_readiness(false)?;
         ensure!(node(&api, "a")?["metadata"]["annotations"].is_null());
         let spec =
             json!({"spec": {"podCIDR": "10.244.0.0/24", "podCIDRs": ["10.244.0.0/24", "fd00:244::/64"]}});
@@ -118,10 +118,10 @@ impl<'f> Cluster<'f> {
             .map_or(Ok(()), |address| wait_for("an IPv6 echo reply", TIMEOUT, || ping(&from.ns, address, 56)))
     }
 
-    fn wait_for_route(&self, host: usize, subnet: &str, is_there: bool) -> Result<()> {
+    fn wait_for_route(&self, host: usize, subnet: &str, is_present: bool) -> Result<()> {
         wait_for("the routes", TIMEOUT, || {
             let routes = self.pods[host].host.ns.ip("route show dev flannel.1")?;
-            ensure!(routes.contains(&format!("{subnet} via")) == is_there, "{subnet}: {routes}");
+            ensure!(routes.contains(&format!("{subnet} via")) == is_present, "{subnet}: {routes}");
             Ok(())
         })
     }
@@ -178,7 +178,7 @@ impl<'f> Cluster<'f> {
         self.api.request("POST", "/api/v1/nodes", &flanneld_node)?;
         self.wait_for_route(A, "10.244.3.0/24", true)?;
         self.daemons[A].signal(Signal::SIGSTOP)?;
-        self.api.change_token()?;
+        self.api.rotate_token()?;
         self.api.kill9()?;
         wait_ready(&self.pods[B], &mut self.daemons[B], false)?;
         self.wait_for_echoes()?;

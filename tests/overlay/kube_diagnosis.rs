@@ -165,11 +165,11 @@ fn expired_oidc_token_is_refreshed_and_saved_for_kubectl() -> Result<()> {
         Ok(())
     };
     // A 403 response that names the user proves that authentication succeeded.
-    let known = "system:serviceaccount:kube-flannel:flannel";
+    let user_name = "system:serviceaccount:kube-flannel:flannel";
     check_output(Path::new("/nowhere"), "put kubectl on the PATH")?;
-    check_output(&with_kubectl, known)?;
+    check_output(&with_kubectl, user_name)?;
     ensure!(fs::read_to_string(&file)?.contains("first+"), "the new refresh token is not saved");
-    check_output(Path::new("/nowhere"), known)?;
+    check_output(Path::new("/nowhere"), user_name)?;
     fs::write(&file, config.to_string())?;
     check_output(&with_kubectl, "log in at the provider again")
 }

@@ -36,7 +36,7 @@ fn daemon_set(namespace: &str) -> String {
 }
 
 /// Creates flannel's `ConfigMap` and `DaemonSet`, and returns the `DaemonSet`.
-fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, config: &str) -> Result<Value> {
+fn add_flannel(api: &ApiServer<'_>, namespace: &str, method: FlannelInstall, config: &str) -> Result<Value> {
     let map = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": config}});
     api.request("POST", &format!("/api/v1/namespaces/{namespace}/configmaps"), &map)?;
     let installer = |name, image, program| json!({"name": name, "image": image, "command": [program]});
@@ -49,7 +49,7 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, conf
     let mut labels = json!({"app": "flannel"});
     let mut annotations = json!({});
     let mut sidecar = None;
-    match shape {
+    match method {
         FlannelInstall::Early => daemon["resources"] = json!({"limits": {"cpu": "100m", "memory": "50Mi"}}),
         FlannelInstall::Release => labels["k8s-app"] = "flannel".into(),
         FlannelInstall::Chart => {
@@ -60,7 +60,7 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, conf
             sidecar = Some(installer("kube-network-policies", "policies:1", "/bin/netpol"));
         }
     }
-    let copier = if shape == FlannelInstall::Chart { "/opt/bin/install-conf" } else { "cp" };
+    let copier = if method == FlannelInstall::Chart { "/opt/bin/install-conf" } else { "cp" };
     let spec = json!({
         "hostNetwork": true, "serviceAccountName": "flannel", "tolerations": [{"operator": "Exists"}],
         "initContainers": [installer("install-cni-plugin", "flannel-cni-plugin:1", "cp"), installer("install-cni", "flannel:1", copier)],
@@ -74,9 +74,9 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, shape: FlannelInstall, conf
     api.request("POST", &format!("/apis/apps/v1/namespaces/{namespace}/daemonsets"), &set)
 }
 
-fn cli(fabric: &Fabric, api: &ApiServer<'_>, words: &str) -> Result<Command> {
+fn cli(fabric: &Fabric, api: &ApiServer<'_>, args: &str) -> Result<Command> {
     let mut cli = fabric.outside.command(programs::ours("cli")?)?;
-    cli.args(words.split(' ')).env("KUBECONFIG", api.admin_kubeconfig()?);
+    cli.args(args.split(' ')).env("KUBECONFIG", api.admin_kubeconfig()?);
     Ok(cli)
 }
 
@@ -100,8 +100,8 @@ fn check_output(out: Output, code: i32, texts: &[&str]) -> Result<Output> {
 fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..1])?;
     let api = ApiServer::new(&fabric)?;
-    let run = |words: &str, code, texts: &[&str]| {
-        check_output(command::run(&mut cli(&fabric, &api, words)?)?, code, texts)
+    let run = |args: &str, code, texts: &[&str]| {
+        check_output(command::run(&mut cli(&fabric, &api, args)?)?, code, texts)
     };
     let get = |path: &str| api.request("GET", path, &Value::Null);
     let role = get(&format!("{RBAC}/clusterroles/flannel"))?;
@@ -178,9 +178,9 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
 
 /// Runs a command of `kubectl` or `helm` in the source directory.
 fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
-    let (program, words) = line.split_once(' ').context("a command")?;
+    let (program, args) = line.split_once(' ').context("a command")?;
     let mut tool = fabric.outside.command(prepared::directory("kubernetes")?.join("bin").join(program))?;
-    tool.args(words.split(' '))
+    tool.args(args.split(' '))
         .current_dir(SOURCE)
         .env("KUBECONFIG", api.admin_kubeconfig()?)
         .env("HOME", api.file("home"));
@@ -190,7 +190,7 @@ fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
 /// Checks that the chart creates the same config and pod spec as `cli kube install`, which must have run
 /// before.
 fn check_chart_matches_cli(fabric: &Fabric, api: &ApiServer<'_>, install: &str) -> Result<()> {
-    let made = |namespace: &str| {
+    let take_objects = |namespace: &str| {
         let map = api.request(
             "GET",
             &format!("/api/v1/namespaces/{namespace}/configmaps/kube-flannel-cfg"),
@@ -208,8 +208,8 @@ fn check_chart_matches_cli(fabric: &Fabric, api: &ApiServer<'_>, install: &str) 
     }
     in_source(fabric, api, "helm lint packaging/chart")?;
     in_source(fabric, api, install)?;
-    let ours = made("kube-flannel")?;
-    let charts = made("net")?;
+    let ours = take_objects("kube-flannel")?;
+    let charts = take_objects("net")?;
     ensure!(ours == charts && ours[1].is_object(), "{ours:?}\n{charts:?}");
     Ok(())
 }
@@ -320,7 +320,7 @@ fn start_nodes<'a, 'f>(fabric: &Fabric, api: &'a ApiServer<'f>) -> Result<(Kubel
             HOSTS[..2].iter().all(|address| nodes.contains(&format!("public-ip\":\"{address}"))),
             "{nodes}"
         );
-        kubelets.nodes.values().try_for_each(|node| node.is_ready(true))
+        kubelets.nodes.values().try_for_each(|node| node.check_readiness(true))
     })?;
     Ok((kubelets, flannel))
 }
@@ -338,12 +338,12 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
     let edit = Cell::new(None);
     // Runs `cli kube` and returns the daemons that were started. Kills the command as soon as a daemon with
     // the image `until` starts.
-    let mut run = |words: &str, until: &str, code, texts: &[&str]| {
+    let mut run = |args: &str, until: &str, code, texts: &[&str]| {
         kubelets.started.clear();
         let log = tempfile::NamedTempFile::new()?;
         let mut process = Process::spawn(
             "cli",
-            cli(&fabric, &api, &format!("kube {words} --yes --timeout {}", TIMEOUT.as_secs()))?,
+            cli(&fabric, &api, &format!("kube {args} --yes --timeout {}", TIMEOUT.as_secs()))?,
             log.path(),
         )?;
         while process.is_running()? && kubelets.started.iter().all(|(_, image)| image != until) {
@@ -359,7 +359,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
         };
         ensure!(
             status == code && texts.iter().all(|text| process.log().contains(text)),
-            "{words}: {status:?}\n{}",
+            "{args}: {status:?}\n{}",
             process.log()
         );
         Ok(kubelets
@@ -369,7 +369,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
             .collect::<Vec<_>>()
             .join(", "))
     };
-    let is_flannel = || {
+    let check_flannel_restored = || {
         let set = api.request("GET", &daemon_set("kube-flannel"), &Value::Null)?;
         ensure!(
             set["spec"] == flannel["spec"] && !set["metadata"]["annotations"].to_string().contains("weft"),
@@ -397,7 +397,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
         ],
     )?;
     ensure!(started == "a weft:cuts, a flannel:1", "{started}");
-    is_flannel()?;
+    check_flannel_restored()?;
     run("install --image weft:crashes", "weft:crashes", None, &[])?;
     let started = run(
         "install --image weft:crashes",
@@ -406,7 +406,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
         &["resume the interrupted rollout", "b: kube-flannel exited with code 1"],
     )?;
     ensure!(started == "b flannel:1, a flannel:1", "{started}");
-    is_flannel()?;
+    check_flannel_restored()?;
     edit.set(Some(json!({"revisionHistoryLimit": 5})));
     let install = "install --image weft:1 --node b";
     let started = run(install, "", Some(1), &["another client has changed the DaemonSet"])?;
@@ -416,7 +416,7 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
     patch(json!({"revisionHistoryLimit": flannel["spec"]["revisionHistoryLimit"]}))?;
     let started = run("uninstall", "", Some(0), &["flannel runs"])?;
     ensure!(started == "a flannel:1, b flannel:1", "{started}");
-    is_flannel()?;
+    check_flannel_restored()?;
     nothing_is_left(&fabric, &api, &mut kubelets)
 }
 

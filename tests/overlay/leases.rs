@@ -100,7 +100,7 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
     ping_with_long_timeout(&testbed.containers[A].ns, container, 56)?;
 
     let log = testbed.nodes[A].process()?.log();
-    for words in [
+    for expected in [
         "ignoring the lease 0.0.0.0/0: it is outside the overlay network 172.17.0.0/16".to_owned(),
         format!("ignoring the lease {b}/25: it overlaps {b}/24 of 192.168.31.65"),
         "ignoring the lease 172.17.200.0/24: it has the PublicIP 127.0.0.1, which is a loopback address"
@@ -108,7 +108,7 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
         "ignoring the lease 172.17.204.0/24: it has the PublicIP 192.168.31.255, the broadcast address of interface eth0"
             .to_owned(),
     ] {
-        ensure!(log.contains(&words), "no {words:?} in\n{log}");
+        ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
     }
     let reported = overlay_health(&fabric)?;
     ensure!(reported[0] == "overlay 172.17.0.0/16: 12 leases, 8 problems", "{reported:#?}");
@@ -223,12 +223,12 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     ensure!(status.code() == Some(1), "{status}\n{log}");
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     let name = name.trim();
-    let words = format!(
+    let expected = format!(
         "another host advertises this host's public address 203.0.113.7: {name:?} with the \
          subnet {}/24, which was there first and keeps it. Give this host an address of its own with -iface or -public-ip",
         first.env.base
     );
-    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
     ensure!(!ns.ip("link")?.contains("flannel"), "the refused host must not create a device");
 
     // The first host is unaffected: its lease was not even rewritten.
@@ -283,8 +283,9 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     let _relay = fabric.outside.enter(|| Relay::inspecting(relayed, store, inspect))??;
     let mut successor =
         overlayd(&overlay, ns, "heir", &[flag, &format!("-etcd-endpoints=http://{relayed}")])?;
-    let words = format!("{name:?} advertises this host's public address 203.0.113.7: checking again in 3 s");
-    successor.wait_for_log(&words, SOON)?;
+    let expected =
+        format!("{name:?} advertises this host's public address 203.0.113.7: checking again in 3 s");
+    successor.wait_for_log(&expected, SOON)?;
     successor.wait_for_log(": ready subnet=", SOON)?;
     Ok(())
 }
@@ -310,17 +311,17 @@ fn a_second_host_with_the_same_address_in_one_lan_is_refused() -> Result<()> {
     let mac =
         link.split_once("link/ether ").and_then(|(_, mac)| mac.split(' ').next()).context("no address")?;
     ensure!(status.code() == Some(1), "{status}\n{log}");
-    let words = format!(
+    let expected = format!(
         "another machine in the LAN has this host's public address 192.168.31.99, the one with the MAC address {mac}, and the \
          lease {}/24 may belong to that machine. Give one of the two another address",
         first.env.base
     );
-    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
     let reported = overlay_health(&fabric)?;
-    let words = format!(
+    let expected = format!(
         "another machine on its LAN, with the MAC address {mac}, has the same address 192.168.31.99; "
     );
-    ensure!(reported.len() == 2 && reported[1].contains(&words), "{reported:#?}");
+    ensure!(reported.len() == 2 && reported[1].contains(&expected), "{reported:#?}");
 
     // Now only the first host has the address. It restarts as after a reboot, and its second NIC in the LAN
     // also answers ARP requests.
@@ -340,11 +341,11 @@ fn loser_of_a_race_between_hosts_with_the_same_address_leaves_no_lease() -> Resu
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let address = |port| SocketAddr::new(ROUTER.into(), port);
     let store = MemberEndpoint { ns: None, address: address(2379) };
-    let is_asked = AtomicBool::new(false);
+    let has_raced = AtomicBool::new(false);
     // The other host gets its lease while this host's request is in flight.
     let inspect = move |request: &[u8]| {
         let creates = request.starts_with(format!("PUT /v2/keys{SUBNETS}/").as_bytes());
-        if creates && !is_asked.swap(true, Ordering::Relaxed) {
+        if creates && !has_raced.swap(true, Ordering::Relaxed) {
             let value = lease("192.168.31.63", "02:00:00:00:00:01");
             store.set(&format!("{SUBNETS}/172.17.9.0-24"), &value).expect("the other host's lease");
         }
@@ -355,8 +356,8 @@ fn loser_of_a_race_between_hosts_with_the_same_address_leaves_no_lease() -> Resu
     let status = slower.wait_exit(SOON)?;
     let log = slower.log();
     ensure!(status.code() == Some(1) && log.contains("Allocated lease"), "{status}\n{log}");
-    let words = "another host advertises this host's public address 192.168.31.63 too, and leased 172.17.9.0/24 a moment before";
-    ensure!(log.contains(words), "no {words:?} in\n{log}");
+    let expected = "another host advertises this host's public address 192.168.31.63 too, and leased 172.17.9.0/24 a moment before";
+    ensure!(log.contains(expected), "no {expected:?} in\n{log}");
     let left = overlay.store().get(&format!("/v2/keys{SUBNETS}"))?.json()?;
     let left = left["node"]["nodes"].as_array().context("the leases")?;
     ensure!(left.len() == 1 && left[0]["key"] == format!("{SUBNETS}/172.17.9.0-24"), "{left:?}");
@@ -374,35 +375,35 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     ns.ip(&format!(
         "link add flannel.1 address {mac} type vxlan id 1 dev eth0 local 192.168.31.65 dstport 8472 nolearning"
     ))?;
-    let mut copy = overlay.node(B, &[])?;
-    let log = copy.process()?.log();
-    let words = format!(
+    let mut cloned = overlay.node(B, &[])?;
+    let log = cloned.process()?.log();
+    let expected = format!(
         "this host has the same VTEP address as the holder of {}/24 at 192.168.31.63, so one of the two is a clone: generating a new one",
         original.env.base
     );
-    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
     let own = flannel::mac(ns)?;
     let kept = flannel::mac(&fabric.hosts[A].ns)?;
     ensure!(own != mac && kept == mac, "{own} {kept} {mac}");
-    let boxes = [original.container("box0")?, copy.container("box1")?];
-    wait_for("the first echo", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
+    let containers = [original.container("box0")?, cloned.container("box1")?];
+    wait_for("the first echo", SOON, || ping(&containers[0].ns, containers[1].address, 56))?;
 
     // Simulate a machine that was cloned while running: an older lease appears with this host's VTEP address.
     let key = format!("{SUBNETS}/{}-24", original.env.base);
     original.kill9()?;
     overlay.store().set(&format!("{key}?prevExist=true"), &lease("192.168.31.63", &own))?;
-    let status = copy.process()?.wait_exit(SOON)?;
-    let log = copy.process()?.log();
+    let status = cloned.process()?.wait_exit(SOON)?;
+    let log = cloned.process()?.log();
     ensure!(status.code() == Some(1), "{status}\n{log}");
-    let words = format!(
+    let expected = format!(
         "this host has the same VTEP address as the host with the older lease {}/24",
         original.env.base
     );
-    ensure!(log.contains(&words), "no {words:?} in\n{log}");
+    ensure!(log.contains(&expected), "no {expected:?} in\n{log}");
     // Restart overlayd, as the service manager would.
-    let base = copy.env.base;
-    copy.start()?;
-    ensure!(copy.env.base == base && flannel::mac(ns)? != own, "{:?}", copy.env);
+    let base = cloned.env.base;
+    cloned.start()?;
+    ensure!(cloned.env.base == base && flannel::mac(ns)? != own, "{:?}", cloned.env);
     original.start()?;
-    wait_for("the echo between both", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))
+    wait_for("the echo between both", SOON, || ping(&containers[0].ns, containers[1].address, 56))
 }

@@ -10,21 +10,21 @@ use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 #[test]
 fn ping_mesh_reports_working_paths_broken_paths_and_stopped_daemons() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
-    let _stores = stage.start_stores()?;
+    let setup = TutorialHosts::new(&fabric, Server::Weft)?;
+    let _stores = setup.start_stores()?;
 
-    let out = stage.cli(0, &["ping-mesh"])?;
+    let out = setup.cli(0, &["ping-mesh"])?;
     ensure!(out.code != Some(0), "ping-mesh must fail without a network config: {out}");
 
-    stage.write_network_config()?;
+    setup.write_network_config()?;
     let mut overlays = Vec::new();
     for host in 0..3 {
-        overlays.push(stage.start_overlay(host)?);
+        overlays.push(setup.start_overlay(host)?);
     }
     // The command works from any host, even one without containers. Retry, because its peers may still be
     // adding routes.
     wait_for("a complete mesh", TIMEOUT, || {
-        let out = stage.cli(1, &["ping-mesh"])?;
+        let out = setup.cli(1, &["ping-mesh"])?;
         let text = out.ok()?;
         for host in &fabric.hosts {
             ensure!(text.contains(&host.address.to_string()), "no {} in {out}", host.address);
@@ -32,26 +32,26 @@ fn ping_mesh_reports_working_paths_broken_paths_and_stopped_daemons() -> Result<
         Ok(())
     })?;
 
-    wait_for("a healthy cluster", SOON, || stage.cli(1, &["health"])?.ok().map(drop))?;
+    wait_for("a healthy cluster", SOON, || setup.cli(1, &["health"])?.ok().map(drop))?;
 
     // One direction of one path loses everything: 63 can no longer send to 66 over the overlay.
     let rule = "OUTPUT -p udp --dport 8472 -d 192.168.31.66 -j DROP";
     fabric.hosts[0].ns.run("iptables", &format!("-I {rule}"))?.ok()?;
-    let out = stage.cli(1, &["ping-mesh"])?;
+    let out = setup.cli(1, &["ping-mesh"])?;
     let text = out.exits(1)?;
     ensure!(text.contains("192.168.31.63") && text.contains("192.168.31.66"), "{out}");
-    let out = stage.cli(1, &["ping-mesh", "-o", "json"])?;
+    let out = setup.cli(1, &["ping-mesh", "-o", "json"])?;
     let report: serde_json::Value =
         serde_json::from_str(out.exits(1)?).context("-o json of a broken mesh")?;
     ensure!(!report.is_null());
     fabric.hosts[0].ns.run("iptables", &format!("-D {rule}"))?.ok()?;
-    wait_for("the repaired mesh", TIMEOUT, || stage.cli(1, &["ping-mesh"])?.ok().map(drop))?;
+    wait_for("the repaired mesh", TIMEOUT, || setup.cli(1, &["ping-mesh"])?.ok().map(drop))?;
 
     // Stopped daemons send no report, but their leases, devices and last status remain.
     overlays[2].process.kill9()?;
     overlays[0].process.terminate(SOON)?;
     let out = wait_for("the daemons' last status", SOON, || {
-        let out = stage.cli(1, &["ping-mesh"])?.without_codes();
+        let out = setup.cli(1, &["ping-mesh"])?.without_codes();
         ensure!(out.exits(1)?.contains("overlayd was stopped there"), "{out}");
         Ok(out)
     })?;
@@ -62,8 +62,9 @@ fn ping_mesh_reports_working_paths_broken_paths_and_stopped_daemons() -> Result<
         [(2, "overlayd is down there or cannot reach the store"), (0, "overlayd was stopped there")]
     {
         let line = format!("{} at {} (", name.trim(), fabric.hosts[host].address);
-        let told = out.exits(1)?.lines().find(|told| told.starts_with(&line)).context(line)?;
-        ensure!(told.contains(&format!("): no report: {why}")), "{out}");
+        let report_line =
+            out.exits(1)?.lines().find(|report_line| report_line.starts_with(&line)).context(line)?;
+        ensure!(report_line.contains(&format!("): no report: {why}")), "{out}");
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use weft_tests::wait::{SOON, wait_for};
 use crate::mesh_pair::{A, B, CONFIG, ContainerPair, shell};
 
 /// The second host's address when it is behind a router.
-const FAR: &str = "10.78.0.13";
+const ROUTED: &str = "10.78.0.13";
 /// The address to which NAT translates [`ROUTED`].
 const TRANSLATED: &str = "192.168.31.200";
 
@@ -19,11 +19,11 @@ fn config(backend: &str) -> String {
 }
 
 /// Waits until `cli ping-mesh` fails and prints all of `expected`. Returns its output.
-fn wait_broken(pair: &ContainerPair<'_>, words: &[&str]) -> Result<String> {
+fn wait_broken(pair: &ContainerPair<'_>, expected: &[&str]) -> Result<String> {
     wait_for("the cause to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         let text = out.exits(1)?;
-        ensure!(words.iter().all(|words| text.contains(words)), "{out}\nwithout {words:#?}");
+        ensure!(expected.iter().all(|expected| text.contains(expected)), "{out}\nwithout {expected:#?}");
         Ok(text.to_owned())
     })
 }
@@ -98,7 +98,7 @@ fn behind_the_router(fabric: &Fabric) -> Result<()> {
     fabric.outside.ip(&format!("address add 10.78.0.1/24 dev {port}"))?;
     fabric.outside.sysctl("net/ipv4/ip_forward", "1")?;
     ns.ip("-4 address flush dev eth0")?;
-    ns.ip(&format!("address add {FAR}/24 dev eth0"))?;
+    ns.ip(&format!("address add {ROUTED}/24 dev eth0"))?;
     ns.ip("route replace default via 10.78.0.1").map(drop)
 }
 
@@ -109,7 +109,7 @@ fn keepalives_are_suggested_for_wireguard_behind_nat() -> Result<()> {
     fabric.outside.ip(&format!("address add {TRANSLATED}/24 dev br0"))?;
     fabric.outside.nft(&format!(
         "table ip nat {{
-            chain out {{ type nat hook postrouting priority 100; ip saddr {FAR} ip daddr != {ROUTER} snat to {TRANSLATED}; }}
+            chain out {{ type nat hook postrouting priority 100; ip saddr {ROUTED} ip daddr != {ROUTER} snat to {TRANSLATED}; }}
             chain in {{ type filter hook input priority 0; ip daddr {TRANSLATED} drop; }}
         }}\n"
     ))?;
@@ -121,10 +121,10 @@ fn keepalives_are_suggested_for_wireguard_behind_nat() -> Result<()> {
     let mut pair =
         ContainerPair::start(&fabric, &config.to_string(), &[&format!("-public-ip={TRANSLATED}")])?;
     let closed = format!("{A} -> {TRANSLATED}: UDP port 51820 of {TRANSLATED} accepts only replies");
-    let words = [closed.as_str(), "PersistentKeepaliveInterval=25", "1 of 2 paths\n"];
-    wait_broken(&pair, &words)?;
+    let expected = [closed.as_str(), "PersistentKeepaliveInterval=25", "1 of 2 paths\n"];
+    wait_broken(&pair, &expected)?;
     // The NAT mappings that the first run created must not mislead the second run.
-    let text = wait_broken(&pair, &words)?;
+    let text = wait_broken(&pair, &expected)?;
     apply_fixes(&mut pair, &text)?;
     // The behaviour after minutes without traffic is tested on virtual time, in
     // tests/machines/kernel_modules.rs.
@@ -138,7 +138,7 @@ fn tunnel_is_suggested_for_host_gw_across_a_router() -> Result<()> {
     let mut pair = ContainerPair::start(&fabric, &config("host-gw"), &[])?;
     let text = wait_broken(
         &pair,
-        &[&format!("{FAR} is not on the same LAN as {A}, and the backend has no tunnel")],
+        &[&format!("{ROUTED} is not on the same LAN as {A}, and the backend has no tunnel")],
     )?;
     ensure!(!text.contains("firewall"), "{text}");
     pair.wait_health_contains("DirectRouting")?;
@@ -256,13 +256,13 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
         &[],
     )?;
     let mut change = |backend: &str, is_refused_first: bool| -> Result<()> {
-        let mut words = vec!["overlay", "config", backend];
+        let mut args = vec!["overlay", "config", backend];
         if is_refused_first {
-            let out = pair.cli(&words)?;
+            let out = pair.cli(&args)?;
             ensure!(out.code == Some(1) && out.stderr.contains("--end-encryption"), "{out}");
-            words.push("--end-encryption");
+            args.push("--end-encryption");
         }
-        let out = pair.cli(&words)?;
+        let out = pair.cli(&args)?;
         ensure!(out.ok()?.contains("restart overlayd, then") && !out.stdout.contains("allow"), "{out}");
         pair.nodes.iter_mut().try_for_each(|node| node.stop().and_then(|()| node.start()))?;
         wait_for("an echo between containers", SOON, || {
@@ -274,8 +274,8 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
     change("Backend.Type=wireguard", false)?;
     change("Backend.Type=vxlan", true)?;
     pair.wait_health_contains("no longer encrypted")?;
-    for words in [["overlay", "config", "-o", "json"], ["overlay", "-o", "json", "config"]] {
-        let out = pair.cli(&words)?;
+    for args in [["overlay", "config", "-o", "json"], ["overlay", "-o", "json", "config"]] {
+        let out = pair.cli(&args)?;
         let backend = serde_json::from_str::<Value>(out.ok()?)?["Backend"].take();
         ensure!(
             backend == json!({"Type": "vxlan", "Datapath": "rust", "Port": 8472})

@@ -108,11 +108,17 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     wait_complete(&[&taken])?;
     // The result then depends on the host's own checks.
     let ns = &fabric.hosts[1].ns;
-    let cut =
+    let broken_paths =
         [(A, B), (B, A)].map(|(from, to)| format!("{from} -> {to}: containers cannot reach each other"));
     let wait_for_fault = |what: &str| {
         let fault = format!("{B} (<S>): {what}");
-        pair.wait_mesh_lines(&[&taken, &fault, &cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+        pair.wait_mesh_lines(&[
+            &taken,
+            &fault,
+            &broken_paths[0],
+            &broken_paths[1],
+            "mesh is broken: 2 hosts, 0 of 2 paths",
+        ])
     };
     ns.sysctl("net/ipv4/ip_forward", "0")?;
     let out = wait_for_fault(&format!(
@@ -133,10 +139,10 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     for host in &fabric.hosts {
         host.ns.ip("link del docker0")?;
     }
-    let none = format!(
+    let no_bridge = format!(
         "container traffic was not probed at {A}, {B}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"
     );
-    wait_complete(&[&none])?;
+    wait_complete(&[&no_bridge])?;
 
     // This firewall accepts the tunnel's packets, but not the probes inside them.
     let host = &fabric.hosts[1];
@@ -144,7 +150,7 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     host.ns.run("iptables", "-A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT")?.ok()?;
     host.ns.run("iptables", "-P INPUT DROP")?.ok()?;
     let out = pair.wait_mesh_lines(&[
-        &none,
+        &no_bridge,
         &format!(
             "{B} (<S>): iptables drops the probes of other hosts: `INPUT policy DROP`; to fix that until the next boot, run on \
              {B}: iptables -A INPUT -s 172.17.0.0/16 -p udp --dport 8473 -j ACCEPT"
@@ -153,7 +159,7 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
         "mesh is broken: 2 hosts, 1 of 2 paths",
     ])?;
     pair.run_suggested_command(&out)?;
-    wait_complete(&[&none])?;
+    wait_complete(&[&no_bridge])?;
 
     // The second host becomes unreachable.
     pair.nodes[1].kill9()?;
@@ -178,7 +184,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let pair = ContainerPair::new(&fabric, &["-iptables-forward-rules=false"])?;
     let host = &fabric.hosts[1];
-    let cut =
+    let forward =
         format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}");
     let back =
         format!("{B} -> {A}: containers cannot reach each other: their packets are lost from {B} to {A}");
@@ -189,18 +195,23 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
         "{B} (<S>): it does not forward container packets: net.ipv4.ip_forward is 0; to fix that until the next boot, run on {B}: \
          sysctl -w net.ipv4.ip_forward=1"
     );
-    pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &forward, &back, broken])?)?;
 
-    let filter = |rule: &str, place: &str| {
+    let filter = |rule: &str, position: &str| {
         format!(
-            "{B} (<S>): {DROP_MESSAGE}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {place} {ACCEPT_OVERLAY}"
+            "{B} (<S>): {DROP_MESSAGE}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {position} {ACCEPT_OVERLAY}"
         )
     };
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
-    pair.apply_fix(&pair.wait_mesh_lines(&[&filter("policy DROP", "-A FORWARD"), &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[
+        &filter("policy DROP", "-A FORWARD"),
+        &forward,
+        &back,
+        broken,
+    ])?)?;
 
     host.ns.run("iptables", "-I FORWARD -j DROP")?.ok()?;
-    pair.apply_fix(&pair.wait_mesh_lines(&[&filter("-j DROP", "-I FORWARD 1"), &cut, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&filter("-j DROP", "-I FORWARD 1"), &forward, &back, broken])?)?;
 
     // With a full conntrack table, the host cannot open any connection, not even to the store.
     let capacity: u32 =
@@ -209,7 +220,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
     let full = format!(
         "\"its conntrack table is full with {capacity} entries, so the kernel drops new connections\""
     );
-    let named = format!("{B} (<S>): {full}");
+    let fault_line = format!("{B} (<S>): {full}");
     let mut next = 0..capacity + 64;
     let mut port = 1023;
     // Other entries expire in the meantime, so each attempt refills the table first.
@@ -229,7 +240,7 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
             result
         })
     };
-    while_full("the cause to be reported", &|| pair.check_mesh_contains(1, &named))?;
+    while_full("the cause to be reported", &|| pair.check_mesh_contains(1, &fault_line))?;
     while_full("the cause in cli health", &|| {
         let out = pair.cli(&["health"])?;
         ensure!(out.stdout.contains(&full), "{out}\ninstead of\n{full}");
@@ -246,13 +257,13 @@ fn fill_conntrack_table(
     next: &mut Range<u32>,
 ) -> Result<()> {
     let own = host.address;
-    let life = LONG.as_secs();
+    let timeout_s = LONG.as_secs();
     let entry = |n: u32| {
         // Each source address from 10.9.0.0 upwards provides 60,000 ports.
         let from = Ipv4Addr::from(0x0a09_0000 + n / 60_000);
         let port = 1024 + n % 60_000;
         format!(
-            "-A -t {life} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
+            "-A -t {timeout_s} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
              --reply-port-dst {port}\n"
         )
     };
@@ -274,32 +285,32 @@ fn device_that_is_down_or_does_not_forward_is_reported() -> Result<()> {
     let lost = |from: &str, to: &str, what: &str| {
         format!("{from} -> {to}: containers cannot reach each other: their {what}")
     };
-    let there = lost(A, B, &format!("packets are lost from {A} to {B}"));
+    let forward = lost(A, B, &format!("packets are lost from {A} to {B}"));
     let broken = "mesh is broken: 2 hosts, 0 of 2 paths";
-    let named = |what: &str, fix: &str| {
+    let fault_line = |what: &str, fix: &str| {
         format!("{B} (<S>): {what}, so containers cannot reach other hosts; to fix that{fix}")
     };
 
     // systemd-networkd does this with `IPv4Forwarding=no`.
     ns.sysctl("net/ipv4/conf/flannel.1/forwarding", "0")?;
-    let shut = named(
+    let not_forwarded = fault_line(
         "nothing that comes from flannel.1 is forwarded",
         &format!(" until the next boot, run on {B}: sysctl -w net.ipv4.conf.flannel/1.forwarding=1"),
     );
     let back = lost(B, A, &format!("answers are lost from {A} to {B}"));
-    pair.apply_fix(&pair.wait_mesh_lines(&[&shut, &there, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&not_forwarded, &forward, &back, broken])?)?;
 
     ns.ip("link set docker0 down")?;
-    let down = named("docker0 is down", &format!(", run on {B}: ip link set docker0 up"));
+    let down = fault_line("docker0 is down", &format!(", run on {B}: ip link set docker0 up"));
     let back = lost(B, A, &format!("packets are lost from {B} to {A}"));
-    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &there, &back, broken])?)?;
+    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &forward, &back, broken])?)?;
 
     // Use another runtime's bridge, next to an unused docker0.
     for args in ["link set docker0 down", "link set docker0 name cni0", "link add docker0 type bridge"] {
         ns.ip(args)?;
     }
-    let down = named("cni0 is down", &format!(", run on {B}: ip link set cni0 up"));
-    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &there, &back, broken])?)
+    let down = fault_line("cni0 is down", &format!(", run on {B}: ip link set cni0 up"));
+    pair.apply_fix(&pair.wait_mesh_lines(&[&down, &forward, &back, broken])?)
 }
 
 /// Adds a policy route, as a VPN does. The opposite direction still works, so conntrack has entries for
@@ -312,15 +323,15 @@ fn foreign_route_to_a_peer_subnet_is_reported() -> Result<()> {
     let to = pair.nodes[0].env.base;
     ns.ip(&format!("route add {to}/24 dev eth0 table 100"))?;
     ns.ip(&format!("rule add to {to}/24 lookup 100"))?;
-    let words = format!(
+    let expected = format!(
         "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, remove the route or rule that another program (a \
          VPN, for example) has added there: `ip rule` and `ip route get {to}` show it\""
     );
     wait_for("the route to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
         ensure!(
-            out.exits(1)?.lines().any(|line| line.starts_with(B) && line.ends_with(&words)),
-            "{out}\ninstead of\n{words}"
+            out.exits(1)?.lines().any(|line| line.starts_with(B) && line.ends_with(&expected)),
+            "{out}\ninstead of\n{expected}"
         );
         Ok(())
     })?;
@@ -341,7 +352,7 @@ fn local_network_that_shadows_a_peer_is_reported() -> Result<()> {
     let line = format!("{A} -> {B}: unreachable: none of 3 probes answered (\"{why}");
     wait_for("the network to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
-        ensure!(out.exits(1)?.lines().any(|told| told.starts_with(&line)), "{out}\ninstead of\n{line}");
+        ensure!(out.exits(1)?.lines().any(|printed| printed.starts_with(&line)), "{out}\ninstead of\n{line}");
         ensure!(!out.stdout.contains("firewall"), "{out}");
         Ok(())
     })?;
@@ -480,15 +491,15 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
             "mesh is broken: 2 hosts, 0 of 2 paths".to_owned(),
         ]
     };
-    let [there, back, broken] = &lines("none of 3 probes answered");
+    let [forward, back, broken] = &lines("none of 3 probes answered");
     // The kernel evaluates the rules of both iptables variants.
     for program in ["iptables", "iptables-legacy"] {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
-        let named = format!(
+        let fault_line = format!(
             "{B} (<S>): {program} drops tunnel packets from other hosts: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
         );
-        pair.apply_fix(&pair.wait_mesh_lines(&[&named, there, back, broken])?)?;
+        pair.apply_fix(&pair.wait_mesh_lines(&[&fault_line, forward, back, broken])?)?;
     }
 
     // Now block the port in the network between the hosts, where neither host can see the rule.
@@ -499,8 +510,8 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
     let mut between = fabric.outside.command("/bin/sh")?;
     command::run(between.args(["-ec", &drop]))?.ok()?;
     let fix = "; look for a firewall between them (of the cloud, or a router)";
-    let [there, back, broken] = &lines(&format!("{closed}{fix}"));
-    pair.wait_mesh_lines(&[there, back, broken])?;
+    let [forward, back, broken] = &lines(&format!("{closed}{fix}"));
+    pair.wait_mesh_lines(&[forward, back, broken])?;
 
     // Many clouds drop pings too.
     let drop = |what: &str| {
@@ -515,13 +526,13 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
         )
     };
     drop("ip protocol icmp")?;
-    let [there, back, broken] = &lines(&format!("{closed}{fix}{}", pings(B)));
-    pair.wait_mesh_lines(&[there, back, broken])?;
+    let [forward, back, broken] = &lines(&format!("{closed}{fix}{}", pings(B)));
+    pair.wait_mesh_lines(&[forward, back, broken])?;
     drop(&format!("ip saddr {B} udp dport 8472"))?;
     let other =
         format!("none of 3 probes answered; UDP port 8472 is closed from {B} to {A}{fix}{}", pings(A));
     let [_, back, broken] = &lines(&other);
-    pair.wait_mesh_lines(&[there, back, broken])?;
+    pair.wait_mesh_lines(&[forward, back, broken])?;
     Ok(())
 }
 
@@ -709,13 +720,13 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let mut pair = ContainerPair::new(&fabric, &["-datapath=rust"])?;
     drop_fast_path_packets(&fabric, &fabric.hosts[1])?;
     let wait_for_fault = |pair: &ContainerPair<'_>, hosts: &str| {
-        let cut = [(A, B), (B, A)].map(|(from, to)| {
+        let broken_paths = [(A, B), (B, A)].map(|(from, to)| {
             format!(
                 "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });
-        pair.wait_mesh_lines(&[&cut[0], &cut[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
+        pair.wait_mesh_lines(&[&broken_paths[0], &broken_paths[1], "mesh is broken: 2 hosts, 0 of 2 paths"])
     };
     let out = wait_for_fault(&pair, B)?;
     ensure!(out.stdout.matches("fast path broken").count() == 2, "{out}");
@@ -734,7 +745,7 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
         let taken = || -> Result<[u64; 2]> {
             let status = pair.nodes[0].datapath_status()?;
             Ok(["sent", "received"]
-                .map(|way| status["shortcut"][way]["shortcut"].as_u64().unwrap_or_default()))
+                .map(|direction| status["shortcut"][direction]["shortcut"].as_u64().unwrap_or_default()))
         };
         let before = taken()?;
         pair.cli(&["ping-mesh"])?.ok()?;

@@ -104,23 +104,23 @@ impl<'f> ContainerPair<'f> {
 
     /// Waits until `cli ping-mesh` exits with `code` and prints `expected`, without mentioning a firewall or a
     /// raw OS error.
-    pub(crate) fn wait_mesh_contains(&self, code: i32, words: &str) -> Result<()> {
-        wait_for("the cause to be reported", SOON, || self.check_mesh_contains(code, words))
+    pub(crate) fn wait_mesh_contains(&self, code: i32, expected: &str) -> Result<()> {
+        wait_for("the cause to be reported", SOON, || self.check_mesh_contains(code, expected))
     }
 
     /// Makes a single attempt of [`Self::wait_mesh_contains`].
-    pub(crate) fn check_mesh_contains(&self, code: i32, words: &str) -> Result<()> {
-        let words = words.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
+    pub(crate) fn check_mesh_contains(&self, code: i32, expected: &str) -> Result<()> {
+        let expected = expected.replace("<S>", &format!("{}/24", self.nodes[1].env.base));
         let out = self.cli(&["ping-mesh"])?;
-        ensure!(out.exits(code)?.contains(&words), "{out}\ninstead of\n{words}");
+        ensure!(out.exits(code)?.contains(&expected), "{out}\ninstead of\n{expected}");
         ensure!(!out.stdout.contains("firewall") && !out.stdout.contains("os error"), "{out}");
         Ok(())
     }
 
-    pub(crate) fn wait_health_contains(&self, words: &str) -> Result<()> {
+    pub(crate) fn wait_health_contains(&self, expected: &str) -> Result<()> {
         wait_for("the cause in cli health", SOON, || {
             let out = self.cli(&["health"])?;
-            ensure!(out.stdout.contains(words), "{out}\ninstead of\n{words}");
+            ensure!(out.stdout.contains(expected), "{out}\ninstead of\n{expected}");
             Ok(())
         })
     }

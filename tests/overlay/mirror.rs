@@ -32,10 +32,10 @@ fn hosts_of_both_apis_share_a_network_and_the_mirror_moves_with_the_leader() -> 
         overlay.store.wait_healthy()?;
     }
     let mut nodes = [first, overlay.node(B, &[&endpoints, "-etcd-api=3"])?];
-    let boxes = [nodes[A].container("box0")?, nodes[B].container("box1")?];
+    let containers = [nodes[A].container("box0")?, nodes[B].container("box1")?];
     let reach_each_other = || {
         for (from, to) in [(A, B), (B, A)] {
-            wait_for("an echo", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
+            wait_for("an echo", SOON, || ping(&containers[from].ns, containers[to].address, 56))?;
         }
         Ok::<_, anyhow::Error>(())
     };

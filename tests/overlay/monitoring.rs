@@ -109,7 +109,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     flags.extend(["-healthz-port=2382", "-dns", "-dns-upstream=192.168.31.1"]);
     let mut overlay = Overlay::with_store(&fabric, store)?;
     let mut nodes = [overlay.node(0, &flags)?, overlay.node(1, &flags)?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     let mut prometheus = Prometheus::start(&fabric, dir.path())?;
 
     let dashboard: Value = serde_json::from_str(DASHBOARD)?;
@@ -117,7 +117,7 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
         let query = panel["targets"][0]["expr"].as_str().context("no query")?;
         let query = query.replace("$cluster", ".*").replace("$__rate_interval", "1m");
         wait_for(&query, TIMEOUT, || {
-            tcp_exchange(&boxes[0].ns, &boxes[1].ns, boxes[1].address)?;
+            tcp_exchange(&containers[0].ns, &containers[1].ns, containers[1].address)?;
             cli(&["kv", "put", "key", "value"])?;
             let found = prometheus.query(&query)?;
             ensure!(!found.is_empty() && found.iter().all(|sample| sample["value"][1] != "NaN"), "{found:?}");
@@ -146,8 +146,8 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     prometheus.fires("WeftOverlaydDown", || nodes[1].kill9())?;
     prometheus.fires("WeftDiskLow", || volume.fill(900 << 20))?;
     prometheus.fires("WeftAlarm", || volume.clear().and_then(|()| volume.fill(8 << 20)))?;
-    let soon = format!("{CERTIFICATES} --reuse-ca --force --expiry 243h");
-    prometheus.fires("WeftCertificateExpires", || pki::init(dir.path(), &soon))?;
+    let short_expiry = format!("{CERTIFICATES} --reuse-ca --force --expiry 243h");
+    prometheus.fires("WeftCertificateExpires", || pki::init(dir.path(), &short_expiry))?;
     prometheus.fires("WeftMemberDown", || overlay.store.members[2].kill9())?;
     prometheus.fires("WeftNoMajority", || overlay.store.members[1].kill9())?;
     let all: BTreeSet<&str> =

@@ -52,8 +52,8 @@ const ROUNDS: usize = 8;
 fn pods_reach_what_the_policies_allow() -> Result<()> {
     raise_file_limit()?;
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let spaces = (0..PODS.len() + 2).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
-    let mut cluster = Cluster::new(&fabric, &spaces)?;
+    let namespaces = (0..PODS.len() + 2).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
+    let mut cluster = Cluster::new(&fabric, &namespaces)?;
     let cases: [fn(&mut _) -> Result<()>; 10] = [
         Cluster::health_reports_nodes_that_do_not_enforce,
         Cluster::random_policies_match_the_oracle,
@@ -171,10 +171,10 @@ fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]>
     // has dozens of such waits.
     for turn in 0..20 {
         std::thread::sleep(Duration::from_millis(25));
-        for (receiver, answers) in &receivers {
+        for (receiver, must_reply) in &receivers {
             while let Ok((length, from)) = receiver.recv_from(&mut buffer) {
                 arrived.extend(buffer[..length].last_chunk().copied().map(u32::from_be_bytes));
-                answers.then(|| receiver.send_to(b"answer", from));
+                must_reply.then(|| receiver.send_to(b"answer", from));
             }
         }
         faults = [Vec::new(), Vec::new()];
@@ -224,7 +224,7 @@ fn random_rule(rng: &mut Rng, side: &str) -> Value {
     let peer = |rng: &mut Rng| {
         let pods = random_selector(rng, "tier", &["front", "back", "nobody"], 4);
         // The oracle applies `Exists` and `DoesNotExist` only to the pods of the policy's own namespace.
-        let far_pods = random_selector(rng, "tier", &["front", "back"], 2);
+        let cross_namespace_pods = random_selector(rng, "tier", &["front", "back"], 2);
         let namespaces = random_selector(rng, "team", &["red", "blue"], 4);
         let blocks = [
             json!({"cidr": "198.51.100.0/24", "except": ["198.51.100.128/26"]}),
@@ -235,7 +235,7 @@ fn random_rule(rng: &mut Rng, side: &str) -> Value {
         match rng.below(5) {
             0 => json!({"podSelector": pods}),
             1 => json!({"namespaceSelector": namespaces}),
-            2 => json!({"podSelector": far_pods, "namespaceSelector": namespaces}),
+            2 => json!({"podSelector": cross_namespace_pods, "namespaceSelector": namespaces}),
             _ => json!({"ipBlock": pick(rng, &blocks)}),
         }
     };
@@ -291,12 +291,12 @@ fn deny_all(namespace: &str) -> Value {
 fn covers(line: &str, probe: &Probe<'_>) -> Option<bool> {
     let (from, rest) = line.split_once(" => ")?;
     let (to, connections) = rest.split_once(" : ")?;
-    let words: Vec<_> = probe.text.split(' ').collect();
+    let fields: Vec<_> = probe.text.split(' ').collect();
     let within = |range: &str, address: IpAddr| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         Some((first.parse::<IpAddr>().ok()?..=last.parse().ok()?).contains(&address))
     };
-    let is = |peer: &str, name: &str, address: SocketAddr| match peer.strip_suffix("[Pod]") {
+    let peer_matches = |peer: &str, name: &str, address: SocketAddr| match peer.strip_suffix("[Pod]") {
         Some(pod) => pod.ends_with(&format!("/{name}")),
         None => name.starts_with("outside") && within(peer, address.ip()) == Some(true),
     };
@@ -306,10 +306,10 @@ fn covers(line: &str, probe: &Probe<'_>) -> Option<bool> {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         (first.parse().ok()..=last.parse().ok()).contains(&Some(probe.target.port()))
     };
-    let has_protocol = connections == "All connections" || protocols.contains(words[2]);
+    let has_protocol = connections == "All connections" || protocols.contains(fields[2]);
     Some(
-        is(from, words[0], probe.source)
-            && is(to, words[1], probe.target)
+        peer_matches(from, fields[0], probe.source)
+            && peer_matches(to, fields[1], probe.target)
             && has_protocol
             && ports.split(',').any(has_port),
     )
@@ -346,7 +346,7 @@ struct Cluster<'f> {
 
 impl<'f> Cluster<'f> {
     /// Starts the cluster with policy enforcement disabled.
-    fn new(fabric: &'f Fabric, spaces: &'f [Namespace]) -> Result<Self> {
+    fn new(fabric: &'f Fabric, namespaces: &'f [Namespace]) -> Result<Self> {
         fabric.add_ipv6()?;
         let api = ApiServer::new(fabric)?;
         api.let_daemons_read_policies()?;
@@ -373,7 +373,7 @@ impl<'f> Cluster<'f> {
         let nodes = [api.pod(A, NODES[A], NET_CONF)?, api.pod(B, NODES[B], NET_CONF)?];
         let daemons = [nodes[A].start(&[])?, nodes[B].start(&[])?];
         let (endpoints, policies, has_passed) = Default::default();
-        let spare = &spaces[PODS.len()..];
+        let spare = &namespaces[PODS.len()..];
         let mut cluster = Self {
             daemons,
             nodes,
@@ -404,7 +404,7 @@ impl<'f> Cluster<'f> {
             );
         }
         for (at, (name, namespace, node)) in PODS.into_iter().enumerate() {
-            cluster.attach(name, &spaces[at], node, 10 + at)?;
+            cluster.attach(name, &namespaces[at], node, 10 + at)?;
             let labels = [
                 json!({"app": name, "tier": "front"}),
                 json!({"app": name, "tier": "back"}),
@@ -448,8 +448,8 @@ impl<'f> Cluster<'f> {
     }
 
     /// Sets the pod's phase and gives it an endpoint's addresses, as its kubelet would.
-    fn set_pod_status(&self, pod: &Value, end: &str, phase: &str) -> Result<()> {
-        let all: Vec<_> = self.endpoints[end].addresses.iter().map(|ip| json!({"ip": ip})).collect();
+    fn set_pod_status(&self, pod: &Value, endpoint: &str, phase: &str) -> Result<()> {
+        let all: Vec<_> = self.endpoints[endpoint].addresses.iter().map(|ip| json!({"ip": ip})).collect();
         let status = json!({"status": {"phase": phase, "podIP": all[0]["ip"], "podIPs": all}});
         self.api.request("PATCH", &format!("{}/status", path(pod)), &status).map(drop)
     }
@@ -484,8 +484,8 @@ impl<'f> Cluster<'f> {
     fn probes(&self, list: &str, is_allowed: bool) -> Result<Vec<Probe<'f>>> {
         let mut probes = Vec::new();
         for text in list.split_terminator(',').map(str::trim) {
-            let words: Vec<_> = text.split(' ').collect();
-            let [from, to, protocol, port, source @ ..] = &words[..] else {
+            let fields: Vec<_> = text.split(' ').collect();
+            let [from, to, protocol, port, source @ ..] = &fields[..] else {
                 probes.extend(
                     self.probes(&format!("{text} TCP 80, {text} UDP 80, {text} SCTP 80"), is_allowed)?,
                 );
@@ -734,8 +734,9 @@ impl<'f> Cluster<'f> {
         })?;
         self.apply(&[closed, shop_policy("Ingress", &json!([]))])?;
         for is_answer in [true, false] {
-            let ends =
-                flows.iter().map(|it| if is_answer { (&it.far, &it.near) } else { (&it.near, &it.far) });
+            let ends = flows
+                .iter()
+                .map(|it| if is_answer { (&it.receiver, &it.sender) } else { (&it.sender, &it.receiver) });
             wait_for("the flows to stop", SOON, || {
                 for (from, to) in ends.clone() {
                     to.set_nonblocking(true)?;
@@ -894,7 +895,7 @@ impl<'f> Cluster<'f> {
         self.stays(ALLOWED, REFUSED)?;
         for node in [A, B] {
             self.restart(node, ENFORCE)?;
-            self.daemons[node].wait_until("/readyz", TIMEOUT, |_| self.nodes[node].is_ready(false))?;
+            self.daemons[node].wait_until("/readyz", TIMEOUT, |_| self.nodes[node].check_readiness(false))?;
         }
         self.stays(ALLOWED, REFUSED)?;
         self.api.start()?;
@@ -952,7 +953,7 @@ impl<'f> Cluster<'f> {
             "endpoints": [{"addresses": ["10.244.0.11"], "targetRef": {"kind": "Pod", "namespace": "shop", "name": "db"}}],
         });
         self.api.request("POST", "/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices", &slice)?;
-        for (question, code, text) in [
+        for (args, code, text) in [
             ("shop/web shop/db:81", 0, "from-web"),
             ("shop/web shop/db:81/udp", 1, "from-web"),
             ("shop/web 10.244.0.11:82/sctp", 0, "from-web"),
@@ -962,7 +963,7 @@ impl<'f> Cluster<'f> {
             ("edge/proxy 198.51.100.1:80", 1, "deny-all"),
             ("shop/web shop/nobody:80", 1, "nobody"),
         ] {
-            self.wait_cli_prints(&format!("reach {question}"), Some(code), text)?;
+            self.wait_cli_prints(&format!("reach {args}"), Some(code), text)?;
         }
         Ok(())
     }

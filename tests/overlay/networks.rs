@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER};
 use weft_tests::http;
 use weft_tests::nodes::{Node, Overlay};
-use weft_tests::older_kernel::without_tunnel_programs;
+use weft_tests::older_kernel::without_tc_programs;
 use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::testbed::RUST;
@@ -57,7 +57,7 @@ fn rules(host: &Host) -> Result<String> {
     Ok(format!("{}{}", nat.ok()?, forward.ok()?))
 }
 
-fn has_rules_of(host: &Host, networks: &[&str]) -> Result<()> {
+fn wait_for_rules_of(host: &Host, networks: &[&str]) -> Result<()> {
     wait_for("the rules of both networks", SOON, || {
         let rules = rules(host)?;
         for network in networks {
@@ -77,7 +77,7 @@ fn two_networks_share_hosts_and_port() -> Result<()> {
 #[test]
 fn two_networks_share_hosts_and_port_with_the_rust_data_path() -> Result<()> {
     two_networks(RUST)?;
-    without_tunnel_programs(|| two_networks(&["-datapath=rust", "-datapath-queues=2"]))
+    without_tc_programs(|| two_networks(&["-datapath=rust", "-datapath-queues=2"]))
 }
 
 fn two_networks(flags: &[&str]) -> Result<()> {
@@ -91,9 +91,9 @@ fn two_networks(flags: &[&str]) -> Result<()> {
     }
     // Ping between the hosts in both networks, which share one UDP port.
     for (device, network) in [("flannel.1", "172.17."), ("flannel.2", "172.21.")] {
-        let shown = fabric.hosts[1].ns.ip(&format!("-o -4 address show dev {device}"))?;
-        let address = shown.split_ascii_whitespace().find(|word| word.starts_with(network));
-        let address = address.and_then(|a| a.split('/').next()).with_context(|| shown.clone())?.to_owned();
+        let output = fabric.hosts[1].ns.ip(&format!("-o -4 address show dev {device}"))?;
+        let address = output.split_ascii_whitespace().find(|word| word.starts_with(network));
+        let address = address.and_then(|a| a.split('/').next()).with_context(|| output.clone())?.to_owned();
         wait_for("an echo", SOON, || {
             fabric.hosts[0].ns.run("ping", &format!("-c 1 -W 1 {address}"))?.ok().map(drop)
         })?;
@@ -107,7 +107,7 @@ fn two_networks(flags: &[&str]) -> Result<()> {
         nodes[0].datapath_status()?["device"] == "flannel.1",
         "the first network's socket is served by another daemon"
     );
-    has_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.21.0.0/16"])
+    wait_for_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.21.0.0/16"])
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn each_network_has_an_nftables_table_of_its_own() -> Result<()> {
     let second =
         r#"{"Network": "172.21.0.0/16", "EnableNFTables": true, "Backend": {"Type": "vxlan", "VNI": 2}}"#;
     let _blue = BlueDaemon::start(&overlay, host, second, &["-iptables-resync=1"])?.ready()?;
-    let apart = || -> Result<()> {
+    let check_separate_tables = || -> Result<()> {
         let first = ("flannel-ipv4", "172.17.0.0/16");
         let second = ("flannel-ipv4-2", "172.21.0.0/16");
         for ((table, own), (_, other)) in [(first, second), (second, first)] {
@@ -129,9 +129,9 @@ fn each_network_has_an_nftables_table_of_its_own() -> Result<()> {
         }
         Ok(())
     };
-    wait_for("both tables", SOON, apart)?;
+    wait_for("both tables", SOON, check_separate_tables)?;
     host.ns.run("nft", "delete table ip flannel-ipv4-2")?.ok()?;
-    wait_for("both tables again", SOON, apart)
+    wait_for("both tables again", SOON, check_separate_tables)
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn rules_of_a_former_address_range_stay_when_another_network_uses_it() -> Result
     let second = r#"{"Network": "172.17.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2}}"#;
     let _blue = BlueDaemon::start(&overlay, &fabric.hosts[0], second, &["-iptables-resync=1"])?.ready()?;
     node.start()?;
-    has_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.18.0.0/16"])?;
+    wait_for_rules_of(&fabric.hosts[0], &["172.17.0.0/16", "172.18.0.0/16"])?;
     let deleted = format!("{}", node.process()?.log().matches("iptables -D").count());
     ensure!(deleted == "0", "{deleted} rules were removed: {}", node.process()?.log());
     Ok(())
@@ -162,32 +162,32 @@ fn conflicts_between_networks_are_rejected_before_a_lease_is_taken() -> Result<(
 
     let same_vni = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan"}}"#;
     let why = BlueDaemon::start(&overlay, host, same_vni, &[])?.refused(&overlay)?;
-    let words = format!(
+    let expected = format!(
         "the network /blue/network has the VNI 1, which the network /coreos.com/network already uses on this host ({holder}): set another \
          Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts"
     );
-    ensure!(why.contains(&words), "{why}");
+    ensure!(why.contains(&expected), "{why}");
 
     let socket =
         format!("-status-socket={}", overlay.file(&host.address.to_string()).join("overlayd.sock").display());
     let second = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2}}"#;
     let why = BlueDaemon::start(&overlay, host, second, &[&socket])?.refused(&overlay)?;
-    let words = "overlayd.sock: another overlayd answers there: stop it, or give each network a -subnet-file of its own";
-    ensure!(why.contains(words), "{why}");
+    let expected = "overlayd.sock: another overlayd answers there: stop it, or give each network a -subnet-file of its own";
+    ensure!(why.contains(expected), "{why}");
 
     host.ns.ip("link add other up type vxlan external dstport 4789")?;
     let taken = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan", "VNI": 2, "Port": 4789}}"#;
     let why = BlueDaemon::start(&overlay, host, taken, &["-datapath=kernel"])?.refused(&overlay)?;
-    let words =
+    let expected =
         "UDP port 4789 is taken by the VXLAN device other, which does not share it: set another Backend.Port";
-    ensure!(why.contains(words), "{why}");
+    ensure!(why.contains(expected), "{why}");
 
     let link = overlay.file("link");
     symlink("/etc", &link)?;
     lchown(&link, Some(4711), None)?;
     let file = format!("-subnet-file={}", link.join("subnet.env").display());
     let why = BlueDaemon::start(&overlay, host, second, &[&file])?.refused(&overlay)?;
-    let words = "link/subnet.env: link is a symbolic link that belongs to user 4711, and is not followed: use a path without it";
-    ensure!(why.contains("flag -subnet-file: ") && why.contains(words), "{why}");
+    let expected = "link/subnet.env: link is a symbolic link that belongs to user 4711, and is not followed: use a path without it";
+    ensure!(why.contains("flag -subnet-file: ") && why.contains(expected), "{why}");
     Ok(())
 }

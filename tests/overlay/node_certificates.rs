@@ -78,29 +78,29 @@ fn worker_hosts_run_the_overlay_and_change_only_their_own_subnets() -> Result<()
     first.start_with(&a.each_ref().map(String::as_str))?;
     ensure!(first.env.bip == before, "{} after {before}", first.env.bip);
     let mut second = overlay.node(B, &b.each_ref().map(String::as_str))?;
-    let boxes = [first.container("box0")?, second.container("box1")?];
-    wait_for("the first echo", SOON, || ping(&boxes[A].ns, boxes[B].address, 56))?;
+    let containers = [first.container("box0")?, second.container("box1")?];
+    wait_for("the first echo", SOON, || ping(&containers[A].ns, containers[B].address, 56))?;
     // Both hosts read this list, and both resolve the name to the address in the publishing host's subnet.
-    let networks = serde_json::json!([{"name": "weft", "addresses": [boxes[A].address]}]);
+    let networks = serde_json::json!([{"name": "weft", "addresses": [containers[A].address]}]);
     let compose = serde_json::json!({"project": "shop", "service": "db", "replica": 1});
     let container =
         serde_json::json!({"id": "box0", "runtime": "docker", "compose": compose, "networks": networks});
     list.write(&List::new(vec![serde_json::from_value(container)?], Vec::new()))?;
     let server = Ipv4Addr::from_bits(second.env.base.to_bits() + 1);
-    let client = boxes[B].ns.enter(|| DnsClient::new(server.into(), ONE_TRY))??;
+    let client = containers[B].ns.enter(|| DnsClient::new(server.into(), ONE_TRY))??;
     wait_for("the name of the first container", SOON, || {
-        ensure!(client.lookup("box0.weft.internal")? == [boxes[A].address]);
+        ensure!(client.lookup("box0.weft.internal")? == [containers[A].address]);
         let keys = cli(&fabric, certs, "b", &["kv", "get", "--prefix", "/coreos.com/network/names/"])?;
         ensure!(keys.ok()?.contains("/+services"), "{keys}");
         Ok(())
     })?;
-    for (command, words) in
+    for (command, expected) in
         [("health", "2 leases, no problems\nhosts: 2 of 2 report"), ("ping-mesh", "mesh is complete")]
     {
         // On a busy machine the hosts may take longer than the command waits.
         wait_for("the answers of both hosts", SOON, || {
             let out = cli(&fabric, certs, "b", &[command])?;
-            ensure!(out.ok()?.contains(words), "{out}");
+            ensure!(out.ok()?.contains(expected), "{out}");
             Ok(())
         })?;
     }

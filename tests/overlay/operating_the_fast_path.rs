@@ -26,8 +26,8 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
     let socket = overlay.file("status.sock").display().to_string();
     let flags = [&format!("-status-socket={socket}"), "-healthz-port=8089"];
     let nodes = [overlay.node(0, &flags)?, overlay.node(1, &[])?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
-    wait_for("an echo between containers", SOON, || ping(&boxes[0].ns, boxes[1].address, 56))?;
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    wait_for("an echo between containers", SOON, || ping(&containers[0].ns, containers[1].address, 56))?;
     let host = &fabric.hosts[0];
     let command = |args: &[&str]| -> Result<_> {
         let mut command = host.ns.command(programs::ours("cli")?)?;
@@ -50,9 +50,12 @@ fn is_shown_and_paused(backend: &str) -> Result<()> {
     // Runs a transfer, and checks whether its packets take the fast path in both directions.
     let transfer = |expected: bool| -> Result<()> {
         let before = [packets("sent")?, packets("received")?];
-        tcp_exchange(&boxes[0].ns, &boxes[1].ns, boxes[1].address)?;
+        tcp_exchange(&containers[0].ns, &containers[1].ns, containers[1].address)?;
         let after = [packets("sent")?, packets("received")?];
-        ensure!([0, 1].map(|way| after[way] > before[way]) == [expected; 2], "{before:?}, then {after:?}");
+        ensure!(
+            [0, 1].map(|index| after[index] > before[index]) == [expected; 2],
+            "{before:?}, then {after:?}"
+        );
         Ok(())
     };
 

@@ -49,7 +49,7 @@ fn check_unreachable(from: &Namespace, to: Ipv4Addr) -> Result<()> {
 }
 
 /// Waits until the rules that mention the overlay's addresses equal `expected`.
-fn has_rules(host: &Host, program: &str, args: &str, expected: &[String]) -> Result<()> {
+fn wait_for_rules(host: &Host, program: &str, args: &str, expected: &[String]) -> Result<()> {
     wait_for("the rules", SOON, || {
         let out = host.ns.run(program, args)?;
         let rules: Vec<&str> =
@@ -64,13 +64,14 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, CONFIG)?;
     let nodes = [overlay.node(0, &[])?, overlay.node(1, &[])?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     let host = &fabric.hosts[0];
     let base = nodes[0].env.base;
     let rules = |rules: &[&str]| -> Vec<String> {
         rules.iter().map(|rule| format!("-A {}", rule.replace("<S>", &format!("{base}/24")))).collect()
     };
-    let flannels = rules(&["FORWARD -s 172.17.0.0/16 -j ACCEPT", "FORWARD -d 172.17.0.0/16 -j ACCEPT"]);
+    let flannel_forward =
+        rules(&["FORWARD -s 172.17.0.0/16 -j ACCEPT", "FORWARD -d 172.17.0.0/16 -j ACCEPT"]);
     let flannels_nat = rules(&[
         "POSTROUTING -s 172.17.0.0/16 -d 172.17.0.0/16 -j RETURN",
         "POSTROUTING -s 172.17.0.0/16 ! -d 224.0.0.0/4 -j MASQUERADE",
@@ -78,11 +79,11 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         "POSTROUTING -d 172.17.0.0/16 -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN",
         "POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE",
     ]);
-    let flannels_rules = |host: &Host| {
-        has_rules(host, "iptables", "-S FORWARD", &flannels)?;
-        has_rules(host, "iptables", "-t nat -S POSTROUTING", &flannels_nat)
+    let wait_for_flannel_rules = |host: &Host| {
+        wait_for_rules(host, "iptables", "-S FORWARD", &flannel_forward)?;
+        wait_for_rules(host, "iptables", "-t nat -S POSTROUTING", &flannels_nat)
     };
-    flannels_rules(host)?;
+    wait_for_flannel_rules(host)?;
 
     // Add an administrator's rule that resembles overlayd's as closely as possible.
     let own = format!("POSTROUTING -s {base}/24 ! -d 224.0.0.0/4 -j MASQUERADE");
@@ -100,7 +101,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         "FORWARD -s 172.17.0.0/16 -i flannel.1 -j ACCEPT",
         "FORWARD -d 172.17.0.0/16 -o flannel.1 -j ACCEPT",
     ]);
-    has_rules(host, "iptables", "-S FORWARD", &expected)?;
+    wait_for_rules(host, "iptables", "-S FORWARD", &expected)?;
     let mut expected = marked(&[
         "POSTROUTING -d <S> ! -o flannel.1 -j RETURN",
         "POSTROUTING -s <S> -d 172.17.0.0/16 -o flannel.1 -j RETURN",
@@ -109,7 +110,7 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
         "POSTROUTING ! -s <S> -d 172.17.0.0/16 -o flannel.1 -j MASQUERADE",
     ]);
     expected.push(format!("-A {own}"));
-    has_rules(host, "iptables", "-t nat -S POSTROUTING", &expected)?;
+    wait_for_rules(host, "iptables", "-t nat -S POSTROUTING", &expected)?;
     host.ns.run("iptables", &format!("-t nat -D {own}"))?.ok()?;
 
     // With the policy DROP, the host forwards only what a rule accepts.
@@ -117,26 +118,26 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
     check_unreachable(&lans[0].ns, lans[1].address)?;
     check_unreachable(&lans[0].ns, ROUTER)?;
-    check_container_traffic(&fabric, &boxes, &lans[0], base)?;
+    check_container_traffic(&fabric, &containers, &lans[0], base)?;
     // Containers of other hosts can reach the LAN through the overlay.
     let other = &fabric.hosts[1];
     other.ns.ip(&format!("route add 172.17.200.0/24 via {base} dev flannel.1 onlink"))?;
-    seen_as(&boxes[1].ns, &lans[0].ns, lans[0].address, boxes[1].address)?;
+    seen_as(&containers[1].ns, &lans[0].ns, lans[0].address, containers[1].address)?;
     other.ns.ip("route del 172.17.200.0/24")?;
 
     // A route to the LAN also counts as a network of the host. Traffic that does not arrive through the
     // overlay needs an administrator's rule.
     other.ns.ip(&format!("route add 172.17.200.0/24 via {}", host.address))?;
-    check_unreachable(&boxes[1].ns, lans[0].address)?;
-    let admins = |verb: &str| -> Result<()> {
+    check_unreachable(&containers[1].ns, lans[0].address)?;
+    let change_admin_rules = |verb: &str| -> Result<()> {
         for flag in ["-s", "-d"] {
             host.ns.run("iptables", &format!("{verb} FORWARD {flag} 172.17.200.0/24 -j ACCEPT"))?.ok()?;
         }
         Ok(())
     };
-    admins("-I")?;
-    seen_as(&boxes[1].ns, &lans[0].ns, lans[0].address, other.address)?;
-    admins("-D")?;
+    change_admin_rules("-I")?;
+    seen_as(&containers[1].ns, &lans[0].ns, lans[0].address, other.address)?;
+    change_admin_rules("-D")?;
 
     host.ns.run("iptables", "-P FORWARD ACCEPT")?.ok()?;
     check_lan_traffic(&fabric, &lans)?;
@@ -144,25 +145,25 @@ fn a_lan_inside_the_network_is_left_alone() -> Result<()> {
     for number in [200, 201] {
         host.ns.ip(&format!("link del lan{number}"))?;
     }
-    flannels_rules(host)?;
-    ping_with_long_timeout(&boxes[0].ns, boxes[1].address, 56)
+    wait_for_flannel_rules(host)?;
+    ping_with_long_timeout(&containers[0].ns, containers[1].address, 56)
 }
 
 /// Checks connectivity and source addresses for all traffic from and to containers.
 fn check_container_traffic(
     fabric: &Fabric,
-    boxes: &[Container; 2],
+    containers: &[Container; 2],
     lan: &Container,
     base: Ipv4Addr,
 ) -> Result<()> {
-    let [here, there] = boxes;
-    seen_as(&here.ns, &there.ns, there.address, here.address)?;
-    seen_as(&there.ns, &here.ns, here.address, there.address)?;
-    seen_as(&here.ns, &fabric.outside, ROUTER, fabric.hosts[0].address)?;
-    seen_as(&here.ns, &lan.ns, lan.address, Ipv4Addr::new(172, 17, 200, 1))?;
-    seen_as(&lan.ns, &here.ns, here.address, lan.address)?;
+    let [local, remote] = containers;
+    seen_as(&local.ns, &remote.ns, remote.address, local.address)?;
+    seen_as(&remote.ns, &local.ns, local.address, remote.address)?;
+    seen_as(&local.ns, &fabric.outside, ROUTER, fabric.hosts[0].address)?;
+    seen_as(&local.ns, &lan.ns, lan.address, Ipv4Addr::new(172, 17, 200, 1))?;
+    seen_as(&lan.ns, &local.ns, local.address, lan.address)?;
     // This connection is masqueraded, because the other host has no route to the LAN.
-    seen_as(&lan.ns, &there.ns, there.address, base)
+    seen_as(&lan.ns, &remote.ns, remote.address, base)
 }
 
 /// Checks that LAN traffic that does not involve containers keeps its source address.
@@ -181,7 +182,7 @@ fn a_lan_inside_the_network_is_left_alone_with_nftables() -> Result<()> {
     let lans = [lan(host, 200)?, lan(host, 201)?];
     fabric.outside.ip(&format!("route add 172.17.200.0/24 via {}", host.address))?;
     let nodes = [overlay.node(0, &[])?, overlay.node(1, &[])?];
-    let boxes = [nodes[0].container("box0")?, nodes[1].container("box1")?];
+    let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
     let subnet = format!("{}/24", nodes[0].env.base);
     let forward =
         |rules: &[&str]| -> Vec<String> { rules.iter().map(|r| r.replace("<S>", &subnet)).collect() };
@@ -191,12 +192,12 @@ fn a_lan_inside_the_network_is_left_alone_with_nftables() -> Result<()> {
         "ip saddr 172.17.0.0/16 iifname \"flannel.1\" accept",
         "ip daddr 172.17.0.0/16 oifname \"flannel.1\" accept",
     ]);
-    has_rules(host, "nft", "list chain ip flannel-ipv4 forward", &expected)?;
-    check_container_traffic(&fabric, &boxes, &lans[0], nodes[0].env.base)?;
+    wait_for_rules(host, "nft", "list chain ip flannel-ipv4 forward", &expected)?;
+    check_container_traffic(&fabric, &containers, &lans[0], nodes[0].env.base)?;
     check_lan_traffic(&fabric, &lans)?;
     for number in [200, 201] {
         host.ns.ip(&format!("link del lan{number}"))?;
     }
     let expected = forward(&["ip saddr 172.17.0.0/16 accept", "ip daddr 172.17.0.0/16 accept"]);
-    has_rules(host, "nft", "list chain ip flannel-ipv4 forward", &expected)
+    wait_for_rules(host, "nft", "list chain ip flannel-ipv4 forward", &expected)
 }

@@ -18,30 +18,30 @@ use weft_tests::wait::{TIMEOUT, wait_for};
 #[test]
 fn every_step_of_the_guide_works() -> Result<()> {
     let fabric = Fabric::tutorial()?;
-    let stage = TutorialHosts::new(&fabric, Server::Weft)?;
+    let setup = TutorialHosts::new(&fabric, Server::Weft)?;
 
-    let _stores = stage.start_stores().context("etcd chapter: systemctl start etcd")?;
-    cluster_is_healthy(&stage)?;
-    stage.write_network_config().context("flannel chapter: etcdctl set")?;
+    let _stores = setup.start_stores().context("etcd chapter: systemctl start etcd")?;
+    cluster_is_healthy(&setup)?;
+    setup.write_network_config().context("flannel chapter: etcdctl set")?;
 
-    let _first = stage.start_overlay(1).context("systemctl start flanneld on the first host")?;
-    let _second = stage.start_overlay(2).context("systemctl start flanneld on the second host")?;
-    let envs = [flannel::checked_subnet_env(&stage, 1)?, flannel::checked_subnet_env(&stage, 2)?];
-    flannel::check_both_hosts(&stage, &fabric, &envs)?;
+    let _first = setup.start_overlay(1).context("systemctl start flanneld on the first host")?;
+    let _second = setup.start_overlay(2).context("systemctl start flanneld on the second host")?;
+    let envs = [flannel::checked_subnet_env(&setup, 1)?, flannel::checked_subnet_env(&setup, 2)?];
+    flannel::check_both_hosts(&setup, &fabric, &envs)?;
     flannel::check_rules(&fabric, 1, &envs[0])?;
     flannel::check_rules(&fabric, 2, &envs[1])?;
 
-    docker_options(&stage, &envs)?;
+    docker_options(&setup, &envs)?;
     flannel::containers_reach_each_other(&fabric, &envs)?;
-    operator_commands(&stage)
+    operator_commands(&setup)
 }
 
 /// Runs the guide's health check with Debian's etcdctl. Expects the exact wording, one line per member, and
 /// exit status 0.
-fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
+fn cluster_is_healthy(setup: &TutorialHosts<'_>) -> Result<()> {
     // etcdctl asks each member only once, and a member reports itself as unhealthy after one second without a quorum.
     let out = wait_for("healthy members", TIMEOUT, || {
-        let out = stage.etcdctl(0, &["cluster-health"])?;
+        let out = setup.etcdctl(0, &["cluster-health"])?;
         ensure!(!out.stdout.contains("unhealthy"), "{out}");
         Ok(out)
     })?;
@@ -62,10 +62,10 @@ fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
     for endpoint in ["https://192.168.31.65:2379", "https://192.168.31.66:2379", "http://127.0.0.1:2379"] {
         let ca = ["--cacert", "/opt/etcd/ssl/ca.pem"];
         let url = format!("{endpoint}/health");
-        let words = [&["curl", "-sS", "-f"], &ca[..], &[&url]].concat();
-        let words: Vec<String> = words.into_iter().map(str::to_owned).collect();
+        let argv = [&["curl", "-sS", "-f"], &ca[..], &[&url]].concat();
+        let argv: Vec<String> = argv.into_iter().map(str::to_owned).collect();
         wait_for(&url, TIMEOUT, || {
-            let out = weft_tests::command::run(&mut stage.hosts[0].command(&words)?)?;
+            let out = weft_tests::command::run(&mut setup.hosts[0].command(&argv)?)?;
             ensure!(out.ok()?.contains("true"), "{out}");
             Ok(())
         })?;
@@ -75,26 +75,26 @@ fn cluster_is_healthy(stage: &TutorialHosts<'_>) -> Result<()> {
 
 /// Runs the unit's `ExecStartPost` command, which overwrites its own input file, and checks the Docker
 /// options.
-fn docker_options(stage: &TutorialHosts<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
+fn docker_options(setup: &TutorialHosts<'_>, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
-        stage.run_docker_opts(host)?;
+        setup.run_docker_opts(host)?;
         let bip = &env.bip;
         let expected = format!(
             "DOCKER_OPT_BIP=\"--bip={bip}\"\nDOCKER_OPT_IPMASQ=\"--ip-masq=false\"\nDOCKER_OPT_MTU=\"--mtu=1450\"\n\
              DOCKER_NETWORK_OPTIONS=\" --bip={bip} --ip-masq=false --mtu=1450\"\n"
         );
-        let text = std::fs::read_to_string(stage.hosts[host].file("/run/flannel/subnet.env"))?;
+        let text = std::fs::read_to_string(setup.hosts[host].file("/run/flannel/subnet.env"))?;
         ensure!(text == expected, "docker options are\n{text}instead of\n{expected}");
     }
     Ok(())
 }
 
 /// Runs `cli health` and `cli ping-mesh` against the same cluster.
-fn operator_commands(stage: &TutorialHosts<'_>) -> Result<()> {
-    let out = stage.cli(0, &["health"])?;
+fn operator_commands(setup: &TutorialHosts<'_>) -> Result<()> {
+    let out = setup.cli(0, &["health"])?;
     ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
     let out = wait_for("a complete mesh", TIMEOUT, || {
-        let out = stage.cli(0, &["ping-mesh"])?;
+        let out = setup.cli(0, &["ping-mesh"])?;
         out.ok()?;
         Ok(out)
     })?;
@@ -103,7 +103,7 @@ fn operator_commands(stage: &TutorialHosts<'_>) -> Result<()> {
         ensure!(text.contains(host), "no {host} in the matrix: {out}");
     }
     let report: serde_json::Value = wait_for("a complete mesh in JSON", TIMEOUT, || {
-        let out = stage.cli(0, &["ping-mesh", "-o", "json"])?;
+        let out = setup.cli(0, &["ping-mesh", "-o", "json"])?;
         serde_json::from_str(out.ok()?).context("ping-mesh -o json")
     })?;
     ensure!(report.is_object() || report.is_array(), "{report}");

@@ -117,9 +117,9 @@ fn hosts_share_a_network_in_the_v3_keyspace_of_our_store() -> Result<()> {
 
 fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()> {
     let mut nodes = [overlay.node(A, &[])?, overlay.node(B, &[])?];
-    let boxes = [nodes[A].container("box0")?, nodes[B].container("box1")?];
+    let containers = [nodes[A].container("box0")?, nodes[B].container("box1")?];
     for (from, to) in [(A, B), (B, A)] {
-        wait_for("the first echo", SOON, || ping(&boxes[from].ns, boxes[to].address, 56))?;
+        wait_for("the first echo", SOON, || ping(&containers[from].ns, containers[to].address, 56))?;
     }
 
     // The subnet lease matches flannel's: it has the value of flannel's VXLAN backend and a TTL of one day.
@@ -130,19 +130,22 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
     );
     ensure!(value == expected, "{value} instead of {expected}");
     let id = lease_of(fabric, &key(&nodes[A]))?.context("a lease")?;
-    let left = etcdctl(fabric, &["lease", "timetolive", &id, "--keys"])?;
-    ensure!(left.contains("granted with TTL(86400s)") && left.contains(&key(&nodes[A])), "{left}");
+    let lease_info = etcdctl(fabric, &["lease", "timetolive", &id, "--keys"])?;
+    ensure!(
+        lease_info.contains("granted with TTL(86400s)") && lease_info.contains(&key(&nodes[A])),
+        "{lease_info}"
+    );
 
     // A host with flannel 0.28 joins and leaves. A key that is not a subnet lease is also added and removed.
     let foreign = format!("{SUBNETS}/172.17.210.0-24");
     let value = r#"{"PublicIP":"192.168.31.98","PublicIPv6":null,"BackendType":"vxlan","BackendData":{"VNI":1,"VtepMAC":"02:00:00:00:00:98"}}"#;
     etcdctl(fabric, &["put", &format!("{SUBNETS}/README"), "no lease"])?;
     etcdctl(fabric, &["put", &foreign, value])?;
-    for (is_there, args) in [(true, ["get", &foreign]), (false, ["del", &foreign])] {
+    for (is_present, args) in [(true, ["get", &foreign]), (false, ["del", &foreign])] {
         etcdctl(fabric, &args)?;
         wait_for("the foreign host's route", SOON, || {
             let routes = routes(fabric, A)?;
-            ensure!(routes.contains("172.17.210.0/24") == is_there, "{routes}");
+            ensure!(routes.contains("172.17.210.0/24") == is_present, "{routes}");
             Ok(())
         })?;
     }
@@ -161,17 +164,17 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         })?;
     }
     // `cli health` creates only short-lived v3 leases.
-    let lasting = || -> Result<usize> {
+    let count_long_leases = || -> Result<usize> {
         let is_lasting = |id: &&str| {
             etcdctl(fabric, &["lease", "timetolive", id]).is_ok_and(|it| it.contains("TTL(86400s)"))
         };
         Ok(etcdctl(fabric, &["lease", "list"])?.lines().skip(1).filter(is_lasting).count())
     };
-    let before = lasting()?;
+    let before = count_long_leases()?;
     for _ in 0..3 {
         cli(fabric, "health")?;
     }
-    ensure!(before > 0 && lasting()? == before, "{} leases after {before}", lasting()?);
+    ensure!(before > 0 && count_long_leases()? == before, "{} leases after {before}", count_long_leases()?);
 
     // A restarted daemon keeps its subnet, even after the store was restarted and compacted.
     overlay.store.members[0].kill9()?;
@@ -191,7 +194,7 @@ fn hosts_share_a_network(fabric: &Fabric, mut overlay: Overlay<'_>) -> Result<()
         ensure!(routes.contains("172.17.210.0/24"), "{routes}");
         Ok(())
     })?;
-    ping_with_long_timeout(&boxes[A].ns, boxes[B].address, 56)
+    ping_with_long_timeout(&containers[A].ns, containers[B].address, 56)
 }
 
 #[test]
@@ -214,8 +217,8 @@ fn a_lease_is_kept_and_lost_as_with_v2() -> Result<()> {
     etcdctl(&fabric, &["put", &format!("--lease={id}"), &reserved, &own])?;
     wait_for("a renewal", SOON, || {
         let now = lease_of(&fabric, &reserved)?.context("no lease")?;
-        let left = etcdctl(&fabric, &["lease", "timetolive", &now])?;
-        ensure!(left.contains("TTL(86400s)"), "{left}");
+        let lease_info = etcdctl(&fabric, &["lease", "timetolive", &now])?;
+        ensure!(lease_info.contains("TTL(86400s)"), "{lease_info}");
         Ok(())
     })?;
 
@@ -289,8 +292,8 @@ fn api_version_is_detected_or_set_by_the_flag() -> Result<()> {
     // On the next start, this host's v2 lease determines the API.
     chosen.wait_for_log(": ready subnet=", SOON)?;
     chosen.terminate(SOON)?;
-    let mut found = start("-etcd-api=auto", "found.log")?;
-    found.wait_for_log("in each of etcd's APIs: this host uses v2", SOON)?;
+    let mut detected = start("-etcd-api=auto", "found.log")?;
+    detected.wait_for_log("in each of etcd's APIs: this host uses v2", SOON)?;
     Ok(())
 }
 
@@ -304,9 +307,9 @@ fn missing_v2_api_causes_an_error_instead_of_a_wait() -> Result<()> {
         .arg(format!("-etcd-endpoints=http://{ROUTER}:2379"))
         .arg(format!("-subnet-file={}", overlay.file("subnet.env").display()));
     let out = command::run(&mut command)?;
-    let words = "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API: pass \
+    let expected = "the server has no v2 API (etcd 3.6 has none, 3.4 and 3.5 have it with --enable-v2); use the v3 API: pass \
                  -etcd-api 3, and write the network config with `cli kv put`";
-    ensure!(out.code == Some(1) && out.stderr.contains(words), "{out}");
+    ensure!(out.code == Some(1) && out.stderr.contains(expected), "{out}");
     let out = cli(&fabric, "get /a")?;
     ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: `cli kv get`"), "{out}");
     Ok(())
@@ -350,13 +353,13 @@ fn check_both_apis(server: Server) -> Result<()> {
         Ok(())
     })?;
     // The `cli` commands resolve prefixes in the same way.
-    for (given, found) in [("my/network", "my/network"), ("own/network", "/own/network")] {
+    for (argument, resolved) in [("my/network", "my/network"), ("own/network", "/own/network")] {
         for (command, expected) in [
-            ("health", format!("correct the key {found}/config")),
-            ("ping-mesh", format!("no lease under {found}/subnets")),
+            ("health", format!("correct the key {resolved}/config")),
+            ("ping-mesh", format!("no lease under {resolved}/subnets")),
         ] {
             let mut cli = Command::new(programs::ours("cli")?);
-            cli.args([command, "--prefix", given, "--endpoints", &endpoint]);
+            cli.args([command, "--prefix", argument, "--endpoints", &endpoint]);
             let out = command::run(&mut cli)?;
             ensure!(out.stdout.contains(&expected), "{out}");
         }
@@ -403,7 +406,7 @@ async fn check_key_operations(keys: &Keys) -> Result<()> {
         }
     }
 
-    keys.make_dir("/n/mesh", 6000).await?;
+    keys.create_dir("/n/mesh", 6000).await?;
     put("/n/mesh/1/x", "4", Some(6000), Condition::Always).await?;
     let all = keys.list("/n", true).await?.node.context("a directory")?;
     let names: Vec<&str> = all.nodes.iter().map(|node| node.key.as_str()).collect();

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::demo::{DemoFixture, NOBODY};
 use weft_tests::manual::block;
-use weft_tests::older_kernel::without_tunnel_programs;
+use weft_tests::older_kernel::without_tc_programs;
 use weft_tests::process::Process;
 use weft_tests::wait::{SOON, TIMEOUT, wait_for};
 use weft_tests::{command, ns, programs};
@@ -77,7 +77,7 @@ fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
 fn demo_succeeds_and_explains_when_the_kernel_rejects_the_bpf_programs() -> Result<()> {
     programs::require_root()?;
     let fixture = DemoFixture::new()?;
-    let mut demo = without_tunnel_programs(|| fixture.start())?;
+    let mut demo = without_tc_programs(|| fixture.start())?;
     let status = demo.wait_exit(TIMEOUT)?;
     let log = demo.log();
     ensure!(status.success(), "cli demo: {status}\n{log}");
@@ -124,7 +124,7 @@ fn killing_the_inner_process_leaves_nothing() -> Result<()> {
     programs::require_root()?;
     let fixture = DemoFixture::new()?;
     let mut demo = start_until_stores_run(&fixture)?;
-    fixture.kill_stage()?;
+    fixture.kill_inner_process()?;
     let status = demo.wait_exit(TIMEOUT)?;
     ensure!(status.code() == Some(1), "{status}\n{}", demo.log());
     ensure!(demo.log().contains("inner process ended unexpectedly"), "{}", demo.log());
@@ -172,7 +172,7 @@ fn a_kept_demo_that_has_died_is_cleared_away() -> Result<()> {
     // A stale namespace name that is not recorded anywhere must not block the demo.
     fs::write("/run/netns/weft-demo-host1", "")?;
     let mut kept = fixture.keep()?;
-    fixture.kill_stage()?;
+    fixture.kill_inner_process()?;
     wait_for("the demo's processes to exit", TIMEOUT, || {
         let left = fixture.processes();
         ensure!(left.is_empty(), "{left:?}");
@@ -191,13 +191,13 @@ fn unprivileged_user_can_run_the_demo() -> Result<()> {
     let status = demo.wait_exit(TIMEOUT)?;
     // If the kernel forbids this, the demo's output names the setting that is responsible.
     ensure!(status.success(), "cli demo as user {NOBODY}: {status}\n{}", demo.log());
-    for shown in [
+    for expected in [
         "running inside a user namespace",
         "cluster is healthy",
         "mesh is complete",
         "BPF programs need root",
     ] {
-        ensure!(demo.log().contains(shown), "no `{shown}`:\n{}", demo.log());
+        ensure!(demo.log().contains(expected), "no `{expected}`:\n{}", demo.log());
     }
     fixture.check_no_leftovers()
 }

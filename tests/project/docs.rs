@@ -126,10 +126,10 @@ fn no_link_is_broken() -> Result<()> {
 /// The pages cite source files by their paths, because the built book cannot link to them.
 #[test]
 fn cited_source_paths_exist() -> Result<()> {
-    const FOLDERS: [&str; 8] =
+    const DIRECTORIES: [&str; 8] =
         [".ci/", "bench/", "cli/", "overlay/", "packaging/", "pki/", "store/", "tests/"];
     let is_path = |code: &&str| {
-        FOLDERS.iter().any(|folder| code.starts_with(folder))
+        DIRECTORIES.iter().any(|dir| code.starts_with(dir))
             && code.chars().all(|letter| letter.is_ascii_alphanumeric() || "/._-".contains(letter))
     };
     let mut missing = Vec::new();
@@ -166,17 +166,19 @@ fn both_languages_have_the_same_commands() -> Result<()> {
     );
     for page in chinese {
         let english = PathBuf::from(page.to_string_lossy().replace(CHINESE, ".md"));
-        let ours = read(&page)?;
-        let theirs = read(&english)?;
-        for (from, text, to) in [(&page, &ours, &english), (&english, &theirs, &page)] {
+        let translated = read(&page)?;
+        let original = read(&english)?;
+        for (from, text, to) in [(&page, &translated, &english), (&english, &original, &page)] {
             let is_linked = links(text).any(|(_, link)| target_of(from, link) == *to);
             ensure!(is_linked, "{} has no link to {}", from.display(), to.display());
         }
-        let ours = commands(&ours);
-        let theirs = commands(&theirs);
-        let both = ours.iter().map(Some).chain([None]).zip(theirs.iter().map(Some).chain([None]));
-        if let Some((ours, theirs)) = both.into_iter().find(|(ours, theirs)| ours != theirs) {
-            bail!("{} has {ours:?} where {} has {theirs:?}", page.display(), english.display());
+        let translated = commands(&translated);
+        let original = commands(&original);
+        let both = translated.iter().map(Some).chain([None]).zip(original.iter().map(Some).chain([None]));
+        if let Some((translated, original)) =
+            both.into_iter().find(|(translated, original)| translated != original)
+        {
+            bail!("{} has {translated:?} where {} has {original:?}", page.display(), english.display());
         }
     }
     Ok(())
@@ -197,7 +199,7 @@ const READ_ONLY: &[(&str, usize)] = &[
 
 /// Shell blocks that the script `tests/by-hand/kubernetes` extracts from the page. That script is run
 /// manually.
-const RUN_BY_HAND: &[(&str, usize)] = &[
+const RUN_MANUALLY: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#migrating-from-flannel-and-rolling-back", 0),
     ("docs/guides/kubernetes.md#setting-up-a-cluster-manually", 0),
     ("docs/guides/kubernetes.md#containers", 0),
@@ -219,19 +221,21 @@ const BUILDS: &[(&str, usize)] = &[
 
 /// Returns the arguments of each call to [`manual::block`] in the tests.
 fn tested_blocks() -> Result<Vec<(String, usize)>> {
-    let mut taken = Vec::new();
+    let mut tested = Vec::new();
     for dir in ["tests/src", "tests/machines", "tests/overlay", "tests/project", "tests/store"] {
         for file in files(dir, "rs")? {
             let code: String = read(&file)?.split_whitespace().collect();
             let calls =
                 code.split("block(\"").skip(1).filter_map(|rest| rest.split_once(')')?.0.split_once("\","));
-            for (place, index) in calls.filter(|(place, _)| place.contains(".md#")) {
-                taken
-                    .push((place.to_owned(), index.trim_end_matches(',').parse().context(place.to_owned())?));
+            for (section, index) in calls.filter(|(section, _)| section.contains(".md#")) {
+                tested.push((
+                    section.to_owned(),
+                    index.trim_end_matches(',').parse().context(section.to_owned())?,
+                ));
             }
         }
     }
-    Ok(taken)
+    Ok(tested)
 }
 
 #[test]
@@ -245,15 +249,16 @@ fn every_shell_block_is_tested_or_exempt() -> Result<()> {
             blocks.extend(commands.map(|block| (block.section, block.index)));
         }
     }
-    let listed = [READ_ONLY, RUN_BY_HAND, BUILDS].concat();
-    let listed: BTreeSet<_> = listed.into_iter().map(|(place, index)| (place.to_owned(), index)).collect();
-    let taken: BTreeSet<_> = tested_blocks()?.into_iter().collect();
-    let known = &listed | &taken;
-    let gone = &known - &blocks;
-    let missed = &blocks - &known;
-    let both = &listed & &taken;
-    ensure!(gone.is_empty(), "the tests name blocks that the pages do not have: {gone:?}");
-    ensure!(missed.is_empty(), "run these with `manual::block`, or list them in {}: {missed:?}", file!());
+    let listed = [READ_ONLY, RUN_MANUALLY, BUILDS].concat();
+    let listed: BTreeSet<_> =
+        listed.into_iter().map(|(section, index)| (section.to_owned(), index)).collect();
+    let tested: BTreeSet<_> = tested_blocks()?.into_iter().collect();
+    let known = &listed | &tested;
+    let stale = &known - &blocks;
+    let untested = &blocks - &known;
+    let both = &listed & &tested;
+    ensure!(stale.is_empty(), "the tests name blocks that the pages do not have: {stale:?}");
+    ensure!(untested.is_empty(), "run these with `manual::block`, or list them in {}: {untested:?}", file!());
     ensure!(both.is_empty(), "tests run these, so remove them from the lists in {}: {both:?}", file!());
     Ok(())
 }

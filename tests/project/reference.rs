@@ -31,12 +31,12 @@ impl Page {
         let help = format!("{}{}", output.ok()?, output.stderr);
         let mut own = Vec::new();
         let mut links = String::new();
-        let mut inner = Vec::new();
+        let mut subcommands = Vec::new();
         for group in help.trim_end().split("\n\n") {
             let heading = group.lines().next().unwrap_or_default();
             if heading.starts_with("Commands") {
                 let names = group.lines().filter_map(|it| it.strip_prefix("  ")?.split(' ').next());
-                inner.extend(names.filter(|name| !["", "help"].contains(name)));
+                subcommands.extend(names.filter(|name| !["", "help"].contains(name)));
             }
             let is_shared = heading.ends_with(" options:") && group.lines().count() >= SHARED_LINES;
             let first = self.groups.entry(group.to_owned()).or_insert_with(|| line.to_owned());
@@ -48,17 +48,17 @@ impl Page {
         }
         let level = "#".repeat(words.len());
         write!(self.text, "\n{level} {line}\n\n```text\n{}```\n{links}", own.join("\n"))?;
-        inner.into_iter().try_for_each(|name| self.add(&format!("{line} {name}")))
+        subcommands.into_iter().try_for_each(|name| self.add(&format!("{line} {name}")))
     }
 }
 
 #[test]
 fn reference_pages_match_the_help_output() -> Result<()> {
-    let folder = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/generated"));
+    let dir = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/generated"));
     let store = ["store", "store dump", "store restore", "store status", "store gateway start"];
     for lines in [&["cli"][..], &["overlayd"], &store] {
         let mut page = Page::default();
-        let file = folder.join(format!("{}.md", lines[0]));
+        let file = dir.join(format!("{}.md", lines[0]));
         lines.iter().try_for_each(|line| page.add(line))?;
         let text = format!("{NOTE}\n{}", page.text);
         if env::var_os("WEFT_WRITE_REFERENCE").is_some() {

@@ -16,21 +16,17 @@ fn every_file_of_a_test_program_is_one_of_its_modules() -> Result<()> {
     let mut programs = 0;
     for tests in ["tests", "cli/tests", "overlay/tests", "overlay/datapath/tests", "pki/tests", "store/tests"]
     {
-        for folder in std::fs::read_dir(root.join(tests))? {
-            let folder = folder?.path();
-            let Ok(main) = std::fs::read_to_string(folder.join("main.rs")) else { continue };
+        for dir in std::fs::read_dir(root.join(tests))? {
+            let dir = dir?.path();
+            let Ok(main) = std::fs::read_to_string(dir.join("main.rs")) else { continue };
             programs += 1;
-            for file in std::fs::read_dir(&folder)? {
+            for file in std::fs::read_dir(&dir)? {
                 let name = file?.file_name().to_string_lossy().into_owned();
                 let Some(module) = name.strip_suffix(".rs").filter(|module| *module != "main") else {
                     continue;
                 };
                 let line = format!("mod {module};");
-                ensure!(
-                    main.lines().any(|found| found == line),
-                    "add `{line}` to {}/main.rs",
-                    folder.display()
-                );
+                ensure!(main.lines().any(|found| found == line), "add `{line}` to {}/main.rs", dir.display());
             }
         }
     }

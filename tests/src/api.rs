@@ -37,14 +37,14 @@ impl Api {
         self,
         connection: &mut KeepAliveConnection<'_>,
         key: &str,
-        ask: KeyRequest,
-        limit: Duration,
+        request: KeyRequest,
+        timeout: Duration,
     ) -> Result<Reply, NoResponse> {
         match self {
             Self::V2 => {
-                let form = ask.value().map(|value| format!("value={value}")).unwrap_or_default();
-                let body = ask.value().map(|_| ("application/x-www-form-urlencoded", form.as_str()));
-                let (method, query) = match ask {
+                let form = request.value().map(|value| format!("value={value}")).unwrap_or_default();
+                let body = request.value().map(|_| ("application/x-www-form-urlencoded", form.as_str()));
+                let (method, query) = match request {
                     KeyRequest::Get => ("GET", "?quorum=true".to_owned()),
                     KeyRequest::Set(_) => ("PUT", String::new()),
                     KeyRequest::Create(_) => ("PUT", "?prevExist=false".to_owned()),
@@ -53,11 +53,11 @@ impl Api {
                     KeyRequest::Delete => ("DELETE", String::new()),
                 };
                 let target = format!("/v2/keys{key}{query}");
-                connection.send(&Request { method, target: &target, body, headers: &[] }, limit)
+                connection.send(&Request { method, target: &target, body, headers: &[] }, timeout)
             }
             Self::V3 => {
-                let (target, body) = v3_request(key, ask);
-                connection.send(&post(target, &body.to_string()), limit)
+                let (target, body) = v3_request(key, request);
+                connection.send(&post(target, &body.to_string()), timeout)
             }
         }
     }
@@ -67,10 +67,10 @@ impl Api {
     ///
     /// # Errors
     /// When a conclusive reply is malformed or contradicts itself.
-    pub fn outcome(self, ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
+    pub fn outcome(self, request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
         match self {
-            Self::V2 => history::outcome(ask, reply),
-            Self::V3 => v3_outcome(ask, reply),
+            Self::V2 => history::outcome(request, reply),
+            Self::V3 => v3_outcome(request, reply),
         }
     }
 
@@ -128,11 +128,11 @@ impl Api {
             Self::V2 => node["key"].as_str().map(str::to_owned),
             Self::V3 => decoded(&node["key"]),
         };
-        let seen = |node: &Value| match self {
+        let value_of = |node: &Value| match self {
             Self::V2 => history::parse_node(node),
             Self::V3 => parse_v3_value(node),
         };
-        quorum.iter().map(|node| Ok((key_of(node).context("a key")?, seen(node)?))).collect()
+        quorum.iter().map(|node| Ok((key_of(node).context("a key")?, value_of(node)?))).collect()
     }
 }
 
@@ -166,17 +166,17 @@ fn revision(body: &Value) -> Result<u64> {
     number(&body["header"]["revision"]).with_context(|| format!("no revision: {body}"))
 }
 
-fn v3_request(key: &str, ask: KeyRequest) -> (&'static str, Value) {
+fn v3_request(key: &str, request: KeyRequest) -> (&'static str, Value) {
     let key = encoded(key);
-    let value = encoded(&ask.value().map(|value| value.to_string()).unwrap_or_default());
-    let txn = |condition: &str, field: &str, equal: String| {
+    let value = encoded(&request.value().map(|value| value.to_string()).unwrap_or_default());
+    let txn = |condition: &str, field: &str, expected: String| {
         let mut compare = json!({"key": key, "target": condition, "result": "EQUAL"});
-        compare[field] = equal.into();
+        compare[field] = expected.into();
         let put = json!({"request_put": {"key": key, "value": value, "prev_kv": true}});
         let read = json!({"request_range": {"key": key}});
         ("/v3/kv/txn", json!({"compare": [compare], "success": [put], "failure": [read]}))
     };
-    match ask {
+    match request {
         KeyRequest::Get => ("/v3/kv/range", json!({"key": key})),
         KeyRequest::Set(_) => ("/v3/kv/put", json!({"key": key, "value": value, "prev_kv": true})),
         KeyRequest::Delete => ("/v3/kv/deleterange", json!({"key": key, "prev_kv": true})),
@@ -186,10 +186,10 @@ fn v3_request(key: &str, ask: KeyRequest) -> (&'static str, Value) {
     }
 }
 
-fn v3_outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
+fn v3_outcome(request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     if reply.status != 200 {
         let text = format!("status {}: {}", reply.status, reply.text().trim_end());
-        return Ok(if ask == KeyRequest::Get {
+        return Ok(if request == KeyRequest::Get {
             RequestOutcome::Failed(text)
         } else {
             RequestOutcome::Unknown(text)
@@ -199,7 +199,7 @@ fn v3_outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     let revision = revision(&body)?;
     let first = |list: &Value| list.get(0).map(parse_v3_value).transpose();
     let changed = |prev| KeyResponse::Changed { index: revision, prev };
-    let answer = match ask {
+    let answer = match request {
         KeyRequest::Get => first(&body["kvs"])?.map_or(KeyResponse::Absent, KeyResponse::Found),
         KeyRequest::Set(_) => changed(body.get("prev_kv").map(parse_v3_value).transpose()?),
         KeyRequest::Delete if number(&body["deleted"]).is_none_or(|deleted| deleted == 0) => {
@@ -212,13 +212,13 @@ fn v3_outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
                 changed(response["response_put"].get("prev_kv").map(parse_v3_value).transpose()?)
             } else {
                 let found = first(&response["response_range"]["kvs"])?;
-                let holds = match ask {
+                let condition_holds = match request {
                     KeyRequest::SwapValue { prev, .. } => found.is_some_and(|seen| seen.value == prev),
                     KeyRequest::SwapIndex { prev, .. } => found.is_some_and(|seen| seen.index == prev),
                     _ => false,
                 };
-                ensure!(!holds, "the condition holds, but the transaction failed: {body}");
-                match (ask, found) {
+                ensure!(!condition_holds, "the condition holds, but the transaction failed: {body}");
+                match (request, found) {
                     (KeyRequest::Create(_), found) => {
                         found.with_context(|| {
                             format!("the create was refused, but the key does not exist: {body}")
@@ -246,10 +246,10 @@ mod tests {
     use super::*;
     use crate::http;
 
-    fn read(ask: KeyRequest, body: &Value) -> KeyResponse {
+    fn parse_response(request: KeyRequest, body: &Value) -> KeyResponse {
         let body = body.to_string();
         let text = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-        match Api::V3.outcome(ask, &http::parse(text.as_bytes(), false).unwrap()).unwrap() {
+        match Api::V3.outcome(request, &http::parse(text.as_bytes(), false).unwrap()).unwrap() {
             RequestOutcome::Answered(answer, 12) => answer,
             other => panic!("{other:?}"),
         }
@@ -260,25 +260,28 @@ mod tests {
         let header = json!({"revision": "12"});
         let kv = json!({"key": "L2E=", "value": "Nw==", "mod_revision": "9", "create_revision": "3"});
         let seen = SeenValue { value: 7, index: 9 };
-        assert_eq!(read(KeyRequest::Get, &json!({"header": header, "kvs": [kv]})), KeyResponse::Found(seen));
-        assert_eq!(read(KeyRequest::Get, &json!({"header": header})), KeyResponse::Absent);
+        assert_eq!(
+            parse_response(KeyRequest::Get, &json!({"header": header, "kvs": [kv]})),
+            KeyResponse::Found(seen)
+        );
+        assert_eq!(parse_response(KeyRequest::Get, &json!({"header": header})), KeyResponse::Absent);
         let changed = KeyResponse::Changed { index: 12, prev: Some(seen) };
-        assert_eq!(read(KeyRequest::Set(8), &json!({"header": header, "prev_kv": kv})), changed);
+        assert_eq!(parse_response(KeyRequest::Set(8), &json!({"header": header, "prev_kv": kv})), changed);
         let deleted = json!({"header": header, "deleted": "1", "prev_kvs": [kv]});
-        assert_eq!(read(KeyRequest::Delete, &deleted), changed);
-        assert_eq!(read(KeyRequest::Delete, &json!({"header": header})), KeyResponse::Absent);
+        assert_eq!(parse_response(KeyRequest::Delete, &deleted), changed);
+        assert_eq!(parse_response(KeyRequest::Delete, &json!({"header": header})), KeyResponse::Absent);
         let swap = KeyRequest::SwapIndex { prev: 9, value: 8 };
         let put =
             json!({"header": header, "succeeded": true, "responses": [{"response_put": {"prev_kv": kv}}]});
-        assert_eq!(read(swap, &put), changed);
+        assert_eq!(parse_response(swap, &put), changed);
         let other = json!({"header": header, "responses": [{"response_range": {"kvs": [kv]}}]});
         let swap = KeyRequest::SwapIndex { prev: 8, value: 8 };
         assert_eq!(
-            (read(swap, &other), read(KeyRequest::Create(8), &other)),
+            (parse_response(swap, &other), parse_response(KeyRequest::Create(8), &other)),
             (KeyResponse::Mismatch, KeyResponse::Exists)
         );
         assert_eq!(
-            read(swap, &json!({"header": header, "responses": [{"response_range": {}}]})),
+            parse_response(swap, &json!({"header": header, "responses": [{"response_range": {}}]})),
             KeyResponse::Absent
         );
     }

@@ -45,7 +45,7 @@ services:
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Variant {
     /// The documented configuration: nginx tries the other replica after a second.
-    Guide,
+    Documented,
     /// nginx waits for a dead replica, as it does by default.
     Benchmark,
     /// Any request that reaches a replica after its stop signal fails, because the replica refuses it and
@@ -58,7 +58,7 @@ impl Variant {
     /// Returns the shell script of `web`, escaped for a JSON string.
     fn web_script(self) -> &'static str {
         match self {
-            Self::Guide | Self::Benchmark => {
+            Self::Documented | Self::Benchmark => {
                 "trap exit TERM; busybox httpd -p 8080 -h /www; busybox sleep 9999 & wait"
             }
             // The replica shuts down gracefully: it closes its port, and exits later. If it exited at once, its successor would get the same
@@ -72,7 +72,7 @@ impl Variant {
     /// Returns the directives that replace [`SHORT_TIMEOUT`].
     fn nginx_directives(self) -> &'static str {
         match self {
-            Self::Guide => SHORT_TIMEOUT,
+            Self::Documented => SHORT_TIMEOUT,
             Self::Benchmark => "",
             Self::Strict => "proxy_connect_timeout 10s; proxy_next_upstream off;",
         }
@@ -99,9 +99,9 @@ pub struct Outcome {
     pub sent: usize,
     pub failed: usize,
     /// The number of requests that the other project's Redis answered.
-    pub wrong: usize,
+    pub misrouted: usize,
     /// The time between the starts of the first and the last failed request.
-    pub failing: Duration,
+    pub outage: Duration,
     /// When the first failed request was sent, and why it failed.
     pub first_failure: Option<String>,
 }
@@ -174,11 +174,11 @@ impl<'f> Application<'f> {
         fs::write(blog.join("compose.yaml"), BLOG)?;
         let machines = machines.into_iter().map(Some).collect();
         let application = Self { fabric, operator, machines, disks, variant, is_on_swarm: false };
-        let mut names = String::new();
+        let mut ssh_config = String::new();
         for (number, address) in (1..).zip(HOSTS) {
-            writeln!(names, "Host web{number}\nHostName {address}")?;
+            writeln!(ssh_config, "Host web{number}\nHostName {address}")?;
         }
-        application.run(&format!("echo '{names}' >>~/.ssh/config"))?.ok()?;
+        application.run(&format!("echo '{ssh_config}' >>~/.ssh/config"))?.ok()?;
         Ok(application)
     }
 
@@ -196,8 +196,8 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When it is off.
-    pub fn machine(&self, at: usize) -> Result<&Machine> {
-        self.machines[at].as_ref().context("the machine is off")
+    pub fn machine(&self, index: usize) -> Result<&Machine> {
+        self.machines[index].as_ref().context("the machine is off")
     }
 
     /// Creates a Weft cluster, and starts both projects with the documented commands.
@@ -288,9 +288,9 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When it does not power off in time.
-    pub fn shut_down(&mut self, at: usize) -> Result<()> {
-        self.machines[at].take().context("the machine is off")?.power_off()?;
-        self.fabric.set_cable(at, false)
+    pub fn shut_down(&mut self, index: usize) -> Result<()> {
+        self.machines[index].take().context("the machine is off")?.power_off()?;
+        self.fabric.set_cable(index, false)
     }
 
     /// Cuts a machine's power. The link is disconnected first, because the network namespace outlives the
@@ -298,9 +298,9 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When `ip` fails.
-    pub fn cut_power(&mut self, at: usize) -> Result<()> {
-        self.fabric.set_cable(at, false)?;
-        self.machines[at] = None;
+    pub fn cut_power(&mut self, index: usize) -> Result<()> {
+        self.fabric.set_cable(index, false)?;
+        self.machines[index] = None;
         Ok(())
     }
 
@@ -308,10 +308,10 @@ impl<'f> Application<'f> {
     ///
     /// # Errors
     /// When it does not come up.
-    pub fn boot(&mut self, at: usize) -> Result<()> {
-        let network = &self.fabric.hosts[at].ns;
-        let plug_in = || self.fabric.set_cable(at, true);
-        self.machines[at] = Some(boot_again(&self.disks[at], network, plug_in)?);
+    pub fn boot(&mut self, index: usize) -> Result<()> {
+        let network = &self.fabric.hosts[index].ns;
+        let plug_in = || self.fabric.set_cable(index, true);
+        self.machines[index] = Some(boot_again(&self.disks[index], network, plug_in)?);
         Ok(())
     }
 
@@ -322,42 +322,46 @@ impl<'f> Application<'f> {
     pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         // The start time of each request, and its result once it has finished.
         let requests: Mutex<Vec<(Instant, Option<RequestResult>)>> = Mutex::default();
-        let all = || requests.lock().expect("a request thread panicked");
+        let lock_requests = || requests.lock().expect("a request thread panicked");
         let is_over = AtomicBool::new(false);
         let outside = &self.fabric.outside;
         let timeout = self.variant.request_timeout();
         let send = || {
             thread::scope(|scope| {
                 while !is_over.load(Ordering::Relaxed) {
-                    let at = all().len();
-                    all().push((Instant::now(), None));
+                    let at = lock_requests().len();
+                    lock_requests().push((Instant::now(), None));
                     scope.spawn(move || {
                         let answer = request(timeout);
-                        all()[at].1 = Some(answer);
+                        lock_requests()[at].1 = Some(answer);
                     });
                     thread::sleep(REQUEST_INTERVAL);
                 }
             });
         };
         // Waits for a streak of successful requests, and returns the index of its first request.
-        let steady = || {
-            let from = all().len();
+        let wait_until_stable = || {
+            let from = lock_requests().len();
             wait_for("requests that succeed", TIMEOUT, || {
-                let mut runs = all()[from..].iter().map(|it| it.1.clone()).collect::<Vec<_>>();
-                runs.truncate(runs.iter().position(Option::is_none).unwrap_or(runs.len()));
-                let good =
-                    runs.iter().rev().take_while(|answer| **answer == Some(RequestResult::Success)).count();
-                ensure!(good >= STABLE_SUCCESSES, "only the last {good} of {} succeeded", runs.len());
-                Ok(from + runs.len() - good)
+                let mut results = lock_requests()[from..].iter().map(|it| it.1.clone()).collect::<Vec<_>>();
+                results.truncate(results.iter().position(Option::is_none).unwrap_or(results.len()));
+                let streak = results
+                    .iter()
+                    .rev()
+                    .take_while(|answer| **answer == Some(RequestResult::Success))
+                    .count();
+                ensure!(streak >= STABLE_SUCCESSES, "only the last {streak} of {} succeeded", results.len());
+                Ok(from + results.len() - streak)
             })
         };
         let first = thread::scope(|scope| {
             let load = scope.spawn(|| outside.enter(send));
-            let done = steady().and_then(|first| event(self).and_then(|()| steady()).map(|_| first));
+            let done = wait_until_stable()
+                .and_then(|first| event(self).and_then(|()| wait_until_stable()).map(|_| first));
             is_over.store(true, Ordering::Relaxed);
             load.join().expect("a request thread panicked").and(done)
         })?;
-        let requests = all().split_off(first);
+        let requests = lock_requests().split_off(first);
         let failures: Vec<(Duration, &String)> = requests
             .iter()
             .filter_map(|(sent, answer)| match answer {
@@ -369,8 +373,11 @@ impl<'f> Application<'f> {
         Ok(Outcome {
             sent: requests.len(),
             failed: failures.len(),
-            wrong: requests.iter().filter(|(_, answer)| *answer == Some(RequestResult::WrongRedis)).count(),
-            failing: failing.map_or(Duration::ZERO, |((first, _), (last, _))| {
+            misrouted: requests
+                .iter()
+                .filter(|(_, answer)| *answer == Some(RequestResult::WrongRedis))
+                .count(),
+            outage: failing.map_or(Duration::ZERO, |((first, _), (last, _))| {
                 last.saturating_sub(*first) + REQUEST_INTERVAL
             }),
             first_failure: failures.first().map(|(sent, why)| format!("sent after {sent:.1?}: {why}")),

@@ -96,7 +96,7 @@ impl<'f> Cluster<'f> {
                 listen_client: format!("{client},http://127.0.0.1:2379"),
                 peer,
                 client,
-                initial: initial.join(","),
+                initial_cluster: initial.join(","),
             };
             let plain = SocketAddr::from((Ipv4Addr::LOCALHOST, 2379));
             let mut member = Member::new(name, server, dir.path(), &urls, plain, Some(&host.ns))?;
@@ -144,7 +144,8 @@ impl<'f> Cluster<'f> {
         for (n, port) in ports {
             let client = format!("http://{address}:{port}");
             let peer = format!("http://{address}:{}", port + 1);
-            let urls = Urls { initial: initial.join(","), listen_client: client.clone(), peer, client };
+            let urls =
+                Urls { initial_cluster: initial.join(","), listen_client: client.clone(), peer, client };
             let plain = ns.enter(|| (host.as_str(), port).to_socket_addrs())??.next();
             let plain = plain.with_context(|| format!("{host} is not an address"))?;
             members.push(Member::new(&format!("m{n}"), server, dir.path(), &urls, plain, Some(ns))?);
@@ -169,7 +170,7 @@ impl<'f> Cluster<'f> {
                 peer: format!("http://{peer}"),
                 listen_client: client_url.clone(),
                 client: client_url,
-                initial: initial.join(","),
+                initial_cluster: initial.join(","),
             };
             members.push(Member::new(&format!("m{n}"), server, dir.path(), &urls, *client, None)?);
         }
@@ -232,27 +233,27 @@ impl<'f> Cluster<'f> {
     /// # Errors
     /// See [`Self::start`].
     pub fn start_with_stable_leader(&mut self) -> Result<usize> {
-        let first: Vec<usize> = (0..self.members.len().min(3)).collect();
-        let members = &mut self.members[..first.len()];
+        let indexes: Vec<usize> = (0..self.members.len().min(3)).collect();
+        let members = &mut self.members[..indexes.len()];
         members[0].start()?;
         for member in &mut *members {
             member.push_flag("--election-timeout=30000");
         }
         members[1..].iter_mut().try_for_each(Member::start)?;
         self.wait_healthy()?;
-        self.move_leader(1, &first)?;
-        self.wait_leader(&first)
+        self.move_leader(1, &indexes)?;
+        self.wait_leader(&indexes)
     }
 
     /// Transfers the leadership from the current leader of the members at `indexes` to the member `to`.
     ///
     /// # Errors
     /// When `to` does not become leader in time.
-    pub fn move_leader(&self, to: usize, among: &[usize]) -> Result<()> {
+    pub fn move_leader(&self, to: usize, indexes: &[usize]) -> Result<()> {
         wait_for(&format!("{} to lead", self.members[to].name), TIMEOUT, || {
             let status = self.members[to].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
             let target = format!(r#"{{"targetID":{}}}"#, status["header"]["member_id"]);
-            let leader = self.members[self.wait_leader(among)?].endpoint();
+            let leader = self.members[self.wait_leader(indexes)?].endpoint();
             let reply = leader.send(&post("/v3/maintenance/transfer-leadership", &target))?;
             ensure!(reply.status == 200, "{}", reply.text());
             Ok(())
@@ -278,21 +279,21 @@ impl<'f> Cluster<'f> {
     ///
     /// # Errors
     /// When they do not agree in time.
-    pub fn wait_leader(&self, among: &[usize]) -> Result<usize> {
+    pub fn wait_leader(&self, indexes: &[usize]) -> Result<usize> {
         wait_for("agreement on a leader", TIMEOUT, || {
-            let mut named = Vec::new();
-            for &n in among {
+            let mut leader_names = Vec::new();
+            for &n in indexes {
                 let member = &self.members[n];
-                named.push(member.endpoint().leader().with_context(|| member.name.clone())?.0);
+                leader_names.push(member.endpoint().leader().with_context(|| member.name.clone())?.0);
             }
             ensure!(
-                named.windows(2).all(|w| w[0] == w[1]),
-                "the members report different leaders: {named:?}"
+                leader_names.windows(2).all(|w| w[0] == w[1]),
+                "the members report different leaders: {leader_names:?}"
             );
-            let leader = self.members.iter().position(|m| Some(&m.name) == named.first());
-            let leader = leader.with_context(|| format!("no member is called {named:?}"))?;
+            let leader = self.members.iter().position(|m| Some(&m.name) == leader_names.first());
+            let leader = leader.with_context(|| format!("no member is called {leader_names:?}"))?;
             ensure!(
-                among.contains(&leader),
+                indexes.contains(&leader),
                 "the members still report {} as leader",
                 self.members[leader].name
             );
@@ -306,7 +307,7 @@ struct Urls {
     peer: String,
     listen_client: String,
     client: String,
-    initial: String,
+    initial_cluster: String,
 }
 
 impl<'f> Member<'f> {
@@ -328,7 +329,7 @@ impl<'f> Member<'f> {
             format!("--listen-client-urls={}", urls.listen_client),
             format!("--advertise-client-urls={}", urls.client),
             format!("--initial-advertise-peer-urls={}", urls.peer),
-            format!("--initial-cluster={}", urls.initial),
+            format!("--initial-cluster={}", urls.initial_cluster),
             "--initial-cluster-token=etcd-cluster".to_owned(),
             "--initial-cluster-state=new".to_owned(),
         ]);
@@ -390,11 +391,11 @@ impl<'f> Member<'f> {
     /// When it cannot be started.
     pub fn start(&mut self) -> Result<()> {
         // prlimit execs the program, so the child's pid is the program's.
-        let first =
+        let executable =
             if self.max_open_files.is_some() { programs::tool("prlimit")? } else { self.program.clone() };
         let mut command = match self.ns {
-            Some(ns) => ns.command(&first)?,
-            None => Command::new(&first),
+            Some(ns) => ns.command(&executable)?,
+            None => Command::new(&executable),
         };
         if let Some(files) = self.max_open_files {
             command.arg(format!("--nofile={files}")).arg("--").arg(&self.program);
@@ -439,9 +440,9 @@ impl<'f> Member<'f> {
     ///
     /// # Errors
     /// When it exits or does not become healthy in time. The error includes the end of its log.
-    pub fn wait_healthy(&mut self, limit: Duration) -> Result<()> {
+    pub fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let endpoint = MemberEndpoint { ns: self.ns, address: self.plaintext_address };
-        self.process()?.wait_until("the member to become healthy", limit, |_| endpoint.healthy())
+        self.process()?.wait_until("the member to become healthy", timeout, |_| endpoint.healthy())
     }
 
     /// Copies the member's log into `directory`.

@@ -22,9 +22,9 @@ use crate::wait::{SOON, TIMEOUT, wait_for};
 /// The user and group ID of `nobody`.
 pub const NOBODY: u32 = 65534;
 /// A part of the command line of the demo's inner process.
-const STAGE: &str = "cli demo --stage ";
+const INNER_PROCESS: &str = "cli demo --stage ";
 /// The processes that run as long as the demo does: a substring of the command line, and the expected count.
-const PROGRAMS: [(&str, usize); 3] = [("store ", 3), ("overlayd ", 3), (STAGE, 1)];
+const PROGRAMS: [(&str, usize); 3] = [("store ", 3), ("overlayd ", 3), (INNER_PROCESS, 1)];
 
 /// Runs the demo as a given user, and records the machine's initial state to detect leftovers.
 #[derive(Debug)]
@@ -157,10 +157,10 @@ impl DemoFixture {
     ///
     /// # Errors
     /// When there is no inner process, or it does not exit in time.
-    pub fn kill_stage(&self) -> Result<()> {
+    pub fn kill_inner_process(&self) -> Result<()> {
         let all = self.processes();
-        let stage = all.iter().find(|(_, line)| line.contains(STAGE));
-        let (pid, _) = stage.with_context(|| format!("no inner process: {all:?}"))?;
+        let inner = all.iter().find(|(_, line)| line.contains(INNER_PROCESS));
+        let (pid, _) = inner.with_context(|| format!("no inner process: {all:?}"))?;
         kill(Pid::from_raw(*pid), Signal::SIGKILL).context("kill -9 of the demo's inner process")?;
         wait_for("the inner process to exit", TIMEOUT, || {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
@@ -178,17 +178,17 @@ impl DemoFixture {
     pub fn check_no_leftovers(&self) -> Result<()> {
         // Other tests' namespaces may come and go meanwhile; they are known by their names.
         let foreign = |name: &String| name.contains("weft-t") || name.starts_with("weft-ov");
-        let more = |now: BTreeSet<String>, then: &BTreeSet<String>| -> Vec<String> {
-            now.difference(then).filter(|name| !foreign(name)).cloned().collect()
+        let added = |now: BTreeSet<String>, before: &BTreeSet<String>| -> Vec<String> {
+            now.difference(before).filter(|name| !foreign(name)).cloned().collect()
         };
         wait_for("everything to be gone", TIMEOUT, || {
             for (what, left) in [
                 ("processes", self.processes().into_iter().map(|(_, line)| line).collect()),
                 ("temporary files", entries(self.tmp.path()).into_iter().collect()),
-                ("namespaces", more(ns::names(), &self.namespaces)),
-                ("devices", more(links()?, &self.links)),
-                ("mounts", more(mounts()?, &self.mounts)),
-                ("files in /run", more(runtime_files(), &self.runtime)),
+                ("namespaces", added(ns::names(), &self.namespaces)),
+                ("devices", added(links()?, &self.links)),
+                ("mounts", added(mounts()?, &self.mounts)),
+                ("files in /run", added(runtime_files(), &self.runtime)),
             ] {
                 ensure!(left.is_empty(), "left behind: {what}: {left:?}");
             }
@@ -239,7 +239,7 @@ impl KeptDemo<'_> {
     pub fn run_suggested_commands(&self) -> Result<()> {
         let mut seen = Vec::new();
         for line in self.printed("Look around:")? {
-            let (line, what, shown) = match line {
+            let (line, what, expected) = match line {
                 _ if line.ends_with("ip addr") => (line.to_owned(), "addresses", "192.168.31.63/24"),
                 _ if line.ends_with("ip route") => (line.to_owned(), "routes", "dev flannel.1"),
                 _ if line.contains(" ping ") => {
@@ -252,7 +252,7 @@ impl KeptDemo<'_> {
                 _ => bail!("the test does not know the printed line `{line}`"),
             };
             let out = self.run_in_shell(&line)?;
-            ensure!(out.ok()?.contains(shown), "`{shown}` is missing from {out}");
+            ensure!(out.ok()?.contains(expected), "`{expected}` is missing from {out}");
             seen.push(what);
         }
         ensure!(seen == ["addresses", "routes", "ping", "health", "mesh", "logs"], "printed: {seen:?}");

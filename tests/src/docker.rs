@@ -33,16 +33,16 @@ impl Dockerd {
     ///
     /// # Errors
     /// When docker is missing or does not come up in time.
-    pub fn start(on: &Installation<'_>, log: &Path) -> Result<Self> {
-        let inner = on.unit_command(DOCKER_UNIT, "ExecStart")?;
+    pub fn start(installation: &Installation<'_>, log: &Path) -> Result<Self> {
+        let inner = installation.unit_command(DOCKER_UNIT, "ExecStart")?;
         let mut command = Command::new(programs::tool("unshare")?);
         command.args(["--pid", "--fork", "--kill-child=SIGKILL", "--mount-proc"]);
         command.arg(inner.get_program()).args(inner.get_args());
         for (name, value) in inner.get_envs() {
             command.env(name, value.unwrap_or_default());
         }
-        let process = Process::spawn(&format!("dockerd on {}", on.host.address), command, log)?;
-        let mut dockerd = Self { process, socket: on.file("/run/docker.sock"), init: None };
+        let process = Process::spawn(&format!("dockerd on {}", installation.host.address), command, log)?;
+        let mut dockerd = Self { process, socket: installation.file("/run/docker.sock"), init: None };
         let client = dockerd.client()?;
         dockerd.process.wait_until("dockerd to respond", TIMEOUT, |_| {
             let mut version = Command::new(&client.0);

@@ -33,7 +33,7 @@ pub const HOSTS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
 
 /// The iptables rules that dockerd 20 installs with `--ip-masq=false`.
-const DOCKERS_RULES: &str = "*nat
+const DOCKER_RULES: &str = "*nat
 :DOCKER - [0:0]
 -A PREROUTING -m addrtype --dst-type LOCAL -j DOCKER
 -A DOCKER -i docker0 -j RETURN
@@ -228,13 +228,13 @@ impl Host {
     ///
     /// # Errors
     /// When the kernel lacks `br_netfilter`, or the rules are refused.
-    pub fn add_dockers_rules(&self) -> Result<()> {
+    pub fn add_docker_rules(&self) -> Result<()> {
         if !Path::new("/proc/sys/net/bridge").exists() {
             self.ns.run("modprobe", "br_netfilter")?.ok()?;
         }
         for program in ["iptables", "ip6tables"] {
             self.ns.sysctl(&format!("net/bridge/bridge-nf-call-{program}"), "1")?;
-            self.ns.run_with_input(&format!("{program}-restore"), &["--noflush"], DOCKERS_RULES)?;
+            self.ns.run_with_input(&format!("{program}-restore"), &["--noflush"], DOCKER_RULES)?;
         }
         Ok(())
     }
@@ -428,9 +428,9 @@ fn exchange_within(
             Ok(u32::from_be_bytes(length))
         };
         let answer = send(connected);
-        let seen = serving.join().map_err(|_| anyhow::anyhow!("the TCP server panicked"))?;
+        let source = serving.join().map_err(|_| anyhow::anyhow!("the TCP server panicked"))?;
         let answer = answer.with_context(|| format!("TCP to {target}"))?;
         ensure!(usize::try_from(answer)? == SIZE, "the server counted {answer} bytes of {SIZE}");
-        seen
+        source
     })
 }

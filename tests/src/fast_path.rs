@@ -104,7 +104,7 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
 ///
 /// # Errors
 /// When the wait times out.
-pub fn wait_named(node: &Node<'_>, what: &str) -> Result<()> {
+pub fn wait_blocker_reported(node: &Node<'_>, what: &str) -> Result<()> {
     wait_for(&format!("the status to name {what}"), SOON, || {
         let status = status(node)?;
         ensure!(
@@ -126,8 +126,9 @@ pub fn counts_during(
     let counts = || directions.iter().map(|direction| direction.counts()).collect::<Result<Vec<_>>>();
     let before = counts()?;
     traffic()?;
-    let grown = |(now, was): (&[u64; 2], &[u64; 2])| [0, 1].map(|path| now[path].saturating_sub(was[path]));
-    Ok(counts()?.iter().zip(&before).map(grown).collect())
+    let increase =
+        |(now, was): (&[u64; 2], &[u64; 2])| [0, 1].map(|path| now[path].saturating_sub(was[path]));
+    Ok(counts()?.iter().zip(&before).map(increase).collect())
 }
 
 /// Repeats `traffic` until more than 80% of its packets take the fast path in each direction.
@@ -138,7 +139,7 @@ pub fn wait_taken(directions: &[HostDirection<'_>], mut traffic: impl FnMut() ->
     wait_for("packets to take the fast path", SOON, || {
         let counts = match counts_during(directions, &mut traffic) {
             Ok(counts) => counts,
-            Err(broken) => return Ok(Err(broken)),
+            Err(error) => return Ok(Err(error)),
         };
         for (direction, counts @ [fast_path, slow_path]) in directions.iter().zip(counts) {
             ensure!(

@@ -15,17 +15,17 @@ use crate::wait::{LONG, SOON, wait_for};
 ///
 /// # Errors
 /// When the file is missing or differs.
-pub fn checked_subnet_env(stage: &TutorialHosts<'_>, host: usize) -> Result<SubnetEnv> {
-    let env = stage.subnet_env(host)?;
+pub fn checked_subnet_env(setup: &TutorialHosts<'_>, host: usize) -> Result<SubnetEnv> {
+    let env = setup.subnet_env(host)?;
     let expected = format!(
         "FLANNEL_NETWORK=172.17.0.0/16\nFLANNEL_SUBNET={}\nFLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n",
         env.bip
     );
-    let text = std::fs::read_to_string(stage.hosts[host].file("/run/flannel/subnet.env"))?;
+    let text = std::fs::read_to_string(setup.hosts[host].file("/run/flannel/subnet.env"))?;
     ensure!(text == expected, "subnet.env is\n{text}instead of\n{expected}");
-    let third = env.base.octets()[2];
+    let third_octet = env.base.octets()[2];
     ensure!(
-        env.base == Ipv4Addr::new(172, 17, third, 0) && third >= 1 && env.bip.ends_with(".1/24"),
+        env.base == Ipv4Addr::new(172, 17, third_octet, 0) && third_octet >= 1 && env.bip.ends_with(".1/24"),
         "{env:?}"
     );
     Ok(env)
@@ -78,11 +78,11 @@ pub fn check_device(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()>
 ///
 /// # Errors
 /// When one of them is missing or differs.
-pub fn check_both_hosts(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
+pub fn check_both_hosts(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     ensure!(envs[0].base != envs[1].base, "both hosts lease {}", envs[0].base);
     check_device(fabric, 1, &envs[0])?;
     check_device(fabric, 2, &envs[1])?;
-    check_leases(stage, fabric, envs)?;
+    check_leases(setup, fabric, envs)?;
     check_peer_entries(fabric, 1, &[(2, &envs[1])])?;
     check_peer_entries(fabric, 2, &[(1, &envs[0])])
 }
@@ -91,10 +91,10 @@ pub fn check_both_hosts(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[Subn
 ///
 /// # Errors
 /// When a lease is missing or differs.
-pub fn check_leases(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
+pub fn check_leases(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         let key = format!("/coreos.com/network/subnets/{}-24", env.base);
-        let out = stage.etcdctl(0, &["-o", "extended", "get", &key])?;
+        let out = setup.etcdctl(0, &["-o", "extended", "get", &key])?;
         let value = format!(
             r#"{{"PublicIP":"{}","BackendType":"vxlan","BackendData":{{"VtepMAC":"{}"}}}}"#,
             fabric.hosts[host].address,
@@ -106,7 +106,7 @@ pub fn check_leases(stage: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEn
         let ttl: u64 = ttl.parse()?;
         ensure!((86_400 - LONG.as_secs()..=86_400).contains(&ttl), "TTL {ttl}");
     }
-    let out = stage.etcdctl(0, &["ls", "/coreos.com/network/subnets"])?;
+    let out = setup.etcdctl(0, &["ls", "/coreos.com/network/subnets"])?;
     ensure!(out.ok()?.lines().count() == 2, "two leases expected: {out}");
     Ok(())
 }

@@ -120,9 +120,9 @@ fn huffman_digits(value: &[u8]) -> Vec<u8> {
 #[derive(Debug)]
 pub struct H2 {
     tcp: TcpStream,
-    begun: Instant,
-    next: u32,
-    read: Vec<u8>,
+    opened_at: Instant,
+    next_stream_id: u32,
+    buffered: Vec<u8>,
 }
 
 impl H2 {
@@ -132,11 +132,11 @@ impl H2 {
     /// When nothing listens there.
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
         // Take the time before any of the server's timers can start.
-        let begun = Instant::now();
+        let opened_at = Instant::now();
         let tcp = TcpStream::connect_timeout(&address, TIMEOUT)
             .with_context(|| format!("connecting to {address}"))?;
         tcp.set_write_timeout(Some(TIMEOUT))?;
-        let mut h2 = Self { tcp, begun, next: 1, read: Vec::new() };
+        let mut h2 = Self { tcp, opened_at, next_stream_id: 1, buffered: Vec::new() };
         let mut settings = Vec::new();
         // SETTINGS_HEADER_TABLE_SIZE, so that no header refers to an earlier one, and SETTINGS_INITIAL_WINDOW_SIZE.
         for (name, value) in [(1_u16, 0), (4, window)] {
@@ -171,8 +171,8 @@ impl H2 {
             literal(&mut block, name);
             literal(&mut block, value);
         }
-        let stream = self.next;
-        self.next += 2;
+        let stream = self.next_stream_id;
+        self.next_stream_id += 2;
         let mut parts: Vec<&[u8]> = block.chunks(MAX_FRAME_SIZE).collect();
         let last = parts.pop().unwrap_or_default();
         let mut bytes = Vec::new();
@@ -280,7 +280,7 @@ impl H2 {
             self.tcp.set_read_timeout(Some(READ_TIMEOUT))?;
             match self.tcp.read(&mut buffer) {
                 Ok(0) => return Ok(None),
-                Ok(n) => self.read.extend_from_slice(&buffer[..n]),
+                Ok(n) => self.buffered.extend_from_slice(&buffer[..n]),
                 Err(e) if e.kind() == ErrorKind::ConnectionReset => return Ok(None),
                 Err(e) if is_timeout(&e) => {
                     ensure!(Instant::now() < deadline, "no frame within {limit:?}");
@@ -291,10 +291,10 @@ impl H2 {
     }
 
     fn take(&mut self) -> Option<Http2Frame> {
-        let head: [u8; 9] = self.read.get(..9)?.try_into().ok()?;
+        let head: [u8; 9] = self.buffered.get(..9)?.try_into().ok()?;
         let length = usize::try_from(u32::from_be_bytes([0, head[0], head[1], head[2]])).ok()?;
-        let payload = self.read.get(9..9 + length)?.to_vec();
-        self.read.drain(..9 + length);
+        let payload = self.buffered.get(9..9 + length)?.to_vec();
+        self.buffered.drain(..9 + length);
         let stream = u32::from_be_bytes([head[5], head[6], head[7], head[8]]) & 0x7fff_ffff;
         Some(Http2Frame { kind: head[3], flags: head[4], stream, payload })
     }
@@ -325,7 +325,7 @@ impl H2 {
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             if self.next(left)?.is_none() {
-                return Ok(self.begun.elapsed());
+                return Ok(self.opened_at.elapsed());
             }
         }
     }

@@ -33,7 +33,7 @@ pub struct Record {
     /// The key, below `/v2/keys`.
     pub key: String,
     /// The requested operation.
-    pub ask: KeyRequest,
+    pub request: KeyRequest,
     /// When the request was sent, in nanoseconds since the run began.
     pub invoked_ns: u64,
     /// When the response arrived, or the client gave up.
@@ -46,17 +46,18 @@ pub struct Record {
 ///
 /// # Errors
 /// When a conclusive reply is malformed.
-pub fn outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
+pub fn outcome(request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     let body = reply.json()?;
     let index = reply.header("X-Etcd-Index").and_then(|text| text.parse().ok());
     let answer = match (reply.status, body["errorCode"].as_u64()) {
         (200 | 201, None) => {
             let node = &body["node"];
-            let at = node["modifiedIndex"].as_u64().with_context(|| format!("no modifiedIndex: {body}"))?;
-            match ask {
+            let modified_index =
+                node["modifiedIndex"].as_u64().with_context(|| format!("no modifiedIndex: {body}"))?;
+            match request {
                 KeyRequest::Get => KeyResponse::Found(parse_node(node)?),
                 _ => KeyResponse::Changed {
-                    index: at,
+                    index: modified_index,
                     prev: body.get("prevNode").map(parse_node).transpose()?,
                 },
             }
@@ -65,7 +66,7 @@ pub fn outcome(ask: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
         (404, Some(100)) => KeyResponse::Absent,
         (412, Some(101)) => KeyResponse::Mismatch,
         (412, Some(105)) => KeyResponse::Exists,
-        _ if ask == KeyRequest::Get => return Ok(RequestOutcome::Failed(reply.text())),
+        _ if request == KeyRequest::Get => return Ok(RequestOutcome::Failed(reply.text())),
         _ => {
             return Ok(RequestOutcome::Unknown(format!(
                 "status {}: {}",
@@ -145,10 +146,10 @@ pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
 fn call(record: &Record) -> Option<Call<KeyOperation>> {
     let (answer, returned) = match record.outcome {
         RequestOutcome::Answered(answer, _) => (Some(answer), Some(record.returned_ns)),
-        RequestOutcome::Unknown(_) if record.ask != KeyRequest::Get => (None, None),
+        RequestOutcome::Unknown(_) if record.request != KeyRequest::Get => (None, None),
         RequestOutcome::Unknown(_) | RequestOutcome::Failed(_) => return None,
     };
-    Some(Call { operation: (record.ask, answer), invoked: record.invoked_ns, returned })
+    Some(Call { operation: (record.request, answer), invoked: record.invoked_ns, returned })
 }
 
 /// Describes where the search got stuck: the last calls of the longest valid order, the call that had to
@@ -165,9 +166,9 @@ fn describe_conflict(records: &[&Record], stuck: &Stuck) -> String {
 
 /// Formats a record as one line of JSON.
 fn line(record: &Record) -> String {
-    let Record { client, member, key, ask, invoked_ns, returned_ns, outcome } = record;
+    let Record { client, member, key, request, invoked_ns, returned_ns, outcome } = record;
     json!({
-        "client": client, "member": member, "key": key, "ask": format!("{ask:?}"), "invoked_ns": invoked_ns,
+        "client": client, "member": member, "key": key, "ask": format!("{request:?}"), "invoked_ns": invoked_ns,
         "returned_ns": returned_ns, "outcome": format!("{outcome:?}"),
     })
     .to_string()
@@ -183,7 +184,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
     // Each entry holds the response time, the index that the response proves, and the request.
     let mut ends: Vec<(u64, u64, &Record)> = Vec::new();
     for record in history {
-        let RequestOutcome::Answered(answer, store) = record.outcome else { continue };
+        let RequestOutcome::Answered(answer, store_index) = record.outcome else { continue };
         let reached = match answer {
             KeyResponse::Changed { index, .. } => {
                 if let Some(other) = changes.insert(index, record) {
@@ -191,7 +192,7 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
                 }
                 index
             }
-            _ => store,
+            _ => store_index,
         };
         ends.push((record.returned_ns, reached, record));
     }
@@ -202,13 +203,13 @@ pub fn check_indices(history: &[Record]) -> Result<()> {
     let mut highest: Option<(u64, &Record)> = None;
     for (_, reached, record) in begins {
         while let Some((_, index, earlier)) = before.next_if(|end| end.0 < record.invoked_ns) {
-            if highest.is_none_or(|(most, _)| index > most) {
+            if highest.is_none_or(|(max_index, _)| index > max_index) {
                 highest = Some((index, earlier));
             }
         }
-        let Some((most, earlier)) = highest else { continue };
+        let Some((max_index, earlier)) = highest else { continue };
         let is_change = matches!(record.outcome, RequestOutcome::Answered(KeyResponse::Changed { .. }, _));
-        let ok = if is_change { reached > most } else { reached >= most };
+        let ok = if is_change { reached > max_index } else { reached >= max_index };
         ensure!(ok, "the store's index went back:\n  {}\nand later\n  {}", line(earlier), line(record));
     }
     Ok(())
@@ -254,10 +255,10 @@ mod tests {
         key: &str,
         invoked_ns: u64,
         returned_ns: u64,
-        ask: KeyRequest,
+        request: KeyRequest,
         outcome: RequestOutcome,
     ) -> Record {
-        Record { client: 1, member: 2, key: key.into(), ask, invoked_ns, returned_ns, outcome }
+        Record { client: 1, member: 2, key: key.into(), request, invoked_ns, returned_ns, outcome }
     }
 
     fn set(key: &str, invoked_ns: u64, value: u64, index: u64) -> Record {
@@ -291,12 +292,12 @@ mod tests {
             (412, 105, KeyResponse::Exists),
         ] {
             let body = format!(r#"{{"errorCode":{code},"message":"","index":11}}"#);
-            let settled = outcome(KeyRequest::Create(1), &reply(status, 11, &body)).unwrap();
-            assert_eq!(settled, RequestOutcome::Answered(answer, 11));
+            let parsed = outcome(KeyRequest::Create(1), &reply(status, 11, &body)).unwrap();
+            assert_eq!(parsed, RequestOutcome::Answered(answer, 11));
         }
-        let late = reply(500, 0, r#"{"errorCode":300,"message":"Raft Internal Error","index":0}"#);
-        assert!(matches!(outcome(KeyRequest::Set(1), &late).unwrap(), RequestOutcome::Unknown(_)));
-        assert!(matches!(outcome(KeyRequest::Get, &late).unwrap(), RequestOutcome::Failed(_)));
+        let timed_out = reply(500, 0, r#"{"errorCode":300,"message":"Raft Internal Error","index":0}"#);
+        assert!(matches!(outcome(KeyRequest::Set(1), &timed_out).unwrap(), RequestOutcome::Unknown(_)));
+        assert!(matches!(outcome(KeyRequest::Get, &timed_out).unwrap(), RequestOutcome::Failed(_)));
         assert!(outcome(KeyRequest::Get, &reply(200, 1, r#"{"action":"get","node":{}}"#)).is_err());
     }
 

@@ -72,12 +72,12 @@ fn exchange(
     deadline: Instant,
 ) -> Result<Reply> {
     let method = if request.method.is_empty() { "GET" } else { request.method };
-    stream.set_write_timeout(Some(left(deadline)?))?;
+    stream.set_write_timeout(Some(time_left(deadline)?))?;
     stream.write_all(http::message(method, &address, request, true).as_bytes()).context("sending")?;
     let mut bytes = Vec::new();
     let mut buffer = [0_u8; 8192];
     while !is_complete(&bytes) {
-        stream.set_read_timeout(Some(left(deadline)?))?;
+        stream.set_read_timeout(Some(time_left(deadline)?))?;
         match stream.read(&mut buffer) {
             Ok(0) => bail!("the connection was closed after {} bytes of the answer", bytes.len()),
             Ok(n) => bytes.extend_from_slice(&buffer[..n]),
@@ -88,7 +88,7 @@ fn exchange(
     http::parse(&bytes, method == "HEAD")
 }
 
-fn left(deadline: Instant) -> Result<Duration> {
+fn time_left(deadline: Instant) -> Result<Duration> {
     let left = deadline.saturating_duration_since(Instant::now());
     if left.is_zero() { Err(anyhow!("no answer in time")) } else { Ok(left) }
 }

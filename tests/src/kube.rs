@@ -196,7 +196,7 @@ impl<'f> ApiServer<'f> {
     ///
     /// # Errors
     /// See [`Self::request`].
-    pub fn change_token(&self) -> Result<()> {
+    pub fn rotate_token(&self) -> Result<()> {
         self.request("DELETE", &format!("{ACCOUNTS}/flannel"), &Value::Null)?;
         self.add_account()
     }
@@ -368,7 +368,7 @@ impl Pod<'_> {
     ///
     /// # Errors
     /// When it does not.
-    pub fn is_ready(&self, expected: bool) -> Result<()> {
+    pub fn check_readiness(&self, expected: bool) -> Result<()> {
         let args = format!("--silent --noproxy * --max-time {} http://127.0.0.1:8081/readyz", SOON.as_secs());
         let answer = self.host.ns.run("curl", &args)?;
         ensure!((answer.ok()? == "flanneld is ready") == expected, "{answer}");

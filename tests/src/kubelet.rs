@@ -36,12 +36,12 @@ pub struct Kubelets<'a, 'f> {
     running: BTreeMap<String, (Process, Option<Container>)>,
     /// The Node and the image of each daemon that was started.
     pub started: Vec<(String, String)>,
-    containers: u8,
+    container_count: u8,
 }
 
 impl<'a, 'f> Kubelets<'a, 'f> {
     pub fn new(api: &'a ApiServer<'f>, nodes: BTreeMap<String, Pod<'f>>) -> Self {
-        Self { api, nodes, running: BTreeMap::new(), started: Vec::new(), containers: 0 }
+        Self { api, nodes, running: BTreeMap::new(), started: Vec::new(), container_count: 0 }
     }
 
     /// Runs one sync pass: binds, starts and stops pods, and reports their status.
@@ -92,15 +92,16 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         let image = container["image"].as_str().context("no image")?;
         let is_daemon = spec["hostNetwork"] == true;
         let is_last = self.nodes.keys().last().is_some_and(|it| it == node);
-        let ended = |code| json!({"terminated": {"exitCode": code, "startedAt": null, "finishedAt": null}});
+        let terminated =
+            |code| json!({"terminated": {"exitCode": code, "startedAt": null, "finishedAt": null}});
         let mut addresses = Vec::new();
         let state = if image.ends_with(":missing") && is_last {
             json!({"waiting": {"reason": "ImagePullBackOff"}})
         } else if image.ends_with(":crashes") && is_last && is_daemon {
-            ended(Some(1))
+            terminated(Some(1))
         } else if image.ends_with(":evicted") && is_last && !is_daemon {
             // 137 is the exit code after SIGKILL.
-            ended(Some(137))
+            terminated(Some(137))
         } else {
             if !self.running.contains_key(name) {
                 let started = if is_daemon {
@@ -110,20 +111,20 @@ impl<'a, 'f> Kubelets<'a, 'f> {
                 };
                 self.running.insert(name.to_owned(), started);
             }
-            let (process, inside) =
+            let (process, sandbox) =
                 self.running.get_mut(name).context("the pod is missing although it was just started")?;
-            addresses.extend(inside.as_ref().map(|it| json!({"ip": it.address})));
+            addresses.extend(sandbox.as_ref().map(|it| json!({"ip": it.address})));
             if process.is_running()? {
                 json!({"running": {"startedAt": null}})
             } else {
-                ended(process.wait_exit(Duration::ZERO)?.code())
+                terminated(process.wait_exit(Duration::ZERO)?.code())
             }
         };
         let is_ready = state["running"].is_object();
-        let own = json!({"name": container["name"], "image": image, "imageID": "", "restartCount": 0, "ready": is_ready, "state": state});
+        let container_status = json!({"name": container["name"], "image": image, "imageID": "", "restartCount": 0, "ready": is_ready, "state": state});
         let conditions = [json!({"type": "Ready", "status": if is_ready { "True" } else { "False" }})];
         Ok(
-            json!({"phase": "Running", "podIPs": addresses, "conditions": conditions, "containerStatuses": [own]}),
+            json!({"phase": "Running", "podIPs": addresses, "conditions": conditions, "containerStatuses": [container_status]}),
         )
     }
 
@@ -145,18 +146,18 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         if node.host.ns.ip("link show docker0").is_err() {
             node.host.add_docker0(&env.bip, env.mtu)?;
         }
-        self.containers += 1;
+        self.container_count += 1;
         let gateway: Ipv4Addr = env.bip.split('/').next().unwrap_or_default().parse()?;
-        let address = Ipv4Addr::from(u32::from(gateway) + u32::from(self.containers));
-        let inside = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
+        let address = Ipv4Addr::from(u32::from(gateway) + u32::from(self.container_count));
+        let sandbox = node.host.add_container_at("probe", &env.bip, env.mtu, address)?;
         let args = ["command", "args"].into_iter().filter_map(|key| container[key].as_array()).flatten();
-        let mut command = inside.ns.command(programs::ours("cli")?)?;
+        let mut command = sandbox.ns.command(programs::ours("cli")?)?;
         // `cli kube` gives a probe a timeout as short as 5 s. Extend it unless the probe is meant to fail.
         let is_cut = self.started.last().is_some_and(|(_, image)| image.ends_with(":cuts"));
         let long_timeout = format!("--patience={}", SOON.as_secs());
         for arg in args.skip(1).filter_map(Value::as_str) {
             command.arg(if arg.starts_with("--patience=") && !is_cut { long_timeout.as_str() } else { arg });
         }
-        Ok((Process::spawn(name, command, &node.dir.join(name))?, Some(inside)))
+        Ok((Process::spawn(name, command, &node.dir.join(name))?, Some(sandbox)))
     }
 }

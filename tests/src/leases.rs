@@ -90,28 +90,31 @@ impl Client<'_> {
 
     fn check_lifecycle(&mut self, key: &str) -> Result<()> {
         let key = encoded(key);
-        let (granted, began) = self.call("/v3/lease/grant", &json!({"TTL": TTL_S}))?;
+        let (granted, granted_at) = self.call("/v3/lease/grant", &json!({"TTL": TTL_S}))?;
         let id = &granted["ID"];
-        let (_, put) = self.call("/v3/kv/put", &json!({"key": key, "lease": id}))?;
-        ensure!(put > began, "the lease was granted at revision {began}, and its key put at {put}");
+        let (_, put_at) = self.call("/v3/kv/put", &json!({"key": key, "lease": id}))?;
+        ensure!(
+            put_at > granted_at,
+            "the lease was granted at revision {granted_at}, and its key put at {put_at}"
+        );
         let (alive, _) = self.call("/v3/lease/timetolive", &json!({"ID": id, "keys": true}))?;
         ensure!(alive["keys"] == json!([key]) && number(&alive["grantedTTL"]) == Some(TTL_S), "{alive}");
-        let (_, revoked) = self.call("/v3/lease/revoke", &json!({"ID": id}))?;
+        let (_, revoked_at) = self.call("/v3/lease/revoke", &json!({"ID": id}))?;
         let (ended, _) = self.call("/v3/lease/timetolive", &json!({"ID": id}))?;
         ensure!(ended["TTL"] == "-1", "a revoked lease still exists: {ended}");
-        for (revision, written) in [(revoked - 1, Some(put)), (revoked, None)] {
+        for (revision, written) in [(revoked_at - 1, Some(put_at)), (revoked_at, None)] {
             let (read, _) = self.call("/v3/kv/range", &json!({"key": key, "revision": revision}))?;
             let found = number(&read["kvs"][0]["mod_revision"]);
             ensure!(
                 found == written,
-                "put at {put} and revoked at {revoked}, but at {revision} the key is {}",
+                "put at {put_at} and revoked at {revoked_at}, but at {revision} the key is {}",
                 read["kvs"]
             );
         }
-        let events = self.watch(&key, began + 1)?;
+        let events = self.watch(&key, granted_at + 1)?;
         ensure!(
-            events == [(false, put), (true, revoked)],
-            "put at {put} and revoked at {revoked}, but a watch reports {events:?}"
+            events == [(false, put_at), (true, revoked_at)],
+            "put at {put_at} and revoked at {revoked_at}, but a watch reports {events:?}"
         );
         Ok(())
     }

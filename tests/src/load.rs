@@ -75,11 +75,11 @@ impl Load {
     /// # Errors
     /// When they have not.
     pub fn wait_answers(&self, members: &[usize], more: usize, limit: Duration) -> Result<()> {
-        let now = |member: usize| self.answered[member].load(Ordering::Relaxed);
-        let goals: Vec<usize> = members.iter().map(|&member| now(member) + more).collect();
+        let answered = |member: usize| self.answered[member].load(Ordering::Relaxed);
+        let goals: Vec<usize> = members.iter().map(|&member| answered(member) + more).collect();
         wait_for("responses from every member", limit, || {
             for (&member, &goal) in members.iter().zip(&goals) {
-                ensure!(now(member) >= goal, "member {member}: {} of {goal}", now(member));
+                ensure!(answered(member) >= goal, "member {member}: {} of {goal}", answered(member));
             }
             Ok(())
         })
@@ -100,14 +100,14 @@ impl Load {
         &self,
         client: usize,
         seed: u64,
-        home: Option<usize>,
+        pinned_member: Option<usize>,
         endpoints: &[MemberEndpoint<'_>],
     ) -> Result<()> {
         let mut client = LoadClient {
             load: self,
             number: client,
             rng: Rng::new(seed ^ (client as u64) << 32),
-            home,
+            pinned_member,
             connections: endpoints.iter().map(|e| KeepAliveConnection::new(e.ns, e.address)).collect(),
             avoid: vec![0; endpoints.len()],
             last: BTreeMap::new(),
@@ -127,7 +127,7 @@ struct LoadClient<'a> {
     load: &'a Load,
     number: usize,
     rng: Rng,
-    home: Option<usize>,
+    pinned_member: Option<usize>,
     connections: Vec<KeepAliveConnection<'a>>,
     /// For each member, the number of further requests for which this client avoids it.
     avoid: Vec<u64>,
@@ -139,21 +139,21 @@ impl LoadClient<'_> {
     fn send_request(&mut self) -> Result<Record> {
         let generation = self.load.calls.fetch_add(1, Ordering::Relaxed) / CALLS_PER_GENERATION;
         let key = format!("{DIRECTORY}/{generation}-{}", self.rng.below(KEYS));
-        let ask = self.choose(&key);
-        let member = self.member();
+        let request = self.choose(&key);
+        let member = self.choose_member();
         let invoked_ns = self.load.now_ns();
         let api = self.load.api;
-        let sent = api.send(&mut self.connections[member], &key, ask, ONE_TRY);
+        let sent = api.send(&mut self.connections[member], &key, request, ONE_TRY);
         let returned_ns = self.load.now_ns();
         let outcome = match sent {
-            Ok(reply) => {
-                api.outcome(ask, &reply).with_context(|| format!("{ask:?} of {key}: {}", reply.text()))?
-            }
+            Ok(reply) => api
+                .outcome(request, &reply)
+                .with_context(|| format!("{request:?} of {key}: {}", reply.text()))?,
             Err(NoResponse::NotSent(why)) => RequestOutcome::Failed(format!("{why:#}")),
             Err(NoResponse::Unknown(why)) => RequestOutcome::Unknown(format!("{why:#}")),
         };
-        self.learn(&key, ask, member, &outcome);
-        Ok(Record { client: self.number, member, key, ask, invoked_ns, returned_ns, outcome })
+        self.record_outcome(&key, request, member, &outcome);
+        Ok(Record { client: self.number, member, key, request, invoked_ns, returned_ns, outcome })
     }
 
     fn choose(&mut self, key: &str) -> KeyRequest {
@@ -169,9 +169,9 @@ impl LoadClient<'_> {
         }
     }
 
-    fn member(&mut self) -> usize {
-        if let Some(home) = self.home {
-            return home;
+    fn choose_member(&mut self) -> usize {
+        if let Some(pinned_member) = self.pinned_member {
+            return pinned_member;
         }
         for avoid in &mut self.avoid {
             *avoid = avoid.saturating_sub(1);
@@ -184,13 +184,13 @@ impl LoadClient<'_> {
         }
     }
 
-    fn learn(&mut self, key: &str, ask: KeyRequest, member: usize, outcome: &RequestOutcome) {
+    fn record_outcome(&mut self, key: &str, request: KeyRequest, member: usize, outcome: &RequestOutcome) {
         let RequestOutcome::Answered(answer, _) = *outcome else {
             self.avoid[member] = AVOID_FOR_REQUESTS;
             return;
         };
         self.load.answered[member].fetch_add(1, Ordering::Relaxed);
-        let seen = match (answer, ask.value()) {
+        let seen = match (answer, request.value()) {
             (KeyResponse::Found(seen), _) => Some(seen),
             (KeyResponse::Changed { index, .. }, Some(value)) => Some(SeenValue { value, index }),
             _ => None,

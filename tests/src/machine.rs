@@ -46,12 +46,12 @@ struct ControlGroup {
 
 impl ControlGroup {
     fn new(root: &Root) -> Result<Self> {
-        let all = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
-        let all = all
+        let hierarchy = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(Path::new);
+        let hierarchy = hierarchy
             .iter()
             .find(|dir| dir.join("cgroup.procs").exists())
             .context("no cgroup v2 hierarchy is mounted")?;
-        let path = all.join(root.dir.path().file_name().unwrap_or_default());
+        let path = hierarchy.join(root.dir.path().file_name().unwrap_or_default());
         std::fs::create_dir(&path).with_context(|| format!("{}", path.display()))?;
         Ok(Self { path, was_waited_for: false })
     }

@@ -50,10 +50,10 @@ pub fn blocks(page: &str) -> Result<Vec<Block>> {
 
 fn find(section: &str, language: &str, index: usize) -> Result<Block> {
     let page = section.split('#').next().unwrap_or(section);
-    let is_it = |it: &Block| it.section == section && it.language == language && it.index == index;
+    let is_match = |it: &Block| it.section == section && it.language == language && it.index == index;
     blocks(page)?
         .into_iter()
-        .find(is_it)
+        .find(is_match)
         .with_context(|| format!("{section} has no {language} block {index}"))
 }
 

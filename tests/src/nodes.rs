@@ -18,7 +18,7 @@ use crate::cluster::{Cluster, Server, stopped_clock};
 use crate::fabric::{Container, Fabric, Host, ROUTER};
 use crate::http;
 use crate::notify::NotifySocket;
-use crate::older_kernel::without_tunnel_programs;
+use crate::older_kernel::without_tc_programs;
 use crate::process::Process;
 use crate::programs;
 use crate::testbed::PORTABLE;
@@ -222,13 +222,13 @@ pub fn datapath_status(socket: &Path) -> Result<Value> {
 }
 
 fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
-    let always = [
+    let common = [
         format!("-etcd-endpoints=http://{ROUTER}:2379"),
         "-ip-masq".to_owned(),
         format!("-subnet-file={}", dir.join("subnet.env").display()),
     ];
     let iface = (!flags.iter().any(|flag| flag.starts_with("-iface="))).then(|| "-iface=eth0".to_owned());
-    always.into_iter().chain(iface).chain(flags.iter().map(|&flag| flag.to_owned())).collect()
+    common.into_iter().chain(iface).chain(flags.iter().map(|&flag| flag.to_owned())).collect()
 }
 
 /// Starts overlayd and waits until it is ready. If the flags include [`PORTABLE`], an older kernel is
@@ -236,7 +236,7 @@ fn all_flags(dir: &Path, flags: &[&str]) -> Vec<String> {
 fn start(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<(Process, SubnetEnv)> {
     let start = || start_and_wait(host, dir, flags, manager);
     let is_portable = PORTABLE.iter().all(|flag| flags.iter().any(|it| it == flag));
-    if is_portable { without_tunnel_programs(start) } else { start() }
+    if is_portable { without_tc_programs(start) } else { start() }
 }
 
 fn start_and_wait(

@@ -111,11 +111,11 @@ impl NotifySocket {
         let mut files = Vec::new();
         let mut moves = String::new();
         for (index, (name, file)) in self.state.fd_store().iter().enumerate() {
-            let aside = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(FIRST_TEMPORARY_FD))?;
+            let temporary_fd = fcntl(file, FcntlArg::F_DUPFD_CLOEXEC(FIRST_TEMPORARY_FD))?;
             // Passed descriptors start at 3 (`SD_LISTEN_FDS_START`).
-            let _ = write!(moves, "exec {}<&{aside} {aside}<&-; ", index + 3);
+            let _ = write!(moves, "exec {}<&{temporary_fd} {temporary_fd}<&-; ", index + 3);
             // SAFETY: the kernel has just opened this file for this process, and nobody else knows its number.
-            files.push(unsafe { OwnedFd::from_raw_fd(aside) });
+            files.push(unsafe { OwnedFd::from_raw_fd(temporary_fd) });
             names.push(name.clone());
         }
         if files.is_empty() {
@@ -191,9 +191,9 @@ fn read(socket: &UnixDatagram, state: &NotifyState) {
 }
 
 fn has_error(file: BorrowedFd<'_>) -> bool {
-    let mut asked = [PollFd::new(file, PollFlags::empty())];
-    let _ = poll(&mut asked, PollTimeout::ZERO);
-    asked[0].revents().is_some_and(|found| found.contains(PollFlags::POLLERR))
+    let mut poll_fds = [PollFd::new(file, PollFlags::empty())];
+    let _ = poll(&mut poll_fds, PollTimeout::ZERO);
+    poll_fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
 }
 
 impl Drop for NotifySocket {

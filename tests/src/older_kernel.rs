@@ -33,7 +33,7 @@ const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 }
 ///
 /// # Panics
 /// When `start` does.
-pub fn without_tunnel_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+pub fn without_tc_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {
             let calls = intercept().context("seccomp")?;
@@ -54,15 +54,15 @@ fn intercept() -> Result<OwnedFd, Errno> {
     let instruction =
         |code: u32, jt, jf, k| sock_filter { code: u16::try_from(code).unwrap_or(0), jt, jf, k };
     let load = |offset| instruction(BPF_LD | BPF_W | BPF_ABS, 0, 0, offset);
-    let is = |number, yes, no| instruction(BPF_JMP | BPF_JEQ | BPF_K, yes, no, number);
-    let end = |verdict| instruction(BPF_RET | BPF_K, 0, 0, verdict);
+    let jump_if_equal = |number, yes, no| instruction(BPF_JMP | BPF_JEQ | BPF_K, yes, no, number);
+    let ret = |verdict| instruction(BPF_RET | BPF_K, 0, 0, verdict);
     let mut instructions = [
         load(NUMBER),
-        is(u32::try_from(libc::SYS_bpf).unwrap_or(0), 0, 2),
+        jump_if_equal(u32::try_from(libc::SYS_bpf).unwrap_or(0), 0, 2),
         load(FIRST_ARGUMENT),
-        is(PROG_LOAD, 1, 0),
-        end(SECCOMP_RET_ALLOW),
-        end(SECCOMP_RET_USER_NOTIF),
+        jump_if_equal(PROG_LOAD, 1, 0),
+        ret(SECCOMP_RET_ALLOW),
+        ret(SECCOMP_RET_USER_NOTIF),
     ];
     let program =
         sock_fprog { len: u16::try_from(instructions.len()).unwrap_or(0), filter: instructions.as_mut_ptr() };

@@ -114,34 +114,37 @@ impl<'f> Operator<'f> {
         limit: Duration,
         after_kill: &mut dyn FnMut(Ipv4Addr) -> Result<()>,
     ) -> Result<Output> {
-        let always = std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
+        let fixed_steps =
+            std::env::var("WEFT_CUT_STEPS").ok().map(|steps| steps.parse::<usize>()).transpose()?;
         let dir = tempfile::tempdir_in(self.dir.path())?;
         let ssh = dir.path().join("ssh");
-        let made = dir.path().join("steps");
+        let step_log = dir.path().join("steps");
         std::fs::write(&ssh, format!("#!/usr/bin/python3\n{INTERRUPTING_SSH}"))?;
         std::fs::set_permissions(&ssh, Permissions::from_mode(0o755))?;
-        std::fs::write(&made, "")?;
-        let mut steps = always.unwrap_or(STEPS);
-        let mut before = 0;
+        std::fs::write(&step_log, "")?;
+        let mut steps = fixed_steps.unwrap_or(STEPS);
+        let mut completed_steps = 0;
         let mut printed = String::new();
         loop {
             let dir = dir.path().display();
-            let settings =
-                format!("CUTS={dir} STEPS={steps} BEFORE={before} PATH={dir}:{}:$PATH", path.display());
-            let done = self.run(&format!("export {settings}\n{command}"), limit)?;
-            printed += &done.stdout;
-            if done.code != Some(SIGKILL) {
-                ensure!(before > 0, "`{command}` was done before it could be killed: {done}");
-                return Ok(Output { stdout: printed, ..done });
+            let settings = format!(
+                "CUTS={dir} STEPS={steps} BEFORE={completed_steps} PATH={dir}:{}:$PATH",
+                path.display()
+            );
+            let output = self.run(&format!("export {settings}\n{command}"), limit)?;
+            printed += &output.stdout;
+            if output.code != Some(SIGKILL) {
+                ensure!(completed_steps > 0, "`{command}` was done before it could be killed: {output}");
+                return Ok(Output { stdout: printed, ..output });
             }
-            let made = std::fs::read_to_string(&made)?;
-            before = made.lines().count();
-            let last = made.lines().last().unwrap_or_default();
-            writeln!(printed, "killed after {before} steps: {last}")?;
+            let step_log = std::fs::read_to_string(&step_log)?;
+            completed_steps = step_log.lines().count();
+            let last = step_log.lines().last().unwrap_or_default();
+            writeln!(printed, "killed after {completed_steps} steps: {last}")?;
             // The line begins with `root@ADDRESS`.
             after_kill(last.split(['@', ' ']).nth(1).unwrap_or_default().parse()?)
                 .with_context(|| printed.clone())?;
-            steps = always.unwrap_or(2 * steps);
+            steps = fixed_steps.unwrap_or(2 * steps);
         }
     }
 

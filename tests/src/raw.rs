@@ -25,7 +25,7 @@ const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
 #[derive(Debug)]
 pub struct RawConnection {
     stream: TcpStream,
-    begun: Instant,
+    opened_at: Instant,
 }
 
 /// How a connection ended.
@@ -34,7 +34,7 @@ pub struct ClosedConnection {
     /// The bytes that the server sent before it closed the connection.
     pub received: Vec<u8>,
     /// How long the connection was open.
-    pub after: Duration,
+    pub lifetime: Duration,
 }
 
 impl ClosedConnection {
@@ -51,12 +51,12 @@ impl RawConnection {
     /// When nothing listens there.
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
         // Take the time before any of the server's timers can start.
-        let begun = Instant::now();
+        let opened_at = Instant::now();
         let stream = TcpStream::connect_timeout(&address, TIMEOUT)
             .with_context(|| format!("connecting to {address}"))?;
         stream.set_write_timeout(Some(TIMEOUT))?;
         setsockopt(&stream, sockopt::RcvBuf, &RECEIVE_BUFFER_BYTES)?;
-        let mut raw = Self { stream, begun };
+        let mut raw = Self { stream, opened_at };
         raw.send(bytes)?;
         Ok(raw)
     }
@@ -79,12 +79,12 @@ impl RawConnection {
         let mut buffer = [0; 16 << 10];
         while !enough(&received) {
             self.stream.set_read_timeout(Some(POLL_INTERVAL))?;
-            let shown = || String::from_utf8_lossy(&received[..received.len().min(500)]).into_owned();
+            let excerpt = || String::from_utf8_lossy(&received[..received.len().min(500)]).into_owned();
             match self.stream.read(&mut buffer) {
-                Ok(0) => bail!("the connection ended after: {}", shown()),
+                Ok(0) => bail!("the connection ended after: {}", excerpt()),
                 Ok(n) => received.extend_from_slice(&buffer[..n]),
                 Err(e) if is_timeout(&e) && Instant::now() < deadline => {}
-                Err(e) => return Err(e).with_context(|| format!("after: {}", shown())),
+                Err(e) => return Err(e).with_context(|| format!("after: {}", excerpt())),
             }
         }
         Ok(received)
@@ -107,22 +107,22 @@ impl RawConnection {
     pub fn until_closed(mut self, drip: &[u8], limit: Duration) -> Result<ClosedConnection> {
         let mut received = Vec::new();
         let mut buffer = [0; 16 << 10];
-        let mut drops = drip.iter().cycle();
+        let mut drip_bytes = drip.iter().cycle();
         loop {
             self.stream.set_read_timeout(Some(POLL_INTERVAL))?;
             match self.stream.read(&mut buffer) {
                 Ok(n) if n > 0 => received.extend_from_slice(&buffer[..n]),
                 Err(e) if is_timeout(&e) => {
-                    if self.begun.elapsed() > limit {
+                    if self.opened_at.elapsed() > limit {
                         bail!("still open after {limit:?}; so far: {}", String::from_utf8_lossy(&received));
                     }
-                    if let Some(drop) = drops.next() {
+                    if let Some(byte) = drip_bytes.next() {
                         // A failure shows in the next read.
-                        self.stream.write_all(&[*drop]).ok();
+                        self.stream.write_all(&[*byte]).ok();
                     }
                 }
                 // The server has closed or reset the connection.
-                _ => return Ok(ClosedConnection { received, after: self.begun.elapsed() }),
+                _ => return Ok(ClosedConnection { received, lifetime: self.opened_at.elapsed() }),
             }
         }
     }

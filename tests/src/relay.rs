@@ -27,7 +27,7 @@ pub struct Relay {
 #[derive(Debug, Default)]
 struct RelayState {
     /// Bytes that may still pass.
-    left: usize,
+    budget: usize,
     is_closed: bool,
     streams: Vec<TcpStream>,
 }
@@ -74,16 +74,16 @@ impl Relay {
     ) -> Result<Self> {
         let listener = TcpListener::bind(at).with_context(|| format!("a relay at {at}"))?;
         let state =
-            Arc::new((Mutex::new(RelayState { left: bytes, ..RelayState::default() }), Condvar::new()));
+            Arc::new((Mutex::new(RelayState { budget: bytes, ..RelayState::default() }), Condvar::new()));
         let shared = Arc::clone(&state);
-        let own = listener.try_clone()?;
+        let listener_clone = listener.try_clone()?;
         let accepting = std::thread::spawn(move || accept(&listener, to, &shared, &inspect));
-        Ok(Self { state, listener: own, accepting: Some(accepting) })
+        Ok(Self { state, listener: listener_clone, accepting: Some(accepting) })
     }
 
     /// Lets everything pass from now on.
     pub fn open(&self) {
-        lock(&self.state.0).left = usize::MAX;
+        lock(&self.state.0).budget = usize::MAX;
         self.state.1.notify_all();
     }
 }
@@ -130,11 +130,11 @@ fn accept(
             state.streams.extend([from3, into3]);
             drop(state);
             let is_lost = Arc::new(AtomicBool::new(false));
-            let loses = Arc::clone(&is_lost);
+            let mark_lost = Arc::clone(&is_lost);
             threads.spawn(move || {
                 forward(from, into, |piece| {
-                    loses.fetch_or(inspect(piece), Ordering::Relaxed);
-                    take(shared, piece.len())
+                    mark_lost.fetch_or(inspect(piece), Ordering::Relaxed);
+                    consume_budget(shared, piece.len())
                 });
             });
             threads.spawn(move || forward(into2, from2, |_| !is_lost.load(Ordering::Relaxed)));
@@ -143,11 +143,11 @@ fn accept(
 }
 
 /// Waits until the budget allows `bytes`, and deducts them. Returns `false` if the relay was dropped.
-fn take(shared: &(Mutex<RelayState>, Condvar), bytes: usize) -> bool {
-    let waits = |state: &mut RelayState| !state.is_closed && state.left < bytes;
-    let mut state = shared.1.wait_while(lock(&shared.0), waits).unwrap_or_else(PoisonError::into_inner);
-    if state.left != usize::MAX {
-        state.left = state.left.saturating_sub(bytes);
+fn consume_budget(shared: &(Mutex<RelayState>, Condvar), bytes: usize) -> bool {
+    let must_wait = |state: &mut RelayState| !state.is_closed && state.budget < bytes;
+    let mut state = shared.1.wait_while(lock(&shared.0), must_wait).unwrap_or_else(PoisonError::into_inner);
+    if state.budget != usize::MAX {
+        state.budget = state.budget.saturating_sub(bytes);
     }
     !state.is_closed
 }
@@ -177,11 +177,11 @@ mod tests {
 
     #[test]
     fn relay_stalls_at_its_budget_and_resumes_when_opened() -> Result<()> {
-        let behind = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let upstream = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         let [at] = free_addresses()?;
-        let relay = Relay::start(at, behind.local_addr()?, CHUNK_BYTES)?;
+        let relay = Relay::start(at, upstream.local_addr()?, CHUNK_BYTES)?;
         let mut client = TcpStream::connect(relay.listener.local_addr()?)?;
-        let (mut server, _) = behind.accept()?;
+        let (mut server, _) = upstream.accept()?;
         client.write_all(&[7; CHUNK_BYTES])?;
         let mut got = vec![0; CHUNK_BYTES];
         server.read_exact(&mut got)?;

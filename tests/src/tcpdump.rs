@@ -10,13 +10,13 @@ use crate::wait::TIMEOUT;
 
 /// A tcpdump process that exits after a given number of packets.
 #[derive(Debug)]
-pub struct PacketWatch {
+pub struct PacketCapture {
     process: Process,
-    what: String,
+    description: String,
     _dir: TempDir,
 }
 
-impl PacketWatch {
+impl PacketCapture {
     /// Listens on a device of `ns` for `count` packets that match `filter` (pcap-filter(7)).
     ///
     /// # Errors
@@ -27,17 +27,17 @@ impl PacketWatch {
         command.args(["-n", "-e", "-l", "-c", &count.to_string(), "-i", device, filter]);
         let mut process = Process::spawn("tcpdump", command, &dir.path().join("log"))?;
         process.wait_for_log("listening on", TIMEOUT)?;
-        let what = format!("{count} packets of `{filter}` on {device} in {}", ns.name());
-        Ok(Self { process, what, _dir: dir })
+        let description = format!("{count} packets of `{filter}` on {device} in {}", ns.name());
+        Ok(Self { process, description, _dir: dir })
     }
 
     /// Waits for the packets, and returns tcpdump's output.
     ///
     /// # Errors
     /// When they do not come in time.
-    pub fn seen(mut self) -> Result<String> {
-        let ended = self.process.wait_exit(TIMEOUT).with_context(|| self.what.clone())?;
-        ensure!(ended.success(), "{}: {ended}\n{}", self.what, self.process.log_tail());
+    pub fn wait_for_packets(mut self) -> Result<String> {
+        let status = self.process.wait_exit(TIMEOUT).with_context(|| self.description.clone())?;
+        ensure!(status.success(), "{}: {status}\n{}", self.description, self.process.log_tail());
         Ok(self.process.log())
     }
 }

@@ -103,7 +103,7 @@ impl<'f> Testbed<'f> {
     /// See [`Self::new`].
     pub fn with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
         fabric.add_ipv6()?;
-        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
+        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_docker_rules)?;
         Self::start(Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?, flags)
     }
 
@@ -112,7 +112,7 @@ impl<'f> Testbed<'f> {
     /// # Errors
     /// See [`Self::new`].
     pub fn ipv4_with_docker(fabric: &'f Fabric, backend: &str, flags: &[&[&str]]) -> Result<Self> {
-        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_dockers_rules)?;
+        fabric.hosts[..flags.len()].iter().try_for_each(Host::add_docker_rules)?;
         Self::start(Overlay::new(fabric, &NETWORK_CONFIG.replace(VXLAN, backend))?, flags)
     }
 
@@ -164,9 +164,9 @@ impl<'f> Testbed<'f> {
     ///
     /// # Errors
     /// When they do not.
-    pub fn flows_on_the_fast_path(&self, shape: FlowOptions) -> Result<Vec<StampedFlow>> {
+    pub fn flows_on_the_fast_path(&self, options: FlowOptions) -> Result<Vec<StampedFlow>> {
         let paths = self.paths(A, B).chain(self.paths(B, A));
-        let flows = paths.map(|path| StampedFlow::with_options(path, shape)).collect::<Result<Vec<_>>>()?;
+        let flows = paths.map(|path| StampedFlow::with_options(path, options)).collect::<Result<Vec<_>>>()?;
         self.wait_on_the_fast_path(&flows)?;
         Ok(flows)
     }
@@ -183,9 +183,11 @@ impl<'f> Testbed<'f> {
     ///
     /// # Errors
     /// When ethtool fails.
-    pub fn set_offloads(&self, at: usize, state: &str) -> Result<()> {
-        let port = self.containers[at].port();
-        for (ns, device) in [(&self.containers[at].ns, "eth0"), (&self.nodes[at].host.ns, port.as_str())] {
+    pub fn set_offloads(&self, index: usize, state: &str) -> Result<()> {
+        let port = self.containers[index].port();
+        for (ns, device) in
+            [(&self.containers[index].ns, "eth0"), (&self.nodes[index].host.ns, port.as_str())]
+        {
             let args = format!("-K {device} tx {state} tso {state} gso {state} gro {state}");
             ns.run("ethtool", &args)?.ok()?;
         }

@@ -58,7 +58,7 @@ fn transact(connection: &mut KeepAliveConnection<'_>, txn: &Value) -> Option<Val
 ///
 /// # Errors
 /// When the store does not answer.
-pub fn open(endpoint: &MemberEndpoint<'_>) -> Result<()> {
+pub fn create_accounts(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let mut connection = KeepAliveConnection::new(endpoint.ns, endpoint.address);
     let opened = transact(&mut connection, &json!({"success": puts([TOTAL, 0])}));
     opened.map(drop).context("cannot write the initial balances")
@@ -72,7 +72,7 @@ pub fn open(endpoint: &MemberEndpoint<'_>) -> Result<()> {
 pub fn client(
     endpoints: &[MemberEndpoint<'_>],
     seed: u64,
-    moved: &AtomicUsize,
+    completed: &AtomicUsize,
     stopped: impl Fn() -> bool,
 ) -> Result<()> {
     let mut rng = Rng::new(seed);
@@ -99,7 +99,7 @@ pub fn client(
         let Some(outcome) = transact(connection, &transfer) else { continue };
         if outcome["succeeded"] == true {
             newest = number(&outcome["header"]["revision"]).context("a revision")?;
-            moved.fetch_add(1, Ordering::Relaxed);
+            completed.fetch_add(1, Ordering::Relaxed);
         } else {
             let other = Accounts::read(&outcome["responses"])?;
             ensure!(
@@ -124,8 +124,8 @@ mod tests {
             };
             json!([one(0), one(1)])
         };
-        let whole = Accounts::read(&answer([400, 600], [7, 7])).ok();
-        assert_eq!(whole, Some(Accounts { amounts: [400, 600], revision: 7 }));
+        let consistent = Accounts::read(&answer([400, 600], [7, 7])).ok();
+        assert_eq!(consistent, Some(Accounts { amounts: [400, 600], revision: 7 }));
         assert!(Accounts::read(&answer([400, 600], [7, 8])).is_err());
         assert!(Accounts::read(&answer([400, 599], [7, 7])).is_err());
         assert!(Accounts::read(&json!([])).is_err());

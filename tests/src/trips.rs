@@ -71,7 +71,7 @@ pub enum Family {
 }
 
 /// Pairs each trip with IPv4 and with IPv6.
-pub fn by_both_families(trips: &[Trip]) -> impl Iterator<Item = (Trip, Family)> {
+pub fn with_both_families(trips: &[Trip]) -> impl Iterator<Item = (Trip, Family)> {
     trips.iter().flat_map(|&trip| [(trip, Family::V4), (trip, Family::V6)])
 }
 
@@ -82,7 +82,7 @@ impl Family {
     }
 
     /// Returns `ipv4`, or the IPv6 address `first::last`.
-    fn either(self, ipv4: Ipv4Addr, [first, last]: [u16; 2]) -> IpAddr {
+    fn select_address(self, ipv4: Ipv4Addr, [first, last]: [u16; 2]) -> IpAddr {
         if self == Self::V4 { ipv4.into() } else { Ipv6Addr::new(first, 0, 0, 0, 0, 0, 0, last).into() }
     }
 }
@@ -133,19 +133,19 @@ impl<'f> Trips<'f> {
 
     /// Returns both directions through each host that the trip crosses.
     pub fn directions(&self, trip: Trip) -> Vec<HostDirection<'_>> {
-        let is_far = matches!(trip, Trip::Direct | Trip::Service | Trip::Masqueraded);
-        through(&self.testbed.nodes[..=if is_far { B } else { A }])
+        let is_remote = matches!(trip, Trip::Direct | Trip::Service | Trip::Masqueraded);
+        through(&self.testbed.nodes[..=if is_remote { B } else { A }])
     }
 
     /// Returns the trip's source and destination.
     pub fn path(&self, trip: Trip, family: Family) -> Path<'_> {
-        let [own, neighbour, far] = self.containers();
+        let [own, neighbour, remote] = self.containers();
         let outside = &self.fabric.outside;
         let (to, address) = match trip {
-            Trip::Direct | Trip::Service | Trip::Masqueraded => (&far.ns, family.address_of(far)),
+            Trip::Direct | Trip::Service | Trip::Masqueraded => (&remote.ns, family.address_of(remote)),
             Trip::Local | Trip::LocalService => (&neighbour.ns, family.address_of(neighbour)),
             Trip::Hairpin | Trip::Published => (&own.ns, family.address_of(own)),
-            Trip::Outside => (outside, family.either(ROUTER, [0xfd99, 1])),
+            Trip::Outside => (outside, family.select_address(ROUTER, [0xfd99, 1])),
         };
         Path { from: if trip == Trip::Published { outside } else { &own.ns }, to, address }
     }
@@ -158,19 +158,19 @@ impl<'f> Trips<'f> {
     pub fn open(&self, trip: Trip, family: Family) -> Result<(Path<'_>, Ports)> {
         let path = self.path(trip, family);
         let number = self.opened.replace(self.opened.get() + 1);
-        let [source, listening, dialled, masked] =
+        let [source, listening, dialled, masqueraded] =
             [10_000, 11_000, 12_000, 13_000].map(|first| first + number);
         let address = match trip {
             Trip::Direct | Trip::Local | Trip::Outside => {
                 return Ok((path, Ports { listening, dialled: None, source }));
             }
-            Trip::Published => family.either(HOSTS[A], [0xfd99, 0x63]),
-            _ => family.either(Ipv4Addr::new(10, 96, 0, 1), [0xfd96, 1]),
+            Trip::Published => family.select_address(HOSTS[A], [0xfd99, 0x63]),
+            _ => family.select_address(Ipv4Addr::new(10, 96, 0, 1), [0xfd96, 1]),
         };
         let ports = Ports { listening, dialled: Some((address, dialled).into()), source };
         self.add_dnat(path, ports)?;
         if matches!(trip, Trip::Masqueraded | Trip::Hairpin) {
-            self.translate("post", listening, &format!("masquerade to :{masked}"))?;
+            self.add_nat_rule("post", listening, &format!("masquerade to :{masqueraded}"))?;
         }
         Ok((path, ports))
     }
@@ -182,15 +182,16 @@ impl<'f> Trips<'f> {
     pub fn add_dnat(&self, path: Path<'_>, ports: Ports) -> Result<()> {
         let target = SocketAddr::new(path.address, ports.listening);
         let family = if target.is_ipv4() { "ip" } else { "ip6" };
-        self.translate(
+        self.add_nat_rule(
             "pre",
             ports.dialled.context("no Service")?.port(),
             &format!("dnat {family} to {target}"),
         )
     }
 
-    fn translate(&self, chain: &str, port: u16, how: &str) -> Result<()> {
-        self.host()
-            .nft(&format!("insert rule inet trips {chain} meta l4proto {{ tcp, udp }} th dport {port} {how}"))
+    fn add_nat_rule(&self, chain: &str, port: u16, action: &str) -> Result<()> {
+        self.host().nft(&format!(
+            "insert rule inet trips {chain} meta l4proto {{ tcp, udp }} th dport {port} {action}"
+        ))
     }
 }

@@ -148,16 +148,16 @@ impl<'f> Installation<'f> {
             environment.extend(systemd::environment(&text).with_context(|| file)?);
         }
         let lines = systemd::values(unit, key);
-        let mut words = systemd::expand_command(
+        let mut argv = systemd::expand_command(
             lines.first().with_context(|| format!("{key}= in the unit"))?,
             &environment,
         )?;
         // Debian keeps some programs in another directory than the tutorial's system does.
-        if !self.file(&words[0]).exists() {
-            let name = words[0].rsplit('/').next().unwrap_or_default().to_owned();
-            words[0] = programs::tool(&name)?.to_string_lossy().into_owned();
+        if !self.file(&argv[0]).exists() {
+            let name = argv[0].rsplit('/').next().unwrap_or_default().to_owned();
+            argv[0] = programs::tool(&name)?.to_string_lossy().into_owned();
         }
-        let mut command = self.command(&words)?;
+        let mut command = self.command(&argv)?;
         command.envs(environment);
         Ok(command)
     }

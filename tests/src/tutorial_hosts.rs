@@ -80,14 +80,14 @@ impl<'f> TutorialHosts<'f> {
     /// # Errors
     /// When it cannot be started.
     pub fn start_unit(&self, host: usize, name: &str, unit: &str) -> Result<Unit> {
-        let on = &self.hosts[host];
-        let name = format!("{name}-{}", on.host.address);
+        let installation = &self.hosts[host];
+        let name = format!("{name}-{}", installation.host.address);
         let socket = self.dir.path().join(format!("{name}.notify"));
         if socket.exists() {
             std::fs::remove_file(&socket)?;
         }
         let notify = NotifySocket::bind(&socket)?;
-        let mut command = on.unit_command(unit, "ExecStart")?;
+        let mut command = installation.unit_command(unit, "ExecStart")?;
         command.env("NOTIFY_SOCKET", notify.path());
         if self.server == Server::Debian && unit == ETCD_UNIT {
             // etcd 3.4 refuses to start if a setting is passed both as a flag and as a variable. etcd 3.2 and
@@ -160,15 +160,15 @@ impl<'f> TutorialHosts<'f> {
     /// When it cannot be started or times out.
     pub fn etcdctl(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
-        let mut words = vec![
+        let mut argv = vec![
             "/opt/etcd/bin/etcdctl".to_owned(),
             format!("--ca-file={ssl}/ca.pem"),
             format!("--cert-file={ssl}/server.pem"),
             format!("--key-file={ssl}/server-key.pem"),
             format!("--endpoints={ENDPOINTS}"),
         ];
-        words.extend(etcdctl_timeouts("2").iter().chain(args).map(|&a| a.to_owned()));
-        let mut command = self.hosts[host].command(&words)?;
+        argv.extend(etcdctl_timeouts("2").iter().chain(args).map(|&a| a.to_owned()));
+        let mut command = self.hosts[host].command(&argv)?;
         command::run(command.env("ETCDCTL_API", "2"))
     }
 
@@ -178,9 +178,9 @@ impl<'f> TutorialHosts<'f> {
     /// When it cannot be started or times out.
     pub fn cli(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
-        let mut words = vec!["/opt/etcd/bin/cli".to_owned()];
-        words.extend(args.iter().map(|&a| a.to_owned()));
-        let mut command = self.hosts[host].command(&words)?;
+        let mut argv = vec!["/opt/etcd/bin/cli".to_owned()];
+        argv.extend(args.iter().map(|&a| a.to_owned()));
+        let mut command = self.hosts[host].command(&argv)?;
         command
             .env("ETCDCTL_ENDPOINTS", ENDPOINTS)
             .env("ETCDCTL_CA_FILE", format!("{ssl}/ca.pem"))

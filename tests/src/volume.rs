@@ -78,12 +78,12 @@ impl Volume {
         let free = self.free()?;
         for n in 0.. {
             let file = self.mount.join(format!("filler-{left}-{n}"));
-            let take = self.free()?.saturating_sub(left);
-            if take < 64 << 10 {
+            let excess = self.free()?.saturating_sub(left);
+            if excess < 64 << 10 {
                 break;
             }
             // Leave a margin, because the file system needs an unknown amount for metadata.
-            let length = (take - take / 64).to_string();
+            let length = (excess - excess / 64).to_string();
             command::run(Command::new("fallocate").args(["-l", &length]).arg(&file))?;
         }
         let now = self.free()?;
@@ -118,8 +118,8 @@ impl Volume {
 
 impl Drop for Volume {
     fn drop(&mut self) {
-        let umount = |how: &[&str]| {
-            let done = command::run(Command::new("umount").args(how).arg(&self.mount));
+        let umount = |options: &[&str]| {
+            let done = command::run(Command::new("umount").args(options).arg(&self.mount));
             done.is_ok_and(|output| output.ok().is_ok())
         };
         if !umount(&[]) && !umount(&["--lazy"]) {
@@ -163,22 +163,22 @@ mod tests {
         require_root()?;
         let mut ended = Command::new("true").spawn()?;
         ended.wait()?;
-        let mine = Volume::new()?;
-        let left = Volume::owned_by(ended.id(), VOLUME_MIB)?;
-        let dir = left.dir.path().to_owned();
-        let frozen = left.freeze()?;
+        let in_use = Volume::new()?;
+        let orphaned = Volume::owned_by(ended.id(), VOLUME_MIB)?;
+        let dir = orphaned.dir.path().to_owned();
+        let frozen = orphaned.freeze()?;
         // This process blocks until the thaw. Not even SIGKILL ends it.
-        let mut writer = Command::new("touch").arg(left.path().join("file")).spawn()?;
-        ensure!(is_mounted(left.path())? && writer.try_wait()?.is_none());
+        let mut writer = Command::new("touch").arg(orphaned.path().join("file")).spawn()?;
+        ensure!(is_mounted(orphaned.path())? && writer.try_wait()?.is_none());
 
         sweep()?;
         wait_for("the writer to exit", TIMEOUT, || writer.try_wait()?.context("it is still blocked"))?;
-        ensure!(!is_mounted(left.path())?, "{} is still mounted", left.path().display());
+        ensure!(!is_mounted(orphaned.path())?, "{} is still mounted", orphaned.path().display());
         ensure!(!dir.exists(), "{} is still there", dir.display());
-        ensure!(is_mounted(mine.path())?, "a volume that is in use was removed");
+        ensure!(is_mounted(in_use.path())?, "a volume that is in use was removed");
         // The sweep has already done the work of these guards.
         std::mem::forget(frozen);
-        std::mem::forget(left);
+        std::mem::forget(orphaned);
         Ok(())
     }
 }

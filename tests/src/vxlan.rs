@@ -111,11 +111,12 @@ impl CapturedDatagram {
         const INNER: usize = OUTER + 8 + 8 + 14 + 20;
         let kind = SockType::Datagram;
         let flags = SockFlag::SOCK_CLOEXEC;
-        let all = ns.enter(|| socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll))??;
-        setsockopt(&all, sockopt::ReceiveTimeout, &TimeVal::new(SOON.as_secs().try_into()?, 0))?;
+        let packet_socket =
+            ns.enter(|| socket(AddressFamily::Packet, kind, flags, SockProtocol::EthAll))??;
+        setsockopt(&packet_socket, sockopt::ReceiveTimeout, &TimeVal::new(SOON.as_secs().try_into()?, 0))?;
         let mut packet = [0; 2048];
         for _ in 0..10_000 {
-            let got = recv(all.as_raw_fd(), &mut packet, MsgFlags::empty())?;
+            let got = recv(packet_socket.as_raw_fd(), &mut packet, MsgFlags::empty())?;
             let word = |at: usize| u16::from_be_bytes([packet[at], packet[at + 1]]);
             let is_tunnelled = got > INNER + 8 && packet[12..16] == from.octets() && word(OUTER + 2) == PORT;
             if is_tunnelled && word(INNER + 2) == port {
@@ -202,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_checksum_is_the_one_of_rfc_1071() {
+    fn header_checksum_matches_rfc_1071() {
         // A common textbook example of an IPv4 header.
         let header =
             [0x45, 0, 0, 0x73, 0, 0, 0x40, 0, 0x40, 0x11, 0, 0, 0xc0, 0xa8, 0, 1, 0xc0, 0xa8, 0, 0xc7];
@@ -210,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_rfc_7348s() {
+    fn layout_matches_rfc_7348() {
         let inner = InnerPacket {
             from_mac: [2, 0, 0, 0, 0, 1],
             to_mac: mac("02:00:00:00:00:02").unwrap(),

@@ -139,13 +139,13 @@ impl MemberWatcher {
                 seen.events.insert(index, body);
                 next_index = index + 1;
             } else if body["errorCode"] == 401 {
-                let Some(now) = resync(&mut connection, directory)? else { continue };
+                let Some(store_index) = resync(&mut connection, directory)? else { continue };
                 ensure!(
-                    now >= next_index,
-                    "the history before {next_index} was cleared, but the store's index is only {now}"
+                    store_index >= next_index,
+                    "the history before {next_index} was cleared, but the store's index is only {store_index}"
                 );
-                seen.gaps.push((next_index, now));
-                next_index = now + 1;
+                seen.gaps.push((next_index, store_index));
+                next_index = store_index + 1;
             } else {
                 bail!("watch from {next_index}: status {}: {}", reply.status, reply.text());
             }

@@ -62,7 +62,7 @@ struct AccessClient {
 struct AccessRequest {
     path: String,
     method: &'static str,
-    who: AccessLevel,
+    level: AccessLevel,
     is_for_metrics: bool,
     is_stream: bool,
     /// The path of a file with the body, and whether the body is gRPC-encoded.
@@ -98,8 +98,9 @@ fn sample_request(path: &str) -> &'static str {
 fn grpc_body(pool: &DescriptorPool, path: &str, json: &str) -> Result<Vec<u8>> {
     let (service, method) = path[1..].split_once('/').context("invalid RPC path")?;
     let service = pool.get_service_by_name(&service.replace("v1alpha", "v1")).context("unknown service")?;
-    let kind = service.methods().find(|one| one.name() == method).context("unknown RPC method")?.input();
-    let request = DynamicMessage::deserialize(kind, &mut serde_json::Deserializer::from_str(json))?;
+    let input_type =
+        service.methods().find(|candidate| candidate.name() == method).context("unknown RPC method")?.input();
+    let request = DynamicMessage::deserialize(input_type, &mut serde_json::Deserializer::from_str(json))?;
     let request = request.encode_to_vec();
     Ok([&[0][..], &u32::try_from(request.len())?.to_be_bytes(), &request].concat())
 }
@@ -116,14 +117,14 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
             path => path.to_owned(),
         };
         for method in route.methods.split(',') {
-            let who = route.level(["GET", "HEAD"].contains(&method));
+            let level = route.level(["GET", "HEAD"].contains(&method));
             let method = ["HEAD", "GET", "PUT", "POST", "DELETE"].into_iter().find(|known| *known == method);
             let method = method.context("unknown HTTP method")?;
             let is_for_metrics = route.is_for_metrics;
             requests.push(AccessRequest {
                 path: path.clone(),
                 method,
-                who,
+                level,
                 is_for_metrics,
                 is_stream: false,
                 body: None,
@@ -133,14 +134,14 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
     // Also request the protected key through `..`, from a directory that `ann` may read.
     requests.push(AccessRequest { path: "/v2/keys/a/%2e%2e/hidden".to_owned(), ..requests[1].clone() });
     let mut add = |call: &Rpc, json: &str, number: usize| -> Result<()> {
-        let mut add = |path: String, who, bytes: Vec<u8>, is_grpc: bool| -> Result<()> {
+        let mut add = |path: String, level, bytes: Vec<u8>, is_grpc: bool| -> Result<()> {
             let file = dir.join(format!("{number}-{is_grpc}"));
             std::fs::write(&file, bytes)?;
             let body = Some((file.display().to_string(), is_grpc));
             requests.push(AccessRequest {
                 path,
                 method: "POST",
-                who,
+                level,
                 is_for_metrics: false,
                 is_stream: call.is_stream,
                 body,
@@ -186,14 +187,14 @@ fn send_all(
     is_allowed: impl Fn(&AccessRequest) -> bool,
     dir: &Path,
 ) -> Result<Vec<String>> {
-    let answer = |number: usize| dir.join(format!("answer-{number}"));
+    let response_path = |number: usize| dir.join(format!("answer-{number}"));
     // Each gRPC call gets its own connection, and the other requests use HTTP/1, because curl 7 may lose a
     // response that arrives before it has sent the whole request.
-    let mut together = String::new();
-    let mut alone = Vec::new();
+    let mut batch_config = String::new();
+    let mut individual_configs = Vec::new();
     for (number, AccessRequest { path, method, is_stream, body, .. }) in requests.iter().enumerate() {
         let mut config =
-            format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, answer(number).display());
+            format!("url = \"{}{path}\"\noutput = \"{}\"\n", client.url, response_path(number).display());
         config += "path-as-is\ninclude\nsilent\nlocation\n";
         config += if matches!(body, Some((_, true))) { "" } else { "http1.1\n" };
         match *method {
@@ -211,17 +212,17 @@ fn send_all(
             writeln!(config, "data-binary = \"@{file}\"")?;
         }
         if is_grpc {
-            let how = if is_https { "http2" } else { "http2-prior-knowledge" };
-            writeln!(config, "header = \"content-type: application/grpc\"\n{how}")?;
+            let http2_option = if is_https { "http2" } else { "http2-prior-knowledge" };
+            writeln!(config, "header = \"content-type: application/grpc\"\n{http2_option}")?;
         }
         if *is_stream || is_grpc {
-            alone.push((number, config));
+            individual_configs.push((number, config));
         } else {
-            together += &config;
-            together += "next\n";
+            batch_config += &config;
+            batch_config += "next\n";
         }
     }
-    curl(&[together])?;
+    curl(&[batch_config])?;
     // A timeout is needed, because streams may never end and curl hangs when it loses a response. The timeout
     // grows, because the member may just be slow.
     let mut seconds = 1;
@@ -232,27 +233,28 @@ fn send_all(
                 if requests[*number].is_stream { seconds } else { seconds + 8 }
             )
         };
-        let mut timeouts = curl(&alone.iter().map(limited).collect::<Vec<_>>())?.into_iter();
+        let mut timeouts = curl(&individual_configs.iter().map(limited).collect::<Vec<_>>())?.into_iter();
         seconds = (2 * seconds).min(16);
-        alone.retain(|&(number, _)| {
-            let one = &requests[number];
+        individual_configs.retain(|&(number, _)| {
+            let request = &requests[number];
             let timed_out = timeouts.next() == Some(true);
-            let Ok(response) = std::fs::read(answer(number)) else { return true };
+            let Ok(response) = std::fs::read(response_path(number)) else { return true };
             let response = String::from_utf8_lossy(&response);
             // A denied watch gets an error message, but its stream stays open.
             let has_result = response.contains("grpc-status:") || !response.ends_with("\r\n\r\n");
-            let is_answered = !timed_out || has_result || one.is_stream && is_allowed(one);
+            let is_answered = !timed_out || has_result || request.is_stream && is_allowed(request);
             !is_answered
         });
-        let open: Vec<_> = alone.iter().map(|(number, _)| &requests[*number].path).collect();
-        ensure!(open.is_empty(), "{}: no answer to {open:?}", client.name);
+        let unanswered: Vec<_> =
+            individual_configs.iter().map(|(number, _)| &requests[*number].path).collect();
+        ensure!(unanswered.is_empty(), "{}: no answer to {unanswered:?}", client.name);
         Ok(())
     })?;
     let read = |number: usize| {
-        let read = std::fs::read(answer(number));
+        let read = std::fs::read(response_path(number));
         let read =
             read.with_context(|| format!("{}: no answer to {}", client.name, requests[number].path))?;
-        std::fs::remove_file(answer(number))?;
+        std::fs::remove_file(response_path(number))?;
         Ok(String::from_utf8_lossy(&read).into_owned())
     };
     (0..requests.len()).map(read).collect()
@@ -311,7 +313,7 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
     read()?;
     let tokens = set_up_users(&plain)?;
     read().context("ann after authentication was enabled")?;
-    let [root, ann, gone] = tokens.map(|token| format!("token: {token}"));
+    let [root, ann, deleted_user] = tokens.map(|token| format!("token: {token}"));
     let basic = |login: &str| format!("authorization: Basic {}", BASE64.encode(login));
     let root_basic = basic("root:secret");
     let client = |name, url: &str, headers: &[&String]| AccessClient {
@@ -328,7 +330,7 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
             files: unknown_user_files,
             ..client("a certificate without a user", &secure_url, &[])
         },
-        client("a deleted user", &plain, &[&gone, &basic("gone:secret")]),
+        client("a deleted user", &plain, &[&deleted_user, &basic("gone:secret")]),
         client("ann", &plain, &[&ann, &basic("ann:secret")]),
         client("nobody, through a proxy", &through_proxy, &[]),
         client("root at the port for metrics", &format!("http://127.0.0.1:{metrics}"), &[&root, &root_basic]),
@@ -359,9 +361,9 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
     let (last, first): (Vec<AccessRequest>, Vec<AccessRequest>) =
         requests.into_iter().partition(|one| one.path.contains("isable") || one.path == "/v2/auth/enable");
     for requests in [first, last] {
-        for (requests, answer) in requests.iter().zip(send_all(&root, &requests, |_| true, dir.path())?) {
+        for (request, answer) in requests.iter().zip(send_all(&root, &requests, |_| true, dir.path())?) {
             let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
-            ensure!(!is_refused, "root: {} {}: {answer}", requests.method, requests.path);
+            ensure!(!is_refused, "root: {} {}: {answer}", request.method, request.path);
         }
     }
     Ok(())
@@ -370,26 +372,26 @@ fn every_route_and_rpc_denies_clients_without_permission() -> Result<()> {
 /// Sends all requests as an unprivileged client. Asserts that exactly the unauthorized ones are denied, and
 /// that no denial leaks protected data.
 fn check_access(client: &AccessClient, requests: &[AccessRequest], dir: &Path) -> Result<()> {
-    let is_allowed = |requests: &AccessRequest| match requests.who {
-        _ if client.name.ends_with("metrics") => requests.is_for_metrics,
+    let is_allowed = |request: &AccessRequest| match request.level {
+        _ if client.name.ends_with("metrics") => request.is_for_metrics,
         AccessLevel::Anybody => true,
         AccessLevel::User => client.name == "ann",
         _ => false,
     };
-    for (requests, answer) in requests.iter().zip(send_all(client, requests, is_allowed, dir)?) {
-        let may = is_allowed(requests);
-        let what = format!("{}: {} {}: {answer}", client.name, requests.method, requests.path);
+    for (request, answer) in requests.iter().zip(send_all(client, requests, is_allowed, dir)?) {
+        let is_permitted = is_allowed(request);
+        let what = format!("{}: {} {}: {answer}", client.name, request.method, request.path);
         let is_refused = REFUSALS.iter().any(|refusal| answer.contains(refusal));
         // A response to HEAD has no body, so check its status.
         let mut statuses = answer.lines().filter(|line| line.starts_with("HTTP/"));
         let is_refused = is_refused
-            || requests.method == "HEAD"
+            || request.method == "HEAD"
                 && statuses.any(|status| [" 401", " 404"].iter().any(|code| status.contains(code)));
-        ensure!(is_refused != may, "{what}");
+        ensure!(is_refused != is_permitted, "{what}");
         // The response may echo the request path.
         let answer = answer.replace("/v2/keys/hidden", "");
         ensure!(
-            may || !HIDDEN.iter().any(|hidden| answer.contains(hidden)),
+            is_permitted || !HIDDEN.iter().any(|hidden| answer.contains(hidden)),
             "the response leaks data: {what}"
         );
     }
@@ -405,17 +407,17 @@ fn check_worker_access(url: &str, headers: &[&String], requests: &[AccessRequest
     pki::issue(dir, "node", &format!("URI:weft://node/{}", pki::host_id(1)))?;
     let [cert, key] = ["node.pem", "node-key.pem"].map(|name| dir.join(name).display().to_string());
     let headers = headers.iter().map(ToString::to_string).collect();
-    let node = AccessClient { name: "a node", url: url.to_owned(), headers, files: Some((cert, key)) };
-    let may = |AccessRequest { path, method, .. }: &AccessRequest| match *method {
+    let worker = AccessClient { name: "a node", url: url.to_owned(), headers, files: Some((cert, key)) };
+    let is_allowed = |AccessRequest { path, method, .. }: &AccessRequest| match *method {
         "GET" | "HEAD" => READS.split(' ').any(|read| read == path),
         _ => CALLS.split(' ').any(|call| path.ends_with(call)),
     };
-    for (one @ AccessRequest { path, method, .. }, answer) in
-        requests.iter().zip(send_all(&node, requests, may, dir)?)
+    for (request @ AccessRequest { path, method, .. }, answer) in
+        requests.iter().zip(send_all(&worker, requests, is_allowed, dir)?)
     {
         let is_refused =
             answer.contains("a node's certificate may only") || *method == "HEAD" && answer.contains(" 403 ");
-        ensure!(is_refused != may(one), "a node: {method} {path}: {answer}");
+        ensure!(is_refused != is_allowed(request), "a node: {method} {path}: {answer}");
     }
     Ok(())
 }
@@ -459,8 +461,9 @@ fn early_client(dir: &Path, url: &str) -> Result<impl Fn() -> Result<()> + use<>
 fn set_up_users(url: &str) -> Result<[String; 3]> {
     let etcdctl = |api: &str, args: &[&str]| -> Result<String> {
         // Without `--no-sync`, etcdctl would switch to the member's advertised URL.
-        let stay = (api == "2").then_some("--no-sync");
-        let out = command::run(etcdctl_command(None, api)?.args(["--endpoints", url]).args(stay).args(args))?;
+        let no_sync = (api == "2").then_some("--no-sync");
+        let out =
+            command::run(etcdctl_command(None, api)?.args(["--endpoints", url]).args(no_sync).args(args))?;
         Ok(out.ok()?.to_owned())
     };
     for args in [
@@ -514,7 +517,7 @@ type Step = (&'static str, &'static str, String);
 
 /// Returns the requests that create a root user with `password` in one API. The last request enables
 /// authentication.
-fn make_root(api: Api, password: &str) -> Vec<Step> {
+fn root_setup_steps(api: Api, password: &str) -> Vec<Step> {
     let user = |field: &str| format!(r#"{{"{field}":"root","password":"{password}"}}"#);
     match api {
         Api::V2 => {
@@ -537,7 +540,7 @@ fn send(
     member.send(&Request { method, target, body: Some(("application/json", json)), headers })
 }
 
-fn take_steps(member: &MemberEndpoint<'_>, steps: &[Step], headers: &[(&str, &str)]) -> Result<()> {
+fn send_steps(member: &MemberEndpoint<'_>, steps: &[Step], headers: &[(&str, &str)]) -> Result<()> {
     steps.iter().try_for_each(|step| {
         let reply = send(member, step, headers)?;
         ensure!(reply.status < 300, "{step:?}: {}", reply.text());
@@ -574,7 +577,7 @@ fn open_to_unauthorized_client(
     };
     let answers = requests.iter().zip(send_all(&client, requests, |_| false, dir)?);
     let open = answers.filter(|(_, answer)| !REFUSALS.iter().any(|refusal| answer.contains(refusal)));
-    Ok(open.map(|(requests, _)| format!("{} {}", requests.method, requests.path)).collect())
+    Ok(open.map(|(request, _)| format!("{} {}", request.method, request.path)).collect())
 }
 
 /// Only one API has authentication enabled. The client may have created a root user in the other API
@@ -586,15 +589,15 @@ fn unauthorized_client_cannot_escalate_through_the_open_api() -> Result<()> {
     let mut requests = all_requests(dir.path())?;
     // Skip gRPC: JSON calls pass the same check, and do not need a process each. Skip HEAD: its denial has no
     // body.
-    requests.retain(|one| !matches!(one.body, Some((_, true))) && one.method != "HEAD");
-    requests.retain(|one| !one.is_stream || one.who == AccessLevel::RootOfBoth);
-    for (closed, open) in [(Api::V3, Api::V2), (Api::V2, Api::V3)] {
+    requests.retain(|request| !matches!(request.body, Some((_, true))) && request.method != "HEAD");
+    requests.retain(|request| !request.is_stream || request.level == AccessLevel::RootOfBoth);
+    for (protected, open) in [(Api::V3, Api::V2), (Api::V2, Api::V3)] {
         for is_prepared in [false, true] {
             let cluster = start_single_member()?;
             let member = cluster.members[0].endpoint();
-            let steps = make_root(open, "mine");
-            take_steps(&member, &steps[..if is_prepared { steps.len() - 1 } else { 0 }], &[])?;
-            take_steps(&member, &make_root(closed, "secret"), &[])?;
+            let steps = root_setup_steps(open, "mine");
+            send_steps(&member, &steps[..if is_prepared { steps.len() - 1 } else { 0 }], &[])?;
+            send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
 
             // This also executes every request that the client is allowed to send.
             let before = open_to_unauthorized_client(&member, &requests, dir.path())?;
@@ -605,7 +608,7 @@ fn unauthorized_client_cannot_escalate_through_the_open_api() -> Result<()> {
                 replies.push(send(&member, step, &[("Authorization", &basic_login("root:mine"))])?.text());
                 let now = open_to_unauthorized_client(&member, &requests, dir.path())?;
                 let gained: Vec<_> = now.iter().filter(|open| !before.contains(open)).collect();
-                ensure!(gained.is_empty(), "{closed:?} has users, and {step:?} opens {gained:?}");
+                ensure!(gained.is_empty(), "{protected:?} has users, and {step:?} opens {gained:?}");
             }
             ensure!(
                 replies.iter().all(|reply| reply.contains("API has users, so its root user is required")),
@@ -613,9 +616,9 @@ fn unauthorized_client_cannot_escalate_through_the_open_api() -> Result<()> {
             );
 
             // The real root user is allowed to take these steps.
-            let steps = make_root(open, "another");
+            let steps = root_setup_steps(open, "another");
             let skipped = usize::from(is_prepared && open == Api::V3);
-            take_steps(&member, &steps[skipped..], &[("Authorization", &basic_login("root:secret"))])?;
+            send_steps(&member, &steps[skipped..], &[("Authorization", &basic_login("root:secret"))])?;
         }
     }
     Ok(())
@@ -632,7 +635,7 @@ fn request_delayed_until_authentication_is_enabled_is_denied() -> Result<()> {
         ("POST", "/v2/members", member_at(first)),
         ("POST", "/v3/cluster/member/add", member_at(second)),
     ];
-    for closed in [Api::V2, Api::V3] {
+    for protected in [Api::V2, Api::V3] {
         let cluster = start_single_member()?;
         let member = cluster.members[0].endpoint();
         let begin = |(method, path, json): &Step| -> Result<TcpStream> {
@@ -645,18 +648,25 @@ fn request_delayed_until_authentication_is_enabled_is_denied() -> Result<()> {
                 json.len()
             )?;
             // The member asks for the body once the request has passed the first check.
-            let mut go_on = *b"HTTP/1.1 100 Continue\r\n\r\n";
-            stream.read_exact(&mut go_on)?;
-            ensure!(go_on.starts_with(b"HTTP/1.1 100"), "{path}: {}", String::from_utf8_lossy(&go_on));
+            let mut interim_response = *b"HTTP/1.1 100 Continue\r\n\r\n";
+            stream.read_exact(&mut interim_response)?;
+            ensure!(
+                interim_response.starts_with(b"HTTP/1.1 100"),
+                "{path}: {}",
+                String::from_utf8_lossy(&interim_response)
+            );
             Ok(stream)
         };
         let begun = steps.iter().map(begin).collect::<Result<Vec<_>>>()?;
-        take_steps(&member, &make_root(closed, "secret"), &[])?;
+        send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
         for (mut stream, (_, path, json)) in begun.into_iter().zip(&steps) {
             stream.write_all(json.as_bytes())?;
             let mut answer = String::new();
             stream.read_to_string(&mut answer)?;
-            ensure!(REFUSALS.iter().any(|refusal| answer.contains(refusal)), "{closed:?}: {path}: {answer}");
+            ensure!(
+                REFUSALS.iter().any(|refusal| answer.contains(refusal)),
+                "{protected:?}: {path}: {answer}"
+            );
         }
     }
     Ok(())
@@ -678,7 +688,7 @@ fn wildcard_permission_allows_listing_and_creating_the_directory() -> Result<()>
         ),
         put("/v2/auth/users/ann", r#"{"user":"ann","password":"x","roles":["foo"]}"#),
     ];
-    take_steps(&member, &[&steps[..], &make_root(Api::V2, "secret")].concat(), &[])?;
+    send_steps(&member, &[&steps[..], &root_setup_steps(Api::V2, "secret")].concat(), &[])?;
     for (target, status) in [
         ("/v2/keys/foo/", 200),
         ("/v2/keys/foo/?recursive=true", 200),
@@ -714,7 +724,7 @@ fn wildcard_permission_allows_listing_and_creating_the_directory() -> Result<()>
 fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()> {
     let cluster = start_single_member()?;
     let member = cluster.members[0].endpoint();
-    take_steps(&member, &make_root(Api::V2, "secret"), &[])?;
+    send_steps(&member, &root_setup_steps(Api::V2, "secret"), &[])?;
     let alarm =
         |action| ("POST", "/v3/maintenance/alarm", format!(r#"{{"action":"{action}","alarm":"CORRUPT"}}"#));
     let move_leader = ("POST", "/v3/maintenance/transfer-leadership", r#"{"targetID":"1"}"#.to_owned());
@@ -727,25 +737,25 @@ fn v2_authentication_also_protects_alarms_and_leadership_transfer() -> Result<()
         let root = send(&member, &step, &[("Authorization", &basic_login("root:secret"))])?.text();
         ensure!(!root.contains("permission denied"), "{step:?}: {root}");
     }
-    take_steps(&member, &[alarm("GET")], &[])
+    send_steps(&member, &[alarm("GET")], &[])
 }
 
 /// The mirror copies writes in both directions, so the unprotected API exposes the mirrored keys of the
 /// protected one.
 #[test]
 fn mirror_warns_when_only_one_api_requires_authentication() -> Result<()> {
-    for (closed, warning) in [(Api::V2, "through the v3 API"), (Api::V3, "through the v2 API")] {
+    for (protected, warning) in [(Api::V2, "through the v3 API"), (Api::V3, "through the v2 API")] {
         let mut cluster = Cluster::on_loopback(Server::Weft, 1)?;
         cluster.members[0].push_flag("--bcrypt-cost=4");
         cluster.members[0].push_flag("--mirror-overlay=/net");
         cluster.start()?;
         let member = cluster.members[0].endpoint();
-        take_steps(&member, &make_root(closed, "secret"), &[])?;
-        if closed == Api::V3 {
+        send_steps(&member, &root_setup_steps(protected, "secret"), &[])?;
+        if protected == Api::V3 {
             member.set("/net/config", "{}")?;
         } else {
             let put = format!(r#"{{"key":"{}","value":"e30="}}"#, BASE64.encode("/net/config"));
-            take_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
+            send_steps(&member, &[("POST", "/v3/kv/put", put)], &[])?;
         }
         let warning = format!("anyone can read and change the mirrored keys {warning}");
         cluster.members[0].process()?.wait_for_log(&warning, TIMEOUT)?;

@@ -50,9 +50,9 @@ fn identity_flags(member: &Member<'_>) -> Result<Vec<String>> {
 fn restore(file: &Path, member: &Member<'_>) -> Result<()> {
     let file = file.display().to_string();
     let flags = identity_flags(member)?;
-    let mut words = vec!["backup", "restore", &file];
-    words.extend(flags.iter().map(String::as_str));
-    cli(&words)?;
+    let mut args = vec!["backup", "restore", &file];
+    args.extend(flags.iter().map(String::as_str));
+    cli(&args)?;
     Ok(())
 }
 
@@ -153,39 +153,39 @@ fn backups_are_interchangeable_with_etcd_snapshots() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("moving.db");
     let file_name = file.display().to_string();
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    ours.start()?;
-    fill_v3(&ours.members[0])?;
-    let before = dump_v3(&ours.members[0])?;
-    let url = format!("http://{}", ours.members[0].endpoint().address);
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    weft.start()?;
+    fill_v3(&weft.members[0])?;
+    let before = dump_v3(&weft.members[0])?;
+    let url = format!("http://{}", weft.members[0].endpoint().address);
     cli(&["backup", "save", &file_name, "--endpoints", &url])?;
-    drop(ours);
+    drop(weft);
 
-    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
-    let flags = identity_flags(&theirs.members[0])?;
-    let mut words = vec!["snapshot", "restore", &file_name];
-    words.extend(flags.iter().map(String::as_str));
-    etcdctl(None, &words)?;
-    theirs.start()?;
-    ensure!(dump_v3(&theirs.members[0])? == before, "the keys differ after the restore into etcd");
-    etcdctl(Some(&theirs.members[0]), &["put", "more", "1"])?;
-    let before = dump_v3(&theirs.members[0])?;
+    let mut etcd = Cluster::on_loopback(Server::Debian, 1)?;
+    let flags = identity_flags(&etcd.members[0])?;
+    let mut args = vec!["snapshot", "restore", &file_name];
+    args.extend(flags.iter().map(String::as_str));
+    etcdctl(None, &args)?;
+    etcd.start()?;
+    ensure!(dump_v3(&etcd.members[0])? == before, "the keys differ after the restore into etcd");
+    etcdctl(Some(&etcd.members[0]), &["put", "more", "1"])?;
+    let before = dump_v3(&etcd.members[0])?;
     std::fs::remove_file(&file)?;
-    etcdctl(Some(&theirs.members[0]), &["snapshot", "save", &file_name])?;
-    theirs.members[0].process()?.terminate(TIMEOUT)?;
+    etcdctl(Some(&etcd.members[0]), &["snapshot", "save", &file_name])?;
+    etcd.members[0].process()?.terminate(TIMEOUT)?;
 
     // Restore both the snapshot and the database file of the stopped etcd.
-    let database = theirs.members[0].data_dir.join("member/snap/db").display().to_string();
+    let database = etcd.members[0].data_dir.join("member/snap/db").display().to_string();
     let bump = ["--bump-revision", "1000", "--mark-compacted"].as_slice();
-    for (file, more) in [(&file_name, bump), (&database, &["--skip-hash-check"])] {
-        let mut back = Cluster::on_loopback(Server::Weft, 1)?;
-        let flags = identity_flags(&back.members[0])?;
-        let mut words = [&["backup", "restore"], more, &[file]].concat();
-        words.extend(flags.iter().map(String::as_str));
-        cli(&words)?;
-        back.start()?;
-        let mut found = dump_v3(&back.members[0])?;
-        if more == bump {
+    for (file, extra_flags) in [(&file_name, bump), (&database, &["--skip-hash-check"])] {
+        let mut restored = Cluster::on_loopback(Server::Weft, 1)?;
+        let flags = identity_flags(&restored.members[0])?;
+        let mut args = [&["backup", "restore"], extra_flags, &[file]].concat();
+        args.extend(flags.iter().map(String::as_str));
+        cli(&args)?;
+        restored.start()?;
+        let mut found = dump_v3(&restored.members[0])?;
+        if extra_flags == bump {
             let revision = |lines: &[String]| -> Result<i64> {
                 let line = lines.first().and_then(|line| line.strip_prefix("\"Revision\" : "));
                 Ok(line.context("a revision")?.parse()?)
@@ -196,7 +196,7 @@ fn backups_are_interchangeable_with_etcd_snapshots() -> Result<()> {
             // Simulate a client that has seen a later revision than the snapshot's.
             let seen = format!("--rev={}", old + 5);
             for (command, expected) in [("get", "has been compacted"), ("watch", "canceled by the server")] {
-                let refused = etcdctl(Some(&back.members[0]), &[command, "more", &seen]);
+                let refused = etcdctl(Some(&restored.members[0]), &[command, "more", &seen]);
                 let refused =
                     refused.err().with_context(|| format!("{command} succeeded unexpectedly"))?.to_string();
                 ensure!(refused.contains(expected), "{refused}");
@@ -211,11 +211,11 @@ fn backups_are_interchangeable_with_etcd_snapshots() -> Result<()> {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn etcd_data_directory_is_restored_completely() -> Result<()> {
-    let mut theirs = Cluster::on_loopback(Server::Debian, 3)?;
+    let mut etcd = Cluster::on_loopback(Server::Debian, 3)?;
     // This puts some of the keys in a snapshot, and leaves others only in the log.
-    theirs.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
-    theirs.start()?;
-    let endpoint = theirs.members[0].endpoint();
+    etcd.members.iter_mut().for_each(|member| member.push_flag("--snapshot-count=50"));
+    etcd.start()?;
+    let endpoint = etcd.members[0].endpoint();
     let form = |method, target: &str, body: &str| {
         let body = Some(("application/x-www-form-urlencoded", body));
         endpoint.send(&Request { method, target, body, ..Request::default() })
@@ -231,42 +231,42 @@ fn etcd_data_directory_is_restored_completely() -> Result<()> {
         }
     }
     form("PUT", "/v2/keys/a/empty", "dir=true&ttl=3000")?;
-    fill_v3(&theirs.members[0])?;
+    fill_v3(&etcd.members[0])?;
     let listing = "/v2/keys/a?recursive=true&sorted=true&quorum=true";
     let v2_before = endpoint.get(listing)?.json()?["node"].clone();
-    let v3_before = dump_v3(&theirs.members[0])?;
+    let v3_before = dump_v3(&etcd.members[0])?;
     // End with a lease grant, which etcd does not count as a change to its database.
-    etcdctl(Some(&theirs.members[0]), &["lease", "grant", "3000"])?;
-    theirs.members[0].process()?.terminate(TIMEOUT)?;
+    etcdctl(Some(&etcd.members[0]), &["lease", "grant", "3000"])?;
+    etcd.members[0].process()?.terminate(TIMEOUT)?;
 
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    restore(&theirs.members[0].data_dir, &ours.members[0])?;
-    ours.start()?;
-    let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&etcd.members[0].data_dir, &weft.members[0])?;
+    weft.start()?;
+    let found = weft.members[0].endpoint().get(listing)?.json()?["node"].clone();
     ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
-    ensure!(dump_v3(&ours.members[0])? == v3_before, "the v3 keys differ");
+    ensure!(dump_v3(&weft.members[0])? == v3_before, "the v3 keys differ");
 
     // Restore a directory without a v3 database, like that of etcd 2.
     let dir = TempDir::new()?;
     let older = dir.path().join("older");
     let mut backup = etcdctl_command(None, "2")?;
-    backup.args(["backup", "--data-dir"]).arg(&theirs.members[0].data_dir);
+    backup.args(["backup", "--data-dir"]).arg(&etcd.members[0].data_dir);
     command::run(backup.arg("--backup-dir").arg(&older))?.ok()?;
     std::fs::remove_file(older.join("member/snap/db"))?;
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    restore(&older, &ours.members[0])?;
-    ours.start()?;
-    let found = ours.members[0].endpoint().get(listing)?.json()?["node"].clone();
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&older, &weft.members[0])?;
+    weft.start()?;
+    let found = weft.members[0].endpoint().get(listing)?.json()?["node"].clone();
     ensure!(without_ttl(&found) == without_ttl(&v2_before), "{found}\nbefore: {v2_before}");
 
     // A killed etcd may have its latest changes only in its log.
-    etcdctl(Some(&theirs.members[1]), &["put", "last", "1"])?;
-    let last = dump_v3(&theirs.members[1])?;
-    theirs.members[1].kill9()?;
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    restore(&theirs.members[1].data_dir, &ours.members[0])?;
-    ours.start()?;
-    let found = dump_v3(&ours.members[0])?;
+    etcdctl(Some(&etcd.members[1]), &["put", "last", "1"])?;
+    let last = dump_v3(&etcd.members[1])?;
+    etcd.members[1].kill9()?;
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&etcd.members[1].data_dir, &weft.members[0])?;
+    weft.start()?;
+    let found = dump_v3(&weft.members[0])?;
     ensure!(found == last, "{found:?}\nbefore: {last:?}");
     Ok(())
 }
@@ -275,9 +275,9 @@ fn etcd_data_directory_is_restored_completely() -> Result<()> {
 #[test]
 #[ignore = "needs etcd: tests/run"]
 fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
-    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
-    theirs.members[0].push_flag("--backend-batch-interval=1h");
-    theirs.start()?;
+    let mut etcd = Cluster::on_loopback(Server::Debian, 1)?;
+    etcd.members[0].push_flag("--backend-batch-interval=1h");
+    etcd.start()?;
     let run_etcdctl = |member: &Member<'_>, api: &str, args: &[&str], input: &str| -> Result<Output> {
         let endpoint = format!("--endpoints=http://{}", member.endpoint().address);
         command::run_with(etcdctl_command(None, api)?.arg(endpoint).args(args), input.as_bytes(), TIMEOUT)
@@ -288,7 +288,7 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
     for args in
         [["user", "add", "root:x"].as_slice(), &["user", "grant-role", "root", "root"], &["auth", "enable"]]
     {
-        run_etcdctl(&theirs.members[0], "3", args, "")?.ok()?;
+        run_etcdctl(&etcd.members[0], "3", args, "")?.ok()?;
     }
     for args in [
         ["user", "add", "u:old"].as_slice(),
@@ -306,12 +306,12 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
         &["role", "delete", "s"],
         &["user", "delete", "gone"],
     ] {
-        run_etcdctl(&theirs.members[0], "3", &[&[root], args].concat(), "")?.ok()?;
+        run_etcdctl(&etcd.members[0], "3", &[&[root], args].concat(), "")?.ok()?;
     }
     let change = [root, "user", "passwd", "u", "--interactive=false"];
-    run_etcdctl(&theirs.members[0], "3", &change, "new\n")?.ok()?;
-    run_etcdctl(&theirs.members[0], "3", &[user, "put", "own/a", "2"], "")?.ok()?;
-    let refused = run_etcdctl(&theirs.members[0], "3", &[user, "put", "other", "2"], "")?;
+    run_etcdctl(&etcd.members[0], "3", &change, "new\n")?.ok()?;
+    run_etcdctl(&etcd.members[0], "3", &[user, "put", "own/a", "2"], "")?.ok()?;
+    let refused = run_etcdctl(&etcd.members[0], "3", &[user, "put", "other", "2"], "")?;
     ensure!(refused.stderr.contains("permission denied"), "{refused}");
     for args in [
         ["user", "add", "root:y"].as_slice(),
@@ -320,15 +320,15 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
         &["auth", "enable"],
         &["-u", "root:y", "role", "revoke", "--path", "/*", "--write", "guest"],
     ] {
-        run_etcdctl(&theirs.members[0], "2", args, "")?.ok()?;
+        run_etcdctl(&etcd.members[0], "2", args, "")?.ok()?;
     }
-    theirs.members[0].kill9()?;
+    etcd.members[0].kill9()?;
 
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    restore(&theirs.members[0].data_dir, &ours.members[0])?;
-    ours.start()?;
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    restore(&etcd.members[0].data_dir, &weft.members[0])?;
+    weft.start()?;
     // etcd also replays its log, which gives the expected results.
-    theirs.start()?;
+    etcd.start()?;
     for (api, args) in [
         ("3", [root, "user", "list"].as_slice()),
         ("3", &[root, "role", "list"]),
@@ -344,7 +344,7 @@ fn auth_changes_are_restored_from_the_etcd_log() -> Result<()> {
         ("2", &["-u", "root:y", "role", "get", "guest"]),
         ("2", &["set", "/a", "1"]),
     ] {
-        let [found, wanted] = [&ours, &theirs].map(|cluster| {
+        let [found, wanted] = [&weft, &etcd].map(|cluster| {
             run_etcdctl(&cluster.members[0], api, args, "").map(|found| (found.code, found.stdout))
         });
         let found = found?;
@@ -428,10 +428,13 @@ fn restored_files_are_accessible_only_to_the_directory_owner() -> Result<()> {
     std::fs::create_dir(&data)?;
     std::fs::set_permissions(&data, Permissions::from_mode(0o777))?;
     lchown(&data, Some(NOBODY), Some(NOBODY))?;
-    let mut open = Command::new("sh");
-    open.args(["-c", "umask 0; exec \"$0\" backup restore \"$@\""]).arg(programs::ours("cli")?).arg(backup);
-    open.arg("--data-dir").arg(&data).arg("--name=default");
-    command::run(&mut open)?.ok()?;
+    let mut restore_command = Command::new("sh");
+    restore_command
+        .args(["-c", "umask 0; exec \"$0\" backup restore \"$@\""])
+        .arg(programs::ours("cli")?)
+        .arg(backup);
+    restore_command.arg("--data-dir").arg(&data).arg("--name=default");
+    command::run(&mut restore_command)?.ok()?;
     let mut found = Command::new("find");
     found.arg(data.join("member")).args(["-printf", "%y %m %U:%G\n"]);
     let found = command::run(&mut found)?;
@@ -479,14 +482,14 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
     let mut corrupted = intact.clone();
     corrupted[intact.len() / 2] ^= 1;
     let new = Cluster::on_loopback(Server::Weft, 1)?;
-    for (damaged, why) in [
+    for (damaged, expected_error) in [
         (&corrupted[..], "checksum is wrong"),
         (&intact[..intact.len() - 1], "it is incomplete"),
         (&[], "it is incomplete"),
     ] {
         std::fs::write(&file, damaged)?;
         let refused = restore(&file, &new.members[0]).err().context("it was restored")?.to_string();
-        ensure!(refused.contains(why) && refused.contains("x.db"), "{refused}");
+        ensure!(refused.contains(expected_error) && refused.contains("x.db"), "{refused}");
         ensure!(!new.members[0].data_dir.join("member").exists());
     }
     std::fs::write(&file, &intact)?;
@@ -500,8 +503,9 @@ fn a_damaged_backup_changes_nothing() -> Result<()> {
     command::run(&mut command)?.ok()?;
     let dumped = cli(&["store", "dump", &secure.display().to_string()])?;
     ensure!(dumped.contains("v3 API, revision"), "{dumped}");
-    let there = restore(&file, &cluster.members[0]).err().context("it was restored over data")?.to_string();
-    ensure!(there.contains("already exists"), "{there}");
+    let overwrite_error =
+        restore(&file, &cluster.members[0]).err().context("it was restored over data")?.to_string();
+    ensure!(overwrite_error.contains("already exists"), "{overwrite_error}");
     Ok(())
 }
 
@@ -522,8 +526,8 @@ fn members_start_on_what_etcds_own_tool_has_restored() -> Result<()> {
             // documentation.
             let mut flags = identity_flags(member)?;
             flags.retain(|flag| size > 1 || flag.starts_with("--data-dir="));
-            let words = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
-            etcdctl(None, &words.collect::<Vec<_>>())?;
+            let args = ["snapshot", "restore", &file].into_iter().chain(flags.iter().map(String::as_str));
+            etcdctl(None, &args.collect::<Vec<_>>())?;
         }
         if let Some(second) = new.members.get_mut(1) {
             let log = second.data_dir.with_file_name("wal");

@@ -41,9 +41,9 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
         "the member with the correct clock must still be the leader"
     );
 
-    for asked in 0..3 {
-        let key = format!("k{asked}");
-        let reply = put(&cluster.members[asked].endpoint(), &key, 1000)?;
+    for member_index in 0..3 {
+        let key = format!("k{member_index}");
+        let reply = put(&cluster.members[member_index].endpoint(), &key, 1000)?;
         // The range is wide, because the disk may be slow, and a late heartbeat sets back a follower's
         // estimate of the leader's clock.
         let ttl = reply.json()?["node"]["ttl"].as_i64();
@@ -51,20 +51,20 @@ fn a_time_to_live_counts_from_the_leaders_clock() -> Result<()> {
     }
     // By the members' own clocks, keys written through the slow member would have expired already, and those
     // written through the fast member would last an hour.
-    let brief: Vec<String> = (0..3).map(|asked| format!("brief{asked}")).collect();
-    for (asked, key) in brief.iter().enumerate() {
-        put(&cluster.members[asked].endpoint(), key, 3)?;
+    let short_lived: Vec<String> = (0..3).map(|member_index| format!("brief{member_index}")).collect();
+    for (member_index, key) in short_lived.iter().enumerate() {
+        put(&cluster.members[member_index].endpoint(), key, 3)?;
     }
-    for key in &brief {
+    for key in &short_lived {
         wait_for("the expiry of a 3 s TTL", TIMEOUT, || {
             let left = remaining_ttl_s(&cluster.members[leader].endpoint(), key)?;
             ensure!(left.is_none(), "{key} has {left:?} s left");
             Ok(())
         })?;
     }
-    for (asked, member) in cluster.members.iter().enumerate() {
+    for (member_index, member) in cluster.members.iter().enumerate() {
         for key in ["k0", "k1", "k2"] {
-            wait_for(&format!("{key} to count down at member {asked}"), TIMEOUT, || {
+            wait_for(&format!("{key} to count down at member {member_index}"), TIMEOUT, || {
                 let left = remaining_ttl_s(&member.endpoint(), key)?;
                 ensure!(left.is_some_and(|left| (500..1000).contains(&left)), "it has {left:?} s left");
                 Ok(())

@@ -21,12 +21,12 @@ use weft_tests::wait::{TIMEOUT, wait_for};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 /// The TTL of keys whose expiry a test waits for. All other TTLs are thousands of seconds.
-const SHORT_S: i64 = 2;
+const SHORT_TTL_S: i64 = 2;
 
 /// Headers that are part of the API; the others belong to the HTTP library.
 const HEADERS: &[&str] = &["Content-Type", "X-Etcd-Index", "Allow", "Location"];
 /// Headers that are compared only for presence, because their values depend on the server.
-const PRESENCE: &[&str] = &["X-Etcd-Cluster-Id", "X-Raft-Index", "X-Raft-Term"];
+const PRESENCE_HEADERS: &[&str] = &["X-Etcd-Cluster-Id", "X-Raft-Index", "X-Raft-Term"];
 
 /// A Weft member and an etcd member, with the differences found between their responses.
 struct V2Comparison {
@@ -96,17 +96,22 @@ impl V2Comparison {
     /// plaintext HTTP/2.
     fn head_over_http2(&mut self, target: &str) -> Result<()> {
         let [endpoint, _] = self.endpoints();
-        let first = endpoint.send(&Request { method: "HEAD", target, ..Request::default() })?;
+        let http1 = endpoint.send(&Request { method: "HEAD", target, ..Request::default() })?;
         let mut curl = Command::new(programs::tool("curl")?);
         curl.args(["-sS", "--head", "--http2-prior-knowledge", "--path-as-is"]);
         let output = command::run(curl.arg(format!("http://{}{target}", endpoint.address)))?;
         let head = output.ok()?;
         ensure!(head.starts_with("HTTP/2 "), "{head}");
-        let second = parse(head.as_bytes(), true)?;
-        let seen = |reply: &Reply| {
+        let http2 = parse(head.as_bytes(), true)?;
+        let describe = |reply: &Reply| {
             format!("{} [Content-Length: {:?}]", normalize(reply), reply.header("Content-Length"))
         };
-        ensure!(seen(&first) == seen(&second), "HEAD {target}: {} and {}", seen(&first), seen(&second));
+        ensure!(
+            describe(&http1) == describe(&http2),
+            "HEAD {target}: {} and {}",
+            describe(&http1),
+            describe(&http2)
+        );
         Ok(())
     }
 
@@ -144,7 +149,7 @@ fn normalize(reply: &Reply) -> String {
             write!(text, " [{name}: {value}]").ok();
         }
     }
-    for name in PRESENCE {
+    for name in PRESENCE_HEADERS {
         if reply.header(name).is_some() {
             write!(text, " [{name}]").ok();
         }
@@ -177,7 +182,7 @@ fn round_ttls(body: &str) -> String {
         let (number, rest) = part.split_once(',').unwrap_or_default();
         match number.parse::<i64>() {
             Ok(left) if left < 0 => out.write_str(rest),
-            Ok(1..=SHORT_S) if !is_expiry => out.write_str(rest),
+            Ok(1..=SHORT_TTL_S) if !is_expiry => out.write_str(rest),
             Ok(left @ 500..=3000) => write!(out, "\"ttl\":{},{rest}", (left + 999) / 1000 * 1000),
             _ => write!(out, "\"ttl\":{part}"),
         }
@@ -199,15 +204,17 @@ fn keys_are_written_read_and_deleted_as_in_etcd() -> Result<()> {
 fn requests_are_checked_in_etcds_order() -> Result<()> {
     let mut pair = V2Comparison::start()?;
     pair.transcript(include_str!("../transcripts/checks.txt"))?;
-    for kind in ["text/plain", "", "application/json", "application/x-www-form-urlencoded; charset=utf-8"] {
+    for content_type in
+        ["text/plain", "", "application/json", "application/x-www-form-urlencoded; charset=utf-8"]
+    {
         for method in ["PUT", "POST"] {
             let request = Request {
                 method,
                 target: "/v2/keys/kind",
-                body: Some((kind, "value=1")),
+                body: Some((content_type, "value=1")),
                 ..Request::default()
             };
-            pair.send_to_both(&format!("{method} with content type `{kind}`"), &request)?;
+            pair.send_to_both(&format!("{method} with content type `{content_type}`"), &request)?;
             pair.transcript("DELETE /v2/keys/kind?recursive=true")?;
         }
     }
@@ -310,16 +317,19 @@ fn other_paths_and_methods_answer_as_in_etcd() -> Result<()> {
         let ours = ours?;
         let theirs = theirs?;
         ensure!(ours.status == theirs.status, "{target}: {} {}", ours.status, theirs.status);
-        for name in HEADERS.iter().chain(PRESENCE).filter(|n| !n.starts_with("X-Etcd-Index")) {
+        for name in HEADERS.iter().chain(PRESENCE_HEADERS).filter(|n| !n.starts_with("X-Etcd-Index")) {
             let same = ours.header(name).is_some() == theirs.header(name).is_some();
             ensure!(same, "{target}: {name}: ours {:?}, etcd's {:?}", ours.header(name), theirs.header(name));
         }
         let ours = keys(&ours.json()?);
         let theirs = keys(&theirs.json()?);
         // The rate fields are present only when there is traffic.
-        let steady =
+        let without_rates =
             |all: Vec<String>| -> Vec<String> { all.into_iter().filter(|k| !k.ends_with("Rate")).collect() };
-        ensure!(steady(ours.clone()) == steady(theirs.clone()), "{target}: {ours:?} instead of {theirs:?}");
+        ensure!(
+            without_rates(ours.clone()) == without_rates(theirs.clone()),
+            "{target}: {ours:?} instead of {theirs:?}"
+        );
     }
     for endpoint in pair.endpoints() {
         let machines = endpoint.get("/v2/machines")?;
@@ -444,10 +454,16 @@ fn keys_expire_as_in_etcd() -> Result<()> {
     pair.watch("/v2/keys/e?wait=true", "PUT /v2/keys/e value=gone&ttl=1000")?;
     // That watch saw the `set`, and the next one sees the expiry. The TTL is shortened only once the watch is
     // open, with a refresh, which does not trigger watches.
-    pair.watch("/v2/keys/e?wait=true", &format!("PUT /v2/keys/e?prevExist=true&refresh=true ttl={SHORT_S}"))?;
+    pair.watch(
+        "/v2/keys/e?wait=true",
+        &format!("PUT /v2/keys/e?prevExist=true&refresh=true ttl={SHORT_TTL_S}"),
+    )?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z dir=true&ttl=1000")?;
     pair.watch("/v2/keys/z?wait=true&recursive=true", "PUT /v2/keys/z/in value=1")?;
-    pair.watch("/v2/keys/z/in?wait=true", &format!("PUT /v2/keys/z?prevExist=true dir=true&ttl={SHORT_S}"))?;
+    pair.watch(
+        "/v2/keys/z/in?wait=true",
+        &format!("PUT /v2/keys/z?prevExist=true dir=true&ttl={SHORT_TTL_S}"),
+    )?;
     pair.transcript("GET /v2/keys/e\nGET /v2/keys/z\nGET /v2/keys/z/in\nPUT /v2/keys/after value=1")?;
     pair.assert_no_differences(25)
 }
@@ -536,11 +552,11 @@ fn v2_authentication_matches_etcd() -> Result<()> {
     for (user, method, target, body) in AUTH_REQUESTS {
         let credentials = format!("Basic {}", BASE64.encode(user));
         let headers = [("Authorization", credentials.as_str())];
-        let kind = if target.starts_with("keys") { FORM } else { "application/json" };
+        let content_type = if target.starts_with("keys") { FORM } else { "application/json" };
         let request = Request {
             method,
             target: &format!("/v2/{target}"),
-            body: Some((kind, *body)).filter(|(_, body)| !body.is_empty()),
+            body: Some((content_type, *body)).filter(|(_, body)| !body.is_empty()),
             headers: if user.is_empty() { &[] } else { &headers },
         };
         // Ignore the indices, because etcd advances its index when it creates directories for its users.

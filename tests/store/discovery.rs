@@ -33,9 +33,9 @@ fn put(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<u16> {
 fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()> {
     let mut discovery_store = Cluster::on_loopback(Server::Weft, 1)?;
     discovery_store.start()?;
-    let directory = discovery_store.members[0].endpoint();
-    directory.set("/discovery/token/_config/size", "3")?;
-    let url = format!("http://{}/v2/keys/discovery/token", directory.address);
+    let discovery_endpoint = discovery_store.members[0].endpoint();
+    discovery_endpoint.set("/discovery/token/_config/size", "3")?;
+    let url = format!("http://{}/v2/keys/discovery/token", discovery_endpoint.address);
     let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
     // This process starts after the cluster is full, so it becomes a proxy.
     let mut late = Cluster::on_loopback(Server::Weft, 1)?;
@@ -65,19 +65,19 @@ fn members_find_each_other_in_a_directory_and_a_proxy_finds_them() -> Result<()>
         ensure!(proxy.value("/a", false)? == "1");
     }
 
-    let mut reader = Cluster::on_loopback(Server::Weft, 1)?;
+    let mut readonly_proxy = Cluster::on_loopback(Server::Weft, 1)?;
     let initial = (0..3).map(|n| {
         let member = &cluster.members[n];
         let url = member.flag("initial-advertise-peer-urls").context("a peer URL")?;
         Ok(format!("{}={url}", member.name))
     });
     let initial = initial.collect::<Result<Vec<_>>>()?.join(",");
-    reader.members[0].set_flag("initial-cluster", &initial)?;
-    reader.members[0].push_flag("--proxy=readonly");
-    reader.start()?;
-    let reader = reader.members[0].endpoint();
-    ensure!(reader.value("/a", false)? == "1");
-    ensure!(put(&reader, "/v2/keys/a")? == 501);
+    readonly_proxy.members[0].set_flag("initial-cluster", &initial)?;
+    readonly_proxy.members[0].push_flag("--proxy=readonly");
+    readonly_proxy.start()?;
+    let readonly_proxy = readonly_proxy.members[0].endpoint();
+    ensure!(readonly_proxy.value("/a", false)? == "1");
+    ensure!(put(&readonly_proxy, "/v2/keys/a")? == 501);
     Ok(())
 }
 
@@ -197,9 +197,9 @@ fn discovery_works_with_auto_tls_and_an_http_proxy() -> Result<()> {
         .set_flag("listen-client-urls", "http://127.0.0.2:2379,https://127.0.0.2:2378")?;
     discovery_store.members[0].push_flag("--auto-tls");
     discovery_store.start()?;
-    let directory = discovery_store.members[0].endpoint();
-    directory.set("/encrypted/_config/size", "3")?;
-    directory.set("/plain/_config/size", "1")?;
+    let discovery_endpoint = discovery_store.members[0].endpoint();
+    discovery_endpoint.set("/encrypted/_config/size", "3")?;
+    discovery_endpoint.set("/plain/_config/size", "1")?;
 
     let config = dir.path().join("tinyproxy.conf");
     fs::write(&config, "Port 3128\nListen 127.0.0.1\nMaxClients 100\nLogLevel Info\n")?;
@@ -338,13 +338,13 @@ fn peers_reconnect_when_a_member_name_resolves_to_a_new_address() -> Result<()> 
     let ns = Namespace::new("names")?;
     let dir = tempfile::tempdir()?;
     let hosts = dir.path().join("hosts");
-    let addresses = |last: &str| {
+    let write_hosts = |last: &str| {
         fs::write(
             &hosts,
             format!("127.0.0.10 m0.example.test\n127.0.0.11 m1.example.test\n{last} m2.example.test\n"),
         )
     };
-    addresses("127.0.0.12")?;
+    write_hosts("127.0.0.12")?;
     let (dns, program) = name_server(&ns, dir.path(), &[format!("--addn-hosts={}", hosts.display())])?;
     let mut cluster = Cluster::in_namespace(&ns, Server::Weft, Ipv4Addr::LOCALHOST, 3)?;
     let port = |n: usize| 2380 + 10 * n;
@@ -357,7 +357,7 @@ fn peers_reconnect_when_a_member_name_resolves_to_a_new_address() -> Result<()> 
     }
     cluster.start()?;
     cluster.members[2].kill9()?;
-    addresses("127.0.0.22")?;
+    write_hosts("127.0.0.22")?;
     dns.signal(Signal::SIGHUP)?;
     cluster.members[2].set_flag("listen-peer-urls", &format!("http://127.0.0.22:{}", port(2)))?;
     cluster.members[2].start()?;

@@ -103,7 +103,7 @@ fn assert_alarm_reported_once(cluster: &Cluster<'_>, full: usize, other: usize) 
     })
 }
 
-fn refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
+fn assert_refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
     let refused = cluster.members[member].endpoint().set("/refused", "x");
     let text = format!("{:#}", refused.err().context("a member without disk space accepted a write")?);
     ensure!(text.contains("no space: ") && text.contains("MiB free"), "{text}");
@@ -123,7 +123,7 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     // With little free space, the member rejects writes and hands over leadership, but keeps replicating.
     volumes[full].fill(20 << 20)?;
     wait_for_no_space(&cluster, full)?;
-    refuses_writes(&cluster, full)?;
+    assert_refuses_writes(&cluster, full)?;
     assert_alarm_reported_once(&cluster, full, other)?;
     wait_for("another leader", TIMEOUT, || {
         let leader = cluster.wait_leader(&ALL)?;
@@ -144,7 +144,7 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     cluster.members[full].process()?.wait_for_log("the disk is stalled: sending clients", TIMEOUT)?;
     let behind = cluster.members[full].endpoint().value("/more/650", false);
     ensure!(behind.is_err(), "the member buffered more entries in memory than its limit allows");
-    refuses_writes(&cluster, full)?;
+    assert_refuses_writes(&cluster, full)?;
     ensure!(cluster.members[full].process()?.is_running()?);
 
     // Once space is available, the member recovers without a restart.
@@ -182,7 +182,7 @@ fn reads_work_while_all_disks_are_full() -> Result<()> {
     }
     for n in ALL {
         wait_for_no_space(&cluster, n)?;
-        refuses_writes(&cluster, n)?;
+        assert_refuses_writes(&cluster, n)?;
         ensure!(cluster.members[n].endpoint().value("/kept/0", true)?.starts_with("0-"));
     }
     for volume in &volumes {
@@ -231,12 +231,12 @@ fn deletes_are_accepted_and_durable_while_writes_are_refused() -> Result<()> {
     write(&cluster, 0, "kept", 3, 100_000)?;
     volume.fill(20 << 20)?;
     wait_for_no_space(&cluster, 0)?;
-    refuses_writes(&cluster, 0)?;
+    assert_refuses_writes(&cluster, 0)?;
     let endpoint = cluster.members[0].endpoint();
     let delete = Request { method: "DELETE", target: "/v2/keys/kept/1", ..Request::default() };
     let reply = endpoint.send(&delete)?;
     ensure!(reply.status == 200, "{}: {}", reply.status, reply.text());
-    refuses_writes(&cluster, 0)?;
+    assert_refuses_writes(&cluster, 0)?;
     cluster.members[0].kill9()?;
     volume.clear()?;
     cluster.members[0].start()?;
@@ -353,8 +353,11 @@ fn defrag_reports_a_stalled_member_and_finishes_when_its_disk_resumes() -> Resul
 
     let frozen = volumes[stalled].freeze()?;
     succeeds("compact 9")?;
-    let brief = command::run(cli("defrag")?.arg(format!("--command-timeout={SILENCE:?}")))?;
-    ensure!(brief.code == Some(1) && brief.stderr.contains(&format!("[{url}] (no answer within")), "{brief}");
+    let timed_out = command::run(cli("defrag")?.arg(format!("--command-timeout={SILENCE:?}")))?;
+    ensure!(
+        timed_out.code == Some(1) && timed_out.stderr.contains(&format!("[{url}] (no answer within")),
+        "{timed_out}"
+    );
     let mut waiting = Process::spawn("cli", cli("defrag")?, &dir.path().join("log"))?;
     waiting.wait_for_log(&format!("Still waiting for etcd member[{url}]"), TIMEOUT)?;
     drop(frozen);

@@ -40,7 +40,7 @@ impl WriteLoad {
 
     /// Writes keys sequentially, and switches to the next member whenever a write fails.
     fn write(&self, writer: usize, endpoints: &[MemberEndpoint<'_>]) {
-        let mut at = writer;
+        let mut endpoint_index = writer;
         let mut acked = Vec::new();
         for n in 0.. {
             if self.stop.load(Ordering::Relaxed) {
@@ -48,11 +48,11 @@ impl WriteLoad {
             }
             let key = format!("/load/{}-{writer}/{n}", self.round);
             let value = format!("{writer}-{n}");
-            if endpoints[at % endpoints.len()].set(&key, &value).is_ok() {
+            if endpoints[endpoint_index % endpoints.len()].set(&key, &value).is_ok() {
                 acked.push((key, value));
                 self.acknowledged.fetch_add(1, Ordering::Relaxed);
             } else {
-                at += 1;
+                endpoint_index += 1;
             }
         }
         self.acked_writes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).extend(acked);
@@ -117,7 +117,7 @@ fn assert_no_lost_writes(cluster: &Cluster<'_>, acked_writes: &[(String, String)
             &lost[..lost.len().min(5)]
         );
     }
-    same_index_everywhere(cluster)
+    wait_for_equal_indices(cluster)
 }
 
 fn collect<'a>(node: &'a serde_json::Value, found: &mut std::collections::BTreeMap<&'a str, &'a str>) {
@@ -130,7 +130,7 @@ fn collect<'a>(node: &'a serde_json::Value, found: &mut std::collections::BTreeM
 }
 
 /// Waits until all members report the same store index, as they must once they have applied all entries.
-fn same_index_everywhere(cluster: &Cluster<'_>) -> Result<()> {
+fn wait_for_equal_indices(cluster: &Cluster<'_>) -> Result<()> {
     wait_for("the same index everywhere", TIMEOUT, || {
         let mut indices = Vec::new();
         for n in ALL {
@@ -183,7 +183,7 @@ fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result
     let (mut cluster, _certs) = start_cluster(&fabric)?;
     let endpoints = ALL.map(|n| cluster.members[n].endpoint());
     // Wait until the published attributes of each member have reached all members.
-    same_index_everywhere(&cluster)?;
+    wait_for_equal_indices(&cluster)?;
     let ids = cluster.members[0].endpoint().get("/v2/members")?.json()?;
     let acked_writes = WriteLoad::during(0, &endpoints, |load| {
         load.wait_more(300)?;
@@ -198,16 +198,16 @@ fn no_acknowledged_write_is_lost_when_all_members_are_killed_at_once() -> Result
     }
     cluster.start()?;
     assert_no_lost_writes(&cluster, &acked_writes)?;
-    history_is_kept(&cluster)?;
+    assert_history_is_kept(&cluster)?;
     ensure!(cluster.members[2].endpoint().get("/v2/members")?.json()? == ids, "the membership has changed");
     // The cluster must still accept writes.
     cluster.members[1].endpoint().set("/load/after", "all")?;
-    same_index_everywhere(&cluster)
+    wait_for_equal_indices(&cluster)
 }
 
 /// Asserts that watches from a past index still get their events, because the history is part of the
 /// persisted state.
-fn history_is_kept(cluster: &Cluster<'_>) -> Result<()> {
+fn assert_history_is_kept(cluster: &Cluster<'_>) -> Result<()> {
     for n in ALL {
         let endpoint = cluster.members[n].endpoint();
         let index = endpoint.get("/v2/keys/load")?.header("X-Etcd-Index").context("X-Etcd-Index")?.to_owned();
@@ -236,7 +236,7 @@ fn member_behind_the_compacted_log_gets_a_snapshot() -> Result<()> {
     let lagging = (leader + 1) % 3;
     // This key is deleted while the member is down, so the snapshot must remove it.
     endpoints[lagging].set("/load/old", "to be deleted")?;
-    same_index_everywhere(&cluster)?;
+    wait_for_equal_indices(&cluster)?;
     cluster.members[lagging].kill9()?;
     let delete = Request { method: "DELETE", target: "/v2/keys/load/old", ..Request::default() };
     ensure!(endpoints[leader].send(&delete)?.status == 200);
@@ -279,23 +279,24 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = start_cluster(&fabric)?;
     let leader = cluster.wait_leader(&ALL)?;
-    let a = (leader + 1) % 3;
-    let b = (leader + 2) % 3;
+    let wiped = (leader + 1) % 3;
+    let survivor = (leader + 2) % 3;
     cluster.members[leader].endpoint().set("/load/kept", "1")?;
     let members = cluster.members[leader].endpoint().get("/v2/members")?.json()?;
-    let name = cluster.members[a].name.clone();
+    let name = cluster.members[wiped].name.clone();
     let list = members["members"].as_array().context("members")?;
     let id = list.iter().find(|m| m["name"] == name.as_str()).and_then(|m| m["id"].as_str());
     let id = id.with_context(|| format!("{name} in {members}"))?.to_owned();
 
-    cluster.members[a].kill9()?;
-    std::fs::remove_dir_all(&cluster.members[a].data_dir)?;
-    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("with both other members running")?;
+    cluster.members[wiped].kill9()?;
+    std::fs::remove_dir_all(&cluster.members[wiped].data_dir)?;
+    assert_rejoin_is_rejected(&mut cluster.members[wiped], &id).context("with both other members running")?;
     // The empty log that it left behind makes no difference at the next attempt.
-    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("again")?;
-    cluster.members[b].endpoint().set("/load/kept", "2")?;
+    assert_rejoin_is_rejected(&mut cluster.members[wiped], &id).context("again")?;
+    cluster.members[survivor].endpoint().set("/load/kept", "2")?;
     ensure!(cluster.members[leader].endpoint().value("/load/kept", true)? == "2");
-    let refused = cluster.members[b].process()?.wait_for_log("but has already been bootstrapped", TIMEOUT)?;
+    let refused =
+        cluster.members[survivor].process()?.wait_for_log("but has already been bootstrapped", TIMEOUT)?;
     ensure!(
         refused.contains(&format!("peer={id}")),
         "the other member's log must name the wiped member: {refused}"
@@ -304,18 +305,18 @@ fn a_member_whose_data_was_wiped_does_not_come_back_under_its_old_id() -> Result
     // This is the dangerous case: with the leader down, the wiped member and the remaining one would form a
     // quorum.
     cluster.members[leader].kill9()?;
-    assert_rejoin_is_rejected(&mut cluster.members[a], &id).context("with one other member running")?;
+    assert_rejoin_is_rejected(&mut cluster.members[wiped], &id).context("with one other member running")?;
     // A leader without a quorum may still commit a write later, when the others return.
     wait_for("the last member not to lead", TIMEOUT, || {
-        let last = &cluster.members[b];
+        let last = &cluster.members[survivor];
         ensure!(!last.endpoint().leader().is_ok_and(|(name, _)| name == last.name));
         Ok(())
     })?;
-    let write = cluster.members[b].endpoint().set("/load/kept", "3");
+    let write = cluster.members[survivor].endpoint().set("/load/kept", "3");
     ensure!(write.is_err(), "a member accepted a write without a quorum");
     cluster.members[leader].start()?;
     cluster.members[leader].wait_healthy(TIMEOUT)?;
-    ensure!(cluster.members[b].endpoint().value("/load/kept", true)? == "2");
+    ensure!(cluster.members[survivor].endpoint().value("/load/kept", true)? == "2");
     Ok(())
 }
 
@@ -346,7 +347,7 @@ fn a_new_member_waits_for_a_majority_and_can_be_stopped() -> Result<()> {
     cluster.members[2].start()?;
     cluster.members[2].wait_healthy(TIMEOUT).context("the third joins later")?;
     ensure!(cluster.members[2].endpoint().value("/load/x", true)? == "1");
-    same_index_everywhere(&cluster)
+    wait_for_equal_indices(&cluster)
 }
 
 #[test]
@@ -383,7 +384,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
     ensure!(!log.contains("panicked"), "{log}");
     cluster.members[leader].start()?;
     cluster.members[leader].wait_healthy(TIMEOUT)?;
-    same_index_everywhere(&cluster)
+    wait_for_equal_indices(&cluster)
 }
 
 /// The write goes through a follower that has lost its connections to the leader. The leader may return
@@ -403,18 +404,18 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
     cluster.members[0].push_flag(LONGEST_TIMEOUTS);
     cluster.start()?;
     let follower = cluster.members[0].endpoint();
-    for back_at_once in [false, true] {
+    for restarts_immediately in [false, true] {
         let leader = cluster.wait_leader(&[0, 1, 2, 3, 4])?;
         let leader = &mut cluster.members[leader];
         leader.kill9()?;
         wait_peer_disconnected(&follower)?;
-        if back_at_once {
+        if restarts_immediately {
             leader.push_flag(LONGEST_TIMEOUTS);
             leader.start()?;
         }
         let write = follower.set("/load/restart", "1");
-        write.with_context(|| format!("the leader restarts immediately: {back_at_once}"))?;
-        if !back_at_once {
+        write.with_context(|| format!("the leader restarts immediately: {restarts_immediately}"))?;
+        if !restarts_immediately {
             leader.start()?;
         }
         leader.wait_healthy(TIMEOUT)?;
@@ -427,38 +428,38 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
 fn partitioned_member_rejects_quorum_requests_and_later_catches_up() -> Result<()> {
     let fabric = Fabric::tutorial()?;
     let (mut cluster, _certs) = start_cluster(&fabric)?;
-    for cut_the_leader in [false, true] {
+    for partition_leader in [false, true] {
         let leader = cluster.wait_leader(&ALL)?;
-        let cut = if cut_the_leader { leader } else { (leader + 1) % 3 };
-        let who = if cut_the_leader { "leader" } else { "follower" };
-        let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != cut).collect();
-        let before = format!("before-{who}");
+        let partitioned = if partition_leader { leader } else { (leader + 1) % 3 };
+        let role = if partition_leader { "leader" } else { "follower" };
+        let rest: Vec<usize> = ALL.into_iter().filter(|&n| n != partitioned).collect();
+        let before = format!("before-{role}");
         cluster.members[rest[0]].endpoint().set("/load/x", &before)?;
-        same_index_everywhere(&cluster)?;
+        wait_for_equal_indices(&cluster)?;
 
-        fabric.set_cable(cut, false)?;
-        assert_majority_is_available(&cluster, &rest, &before, who)
-            .with_context(|| format!("the {who} is cut off"))?;
-        minority_refuses(&cluster.members[cut].endpoint(), &before)
-            .with_context(|| format!("cut-off {who}"))?;
-        cluster.members[cut].process()?.wait_until(
+        fabric.set_cable(partitioned, false)?;
+        assert_majority_is_available(&cluster, &rest, &before, role)
+            .with_context(|| format!("the {role} is cut off"))?;
+        assert_minority_is_unavailable(&cluster.members[partitioned].endpoint(), &before)
+            .with_context(|| format!("cut-off {role}"))?;
+        cluster.members[partitioned].process()?.wait_until(
             "the partitioned member to keep running",
             TIMEOUT,
             |_| Ok(()),
         )?;
 
-        fabric.set_cable(cut, true)?;
-        let latest = format!("during-{who}");
+        fabric.set_cable(partitioned, true)?;
+        let latest = format!("during-{role}");
         wait_for("catching up", TIMEOUT, || {
-            let value = cluster.members[cut].endpoint().value("/load/x", false)?;
+            let value = cluster.members[partitioned].endpoint().value("/load/x", false)?;
             ensure!(value == latest, "the member still returns {value}");
             Ok(())
         })?;
-        cluster.members[cut].wait_healthy(TIMEOUT)?;
+        cluster.members[partitioned].wait_healthy(TIMEOUT)?;
         cluster.wait_leader(&ALL)?;
-        let written = cluster.members[cut].endpoint().value("/load/minority", true);
+        let written = cluster.members[partitioned].endpoint().value("/load/minority", true);
         ensure!(written.is_err(), "the refused write was applied after all: {written:?}");
-        same_index_everywhere(&cluster)?;
+        wait_for_equal_indices(&cluster)?;
     }
     Ok(())
 }
@@ -468,10 +469,10 @@ fn assert_majority_is_available(
     cluster: &Cluster<'_>,
     rest: &[usize],
     before: &str,
-    who: &str,
+    role: &str,
 ) -> Result<()> {
     cluster.wait_leader(rest)?;
-    let during = format!("during-{who}");
+    let during = format!("during-{role}");
     for &n in rest {
         let endpoint = cluster.members[n].endpoint();
         ensure!(endpoint.value("/load/x", true)? == if n == rest[0] { before } else { &during });
@@ -482,7 +483,7 @@ fn assert_majority_is_available(
 }
 
 /// Asserts that the partitioned member serves local reads, but no request that needs a quorum.
-fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
+fn assert_minority_is_unavailable(partitioned: &MemberEndpoint<'_>, before: &str) -> Result<()> {
     let form = "application/x-www-form-urlencoded";
     let write = Request {
         method: "PUT",
@@ -492,7 +493,7 @@ fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
     };
     let quorum = Request { target: "/v2/keys/load/x?quorum=true", ..Request::default() };
     let refused = |request: &Request<'_>| -> Result<()> {
-        let reply = alone.send(request)?;
+        let reply = partitioned.send(request)?;
         let code = reply.json()?["errorCode"].clone();
         ensure!(reply.status == 500 && code == 300, "{}: {}: {}", request.target, reply.status, reply.text());
         Ok(())
@@ -503,11 +504,11 @@ fn minority_refuses(alone: &MemberEndpoint<'_>, before: &str) -> Result<()> {
         refused(&quorum).context("quorum read")?;
         writing.join().map_err(|_| anyhow!("panic"))?.context("write")
     })?;
-    let plain = alone.value("/load/x", false)?;
-    if plain != before {
-        bail!("a local read returned {plain}, but the value before the partition was {before}");
+    let local_value = partitioned.value("/load/x", false)?;
+    if local_value != before {
+        bail!("a local read returned {local_value}, but the value before the partition was {before}");
     }
-    let health = alone.get("/health")?;
+    let health = partitioned.get("/health")?;
     ensure!(health.status == 503, "health: {}: {}", health.status, health.text());
     Ok(())
 }

@@ -16,7 +16,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 const ROUNDS: usize = 8;
 const MIB: usize = 1 << 20;
 /// The number of 1 MiB values. Together they exceed what the log retains for a member that is down.
-const LARGE: usize = 200;
+const LARGE_VALUES: usize = 200;
 
 /// Returns a member's client address in the format of `etcdctl`.
 fn address(cluster: &Cluster<'_>, member: usize) -> String {
@@ -24,15 +24,17 @@ fn address(cluster: &Cluster<'_>, member: usize) -> String {
 }
 
 /// Puts fifty keys in one transaction, which also deletes some keys of earlier rounds.
-fn write(at: &str, round: usize) -> Result<()> {
+fn write(endpoints: &str, round: usize) -> Result<()> {
     let mut ops = String::from("\n");
     for key in 0..50 {
         let _ = writeln!(ops, "put key-{key:02} \"{round}-{}\"", "v".repeat(200));
     }
     // An empty line ends each section: the comparisons, the success operations and the failure operations.
     let _ = writeln!(ops, "del other-{} other-{}\n\n", round % 7, round % 7 + 2);
-    wait_for("a transaction", TIMEOUT, || Etcdctl::at(at).run_with_input(&["txn"], ops.as_bytes()))?;
-    wait_for("a put", TIMEOUT, || Etcdctl::at(at).run(&["put", &format!("other-{}", round % 9), "1"]))?;
+    wait_for("a transaction", TIMEOUT, || Etcdctl::at(endpoints).run_with_input(&["txn"], ops.as_bytes()))?;
+    wait_for("a put", TIMEOUT, || {
+        Etcdctl::at(endpoints).run(&["put", &format!("other-{}", round % 9), "1"])
+    })?;
     Ok(())
 }
 
@@ -70,18 +72,18 @@ fn members_keep_their_v3_keys() -> Result<()> {
     }
     cluster.start()?;
     cluster.wait_leader(&ALL)?;
-    let all = ALL.map(|member| address(&cluster, member)).join(",");
+    let all_endpoints = ALL.map(|member| address(&cluster, member)).join(",");
     let stop = AtomicBool::new(false);
     let mut round = 0;
     std::thread::scope(|threads| {
         let writer = threads.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                write(&all, round)?;
+                write(&all_endpoints, round)?;
                 round += 1;
             }
             anyhow::Ok(())
         });
-        let ended = (0..ROUNDS).try_for_each(|round| {
+        let restart_result = (0..ROUNDS).try_for_each(|round| {
             let member = &mut cluster.members[round % 3];
             // The sleep only varies the timing of the kill. Any timing is valid.
             std::thread::sleep(Duration::from_millis(700 + 300 * (round as u64 % 4)));
@@ -95,23 +97,23 @@ fn members_keep_their_v3_keys() -> Result<()> {
         });
         stop.store(true, Ordering::Relaxed);
         writer.join().map_err(|_| anyhow!("the writer has panicked"))??;
-        ended
+        restart_result
     })?;
     wait_for_equal_hashes(&cluster)?;
     // Kill all members at once, so that none can recover from another's memory.
     cluster.members.iter_mut().try_for_each(Member::kill9)?;
     cluster.start()?;
     wait_for_equal_hashes(&cluster)?;
-    let found = Etcdctl::at(&all).run(&["get", "key-49", "--print-value-only"])?;
+    let found = Etcdctl::at(&all_endpoints).run(&["get", "key-49", "--print-value-only"])?;
     ensure!(found.starts_with(&format!("{}-v", round - 1)), "{found}, after {round} rounds");
 
     let leader = cluster.wait_leader(&ALL)?;
     let lagging = (leader + 1) % 3;
     cluster.members[lagging].kill9()?;
     let large = vec![b'v'; MIB];
-    for key in 0..LARGE {
+    for key in 0..LARGE_VALUES {
         wait_for("a large value", TIMEOUT, || {
-            Etcdctl::at(&all).run_with_input(&["put", &format!("large-{key}")], &large)
+            Etcdctl::at(&all_endpoints).run_with_input(&["put", &format!("large-{key}")], &large)
         })?;
     }
     cluster.members[lagging].start()?;
@@ -127,11 +129,11 @@ fn members_keep_their_v3_keys() -> Result<()> {
 
     // Compaction and defragmentation must free the space of deleted keys.
     let dir = cluster.members[lagging].data_dir.join("member/keyspace");
-    ensure!(disk_usage(&dir)? > (LARGE * MIB) as u64);
-    Etcdctl::at(&all).run(&["del", "large-", "--prefix"])?;
+    ensure!(disk_usage(&dir)? > (LARGE_VALUES * MIB) as u64);
+    Etcdctl::at(&all_endpoints).run(&["del", "large-", "--prefix"])?;
     let status = Etcdctl::at(address(&cluster, leader)).run(&["get", "key-01", "-w", "json"])?;
     let status: serde_json::Value = serde_json::from_str(&status)?;
-    Etcdctl::at(&all).run(&["compact", &status["header"]["revision"].to_string()])?;
+    Etcdctl::at(&all_endpoints).run(&["compact", &status["header"]["revision"].to_string()])?;
     wait_for("free space", TIMEOUT, || {
         Etcdctl::at(address(&cluster, lagging)).run(&["defrag"])?;
         let used = disk_usage(&dir)?;

@@ -16,8 +16,8 @@ const READERS: usize = 12;
 fn read_directory(endpoint: MemberEndpoint<'_>) -> Result<()> {
     let request = Request { target: "/v2/keys/d?recursive=true", ..Request::default() };
     let reply = http::send(endpoint.ns, endpoint.address, &request, TIMEOUT)?;
-    let is_whole = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
-    ensure!(is_whole, "status {}, {} bytes: {:.200}", reply.status, reply.body.len(), reply.text());
+    let is_complete = reply.status == 200 && reply.body.len() > DIRECTORY_MIB * MIB;
+    ensure!(is_complete, "status {}, {} bytes: {:.200}", reply.status, reply.body.len(), reply.text());
     Ok(())
 }
 
@@ -57,9 +57,12 @@ fn large_reads_do_not_run_on_the_peer_threads() -> Result<()> {
         readers.into_iter().try_for_each(|reader| reader.join().map_err(|_| anyhow!("a reader panicked"))?)
     })?;
     let after = cpu_times(cluster.members[0].process()?)?;
-    let links = after.0.saturating_sub(before.0);
-    let all = after.1.saturating_sub(before.1);
-    ensure!(links < all / 10, "the peer threads used {links:?} of the member's {all:?} of CPU time");
+    let peer_time = after.0.saturating_sub(before.0);
+    let total_time = after.1.saturating_sub(before.1);
+    ensure!(
+        peer_time < total_time / 10,
+        "the peer threads used {peer_time:?} of the member's {total_time:?} of CPU time"
+    );
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
 /// The minimum time that a member waits before it disconnects a slow client.
-const LEAST_TIME_FOR_SLOW_CLIENTS: Duration = Duration::from_secs(10);
+const MIN_SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 const FORM: &str = "Content-Type: application/x-www-form-urlencoded";
 
 fn start_single_member() -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
@@ -54,7 +54,7 @@ fn wait_watchers(endpoint: &MemberEndpoint<'_>, count: u64) -> Result<()> {
 /// connection must remain usable.
 #[test]
 fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
-    const EACH_KIB: u64 = 8;
+    const MAX_KIB_PER_WATCH: u64 = 8;
     let files = raise_file_limit()?;
     let watches = (files / 2).min(10_000);
     let (mut cluster, endpoint) = start_single_member()?;
@@ -64,7 +64,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
     let mut waiting = (0..watches).map(open).collect::<Result<Vec<_>>>()?;
     wait_watchers(&endpoint, watches)?;
     let grown = cluster.members[0].process()?.resident_kib()? - before;
-    ensure!(grown <= EACH_KIB * watches, "{grown} KiB for {watches} watches");
+    ensure!(grown <= MAX_KIB_PER_WATCH * watches, "{grown} KiB for {watches} watches");
     endpoint.set("/waited", "done")?;
     for client in &mut waiting {
         let event = client.read_until(TIMEOUT, |output| output.ends_with(b"\r\n0\r\n\r\n"))?;
@@ -84,7 +84,7 @@ fn ten_thousand_watches_wait_and_take_little_memory() -> Result<()> {
 #[test]
 #[ignore = "needs root: tests/run"]
 fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
-    const EACH: usize = 40;
+    const REQUESTS_PER_KIND: usize = 40;
     raise_file_limit()?;
     let dir = tempfile::tempdir()?;
     let group = MemoryGroup::new(256 << 20)?;
@@ -114,7 +114,7 @@ fn a_member_with_little_memory_survives_the_worst_requests() -> Result<()> {
     };
     std::thread::scope(|scope| -> Result<()> {
         let sending: Vec<_> =
-            worst.iter().cycle().take(4 * EACH).map(|one| scope.spawn(|| send(one))).collect();
+            worst.iter().cycle().take(4 * REQUESTS_PER_KIND).map(|one| scope.spawn(|| send(one))).collect();
         endpoint.set("/beside", "1")?;
         sending.into_iter().try_for_each(|one| Ok(one.join().expect("a sender thread panicked")?))
     })?;
@@ -151,14 +151,14 @@ fn loopback_listener_rejects_foreign_hosts_and_wildcard_listener_accepts_ipv6() 
     let mut page =
         RawConnection::open(endpoint.address, b"GET /version HTTP/1.1\r\nHost: page.example\r\n\r\n")?;
     ensure!(page.head(TIMEOUT)?.starts_with("HTTP/1.1 403 "));
-    let mut everywhere = Cluster::on_loopback(Server::Weft, 1)?;
-    let port = everywhere.members[0].endpoint().address.port();
-    everywhere.members[0].set_flag("listen-client-urls", &format!("http://0.0.0.0:{port}"))?;
-    everywhere.start()?;
-    let mut six =
+    let mut wildcard = Cluster::on_loopback(Server::Weft, 1)?;
+    let port = wildcard.members[0].endpoint().address.port();
+    wildcard.members[0].set_flag("listen-client-urls", &format!("http://0.0.0.0:{port}"))?;
+    wildcard.start()?;
+    let mut ipv6_client =
         RawConnection::open((std::net::Ipv6Addr::LOCALHOST, port).into(), get("/version").as_bytes())
             .context("this test needs the address ::1")?;
-    ensure!(six.head(TIMEOUT)?.starts_with("HTTP/1.1 200 "));
+    ensure!(ipv6_client.head(TIMEOUT)?.starts_with("HTTP/1.1 200 "));
     Ok(())
 }
 
@@ -184,7 +184,7 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     let unfinished = call.begin_call("/etcdserverpb.KV/Put", &[0, 0, 0, 0, 9])?;
     let closed =
         |address, first: &[u8], drip: &[u8]| RawConnection::open(address, first)?.until_closed(drip, TIMEOUT);
-    let (stopped, ends) = std::thread::scope(|scope| {
+    let (normal_clients_result, outcomes) = std::thread::scope(|scope| {
         let silent = RawConnection::open(plain, b"");
         // Each case has a description, the address, the initial bytes, the bytes to send repeatedly, and the
         // expected HTTP status, if any.
@@ -200,22 +200,23 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
         let threads = cases.map(|(what, address, first, drip, status)| {
             (what, status, scope.spawn(move || closed(address, first, drip)))
         });
-        let mut stopped = Ok(());
+        let mut normal_clients_result = Ok(());
         while threads.iter().any(|(_, _, thread)| !thread.is_finished()) {
-            stopped = stopped.and_then(|()| endpoint.set("/normal", "v").map(drop));
+            normal_clients_result =
+                normal_clients_result.and_then(|()| endpoint.set("/normal", "v").map(drop));
             std::thread::sleep(Duration::from_millis(50));
         }
-        stopped = stopped.and_then(|()| {
+        normal_clients_result = normal_clients_result.and_then(|()| {
             ensure!(silent?.is_quiet()?, "an idle connection must stay open");
             Ok(())
         });
-        (stopped, threads.map(|(what, status, thread)| (what, status, thread.join())))
+        (normal_clients_result, threads.map(|(what, status, thread)| (what, status, thread.join())))
     });
-    stopped?;
+    normal_clients_result?;
     call.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
-    for (what, status, ended) in ends {
+    for (what, status, ended) in outcomes {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
-        ensure!(ended.after >= LEAST_TIME_FOR_SLOW_CLIENTS, "{what}: closed after {:?}", ended.after);
+        ensure!(ended.lifetime >= MIN_SLOW_CLIENT_TIMEOUT, "{what}: closed after {:?}", ended.lifetime);
         ensure!(
             ended.text().starts_with(&["HTTP/1.1 ", status].concat()) || status.is_empty(),
             "{}",
@@ -338,7 +339,7 @@ fn connection_limit_evicts_idle_clients_and_reserves_descriptors() -> Result<()>
     let head = put_head("slow", 100_000);
     let mut slow: Vec<RawConnection> =
         (0..11).map(|_| RawConnection::open(address, head.as_bytes())).collect::<Result<_>>()?;
-    let turned_away = wait_for("all connections to be in use", TIMEOUT, || {
+    let rejected = wait_for("all connections to be in use", TIMEOUT, || {
         let reply = endpoint.get("/v2/keys/a")?;
         if reply.status != 503 {
             // A slow client was rejected because an earlier request still held a slot, which is now free.
@@ -347,11 +348,7 @@ fn connection_limit_evicts_idle_clients_and_reserves_descriptors() -> Result<()>
         ensure!(reply.status == 503, "{}", reply.status);
         Ok(reply)
     })?;
-    ensure!(
-        turned_away.text().contains("all connections of this member are in use"),
-        "{}",
-        turned_away.text()
-    );
+    ensure!(rejected.text().contains("all connections of this member are in use"), "{}", rejected.text());
     cluster.members[0].process()?.wait_for_log("connection rejected: all connections", TIMEOUT)?;
     drop(slow);
     wait_for("a free connection slot", TIMEOUT, || endpoint.set("/a", "2"))?;
@@ -392,7 +389,7 @@ fn body_of_a_rejected_request_is_discarded() -> Result<()> {
     let (_cluster, endpoint) = start_single_member()?;
     let head = "PUT /nothing HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n";
     let body = "<<<`````>";
-    let ask_next = |first: &str, rest: &str| {
+    let send_then_get_version = |first: &str, rest: &str| {
         let mut connection = RawConnection::open(endpoint.address, first.as_bytes())?;
         // The connection may already be closed.
         let _ = connection.send(rest.as_bytes()).and_then(|()| connection.send(get("/version").as_bytes()));
@@ -400,11 +397,11 @@ fn body_of_a_rejected_request_is_discarded() -> Result<()> {
     };
     // Repeat, because the outcome depends on when the body arrives.
     for _ in 0..200 {
-        if let Err(error) = ask_next(head, body) {
+        if let Err(error) = send_then_get_version(head, body) {
             ensure!(!format!("{error:#}").contains(" 400 "), "{error:#}");
         }
     }
-    ask_next(&[head, body].concat(), "").map(drop).context("a body that comes with its head")
+    send_then_get_version(&[head, body].concat(), "").map(drop).context("a body that comes with its head")
 }
 
 /// Each response has 33 MiB, and 48 MiB may be in flight to one address. Further large responses wait, but

@@ -66,8 +66,8 @@ fn streams_and_windows_are_limited_and_stream_resets_are_harmless() -> Result<()
     for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
         ensure!(advertised.contains(&wanted), "{wanted:?} in {advertised:?}");
     }
-    let more = client.wait(TIMEOUT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
-    ensure!(more.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{more:?}");
+    let window_update = client.wait(TIMEOUT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
+    ensure!(window_update.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{window_update:?}");
 
     let streams: Vec<u32> = (0..4097).map(|_| client.hold_request_slot()).collect::<Result<_>>()?;
     let refused = client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?;

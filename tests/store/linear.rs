@@ -53,12 +53,12 @@ const CHECK_STEPS: u64 = 20_000_000;
 struct ApiClients {
     api: Api,
     load: Load,
-    followers: [MemberWatcher; 3],
+    watchers: [MemberWatcher; 3],
 }
 
 impl ApiClients {
     fn new(api: Api) -> Self {
-        Self { api, load: Load::new(ALL.len(), api), followers: ALL.map(|_| MemberWatcher::default()) }
+        Self { api, load: Load::new(ALL.len(), api), watchers: ALL.map(|_| MemberWatcher::default()) }
     }
 }
 
@@ -66,9 +66,9 @@ impl ApiClients {
 struct ApiRun {
     api: Api,
     history: Vec<Record>,
-    followed: Vec<Followed>,
+    watched: Vec<Followed>,
     /// The index that all members and watch clients have reached.
-    last: u64,
+    last_index: u64,
     /// The contents of the test directory on each member, at `last_index`.
     final_states: Vec<BTreeMap<String, SeenValue>>,
 }
@@ -84,7 +84,7 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
     let rounds = env_number("WEFT_FAULT_ROUNDS")?.map_or(Ok(ROUNDS), usize::try_from)?;
     let seed = env_number("WEFT_FAULT_SEED")?.unwrap_or(1);
     println!("{rounds} rounds; WEFT_FAULT_SEED={seed}");
-    let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("linear-{seed}"));
+    let artifacts_dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("linear-{seed}"));
     let fabric = Fabric::tutorial()?;
     let certs = tempfile::tempdir()?;
     make_certificates(certs.path())?;
@@ -97,10 +97,10 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
         }
     }
     cluster.start()?;
-    let mut victim = FaultInjector { fabric: &fabric, cluster: &mut cluster };
-    let sides = [Api::V2, Api::V3].map(ApiClients::new);
-    let outcome = run(&mut victim, &sides, seed, rounds);
-    let histories = || sides.iter().flat_map(|side| side.load.take_history()).collect();
+    let mut injector = FaultInjector { fabric: &fabric, cluster: &mut cluster };
+    let apis = [Api::V2, Api::V3].map(ApiClients::new);
+    let outcome = run(&mut injector, &apis, seed, rounds);
+    let histories = || apis.iter().flat_map(|side| side.load.take_history()).collect();
     let outcome = outcome.map_err(|error| (error, histories())).and_then(|runs| {
         runs.into_iter().try_for_each(|run| {
             let begin = Instant::now();
@@ -110,8 +110,8 @@ fn every_history_under_faults_is_linearizable() -> Result<()> {
         })
     });
     outcome.map_err(|(error, history)| {
-        let place = save_artifacts(&history, &cluster, &kept);
-        error.context(format!("WEFT_FAULT_SEED={seed}, {rounds} rounds; history and logs: {place}"))
+        let location = save_artifacts(&history, &cluster, &artifacts_dir);
+        error.context(format!("WEFT_FAULT_SEED={seed}, {rounds} rounds; history and logs: {location}"))
     })
 }
 
@@ -129,73 +129,80 @@ fn save_artifacts(history: &[Record], cluster: &Cluster<'_>, dir: &Path) -> Stri
 
 /// Injects the faults while all clients are running, then stops the clients and collects their results.
 fn run(
-    victim: &mut FaultInjector<'_, '_>,
-    sides: &[ApiClients; 2],
+    injector: &mut FaultInjector<'_, '_>,
+    apis: &[ApiClients; 2],
     seed: u64,
     rounds: usize,
 ) -> Result<Vec<ApiRun>> {
-    let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
-    wait_for("the accounts", TIMEOUT, || transfers::open(&endpoints[0]))?;
-    let from =
-        sides.iter().map(|side| Ok(victim.wait_converged(side.api)? + 1)).collect::<Result<Vec<u64>>>()?;
+    let endpoints = ALL.map(|n| injector.cluster.members[n].endpoint());
+    wait_for("the accounts", TIMEOUT, || transfers::create_accounts(&endpoints[0]))?;
+    let from = apis
+        .iter()
+        .map(|api_clients| Ok(injector.wait_converged(api_clients.api)? + 1))
+        .collect::<Result<Vec<u64>>>()?;
     let ended = AtomicBool::new(false);
     let endpoints = &endpoints;
     let stopped = || ended.load(Ordering::Relaxed);
     let stopped = &stopped;
     let leasing = &LeaseClients::default();
-    let moved = &AtomicUsize::new(0);
-    let lives = &AtomicUsize::new(0);
+    let transfer_count = &AtomicUsize::new(0);
+    let lease_count = &AtomicUsize::new(0);
     std::thread::scope(|scope| {
         let mut clients = Vec::new();
-        let mut following = Vec::new();
-        for (side, from) in sides.iter().zip(from) {
+        let mut watch_threads = Vec::new();
+        for (api_clients, from) in apis.iter().zip(from) {
             for n in 0..CLIENTS {
-                let home = ALL.get(n).copied();
-                clients.push(scope.spawn(move || side.load.client(n, seed, home, endpoints)));
+                let pinned_member = ALL.get(n).copied();
+                clients.push(scope.spawn(move || api_clients.load.client(n, seed, pinned_member, endpoints)));
             }
-            following.push(ALL.map(|n| {
-                let follow =
-                    move || side.followers[n].watch(side.api, &endpoints[n], DIRECTORY, from, stopped);
+            watch_threads.push(ALL.map(|n| {
+                let follow = move || {
+                    api_clients.watchers[n].watch(api_clients.api, &endpoints[n], DIRECTORY, from, stopped)
+                };
                 scope.spawn(follow)
             }));
         }
         let transferring = [0, 1].map(|n| {
             scope.spawn(move || {
-                transfers::client(endpoints, seed ^ (n + 1) << 40, moved, || sides[1].load.stopped())
+                transfers::client(endpoints, seed ^ (n + 1) << 40, transfer_count, || apis[1].load.stopped())
             })
         });
         let leasing = [3, 4].map(|n| {
-            scope.spawn(move || leasing.run(endpoints, seed ^ n << 40, lives, || sides[1].load.stopped()))
+            scope
+                .spawn(move || leasing.run(endpoints, seed ^ n << 40, lease_count, || apis[1].load.stopped()))
         });
-        let fault_result = inject_faults(victim, sides, seed, rounds).and_then(|()| {
+        let fault_result = inject_faults(injector, apis, seed, rounds).and_then(|()| {
             wait_for("a transfer and a lease", TIMEOUT, || {
-                ensure!(moved.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
-                ensure!(lives.load(Ordering::Relaxed) > 0, "no lease completed its life cycle");
+                ensure!(transfer_count.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
+                ensure!(lease_count.load(Ordering::Relaxed) > 0, "no lease completed its life cycle");
                 Ok(())
             })
         });
-        for side in sides {
-            side.load.stop();
+        for api_clients in apis {
+            api_clients.load.stop();
         }
         let client_results: Vec<_> = clients.into_iter().map(ScopedJoinHandle::join).collect();
-        let ends = fault_result
-            .and_then(|()| sides.iter().map(|side| converge(victim, side)).collect::<Result<Vec<_>>>());
+        let ends = fault_result.and_then(|()| {
+            apis.iter().map(|api_clients| converge(injector, api_clients)).collect::<Result<Vec<_>>>()
+        });
         ended.store(true, Ordering::Relaxed);
-        let followed: Vec<_> = following.into_iter().map(|side| side.map(ScopedJoinHandle::join)).collect();
+        let watched: Vec<_> =
+            watch_threads.into_iter().map(|api_clients| api_clients.map(ScopedJoinHandle::join)).collect();
         let panicked = |_| anyhow!("a client panicked");
         client_results.into_iter().try_for_each(|client| client.map_err(panicked)?)?;
         transferring.into_iter().chain(leasing).try_for_each(|client| client.join().map_err(panicked)?)?;
-        println!("{moved:?} transfers between two keys, {lives:?} leases");
+        println!("{transfer_count:?} transfers between two keys, {lease_count:?} leases");
         // Report a watch client's error first, because it is the cause of any timeout in waiting for that
         // client.
-        let followed =
-            followed.into_iter().map(|side| side.into_iter().map(|seen| seen.map_err(panicked)?).collect());
-        let followed = followed.collect::<Result<Vec<Vec<Followed>>>>()?;
-        let runs = sides.iter().zip(ends?).zip(followed);
-        let runs = runs.map(|((side, (last, final_states)), followed)| {
-            let history = side.load.take_history();
-            let mut run = ApiRun { api: side.api, history, followed, last, final_states };
-            let reads = final_reads(&run, side.load.now_ns());
+        let watched = watched
+            .into_iter()
+            .map(|api_clients| api_clients.into_iter().map(|seen| seen.map_err(panicked)?).collect());
+        let watched = watched.collect::<Result<Vec<Vec<Followed>>>>()?;
+        let runs = apis.iter().zip(ends?).zip(watched);
+        let runs = runs.map(|((api_clients, (last_index, final_states)), watched)| {
+            let history = api_clients.load.take_history();
+            let mut run = ApiRun { api: api_clients.api, history, watched, last_index, final_states };
+            let reads = final_reads(&run, api_clients.load.now_ns());
             run.history.extend(reads);
             Ok(run)
         });
@@ -204,15 +211,15 @@ fn run(
 }
 
 fn inject_faults(
-    victim: &mut FaultInjector<'_, '_>,
-    sides: &[ApiClients; 2],
+    injector: &mut FaultInjector<'_, '_>,
+    apis: &[ApiClients; 2],
     seed: u64,
     rounds: usize,
 ) -> Result<()> {
     let mut rng = Rng::new(seed);
     let begin = Instant::now();
     let wait_answers =
-        |members: &[usize]| sides.iter().try_for_each(|side| side.load.wait_answers(members, 10, TIMEOUT));
+        |members: &[usize]| apis.iter().try_for_each(|side| side.load.wait_answers(members, 10, TIMEOUT));
     for (round, fault) in schedule(&mut rng, rounds).into_iter().enumerate() {
         let context = || format!("round {round}, {fault:?}");
         wait_answers(&ALL).with_context(context)?;
@@ -225,7 +232,7 @@ fn inject_faults(
             sleep_ms(hold);
             Ok(())
         };
-        victim.inject(fault, &mut rng, meanwhile).with_context(context)?;
+        injector.inject(fault, &mut rng, meanwhile).with_context(context)?;
         println!("{:6.1?} round {round}: {fault:?}", begin.elapsed());
     }
     wait_answers(&ALL)
@@ -240,53 +247,55 @@ fn sleep_ms(milliseconds: u64) {
 /// Waits, after the load has stopped, until all members and watch clients reach the same index. Returns that
 /// index and each member's keys.
 fn converge(
-    victim: &FaultInjector<'_, '_>,
-    side: &ApiClients,
+    injector: &FaultInjector<'_, '_>,
+    clients: &ApiClients,
 ) -> Result<(u64, Vec<BTreeMap<String, SeenValue>>)> {
-    let endpoints = ALL.map(|n| victim.cluster.members[n].endpoint());
+    let endpoints = ALL.map(|n| injector.cluster.members[n].endpoint());
     // This write is ordered after all requests that are still in flight, and gives the watch clients a final
     // index to reach.
     let last = wait_for("the last write", TIMEOUT, || {
         let mut connection = KeepAliveConnection::new(endpoints[0].ns, endpoints[0].address);
         let key = format!("{DIRECTORY}/last");
-        let ask = KeyRequest::Set(0);
-        let sent = side.api.send(&mut connection, &key, ask, TIMEOUT);
+        let request = KeyRequest::Set(0);
+        let sent = clients.api.send(&mut connection, &key, request, TIMEOUT);
         let reply = sent.map_err(|(NoResponse::NotSent(why) | NoResponse::Unknown(why))| why)?;
-        match side.api.outcome(ask, &reply)? {
+        match clients.api.outcome(request, &reply)? {
             RequestOutcome::Answered(KeyResponse::Changed { index, .. }, _) => Ok(index),
             other => bail!("{other:?}"),
         }
     })?;
-    victim.wait_converged(side.api)?;
-    for (n, follower) in side.followers.iter().enumerate() {
+    injector.wait_converged(clients.api)?;
+    for (n, watcher) in clients.watchers.iter().enumerate() {
         wait_for("the watch client to reach the last index", TIMEOUT, || {
-            let reached = follower.reached();
+            let reached = watcher.reached();
             ensure!(reached >= last, "member {n}: {reached} of {last}");
             Ok(())
         })?;
     }
-    let left = endpoints.iter().map(|endpoint| side.api.listing(endpoint, DIRECTORY));
-    Ok((last, left.collect::<Result<_>>()?))
+    let final_states = endpoints.iter().map(|endpoint| clients.api.listing(endpoint, DIRECTORY));
+    Ok((last, final_states.collect::<Result<_>>()?))
 }
 
 /// Converts the final states into reads of every key that was used, so that they are checked as part of the
 /// history.
 fn final_reads(run: &ApiRun, now_ns: u64) -> Vec<Record> {
     let keys: BTreeSet<&str> = run.history.iter().map(|record| record.key.as_str()).collect();
-    let read = |member: usize, left: &BTreeMap<String, SeenValue>, key: &str| {
-        let answer = left.get(key).copied().map_or(KeyResponse::Absent, KeyResponse::Found);
+    let read = |member: usize, final_state: &BTreeMap<String, SeenValue>, key: &str| {
+        let answer = final_state.get(key).copied().map_or(KeyResponse::Absent, KeyResponse::Found);
         Record {
             client: CLIENTS,
             member,
             key: key.to_owned(),
-            ask: KeyRequest::Get,
+            request: KeyRequest::Get,
             invoked_ns: now_ns,
             returned_ns: now_ns,
-            outcome: RequestOutcome::Answered(answer, run.last),
+            outcome: RequestOutcome::Answered(answer, run.last_index),
         }
     };
     let members = run.final_states.iter().enumerate();
-    members.flat_map(|(member, left)| keys.iter().map(move |key| read(member, left, key))).collect()
+    members
+        .flat_map(|(member, final_state)| keys.iter().map(move |key| read(member, final_state, key)))
+        .collect()
 }
 
 fn check(run: &ApiRun) -> Result<()> {
@@ -299,7 +308,7 @@ fn check(run: &ApiRun) -> Result<()> {
     ensure!(!acknowledged.is_empty(), "no write was acknowledged at all: the test has tested nothing");
     history::check_indices(&run.history)?;
     history::check_linearizable(&run.history, CHECK_STEPS)?;
-    check_watchers(&run.followed, &acknowledged, run.last)
+    check_watchers(&run.watched, &acknowledged, run.last_index)
 }
 
 fn report(run: &ApiRun, checked_in: Duration) {
@@ -313,7 +322,7 @@ fn report(run: &ApiRun, checked_in: Duration) {
         counts.failed,
         counts.unknown
     );
-    for (n, followed) in run.followed.iter().enumerate() {
+    for (n, followed) in run.watched.iter().enumerate() {
         let Followed { events, gaps, retries } = followed;
         println!(
             "watch client {n}: {} events, {} times error 401, {retries} retries",

@@ -21,12 +21,12 @@ const OTHER: &str = "192.168.31.10";
 
 /// The environment of a user who follows the manual: a host with the addresses `OURS` and `OTHER`, on which
 /// `cli` defaults to `OURS`, and two hosts for containers.
-struct Reader {
+struct UserEnv {
     fabric: Fabric,
     dir: TempDir,
 }
 
-impl Reader {
+impl UserEnv {
     fn new() -> Result<Self> {
         let fabric = Fabric::new(&HOSTS[1..])?;
         for address in [OURS, OTHER] {
@@ -77,7 +77,7 @@ fn without_tls(block: Block) -> Result<Block> {
 
 /// The store's clients: two hosts with WireGuard, and a container on each.
 struct Network<'r> {
-    reader: &'r Reader,
+    env: &'r UserEnv,
     /// The store address that the hosts use.
     address: &'static str,
     nodes: [Node<'r>; 2],
@@ -90,18 +90,18 @@ fn endpoints(address: &str) -> String {
 }
 
 impl<'r> Network<'r> {
-    fn start(reader: &'r Reader, mut store: Cluster<'r>, address: &'static str) -> Result<Self> {
+    fn start(env: &'r UserEnv, mut store: Cluster<'r>, address: &'static str) -> Result<Self> {
         store.start()?;
         let config = format!(r#"{{"Network": "172.17.0.0/16", "Backend": {WIREGUARD}}}"#);
-        reader.wait_for_output(
+        env.wait_for_output(
             &format!("cli --endpoints http://{address}:2379 kv put {CONFIG_KEY} '{config}'"),
             "OK",
         )?;
-        let overlay = Overlay::with_store(&reader.fabric, store)?;
+        let overlay = Overlay::with_store(&env.fabric, store)?;
         let flag = endpoints(address);
         let nodes = [overlay.node(0, &[&flag])?, overlay.node(1, &[&flag])?];
         let containers = [nodes[0].container("box0")?, nodes[1].container("box1")?];
-        let network = Self { reader, address, nodes, containers, overlay };
+        let network = Self { env, address, nodes, containers, overlay };
         network.assert_connected().map(|()| network)
     }
 
@@ -109,7 +109,7 @@ impl<'r> Network<'r> {
         let [from, to] = &self.containers;
         wait_for("an echo between containers", TIMEOUT, || ping(&from.ns, to.address, 56))?;
         let mesh = format!("cli ping-mesh --endpoints http://{}:2379", self.address);
-        self.reader.wait_for_output(&mesh, "packets were seen encrypted on 2 of 2 paths")
+        self.env.wait_for_output(&mesh, "packets were seen encrypted on 2 of 2 paths")
     }
 
     /// Stops `cli migrate` as the manual describes, and restarts the clients with the store at `address`.
@@ -128,48 +128,48 @@ impl<'r> Network<'r> {
 #[test]
 #[ignore = "needs root, etcd and wireguard-go: tests/run"]
 fn documented_migration_from_etcd_and_back_works() -> Result<()> {
-    let reader = Reader::new()?;
-    let old = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
+    let env = UserEnv::new()?;
+    let old = Cluster::single(&env.fabric.outside, Server::Debian, OTHER)?;
     let old_data = old.members[0].data_dir.display().to_string();
-    let mut ours = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
+    let mut ours = Cluster::single(&env.fabric.outside, Server::Weft, OURS)?;
     let etcd = format!("cli --endpoints http://{OTHER}:2379");
-    let mut network = Network::start(&reader, old, OTHER)?;
-    reader.run_once(format!("{etcd} kv put early 1"))?;
+    let mut network = Network::start(&env, old, OTHER)?;
+    env.run_once(format!("{etcd} kv put early 1"))?;
     let flag = |name| anyhow::Ok(format!("--{name}={} ", ours.members[0].flag(name).context(name)?));
     let flags = ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"].map(flag);
     let flags = flags.into_iter().collect::<Result<String>>()?;
-    reader.run_once(
+    env.run_once(
         without_tls(block("docs/install/live-migration.md#steps", 0)?)?.with("--name=etcd01 ...", &flags)?,
     )?;
-    reader.run_once(format!("{etcd} kv put late 2"))?;
+    env.run_once(format!("{etcd} kv put late 2"))?;
     let [migrate, _systemctl] = without_tls(block("docs/install/live-migration.md#steps", 1)?)?.commands()?;
-    let mut migrating = reader.spawn("migrate", &migrate)?;
+    let mut migrating = env.spawn("migrate", &migrate)?;
     migrating.wait_for_log("waiting for it", TIMEOUT)?;
     ours.start()?;
     // The clients stay with etcd, so that the next block can copy again.
     network.switch(migrating, OTHER)?;
-    reader.wait_for_output("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
+    env.wait_for_output("cli kv get '' --prefix", "early\n1\nlate\n2\n")?;
 
-    reader.run_once(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
+    env.run_once(format!("{etcd} set /_registry/a 3; {etcd} set /jobs/_locks/b 4"))?;
     let [dump, migrate] = without_tls(block("docs/install/live-migration.md#v2-keys", 0)?)?
         .with("/var/lib/etcd/default", &old_data)?
         .commands()?;
-    reader.wait_for_output(&dump, "/jobs/_locks")?;
-    network.switch(reader.spawn("hidden", &migrate)?, OURS)?;
-    reader.wait_for_output("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
+    env.wait_for_output(&dump, "/jobs/_locks")?;
+    network.switch(env.spawn("hidden", &migrate)?, OURS)?;
+    env.wait_for_output("cli get /_registry/a; cli get /jobs/_locks/b", "3\n4\n")?;
 
     network.overlay.store.members[0].kill9()?;
-    let mut new = Cluster::single(&reader.fabric.outside, Server::Debian, OTHER)?;
+    let mut new = Cluster::single(&env.fabric.outside, Server::Debian, OTHER)?;
     let [save, restore, migrate] =
         without_tls(block("docs/guides/recovery.md#moving-data-to-and-from-etcd", 0)?)?
             .with("etcd01", &new.members[0].name)?
             .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
             .commands()?;
-    reader.run_once(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
-    let migrating = reader.spawn("back", &migrate)?;
+    env.run_once(format!("cli set /v2 5\n{save}\n{restore}\ncli kv put last 6"))?;
+    let migrating = env.spawn("back", &migrate)?;
     new.start()?;
     network.switch(migrating, OTHER)?;
-    reader.wait_for_output(
+    env.wait_for_output(
         &format!("{etcd} kv get '' --prefix; {etcd} get /v2"),
         "early\n1\nlast\n6\nlate\n2\n5\n",
     )
@@ -178,62 +178,61 @@ fn documented_migration_from_etcd_and_back_works() -> Result<()> {
 #[test]
 #[ignore = "needs root and jq: tests/run"]
 fn documented_commands_clear_the_quota_alarm() -> Result<()> {
-    let reader = Reader::new()?;
-    let mut cluster = Cluster::in_namespace(&reader.fabric.outside, Server::Weft, OURS, 3)?;
+    let env = UserEnv::new()?;
+    let mut cluster = Cluster::in_namespace(&env.fabric.outside, Server::Weft, OURS, 3)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--quota-backend-bytes=1000000"));
     cluster.start()?;
-    reader.wait_for_output("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
-    reader.run_once(block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?)?;
-    reader.wait_for_output("cli kv put b 1", "OK")
+    env.wait_for_output("cli kv put a $(printf %0100000d 0) || true; cli alarm list", "NOSPACE")?;
+    env.run_once(block("docs/troubleshooting/disk.md#storage-quota-exceeded", 0)?)?;
+    env.wait_for_output("cli kv put b 1", "OK")
 }
 
 #[test]
 #[ignore = "needs root, curl, etcdctl and wireguard-go: tests/run"]
 fn the_examples_of_the_reference_work() -> Result<()> {
-    let reader = Reader::new()?;
+    let env = UserEnv::new()?;
     let store = block("docs/reference/store.md#store", 0)?.with("/var/lib/store", "n1")?.command()?;
-    let store = reader.spawn("n1", &store)?;
-    reader.wait_for_output("cli health --endpoints http://localhost:2379", "cluster is healthy")?;
+    let store = env.spawn("n1", &store)?;
+    env.wait_for_output("cli health --endpoints http://localhost:2379", "cluster is healthy")?;
     drop(store);
 
-    let mut cluster = Cluster::single(&reader.fabric.outside, Server::Weft, OURS)?;
+    let mut cluster = Cluster::single(&env.fabric.outside, Server::Weft, OURS)?;
     cluster.members[0].set_flag("listen-client-urls", "http://0.0.0.0:2379")?;
-    let network = Network::start(&reader, cluster, OURS)?;
+    let network = Network::start(&env, cluster, OURS)?;
     let [set, wait] = block("docs/reference/etcd-v2.md#the-v2-api", 0)?.commands()?;
-    reader.wait_for_output(&set, r#""value":"hello""#)?;
+    env.wait_for_output(&set, r#""value":"hello""#)?;
     // This command exits once it has printed a change.
-    let waiting = reader.spawn("wait", &wait)?;
+    let waiting = env.spawn("wait", &wait)?;
     wait_for("the next change", TIMEOUT, || {
-        reader.run_once(&set)?;
+        env.run_once(&set)?;
         ensure!(waiting.log().contains("prevNode"), "{}", waiting.log());
         Ok(())
     })?;
-    reader.run_once(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;
+    env.run_once(block("docs/reference/etcd-v3.md#the-v3-api", 0)?)?;
     let [range, watch] = block("docs/reference/etcd-v3.md#json-over-http", 0)?.commands()?;
-    reader.wait_for_output(&range, r#""value":"aGVsbG8=""#)?;
-    reader.spawn("watch", &watch)?.wait_for_log(r#""created":true"#, TIMEOUT)?;
+    env.wait_for_output(&range, r#""value":"aGVsbG8=""#)?;
+    env.spawn("watch", &watch)?.wait_for_log(r#""created":true"#, TIMEOUT)?;
     network.assert_connected()
 }
 
 #[test]
 #[ignore = "needs root and wireguard-go: tests/run"]
 fn members_find_each_other_as_the_reference_says() -> Result<()> {
-    let reader = Reader::new()?;
-    let network =
-        Network::start(&reader, Cluster::single(&reader.fabric.outside, Server::Weft, OTHER)?, OTHER)?;
+    let env = UserEnv::new()?;
+    let network = Network::start(&env, Cluster::single(&env.fabric.outside, Server::Weft, OTHER)?, OTHER)?;
     let page = block("docs/reference/store.md#cluster-discovery", 0)?;
     let [size, _] = page.commands()?;
-    reader.run_once(size)?;
+    env.run_once(size)?;
     let start = |number: usize| {
         let [client, peer] = [2379, 2380].map(|port| format!("http://{OURS}:{}", port + 10 * number));
-        let own = format!(
+        let member_args = format!(
             "m{number} --listen-client-urls={client} --advertise-client-urls={client} \
              --listen-peer-urls={peer} --initial-advertise-peer-urls={peer}"
         );
-        let [_, store] = page.clone().with("etcd01 ...", &own)?.commands()?;
-        reader.spawn(&format!("m{number}"), &store)
+        let [_, store] = page.clone().with("etcd01 ...", &member_args)?.commands()?;
+        env.spawn(&format!("m{number}"), &store)
     };
     let _members = (0..3).map(start).collect::<Result<Vec<_>>>()?;
-    reader.wait_for_output("cli health | grep -c 'got healthy result'", "3")?;
+    env.wait_for_output("cli health | grep -c 'got healthy result'", "3")?;
     network.assert_connected()
 }

@@ -112,7 +112,7 @@ fn move_to(cluster: &mut Cluster<'_>, mover: usize, url: &str, endpoint: &Member
 }
 
 /// Waits until a member has caught up and become a voter.
-fn wait_vote(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<()> {
+fn wait_until_voter(endpoint: &MemberEndpoint<'_>, name: &str) -> Result<()> {
     wait_for("the new member to become a voter", TIMEOUT, || {
         let listed = members(endpoint)?.into_iter().find(|member| member["name"] == name);
         let listed = listed.with_context(|| format!("{name} has not published itself"))?;
@@ -131,20 +131,20 @@ fn members_are_replaced_under_load_and_kills() -> Result<()> {
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
     let load = Load::new(endpoints.len(), Api::V2);
     let endpoints = &endpoints;
-    let left = std::thread::scope(|scope| {
+    let remaining = std::thread::scope(|scope| {
         let load = &load;
         let clients: Vec<_> =
             (0..CLIENTS).map(|n| scope.spawn(move || load.client(n, 7, None, endpoints))).collect();
-        let left = replace(&mut cluster, load, endpoints);
+        let remaining = replace(&mut cluster, load, endpoints);
         load.stop();
         for client in clients {
             client.join().map_err(|_| anyhow!("a client panicked"))??;
         }
-        left
+        remaining
     })?;
     let history = load.take_history();
     history::check_linearizable(&history, CHECK_STEPS)?;
-    assert_same_keys(Api::V2, endpoints, &left)
+    assert_same_keys(Api::V2, endpoints, &remaining)
 }
 
 fn assert_same_keys(api: Api, endpoints: &[MemberEndpoint<'_>], members: &[usize]) -> Result<()> {
@@ -170,7 +170,7 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     cluster.members[3].start()?;
     cluster.members[leader].start()?;
     cluster.members[3].wait_healthy(TIMEOUT)?;
-    wait_vote(&endpoints[other], "m3")?;
+    wait_until_voter(&endpoints[other], "m3")?;
     load.wait_answers(&[leader, other, 3], 10, TIMEOUT)?;
     // The removed member comes back with its data, and must exit.
     cluster.members[dead].start()?;
@@ -186,21 +186,21 @@ fn replace(cluster: &mut Cluster<'_>, load: &Load, endpoints: &[MemberEndpoint<'
     cluster.members[4].kill9()?;
     cluster.members[4].start()?;
     cluster.members[4].wait_healthy(TIMEOUT)?;
-    wait_vote(&endpoints[3], "m4")?;
+    wait_until_voter(&endpoints[3], "m4")?;
     let leader = cluster.wait_leader(&[leader, other, 3, 4])?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("m{leader}"))?)?;
     let status = cluster.members[leader].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member must exit successfully: {status}");
-    let left: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
-    cluster.wait_leader(&left)?;
-    load.wait_answers(&left, 10, TIMEOUT)?;
-    ensure!(members(&endpoints[left[0]])?.len() == 3);
+    let remaining: Vec<usize> = (0..5).filter(|n| ![dead, leader].contains(n)).collect();
+    cluster.wait_leader(&remaining)?;
+    load.wait_answers(&remaining, 10, TIMEOUT)?;
+    ensure!(members(&endpoints[remaining[0]])?.len() == 3);
 
     // Move a member to the address of the dead one.
     let url = peer_url(&cluster.members[dead])?;
-    move_to(cluster, left[0], &url, &endpoints[left[1]])?;
-    load.wait_answers(&left, 10, TIMEOUT)?;
-    Ok(left)
+    move_to(cluster, remaining[0], &url, &endpoints[remaining[1]])?;
+    load.wait_answers(&remaining, 10, TIMEOUT)?;
+    Ok(remaining)
 }
 
 #[test]
@@ -220,19 +220,19 @@ fn members_are_replaced_under_load_and_partitions() -> Result<()> {
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
     let load = Load::new(endpoints.len(), Api::V3);
     let endpoints = &endpoints;
-    let left = std::thread::scope(|scope| {
+    let remaining = std::thread::scope(|scope| {
         let load = &load;
         let clients: Vec<_> =
             (0..CLIENTS).map(|n| scope.spawn(move || load.client(n, 7, None, endpoints))).collect();
-        let left = replace_during_partitions(&fabric, &mut cluster, load, endpoints);
+        let remaining = replace_during_partitions(&fabric, &mut cluster, load, endpoints);
         load.stop();
         for client in clients {
             client.join().map_err(|_| anyhow!("a client panicked"))??;
         }
-        left
+        remaining
     })?;
     history::check_linearizable(&load.take_history(), CHECK_STEPS)?;
-    assert_same_keys(Api::V3, endpoints, &left)
+    assert_same_keys(Api::V3, endpoints, &remaining)
 }
 
 /// Replaces members during network partitions. Returns the indices of the final members.
@@ -260,7 +260,7 @@ fn replace_during_partitions(
     add(&endpoints[others[0]], &url)?;
     cluster.members[3].start()?;
     cluster.members[3].wait_healthy(TIMEOUT)?;
-    wait_vote(&endpoints[others[0]], "etcd04")?;
+    wait_until_voter(&endpoints[others[0]], "etcd04")?;
     load.wait_answers(&[others[0], others[1], 3], 10, TIMEOUT)?;
     fabric.heal_partitions()?;
     load.wait_answers(&[0, 1, 2, 3], 10, TIMEOUT)?;
@@ -275,19 +275,19 @@ fn replace_during_partitions(
     // A member that is removed while partitioned exits when it reconnects.
     let leader = cluster.wait_leader(&[0, 1, 2, 3])?;
     let gone = usize::from(leader == 0);
-    let left = without(gone, 4);
-    cut_off(gone, &left)?;
+    let remaining = without(gone, 4);
+    cut_off(gone, &remaining)?;
     remove(&endpoints[leader], &id(&endpoints[leader], &format!("etcd{:02}", gone + 1))?)?;
-    load.wait_answers(&left, 10, TIMEOUT)?;
+    load.wait_answers(&remaining, 10, TIMEOUT)?;
     fabric.heal_partitions()?;
     let status = cluster.members[gone].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member must exit successfully: {status}");
-    load.wait_answers(&left, 10, TIMEOUT)?;
+    load.wait_answers(&remaining, 10, TIMEOUT)?;
     ensure!(members(&endpoints[leader])?.len() == 3);
-    Ok(left)
+    Ok(remaining)
 }
 
-fn ask_to_remove(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<Reply> {
+fn request_removal(endpoint: &MemberEndpoint<'_>, id: &str) -> Result<Reply> {
     endpoint.send(&Request { method: "DELETE", target: &format!("/v2/members/{id}"), ..Request::default() })
 }
 
@@ -318,27 +318,27 @@ fn removal_that_would_lose_quorum_is_rejected_permanently() -> Result<()> {
     cluster.start()?;
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     let absent = if leader == 1 { 2 } else { 1 };
-    let asked = cluster.members[0].endpoint();
+    let endpoint = cluster.members[0].endpoint();
     let others = [leader, absent].map(|n| cluster.members[n].endpoint());
-    let id = id(&asked, &cluster.members[0].name)?;
+    let id = id(&endpoint, &cluster.members[0].name)?;
     // A frozen member keeps its connections, so only the leader notices, and only once the removal is in the
     // member list.
     cluster.members[absent].process()?.signal(Signal::SIGSTOP)?;
     // Every ten ticks, the leader resets its record of recently active members.
     wait_ticks(&others[..1], &id, 30.0)?;
-    let reply = ask_to_remove(&asked, &id)?;
+    let reply = request_removal(&endpoint, &id)?;
     ensure!(reply.status == 412 && reply.text().contains("unhealthy cluster"), "{}", reply.text());
     cluster.members[absent].process()?.signal(Signal::SIGCONT)?;
     cluster.members[absent].wait_healthy(TIMEOUT)?;
     // The leader compares the list with raft's configuration several times a second.
     wait_ticks(&others, &id, 40.0)?;
-    let left = members(&asked)?.len();
+    let left = members(&endpoint)?.len();
     ensure!(left == 3, "{left} members");
 
     // If the member's connections are closed too, the removal is rejected immediately.
     cluster.members[absent].kill9()?;
-    wait_peer_disconnected(&asked)?;
-    let reply = ask_to_remove(&asked, &id)?;
+    wait_peer_disconnected(&endpoint)?;
+    let reply = request_removal(&endpoint, &id)?;
     ensure!(reply.status == 412, "{}", reply.text());
     Ok(())
 }
@@ -348,16 +348,16 @@ fn removal_that_loses_quorum_is_allowed_without_strict_reconfig_check() -> Resul
     let mut cluster = cluster(3)?;
     cluster.members.iter_mut().for_each(|member| member.push_flag("--strict-reconfig-check=false"));
     cluster.start()?;
-    let stays = cluster.members[1].endpoint();
-    let first = id(&stays, &cluster.members[0].name)?;
+    let survivor = cluster.members[1].endpoint();
+    let first = id(&survivor, &cluster.members[0].name)?;
     cluster.members[2].kill9()?;
     cluster.wait_leader(&[0, 1])?;
-    remove(&stays, &first)?;
+    remove(&survivor, &first)?;
     // The cluster regains its quorum as soon as the killed member is back.
     cluster.members[2].start()?;
     wait_for("the two that are left", TIMEOUT, || {
-        stays.set("/after", "1")?;
-        let left = members(&stays)?.len();
+        survivor.set("/after", "1")?;
+        let left = members(&survivor)?.len();
         ensure!(left == 2, "{left} members");
         Ok(())
     })
@@ -417,7 +417,7 @@ fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let added = id(&endpoint, "m3")?;
     // Promotion fails until the learner has caught up.
     wait_for("its promotion", TIMEOUT, || etcdctl(&["member", "promote", &added]))?;
-    wait_vote(&endpoint, "m3")?;
+    wait_until_voter(&endpoint, "m3")?;
     cluster.members[3].wait_healthy(TIMEOUT)?;
 
     // Change the membership through the v2 API as well.
@@ -443,7 +443,7 @@ fn local_read(endpoint: &MemberEndpoint<'_>, key: &str) -> Result<Value> {
 }
 
 /// Asserts that `cli store dump` prints all keys in a member's data directory.
-fn dump_has_everything(member: &Member<'_>) -> Result<()> {
+fn assert_dump_is_complete(member: &Member<'_>) -> Result<()> {
     let mut cli = Command::new(programs::ours("cli")?);
     let dump = command::run(cli.args(["store", "dump"]).arg(&member.data_dir))?;
     let dump = dump.ok()?;
@@ -462,13 +462,13 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     }
     cluster.wait_healthy()?;
     let endpoints: Vec<MemberEndpoint<'_>> = cluster.members.iter().map(Member::endpoint).collect();
-    let one = cluster.wait_leader(&[0, 1, 2])?;
-    let [last, other] = [(one + 1) % 3, (one + 2) % 3];
+    let leader = cluster.wait_leader(&[0, 1, 2])?;
+    let [last, other] = [(leader + 1) % 3, (leader + 2) % 3];
     for n in 0..150 {
-        wait_for("a write", TIMEOUT, || endpoints[one].set(&format!("/kept/{n}"), &n.to_string()))?;
+        wait_for("a write", TIMEOUT, || endpoints[leader].set(&format!("/kept/{n}"), &n.to_string()))?;
     }
     let ttl = Some(("application/x-www-form-urlencoded", "value=x&ttl=3000"));
-    endpoints[one].send(&Request {
+    endpoints[leader].send(&Request {
         method: "PUT",
         target: "/v2/keys/_hidden",
         body: ttl,
@@ -479,13 +479,13 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     };
     // With `other` down, a write is acknowledged only once `last` has it and all earlier writes on disk.
     cluster.members[other].kill9()?;
-    v3(one, "put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
+    v3(leader, "put", r#"{"key":"YQ==","value":"Yg=="}"#)?;
     // Kill both at once, so that `last` never learns that the end of its log is committed.
-    for n in [one, last] {
+    for n in [leader, last] {
         cluster.members[n].kill9()?;
     }
-    dump_has_everything(&cluster.members[last])?;
-    cluster.members[one].lose_disk()?;
+    assert_dump_is_complete(&cluster.members[last])?;
+    cluster.members[leader].lose_disk()?;
 
     // The surviving member serves local reads, but no writes.
     cluster.members[last].start()?;
@@ -494,7 +494,7 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
         Ok(())
     })?;
     ensure!(endpoints[last].set("/kept/7", "8").is_err());
-    dump_has_everything(&cluster.members[last])?;
+    assert_dump_is_complete(&cluster.members[last])?;
     cluster.members[last].kill9()?;
 
     cluster.members[last].push_flag("--force-new-cluster");
@@ -516,7 +516,7 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     cluster.members[3].set_flag("initial-cluster", &new)?;
     cluster.members[3].start()?;
     cluster.members[3].wait_healthy(TIMEOUT)?;
-    wait_vote(&endpoints[last], "m3")?;
+    wait_until_voter(&endpoints[last], "m3")?;
     cluster.members[last].kill9()?;
     cluster.members[last].start()?;
     cluster.members[last].wait_healthy(TIMEOUT)?;

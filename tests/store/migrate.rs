@@ -76,18 +76,18 @@ fn leases(member: &Member<'_>) -> Result<Vec<String>> {
 fn restore(file: &Path, cluster: &Cluster<'_>, server: Server) -> Result<()> {
     let file = file.display().to_string();
     for member in &cluster.members {
-        let mut words = match server {
+        let mut args = match server {
             Server::Weft => vec!["backup".to_owned(), "restore".to_owned()],
             Server::Debian => vec!["snapshot".to_owned(), "restore".to_owned()],
         };
-        words.push(file.clone());
+        args.push(file.clone());
         for name in ["name", "data-dir", "initial-advertise-peer-urls", "initial-cluster"] {
-            words.push(format!("--{name}={}", member.flag(name).context(name)?));
+            args.push(format!("--{name}={}", member.flag(name).context(name)?));
         }
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
         match server {
-            Server::Weft => cli(&words)?,
-            Server::Debian => etcdctl(None, &words)?,
+            Server::Weft => cli(&args)?,
+            Server::Debian => etcdctl(None, &args)?,
         };
     }
     Ok(())
@@ -105,9 +105,9 @@ fn migrate(dir: &Path, from: &str, new: &Cluster<'_>, flags: &[&str]) -> Result<
 }
 
 /// Runs `cli migrate`, which must fail. Returns its standard error.
-fn refusal(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<String> {
-    let words = ["migrate", "--from", &urls(old), "--endpoints", &urls(new), "--once"];
-    let refused = run_cli(&[&words, flags].concat())?;
+fn migrate_error(old: &Cluster<'_>, new: &Cluster<'_>, flags: &[&str]) -> Result<String> {
+    let args = ["migrate", "--from", &urls(old), "--endpoints", &urls(new), "--once"];
+    let refused = run_cli(&[&args, flags].concat())?;
     refused.exits(1)?;
     Ok(refused.stderr)
 }
@@ -154,14 +154,14 @@ fn watch(dir: &Path, name: &str, member: &Member<'_>, revision: i64) -> Result<P
 }
 
 /// Repeats every kind of write until `should_stop` is set.
-fn write(endpoint: &MemberEndpoint<'_>, is_over: &AtomicBool) -> Result<()> {
+fn write(endpoint: &MemberEndpoint<'_>, should_stop: &AtomicBool) -> Result<()> {
     // Expiry is implemented as revocation, so revoking covers it. A short lease could expire in the new store
     // during a stall.
     let revoke = |lease: Value| call(endpoint, "lease/revoke", &json!({"ID": lease})).map(drop);
     let own = grant(endpoint, 600)?;
     let mut lasting = grant(endpoint, 600)?;
     for n in 0.. {
-        if is_over.load(Ordering::Relaxed) {
+        if should_stop.load(Ordering::Relaxed) {
             break;
         }
         // Throttle the writes, because this is not a load test.
@@ -207,14 +207,14 @@ fn v3_keys_keep_their_revisions_while_clients_write() -> Result<()> {
     };
     call(&endpoint, "kv/txn", &json!({"success": all("many")}))?;
     put_with_lease(&endpoint, "long", "lived", &grant(&endpoint, 600)?)?;
-    let is_over = AtomicBool::new(false);
+    let should_stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let writing = scope.spawn(|| write(&endpoint, &is_over));
+        let writing = scope.spawn(|| write(&endpoint, &should_stop));
         let moved = move_to_store(dir.path(), &old, &all("more"), || {
-            is_over.store(true, Ordering::Relaxed);
+            should_stop.store(true, Ordering::Relaxed);
             writing.join().map_err(|_| anyhow!("the writer panicked"))?
         });
-        is_over.store(true, Ordering::Relaxed);
+        should_stop.store(true, Ordering::Relaxed);
         moved
     })
 }
@@ -286,20 +286,20 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
     let mut old = Cluster::on_loopback(Server::Weft, 1)?;
     old.start()?;
     let endpoint = old.members[0].endpoint();
-    let keep = || {
+    let keep_alive = || {
         // The grant fails harmlessly while the lease exists.
         endpoint.send(&post("/v3/lease/grant", r#"{"ID":"7","TTL":"3"}"#))?;
         call(&endpoint, "lease/keepalive", &json!({"ID": "7"}))
     };
     call(&endpoint, "kv/put", &put("a", "1"))?;
-    keep()?;
+    keep_alive()?;
     save(&old.members[0], &file)?;
     let mut new = Cluster::on_loopback(Server::Weft, 1)?;
     restore(&file, &new, Server::Weft)?;
     new.start()?;
     let mut migrating = migrate(dir.path(), &urls(&old), &new, &["--only=v3"])?;
     migrating.wait_until("a second renewal", TIMEOUT, |_| {
-        keep()?;
+        keep_alive()?;
         let found = metrics(&new.members[0].endpoint())?;
         let [renewed, granted] =
             ["renewed", "granted"].map(|what| found[&format!("etcd_debugging_lease_{what}_total")]);
@@ -315,10 +315,10 @@ fn a_short_lease_is_renewed_in_the_new_store_before_it_ends() -> Result<()> {
 fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
     let dir = TempDir::new()?;
     let file = dir.path().join("ours.db");
-    let mut ours = Cluster::on_loopback(Server::Weft, 1)?;
-    ours.start()?;
-    let member = &ours.members[0];
-    let endpoint = ours.members[0].endpoint();
+    let mut weft = Cluster::on_loopback(Server::Weft, 1)?;
+    weft.start()?;
+    let member = &weft.members[0];
+    let endpoint = weft.members[0].endpoint();
     call(&endpoint, "kv/put", &put("a", "1"))?;
     save(member, &file)?;
     let since = revision(member)?;
@@ -329,65 +329,65 @@ fn migration_back_to_etcd_survives_outages_and_late_writers() -> Result<()> {
         put_with_lease(&endpoint, &format!("k/{n:03}"), "1", &lease)?;
         call(&endpoint, "kv/put", &put(&format!("k/{n:03}x"), "1"))?;
     }
-    let mut theirs = Cluster::on_loopback(Server::Debian, 1)?;
-    restore(&file, &theirs, Server::Debian)?;
-    theirs.start()?;
+    let mut etcd = Cluster::on_loopback(Server::Debian, 1)?;
+    restore(&file, &etcd, Server::Debian)?;
+    etcd.start()?;
     // The relay can write before each request of `cli migrate`, so that not even a stall makes the old store
     // look idle.
     let [relayed] = free_addresses()?;
-    let is_forgotten = Arc::new(AtomicBool::new(false));
-    let writes = Arc::clone(&is_forgotten);
+    let has_late_writer = Arc::new(AtomicBool::new(false));
+    let writes = Arc::clone(&has_late_writer);
     let _relay = Relay::inspecting(relayed, endpoint.address, move |_| {
         if writes.load(Ordering::Relaxed) {
             call(&endpoint, "kv/put", &put("forgotten", "1")).ok();
         }
     })?;
-    let mut migrating = migrate(dir.path(), &format!("http://{relayed}"), &theirs, &[])?;
+    let mut migrating = migrate(dir.path(), &format!("http://{relayed}"), &etcd, &[])?;
     migrating.wait_for_log("Following", TIMEOUT)?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
-    wait_revision(&theirs.members[0], revision(member)?)?;
+    wait_revision(&etcd.members[0], revision(member)?)?;
 
     // The old store is temporarily unreachable.
-    ours.members[0].kill9()?;
+    weft.members[0].kill9()?;
     migrating.wait_for_log("trying again", TIMEOUT)?;
-    ours.members[0].start()?;
-    ours.wait_healthy()?;
-    let member = &ours.members[0];
+    weft.members[0].start()?;
+    weft.wait_healthy()?;
+    let member = &weft.members[0];
     call(&member.endpoint(), "kv/put", &put("later", "1"))?;
 
     // A forgotten client is still writing, so the command waits until that client stops.
-    is_forgotten.store(true, Ordering::Relaxed);
+    has_late_writer.store(true, Ordering::Relaxed);
     migrating.signal(Signal::SIGINT)?;
     migrating
         .wait_for_log("a client still writes to the old store, for example the key forgotten:", TIMEOUT)?;
-    is_forgotten.store(false, Ordering::Relaxed);
+    has_late_writer.store(false, Ordering::Relaxed);
     let status = migrating.wait_exit(TIMEOUT)?;
     let log = migrating.log();
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
-    ensure_equal(member, &theirs.members[0], since)?;
+    ensure_equal(member, &etcd.members[0], since)?;
 
     // A second run resumes the migration, and waits if the new store is unreachable at the end.
     call(&member.endpoint(), "kv/put", &put("later", "2"))?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
-    let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &[])?;
+    let mut migrating = migrate(dir.path(), &urls(&weft), &etcd, &[])?;
     migrating.wait_for_log("Following", TIMEOUT)?;
-    theirs.members[0].kill9()?;
+    etcd.members[0].kill9()?;
     migrating.signal(Signal::SIGINT)?;
     migrating.wait_for_log("the new store: ", TIMEOUT)?;
     // This sleep is the duration of the outage.
     std::thread::sleep(Duration::from_secs(1));
-    theirs.members[0].start()?;
+    etcd.members[0].start()?;
     let status = migrating.wait_exit(TIMEOUT)?;
     let log = migrating.log();
     ensure!(status.success() && log.contains("Everything is copied"), "{status}: {log}");
-    ensure_equal(member, &theirs.members[0], since)?;
+    ensure_equal(member, &etcd.members[0], since)?;
 
     // The old store does not come back.
     let last = revision(member)?;
     std::fs::remove_file(dir.path().join("migrate.log"))?;
-    let mut migrating = migrate(dir.path(), &urls(&ours), &theirs, &["--only=v3"])?;
+    let mut migrating = migrate(dir.path(), &urls(&weft), &etcd, &["--only=v3"])?;
     migrating.wait_for_log("Following", TIMEOUT)?;
-    ours.members[0].kill9()?;
+    weft.members[0].kill9()?;
     migrating.wait_for_log("trying again", TIMEOUT)?;
     migrating.signal(Signal::SIGINT)?;
     let status = migrating.wait_exit(TIMEOUT)?;
@@ -421,16 +421,19 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     let mut other = Cluster::on_loopback(Server::Weft, 1)?;
     other.start()?;
     assert_contains(
-        &refusal(&old, &other, &[])?,
+        &migrate_error(&old, &other, &[])?,
         &["the old store has v3 keys (2)", "cli backup save", "--only v2"],
     )?;
     call(&other.members[0].endpoint(), "kv/put", &put("a", "2"))?;
     assert_contains(
-        &refusal(&old, &other, &[])?,
+        &migrate_error(&old, &other, &[])?,
         &["do not come from a backup", "in the key a", "--only v2"],
     )?;
-    assert_contains(&refusal(&old, &old, &[])?, &["this is the new store itself"])?;
-    assert_contains(&refusal(&other, &old, &["--only=v3"])?, &["is at revision 3, and the old one at 2"])?;
+    assert_contains(&migrate_error(&old, &old, &[])?, &["this is the new store itself"])?;
+    assert_contains(
+        &migrate_error(&other, &old, &["--only=v3"])?,
+        &["is at revision 3, and the old one at 2"],
+    )?;
     drop(other);
 
     // Another client writes to the new store.
@@ -455,7 +458,7 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     // A value exceeds the new store's request size limit.
     let mut new = restored()?;
     put_old("large", &"x".repeat(2_000_000))?;
-    assert_contains(&refusal(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
+    assert_contains(&migrate_error(&old, &new, &[])?, &["refused revision 4", "--max-request-bytes="])?;
     new.members[0].process()?.terminate(TIMEOUT)?;
     new.members[0].push_flag("--max-request-bytes=4000000");
     new.start()?;
@@ -468,7 +471,7 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     // The history since the backup was compacted.
     etcdctl(Some(member), &["compaction", "4"])?;
     assert_contains(
-        &refusal(&old, &restored()?, &[])?,
+        &migrate_error(&old, &restored()?, &[])?,
         &["compacted the changes after revision 2", "cli backup save"],
     )?;
 
@@ -479,9 +482,9 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
     save(member, &file)?;
     etcdctl(Some(member), &["auth", "enable"])?;
     let new = restored()?;
-    assert_contains(&refusal(&old, &new, &[])?, &["--from-username", "--only v2"])?;
+    assert_contains(&migrate_error(&old, &new, &[])?, &["--from-username", "--only v2"])?;
     etcdctl(Some(member), &["put", "c", "1", "--user=root:secret"])?;
-    let words = [
+    let args = [
         "migrate",
         "--from",
         &urls(&old),
@@ -490,5 +493,5 @@ fn migration_rejects_mismatched_stores_with_a_fix() -> Result<()> {
         "--once",
         "--from-username=root:secret",
     ];
-    assert_contains(&cli(&words)?, &["users and roles", "up to revision 5"])
+    assert_contains(&cli(&args)?, &["users and roles", "up to revision 5"])
 }

@@ -48,16 +48,16 @@ const LARGE: usize = 20 << 10;
 const FILES: u32 = 1024;
 
 /// The connections of a greedy client.
-type Held = Box<dyn Any>;
+type HeldConnections = Box<dyn Any>;
 /// A greedy client. It reaches a limit, checks the member's response, and returns its open connections.
-type Greedy = fn(&mut Fixture) -> Result<Held>;
+type GreedyClient = fn(&mut Fixture) -> Result<HeldConnections>;
 
 /// Each limit, a client that reaches it, and whether large requests have to wait for that client.
-const LIMITS: [(&str, Greedy, bool); 11] = [
+const LIMITS: [(&str, GreedyClient, bool); 11] = [
     ("the size of a request", too_large, false),
     ("memory for requests", unfinished_forms, true),
     ("waiting requests on a connection", too_many_waiting, false),
-    ("memory for answers", unread_answers, false),
+    ("memory for answers", unread_responses, false),
     ("requests", too_many_requests, false),
     ("streams", too_many_streams, false),
     ("v3 watches", too_many_watches, false),
@@ -69,8 +69,8 @@ const LIMITS: [(&str, Greedy, bool); 11] = [
 
 #[test]
 fn a_healthy_client_is_served_beside_a_greedy_one() -> Result<()> {
-    for (limit, greedy, holds_up) in LIMITS {
-        check_healthy_client(Fixture::new()?, greedy, holds_up)
+    for (limit, greedy, blocks_large_writes) in LIMITS {
+        check_healthy_client(Fixture::new()?, greedy, blocks_large_writes)
             .with_context(|| format!("at the limit on {limit}"))?;
     }
     Ok(())
@@ -95,7 +95,7 @@ fn a_healthy_client_is_served_beside_those_that_fill_all_queues_and_windows() ->
 
 /// Runs `greedy`, and checks that a healthy client is served meanwhile. If `blocks_large_writes` is set, large writes
 /// must wait until the greedy client disconnects.
-fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) -> Result<()> {
+fn check_healthy_client(mut fixture: Fixture, greedy: GreedyClient, blocks_large_writes: bool) -> Result<()> {
     let endpoint = fixture.endpoint;
     let large = "v".repeat(LARGE);
     endpoint.set("/large", &large)?;
@@ -145,7 +145,7 @@ fn check_healthy_client(mut fixture: Fixture, greedy: Greedy, holds_up: bool) ->
     let replaced = fixture.run(KvClient::new(healthy.channel()).put(replace))??.into_inner();
     ensure!(replaced.prev_kv.is_some_and(|before| before.value.len() == LARGE));
     fixture.assert_no_client_was_closed()?;
-    for write in waiting.iter().take(writes.len()).filter(|_| holds_up) {
+    for write in waiting.iter().take(writes.len()).filter(|_| blocks_large_writes) {
         ensure!(write.is_quiet()?, "a large write has not waited: {}", write.peek()?);
     }
 
@@ -209,7 +209,7 @@ fn connections_that_wait_take_turns() -> Result<()> {
     let mut fixture = Fixture::new()?;
     // Small enough to be encoded inline, so that a read is in the queue before the next request is answered.
     fixture.endpoint.set("/read", &"v".repeat(60 << 10))?;
-    let held = unread_answers(&mut fixture)?;
+    let held = unread_responses(&mut fixture)?;
     let waiting = |reads: usize| {
         let mut client = H2::open(fixture.endpoint.address, 0)?;
         (0..reads).try_for_each(|_| client.get("/v2/keys/read").map(drop))?;
@@ -234,10 +234,10 @@ fn calls_beyond_the_stream_limit_are_queued_by_the_client() -> Result<()> {
     fixture.run(fixture.puts(&client, "a", 3000, 1))??.map(drop)
 }
 
-fn too_large(fixture: &mut Fixture) -> Result<Held> {
+fn too_large(fixture: &mut Fixture) -> Result<HeldConnections> {
     let puts = vec![json!({"request_put": {"key": "YQ=="}}); 129];
     let parts = format!("{{\"success\":[{}{{}}]}}", "{},".repeat(40_000));
-    for (method, target, body, words) in [
+    for (method, target, body, expected_error) in [
         ("PUT", format!("/v2/keys/{}", "k".repeat(4097)), String::new(), "\"errorCode\":209"),
         ("PUT", format!("/v2/keys{}", "/k".repeat(257)), String::new(), "\"errorCode\":209"),
         ("POST", "/v2/members".into(), json!({"peerURLs": vec![""; 10_001]}).to_string(), "10000 values"),
@@ -252,14 +252,18 @@ fn too_large(fixture: &mut Fixture) -> Result<Held> {
     ] {
         let body = Some(("application/json", body.as_str()));
         let reply = fixture.endpoint.send(&Request { method, target: &target, body, headers: &[] })?;
-        ensure!(reply.status >= 400 && reply.text().contains(words), "{words}: {}", reply.text());
+        ensure!(
+            reply.status >= 400 && reply.text().contains(expected_error),
+            "{expected_error}: {}",
+            reply.text()
+        );
     }
     let refused = fixture.put("a", 3 << 20).err().context("a message of 3 MiB was accepted")?;
     ensure!(format!("{refused:#}").contains("larger than max"), "{refused:#}");
     Ok(Box::new(()))
 }
 
-fn unfinished_forms(fixture: &mut Fixture) -> Result<Held> {
+fn unfinished_forms(fixture: &mut Fixture) -> Result<HeldConnections> {
     Ok(Box::new(hold_request_memory(&mut fixture.cluster.members[0])?))
 }
 
@@ -268,11 +272,11 @@ fn unfinished_forms(fixture: &mut Fixture) -> Result<Held> {
 pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<RawConnection>> {
     let head = format!("{}Content-Length: {}\r\n\r\n", head("PUT /v2/keys/greedy"), 10 << 20);
     let address = member.endpoint().address;
-    let most = vec![b'v'; (10 << 20) - 1];
+    let partial_body = vec![b'v'; (10 << 20) - 1];
     let mut forms = Vec::new();
     for _ in 0..4 {
         let mut form = RawConnection::open(address, head.as_bytes())?;
-        form.send(&most)?;
+        form.send(&partial_body)?;
         forms.push(form);
     }
     forms.push(RawConnection::open(address, head.as_bytes())?);
@@ -282,7 +286,7 @@ pub(crate) fn hold_request_memory(member: &mut Member<'_>) -> Result<Vec<RawConn
 
 /// Exceeds the limit on waiting requests per connection. Without it, their data could fill the connection's
 /// window and block even small calls.
-fn too_many_waiting(fixture: &mut Fixture) -> Result<Held> {
+fn too_many_waiting(fixture: &mut Fixture) -> Result<HeldConnections> {
     let forms = unfinished_forms(fixture)?;
     let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     // Each call announces a message of 1 MiB.
@@ -304,7 +308,7 @@ fn too_many_waiting(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 responses.
-fn unread_answers(fixture: &mut Fixture) -> Result<Held> {
+fn unread_responses(fixture: &mut Fixture) -> Result<HeldConnections> {
     fixture.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
     let mut client = H2::open(fixture.endpoint.address, 0)?;
     for _ in 0..30 {
@@ -316,7 +320,7 @@ fn unread_answers(fixture: &mut Fixture) -> Result<Held> {
     Ok(Box::new(client))
 }
 
-fn too_many_requests(fixture: &mut Fixture) -> Result<Held> {
+fn too_many_requests(fixture: &mut Fixture) -> Result<HeldConnections> {
     let greedy = |_| {
         let mut client = H2::open(fixture.endpoint.address, 65_535)?;
         (0..1500).try_for_each(|_| client.hold_request_slot().map(drop))?;
@@ -329,7 +333,7 @@ fn too_many_requests(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Uses up the 16 large HTTP/2 windows, and checks that the next connection gets a small one.
-fn all_windows(fixture: &mut Fixture) -> Result<Held> {
+fn all_windows(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut clients = Vec::new();
     let mut added = Vec::new();
     for _ in 0..17 {
@@ -345,7 +349,7 @@ fn all_windows(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Opens and resets streams continuously. The member may close the connection if it falls behind.
-fn endless_resets(fixture: &mut Fixture) -> Result<Held> {
+fn endless_resets(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     let held = Arc::new(());
     let still_held = Arc::downgrade(&held);
@@ -356,7 +360,7 @@ fn endless_resets(fixture: &mut Fixture) -> Result<Held> {
     Ok(Box::new(held))
 }
 
-fn too_many_streams(fixture: &mut Fixture) -> Result<Held> {
+fn too_many_streams(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     let create = framed(&create_watch(b"greedy".to_vec()))?;
     for _ in 0..530 {
@@ -368,7 +372,7 @@ fn too_many_streams(fixture: &mut Fixture) -> Result<Held> {
 
 /// Exhausts the 128 MiB for watches, which include their keys. Progressively shorter keys use up the
 /// remainder, each size on its own stream.
-fn too_many_watches(fixture: &mut Fixture) -> Result<Held> {
+fn too_many_watches(fixture: &mut Fixture) -> Result<HeldConnections> {
     let client = fixture.client()?;
     let mut streams = Vec::new();
     for (count, bytes) in [(129, 1 << 20), (300, 4 << 10), (20, 1)] {
@@ -381,7 +385,7 @@ fn too_many_watches(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Exceeds the 4 MiB of unread changes that a v3 watch stream may queue.
-fn unread_changes(fixture: &mut Fixture) -> Result<Held> {
+fn unread_changes(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 65_535)?;
     let stream = client.begin_call(WATCH, &framed(&create_watch(b"greedy".to_vec()))?)?;
     client.wait(TIMEOUT, |frame| frame.is(h2::DATA, stream))?;
@@ -390,7 +394,7 @@ fn unread_changes(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Exceeds the 100 unread events that a v2 watcher may queue, which ends its watch.
-fn unread_events(fixture: &mut Fixture) -> Result<Held> {
+fn unread_events(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 0)?;
     let stream = client.get("/v2/keys/greedy?wait=true&stream=true")?;
     client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?;
@@ -407,7 +411,7 @@ const KEYS: [&str; 16] = ["A", "B", "C", "D", "E", "F", "G", "H", "I", "J", "K",
 
 /// Exhausts the queue memory of all v3 watches. Watches that get no memory fall behind, and catch up from the
 /// history.
-fn all_unread_changes(fixture: &mut Fixture) -> Result<Held> {
+fn all_unread_changes(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 0)?;
     for key in KEYS {
         let stream = client.begin_call(WATCH, &framed(&create_watch(key.into()))?)?;
@@ -431,7 +435,7 @@ fn all_unread_changes(fixture: &mut Fixture) -> Result<Held> {
 }
 
 /// Exhausts the queue memory of all v2 watchers with 48 MiB of events, so that the oldest are dropped.
-fn all_unread_events(fixture: &mut Fixture) -> Result<Held> {
+fn all_unread_events(fixture: &mut Fixture) -> Result<HeldConnections> {
     let mut client = H2::open(fixture.endpoint.address, 0)?;
     let value = "v".repeat(1 << 20);
     let mut streams = Vec::new();
@@ -453,7 +457,7 @@ fn all_unread_events(fixture: &mut Fixture) -> Result<Held> {
 
 /// Exceeds the limit on pending lease renewals: 256 per stream, and 1,024 per address. The renewals complete
 /// although their responses are never read.
-fn unread_renewals(fixture: &mut Fixture) -> Result<Held> {
+fn unread_renewals(fixture: &mut Fixture) -> Result<HeldConnections> {
     const APPLIED: &str = "etcd_server_proposals_applied_total";
     let before = metrics(&fixture.endpoint)?[APPLIED];
     let mut client = H2::open(fixture.endpoint.address, 0)?;

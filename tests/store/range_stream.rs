@@ -88,7 +88,7 @@ fn merged_chunks_equal_the_range_response() -> Result<()> {
             let merged = merge(open(&client, request.clone()).await?).await?;
             ensure!(merged == client.range(request.clone()).await?, "{request:?}");
         }
-        for (request, code, words) in [
+        for (request, code, expected_error) in [
             (RangeRequest::default(), Code::InvalidArgument, "key is not provided"),
             (RangeRequest { revision: revision + 1, ..list() }, Code::OutOfRange, "future revision"),
             (
@@ -103,8 +103,8 @@ fn merged_chunks_equal_the_range_response() -> Result<()> {
             ),
             (RangeRequest { min_mod_revision: 1, ..list() }, Code::Unimplemented, "revision filters"),
         ] {
-            let refused = merge(open(&client, request).await?).await.err().context(words)?;
-            ensure!(refused.code() == code && refused.message().ends_with(words), "{refused}");
+            let refused = merge(open(&client, request).await?).await.err().context(expected_error)?;
+            ensure!(refused.code() == code && refused.message().ends_with(expected_error), "{refused}");
         }
         Ok(())
     })

@@ -84,10 +84,10 @@ fn suggested_command(member: &mut Member<'_>) -> Result<String> {
 #[test]
 fn suggested_commands_replace_a_member_with_a_lost_disk() -> Result<()> {
     let mut cluster = Cluster::on_loopback(Server::Weft, 4)?;
-    let three =
+    let initial_cluster =
         flag(&cluster.members[0], "initial-cluster")?.rsplit_once(',').context("four members")?.0.to_owned();
     for member in &mut cluster.members[..3] {
-        member.set_flag("initial-cluster", &three)?;
+        member.set_flag("initial-cluster", &initial_cluster)?;
         member.start()?;
     }
     cluster.wait_healthy()?;

@@ -228,12 +228,12 @@ fn a_revocation_outlives_snapshots_crashes_and_backups() -> Result<()> {
     revoke(first, &early)?;
     let dir = fixture.dir.path();
     let plain = format!("--endpoints=http://{}", first.endpoint().address);
-    let ask = |args: &[&str]| cli(dir, &[args, &[plain.as_str()]].concat());
-    ask(&["backup", "save", "backup.db"])?;
+    let run_cli = |args: &[&str]| cli(dir, &[args, &[plain.as_str()]].concat());
+    run_cli(&["backup", "save", "backup.db"])?;
 
     // A new member begins with a snapshot.
     let peer = flag(second, "initial-advertise-peer-urls")?;
-    ask(&["member", "add", "m1", &format!("--peer-urls={peer}")])?;
+    run_cli(&["member", "add", "m1", &format!("--peer-urls={peer}")])?;
     second.set_flag("initial-cluster-state", "existing")?;
     second.start()?;
     second.wait_healthy(TIMEOUT)?;

@@ -75,7 +75,7 @@ impl SnapshotFixture {
     }
 
     /// Asserts that a member's local state has all bulk keys.
-    fn has_everything(&self, member: usize) -> Result<()> {
+    fn assert_has_all_keys(&self, member: usize) -> Result<()> {
         let endpoint = self.cluster.members[member].endpoint();
         for key in KEYS..2 * KEYS {
             let found = endpoint.value(&format!("/bulk/{}", key % KEYS), false)?;
@@ -89,10 +89,10 @@ impl SnapshotFixture {
     fn start_behind_relay(&mut self) -> Result<Relay> {
         let member = &mut self.cluster.members[self.lagging];
         let url = member.flag("initial-advertise-peer-urls").context("--initial-advertise-peer-urls")?;
-        let at: SocketAddr = url.trim_start_matches("http://").parse()?;
-        let [behind] = free_addresses()?;
-        member.set_flag("listen-peer-urls", &format!("http://{behind}"))?;
-        let relay = Relay::start(at, behind, RELAY_LIMIT_BYTES)?;
+        let advertised_address: SocketAddr = url.trim_start_matches("http://").parse()?;
+        let [listen_address] = free_addresses()?;
+        member.set_flag("listen-peer-urls", &format!("http://{listen_address}"))?;
+        let relay = Relay::start(advertised_address, listen_address, RELAY_LIMIT_BYTES)?;
         member.start()?;
         Ok(relay)
     }
@@ -180,7 +180,7 @@ fn leader_serves_during_a_snapshot_transfer_without_copying_its_state() -> Resul
             fixture.cluster.members[lagging]
                 .process()?
                 .wait_for_log("installing a snapshot from the leader", TIMEOUT)?;
-            wait_for("all keys on the lagging member", TIMEOUT, || fixture.has_everything(lagging))?;
+            wait_for("all keys on the lagging member", TIMEOUT, || fixture.assert_has_all_keys(lagging))?;
             anyhow::Ok(relay)
         })();
         stop.store(true, Ordering::Relaxed);
@@ -219,7 +219,7 @@ fn killed_receiver_resumes_the_snapshot_transfer() -> Result<()> {
     relay.open();
     fixture.cluster.members[lagging].start()?;
     fixture.cluster.members[lagging].wait_healthy(TIMEOUT)?;
-    wait_for("all keys on the lagging member", TIMEOUT, || fixture.has_everything(lagging))?;
+    wait_for("all keys on the lagging member", TIMEOUT, || fixture.assert_has_all_keys(lagging))?;
     let log = fixture.cluster.members[lagging].process()?.log();
     let resumed = log.lines().filter(|line| line.contains("receiving a snapshot")).any(|line| {
         let from =
@@ -250,8 +250,8 @@ fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
     let mut cluster = Cluster::standalone()?;
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
-    let all = cluster.members[0].data_dir.clone();
-    let log = all.join("member/log");
+    let data_dir = cluster.members[0].data_dir.clone();
+    let log = data_dir.join("member/log");
     let large = "v".repeat(MIB);
     let mut max_log_mib = 0;
     let mut max_total_mib = 0;
@@ -259,7 +259,7 @@ fn disk_and_memory_are_bounded_by_bytes() -> Result<()> {
         endpoint.set(&format!("/large/{}", n % 4), &large)?;
         if n % 20 == 0 {
             max_log_mib = max_log_mib.max(disk_usage(&log)? >> 20);
-            max_total_mib = max_total_mib.max(disk_usage(&all)? >> 20);
+            max_total_mib = max_total_mib.max(disk_usage(&data_dir)? >> 20);
         }
     }
     ensure!(max_log_mib > 64, "the log reached only {max_log_mib} MiB, so the writes did not test its limit");

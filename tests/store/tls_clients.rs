@@ -209,12 +209,12 @@ fn leaf_certificates_marked_as_ca_are_accepted() -> Result<()> {
             member.push_flag("--peer-client-cert-auth");
         }
         cluster.start()?;
-        let ours = ["--ca-file", "--cert-file", "--key-file"];
-        let theirs = ["--cacert", "--cert", "--key"];
+        let v2_flags = ["--ca-file", "--cert-file", "--key-file"];
+        let v3_flags = ["--cacert", "--cert", "--key"];
         for (program, flags, args) in [
-            (programs::ours("cli")?, ours, ["set", "/a", "1"].as_slice()),
-            (programs::ours("cli")?, theirs, &["kv", "put", "a", "1"]),
-            (programs::tool("etcdctl")?, theirs, &["put", "a", "2"]),
+            (programs::ours("cli")?, v2_flags, ["set", "/a", "1"].as_slice()),
+            (programs::ours("cli")?, v3_flags, &["kv", "put", "a", "1"]),
+            (programs::tool("etcdctl")?, v3_flags, &["put", "a", "2"]),
         ] {
             let mut client = ns.command(&program)?;
             client.env("ETCDCTL_API", "3").args(args).args(["--endpoints", &endpoint]);

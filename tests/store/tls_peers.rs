@@ -81,12 +81,12 @@ fn make_named(dir: &Path, ca: &Path, name: &str, sans: &str, usages: &str, expir
     // Use `openssl ca`, because `openssl x509` cannot backdate a certificate.
     fs::write(dir.join("index.txt"), "")?;
     fs::write(dir.join("serial"), "1000\n")?;
-    let place = dir.display();
+    let dir_path = dir.display();
     fs::write(
         dir.join("sign.cnf"),
         format!(
-            "[ca]\ndefault_ca=this\n[this]\ndatabase={place}/index.txt\nserial={place}/serial\n\
-             new_certs_dir={place}\ndefault_md=sha256\npolicy=any\nunique_subject=no\n[any]\nCN=supplied\n"
+            "[ca]\ndefault_ca=this\n[this]\ndatabase={dir_path}/index.txt\nserial={dir_path}/serial\n\
+             new_certs_dir={dir_path}\ndefault_md=sha256\npolicy=any\nunique_subject=no\n[any]\nCN=supplied\n"
         ),
     )?;
     let dates = if expired { "-startdate 20200101000000Z -enddate 20210101000000Z" } else { "-days 30" };
@@ -120,13 +120,13 @@ fn third_is_refused(fabric: &Fabric, good: &Path, third: &Path, third_ca: &str, 
     let third_id = id_of(&cluster, "192.168.31.66")?;
     for (n, address) in [(0, "192.168.31.63"), (1, "192.168.31.65")] {
         let good_id = id_of(&cluster, address)?;
-        if let Some(words) = case.dialling {
-            has_line(&mut cluster.members[n], &DIALLED, &third_id, words)?;
+        if let Some(expected) = case.dialling {
+            wait_for_peer_log(&mut cluster.members[n], &DIALLED, &third_id, expected)?;
         }
-        has_line(&mut cluster.members[n], &ACCEPTED, &third_id, case.accepting)?;
-        has_line(&mut cluster.members[2], &DIALLED, &good_id, case.third_dialling)?;
-        if let Some(words) = case.third_accepting {
-            has_line(&mut cluster.members[2], &ACCEPTED, &good_id, words)?;
+        wait_for_peer_log(&mut cluster.members[n], &ACCEPTED, &third_id, case.accepting)?;
+        wait_for_peer_log(&mut cluster.members[2], &DIALLED, &good_id, case.third_dialling)?;
+        if let Some(expected) = case.third_accepting {
+            wait_for_peer_log(&mut cluster.members[2], &ACCEPTED, &good_id, expected)?;
         }
     }
     assert_logged_once(&mut cluster.members[0], case.accepting)?;
@@ -153,15 +153,15 @@ fn id_of(cluster: &Cluster<'_>, address: &str) -> Result<String> {
 }
 
 /// Waits for a log line that contains one of `messages`, the peer's ID and `reason`.
-fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str) -> Result<()> {
+fn wait_for_peer_log(member: &mut Member<'_>, messages: &[&str], peer: &str, reason: &str) -> Result<()> {
     let peer = format!("peer={peer} ");
-    let what = format!("{openings:?} with {peer:?} and {words:?} in the log of {}", member.name);
+    let what = format!("{messages:?} with {peer:?} and {reason:?} in the log of {}", member.name);
     member.process()?.wait_until(&what, TIMEOUT, |process| {
         let log = process.log();
         let fits = |line: &&str| {
-            openings.iter().any(|opening| line.contains(opening))
+            messages.iter().any(|opening| line.contains(opening))
                 && line.contains(&peer)
-                && line.contains(words)
+                && line.contains(reason)
         };
         let line = log.lines().find(fits).context("not there")?;
         eprintln!("{}: {line}", process.name());
@@ -172,13 +172,13 @@ fn has_line(member: &mut Member<'_>, openings: &[&str], peer: &str, words: &str)
 /// Asserts that the rejection is logged only once, although the third member dials four times a second. A
 /// slow machine also logs reminders with the number of suppressed messages. They are ignored here, and
 /// `log_throttle` tests their interval.
-fn assert_logged_once(member: &mut Member<'_>, words: &str) -> Result<()> {
+fn assert_logged_once(member: &mut Member<'_>, reason: &str) -> Result<()> {
     std::thread::sleep(SILENCE);
     let log = member.process()?.log();
     let is_reminder = |line: &str| line.contains("held_back=") && !line.contains("held_back=0");
     let lines: Vec<&str> = log
         .lines()
-        .filter(|line| line.contains(ACCEPTED[0]) && line.contains(words) && !is_reminder(line))
+        .filter(|line| line.contains(ACCEPTED[0]) && line.contains(reason) && !is_reminder(line))
         .collect();
     ensure!(lines.len() == 1, "the same error was logged {} times: {lines:#?}", lines.len());
     Ok(())
@@ -291,8 +291,8 @@ fn only_the_allowed_common_name_is_let_in() -> Result<()> {
     }
     let third = id_of(&cluster, "192.168.31.66")?;
     let why = "and --peer-cert-allowed-cn allows only etcd, etcd-new";
-    has_line(&mut cluster.members[0], &ACCEPTED, &third, why)?;
-    has_line(&mut cluster.members[0], &DIALLED, &third, why)
+    wait_for_peer_log(&mut cluster.members[0], &ACCEPTED, &third, why)?;
+    wait_for_peer_log(&mut cluster.members[0], &DIALLED, &third, why)
 }
 
 /// A member both dials and accepts connections, so its certificate needs both usages.
@@ -333,7 +333,7 @@ fn write_until_links_are_renewed(cluster: &mut Cluster<'_>) -> Result<()> {
 #[test]
 #[ignore = "needs openssl: tests/run"]
 fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
-    const READS: usize = 20;
+    const WRITES_PER_STEP: usize = 20;
     let dir = tempfile::tempdir()?;
     let [live, new] = ["live", "new"].map(|name| dir.path().join(name));
     for ca in [&live, &new] {
@@ -368,7 +368,7 @@ fn the_ca_of_a_live_cluster_changes_without_a_failed_request() -> Result<()> {
     ];
     for (step, (name, text)) in steps.iter().enumerate() {
         replace(name, text)?;
-        for n in 0..READS {
+        for n in 0..WRITES_PER_STEP {
             let member = &cluster.members[n % 3];
             member.endpoint().set("/x", &format!("{step} {n}")).with_context(|| format!("after {name}"))?;
         }
@@ -448,10 +448,10 @@ fn members_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
     make_ca(dir.path())?;
     make_server(dir.path(), dir.path(), "IP:127.0.0.1", BOTH_USAGES, false)?;
     let [registry, addresses @ ..] = free_addresses::<6>()?;
-    let start = |name: &str, client: String, peer, more: &str| {
+    let start = |name: &str, client: String, peer, extra_flags: &str| {
         let flags = format!(
             "--name={name} --listen-client-urls={client} --advertise-client-urls=https://{registry} --listen-peer-urls=https://{peer} \
-             --initial-advertise-peer-urls=https://{peer} --peer-cert-file=server.pem --peer-key-file=server-key.pem {more}"
+             --initial-advertise-peer-urls=https://{peer} --peer-cert-file=server.pem --peer-key-file=server-key.pem {extra_flags}"
         );
         let mut store = Command::new(programs::ours("store")?);
         store.current_dir(dir.path()).env("SSL_CERT_FILE", "ca.pem").args(flags.split(' '));
@@ -463,11 +463,12 @@ fn members_without_a_ca_file_use_the_system_trust_store() -> Result<()> {
     size.current_dir(dir.path())
         .args("--endpoints unix:other kv put /_etcd/registry/t/_config/size 2".split(' '));
     command::run(&mut size)?.ok()?;
-    let found = format!(
+    let discovery_flags = format!(
         "--discovery-token=t --discovery-endpoints=https://{registry} --discovery-insecure-skip-tls-verify"
     );
-    let member =
-        |name, at: usize| start(name, format!("http://{}", addresses[at]), addresses[at + 1], &found);
+    let member = |name, at: usize| {
+        start(name, format!("http://{}", addresses[at]), addresses[at + 1], &discovery_flags)
+    };
     for member in &mut [member("a", 1)?, member("b", 3)?] {
         member.wait_for_log("ready to serve", TIMEOUT)?;
     }

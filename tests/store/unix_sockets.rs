@@ -15,9 +15,9 @@ use crate::tools::etcdctl_command;
 const READY: &str = "ready to serve client requests";
 
 /// Starts a member in `dir` as Kubernetes' tests do: it advertises a URL where nothing listens.
-fn store(dir: &Path, name: &str, listen: &str, more: &[&str]) -> Result<Process> {
+fn store(dir: &Path, name: &str, listen: &str, extra_flags: &[&str]) -> Result<Process> {
     let mut store = Command::new(programs::ours("store")?);
-    store.current_dir(dir).args(["--data-dir", name, "--listen-client-urls", listen]).args(more);
+    store.current_dir(dir).args(["--data-dir", name, "--listen-client-urls", listen]).args(extra_flags);
     store.args(["--advertise-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"]);
     Process::spawn(name, store, &dir.join(format!("{name}.log")))
 }

@@ -182,11 +182,11 @@ fn users_get_json_web_tokens() -> Result<()> {
     cluster.members[0]
         .push_flag(&format!("--auth-token=jwt,sign-method=RS256,priv-key={private},pub-key={public},ttl=5m"));
     cluster.start()?;
-    let ask = |args: &[&str]| -> Result<Output> {
+    let etcdctl = |args: &[&str]| -> Result<Output> {
         let endpoint = cluster.members[0].endpoint().address.to_string();
         command::run(etcdctl_command(None, "3")?.args(["--endpoints", &endpoint]).args(args))
     };
-    ask(&["user", "add", "root:secret"])?.ok()?;
+    etcdctl(&["user", "add", "root:secret"])?.ok()?;
     let send =
         |path: &str, body: &str| cluster.members[0].endpoint().send(&post(&format!("/v3/auth/{path}"), body));
     for (path, body) in [
@@ -200,7 +200,7 @@ fn users_get_json_web_tokens() -> Result<()> {
     ] {
         ensure!(send(path, body)?.status == 200, "{path} {body}");
     }
-    ask(&["auth", "enable"])?.ok()?;
+    etcdctl(&["auth", "enable"])?.ok()?;
     // As in etcd, an empty password never authenticates, and a certificate-only user cannot be given a
     // password.
     for (name, password, status) in [
@@ -213,8 +213,8 @@ fn users_get_json_web_tokens() -> Result<()> {
         let reply = send("authenticate", &format!(r#"{{"name":"{name}","password":"{password}"}}"#))?;
         ensure!(reply.status == status, "{name} {password:?}: {}", reply.text());
     }
-    ask(&[ROOT, "put", "a", "1"])?.ok()?;
-    let refused = ask(&["put", "a", "2"])?;
+    etcdctl(&[ROOT, "put", "a", "1"])?.ok()?;
+    let refused = etcdctl(&["put", "a", "2"])?;
     ensure!(refused.ok().is_err(), "{refused}");
 
     let mut change = etcdctl_command(None, "3")?;
@@ -222,9 +222,9 @@ fn users_get_json_web_tokens() -> Result<()> {
     change.args(["--endpoints", &endpoint, ROOT]);
     change.args(["user", "passwd", "root", "--interactive=false"]);
     command::run_with(&mut change, b"another-one\n", TIMEOUT)?.ok()?;
-    let refused = ask(&[ROOT, "put", "a", "3"])?;
+    let refused = etcdctl(&[ROOT, "put", "a", "3"])?;
     ensure!(refused.stderr.contains("authentication failed"), "{refused}");
-    ask(&["--user=root:another-one", "put", "a", "3"])?.ok()?;
+    etcdctl(&["--user=root:another-one", "put", "a", "3"])?.ok()?;
     let log = cluster.members[0].process()?.log();
     ensure!(!log.contains("secret") && !log.contains("another-one"), "a password is in the log: {log}");
     Ok(())

@@ -317,7 +317,7 @@ fn watch_continues_after_the_leader_is_killed() -> Result<()> {
 
 /// Checks that `etcdctl lease keep-alive` renews a lease. It does so immediately, and again after a third of
 /// the TTL. `v3_streams` tests many renewals on one stream.
-fn keeps_a_lease(member: &Member<'static>, dir: &Path) -> Result<()> {
+fn check_lease_keep_alive(member: &Member<'static>, dir: &Path) -> Result<()> {
     let endpoint = member.endpoint();
     let lease = grant(&endpoint, 1000)?;
     let younger = grant(&endpoint, 1000)?;
@@ -364,7 +364,7 @@ fn etcdctl_keeps_a_lease_wins_an_election_and_copies_to_another_store() -> Resul
         ensure!(got.ok()? == "2\n", "{got}");
         Ok(())
     })?;
-    keeps_a_lease(member, dir.path())?;
+    check_lease_keep_alive(member, dir.path())?;
     [&mut leading, &mut observing, &mut copying].into_iter().try_for_each(Process::kill9)
 }
 
@@ -514,15 +514,15 @@ fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
         Ok(put)
     })?;
     ensure!(refused.stderr.contains("etcdserver: mvcc: database space exceeded"), "{refused}");
-    let alarms = |expected: &str| {
+    let wait_for_alarms = |expected: &str| {
         wait_for("the alarm or its end", TIMEOUT, || {
-            let alarms = run(member, "alarm list", "")?;
-            ensure!(alarms.ok()?.trim_end().ends_with(expected), "{alarms}");
-            ensure!(!expected.is_empty() || alarms.stdout.trim().is_empty(), "{alarms}");
+            let wait_for_alarms = run(member, "alarm list", "")?;
+            ensure!(wait_for_alarms.ok()?.trim_end().ends_with(expected), "{wait_for_alarms}");
+            ensure!(!expected.is_empty() || wait_for_alarms.stdout.trim().is_empty(), "{wait_for_alarms}");
             Ok(())
         })
     };
-    alarms("alarm:NOSPACE")?;
+    wait_for_alarms("alarm:NOSPACE")?;
     // The second query is the one that the kubelet's liveness probe uses.
     let health = |query: &str| anyhow::Ok(member.endpoint().get(&format!("/health{query}"))?.status);
     ensure!(health("")? == 503 && health("?exclude=NOSPACE&serializable=true")? == 200);
@@ -535,13 +535,17 @@ fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
     run(member, "defrag", "")?.ok()?;
     wait_for("free space", TIMEOUT, || put()?.ok().map(drop))?;
     // Unlike in etcd, the alarm clears without being disarmed.
-    alarms("")?;
+    wait_for_alarms("")?;
 
     // An alarm that a client raised stays until a client clears it.
     let raise = |alarm| member.endpoint().send(&post("/v3/maintenance/alarm", alarm));
     ensure!(raise(r#"{"action":"ACTIVATE","memberID":"5","alarm":"NOSPACE"}"#)?.status == 404);
-    let of_no_kind = raise(r#"{"action":"ACTIVATE"}"#)?;
-    ensure!(of_no_kind.status == 400 && of_no_kind.text().contains("unknown alarm"), "{}", of_no_kind.text());
+    let untyped_alarm = raise(r#"{"action":"ACTIVATE"}"#)?;
+    ensure!(
+        untyped_alarm.status == 400 && untyped_alarm.text().contains("unknown alarm"),
+        "{}",
+        untyped_alarm.text()
+    );
     let raised = raise(r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#)?;
     // As in etcd, the alarm is listed without a member ID, so that its client can find it again.
     ensure!(
@@ -550,11 +554,11 @@ fn exceeded_quota_allows_only_requests_that_free_space() -> Result<()> {
         raised.text()
     );
     ensure!(put()?.stderr.contains("etcdserver: mvcc: database space exceeded"));
-    alarms("alarm:NOSPACE")?;
+    wait_for_alarms("alarm:NOSPACE")?;
     ensure!(run(member, "alarm list", "")?.ok()?.trim() == "alarm:NOSPACE");
     run(member, "alarm disarm", "")?.ok()?;
     put()?.ok()?;
-    alarms("")
+    wait_for_alarms("")
 }
 
 /// The watches run first on one stream, and then on a thousand streams.
@@ -566,30 +570,31 @@ fn ten_thousand_watches_receive_only_their_own_keys() -> Result<()> {
     cluster.start()?;
     let endpoint = cluster.members[0].endpoint();
     for streams in [1, 1000] {
-        let each = WATCHES / streams;
+        let watches_per_stream = WATCHES / streams;
         let key = |n: usize| BASE64_STANDARD.encode(format!("{streams}/{n}"));
         let open = |stream: usize| {
             let create = |n| json!({"create_request": {"key": key(n)}}).to_string();
-            let body: String = (stream * each..(stream + 1) * each).map(create).collect();
+            let body: String =
+                (stream * watches_per_stream..(stream + 1) * watches_per_stream).map(create).collect();
             Exchange::start(None, endpoint.address, &post("/v3/watch", &body), TIMEOUT)
         };
         let mut watching = (0..streams).map(open).collect::<Result<Vec<_>>>()?;
         for stream in &mut watching {
-            let created = stream.wait_lines(each - 1, TIMEOUT)?;
+            let created = stream.wait_lines(watches_per_stream - 1, TIMEOUT)?;
             ensure!(created.iter().all(|line| line.contains("\"created\":true")), "{}", created[0]);
         }
         // Change some keys, and then one key of each stream, which marks the end of that stream's events.
         let mut changed: Vec<usize> = (0..WATCHES).step_by(97).collect();
-        changed.extend((0..streams).map(|stream| stream * each));
+        changed.extend((0..streams).map(|stream| stream * watches_per_stream));
         for n in &changed {
             let body = json!({"key": key(*n), "value": "eA=="}).to_string();
             ensure!(endpoint.send(&post("/v3/kv/put", &body))?.status == 200);
         }
         for (at, stream) in watching.iter_mut().enumerate() {
-            let of_stream = changed.iter().filter(|n| *n / each == at);
-            let mut expected: Vec<String> = of_stream.map(|n| key(*n)).collect();
-            let lines = stream.wait_lines((each + expected.len()) - 1, TIMEOUT)?;
-            let received = lines[each..].iter().map(|line| {
+            let stream_changes = changed.iter().filter(|n| *n / watches_per_stream == at);
+            let mut expected: Vec<String> = stream_changes.map(|n| key(*n)).collect();
+            let lines = stream.wait_lines((watches_per_stream + expected.len()) - 1, TIMEOUT)?;
+            let received = lines[watches_per_stream..].iter().map(|line| {
                 let event: Value = serde_json::from_str(line)?;
                 Ok(event["result"]["events"][0]["kv"]["key"].as_str().context("a key")?.to_owned())
             });

@@ -170,21 +170,21 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     let mut patronis = [start(0)?, start(1)?];
     let find_primary = || primary_of(from, &fabric.hosts[..2]);
     let primary = patronis[0].wait_until("a primary and its replica", TIMEOUT, |_| find_primary())?;
-    let first = &fabric.hosts[primary];
-    let second = &fabric.hosts[1 - primary];
-    postgres.sql(from, first, "CREATE TABLE words (word text)")?;
+    let primary_host = &fabric.hosts[primary];
+    let replica_host = &fabric.hosts[1 - primary];
+    postgres.sql(from, primary_host, "CREATE TABLE words (word text)")?;
 
     // The primary stays when the store's leader dies.
     let leader = cluster.wait_leader(&[0, 1, 2])?;
     cluster.members[leader].kill9()?;
-    let left: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
-    cluster.wait_leader(&left)?;
-    postgres.sql(from, first, "INSERT INTO words VALUES ('kept')")?;
+    let survivors: Vec<usize> = (0..3).filter(|n| *n != leader).collect();
+    cluster.wait_leader(&survivors)?;
+    postgres.sql(from, primary_host, "INSERT INTO words VALUES ('kept')")?;
 
     // Replace the killed member. Then kill another one, so that the quorum depends on the replacement.
     replace(from, &mut cluster.members[leader], &store, &certs.path().join("ca.pem"))?;
-    cluster.members[left[0]].kill9()?;
-    let endpoint = cluster.members[cluster.wait_leader(&[leader, left[1]])?].endpoint();
+    cluster.members[survivors[0]].kill9()?;
+    let endpoint = cluster.members[cluster.wait_leader(&[leader, survivors[1]])?].endpoint();
     let lease_of_lock = |holder: usize| {
         let found = call(&endpoint, "kv/range", &json!({"key": encoded("/service/weft/leader")}))?;
         let lock = &found["kvs"][0];
@@ -196,7 +196,7 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     // The reference lease has the same TTL as `patroni.yml`.
     wait_renewed(&endpoint, &lease, &grant(&endpoint, 1000)?)?;
     wait_for("the word at the replica", TIMEOUT, || {
-        let words = postgres.sql(from, second, "SELECT word FROM words")?;
+        let words = postgres.sql(from, replica_host, "SELECT word FROM words")?;
         ensure!(words == "kept", "{words:?}");
         Ok(())
     })?;
@@ -208,8 +208,10 @@ fn patroni_keeps_a_primary_while_members_of_the_store_are_replaced() -> Result<(
     // Kill the primary. Revoking its lease deletes the leader key, and the replica takes over with all data.
     patronis[primary].kill9()?;
     call(&endpoint, "lease/revoke", &json!({"ID": lease}))?;
-    wait_for("another primary", TIMEOUT, || postgres.sql(from, second, "INSERT INTO words VALUES ('more')"))?;
-    ensure!(postgres.sql(from, second, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
+    wait_for("another primary", TIMEOUT, || {
+        postgres.sql(from, replica_host, "INSERT INTO words VALUES ('more')")
+    })?;
+    ensure!(postgres.sql(from, replica_host, "SELECT string_agg(word, ' ') FROM words")? == "kept more");
     ensure!(lease_of_lock(1 - primary)? != lease, "the lock has the revoked lease");
     Ok(())
 }

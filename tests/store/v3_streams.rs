@@ -203,7 +203,7 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
             Some(applied(cluster)?).filter(|now| *now > index).context("none yet")
         })
     };
-    let passed_s = wait_for("some time to pass", TIMEOUT, || {
+    let ttl_before_s = wait_for("some time to pass", TIMEOUT, || {
         Some(left_s(&cluster)?).filter(|left_s| *left_s < LONG_TTL_S - 3).context("not yet")
     })?;
     // Only lease checkpoints are proposed after this write, so the next entry is a lease checkpoint from a
@@ -215,10 +215,10 @@ fn a_lease_with_checkpoints_keeps_its_time_when_all_members_restart() -> Result<
     cluster.start()?;
     // Wait for three entries: the first of the new term, the member's URLs, and the leases' new deadlines.
     entry_after(&cluster, index + 2)?;
-    let now_s = left_s(&cluster)?;
+    let ttl_after_s = left_s(&cluster)?;
     ensure!(
-        (1..=passed_s).contains(&now_s),
-        "{now_s} s are left after the restart, but {passed_s} s were left before it"
+        (1..=ttl_before_s).contains(&ttl_after_s),
+        "{ttl_after_s} s are left after the restart, but {ttl_before_s} s were left before it"
     );
     Ok(())
 }

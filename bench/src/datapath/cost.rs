@@ -51,18 +51,18 @@ pub(crate) fn microseconds<'p>(
     paths: [(&str, Path<'p>); 3],
     exchange: Exchange,
     clock: ClockId,
-    length: Duration,
+    duration: Duration,
 ) -> Result<[f64; 3]> {
     let mut cpu = CpuSet::new();
     cpu.set(sched_getcpu()?)?;
     // The threads pass a token around a ring of channels, so that only one path is timed at once.
-    let (mut nexts, turns): (Vec<_>, Vec<_>) = paths.iter().map(|_| channel()).unzip();
-    nexts[0].send(())?;
-    nexts.rotate_left(1);
+    let (mut token_senders, token_receivers): (Vec<_>, Vec<_>) = paths.iter().map(|_| channel()).unzip();
+    token_senders[0].send(())?;
+    token_senders.rotate_left(1);
     let figures = thread::scope(|scope| {
         let start = |((name, path), (turn, next)): ((&str, Path<'p>), _)| {
             let timer =
-                Timer { clock, length, turn, next, batch: 100, warm_up: 100, max_exchanges: u32::MAX };
+                Timer { clock, duration, turn, next, batch: 100, warm_up: 100, max_exchanges: u32::MAX };
             let pinned = move || {
                 sched_setaffinity(Pid::from_raw(0), &cpu)?;
                 repeat(path, exchange, timer)
@@ -71,7 +71,8 @@ pub(crate) fn microseconds<'p>(
                 .name(name.to_owned())
                 .spawn_scoped(scope, move || path.from.enter(pinned)?)
         };
-        let threads: Vec<_> = paths.into_iter().zip(turns.into_iter().zip(nexts)).map(start).collect();
+        let threads: Vec<_> =
+            paths.into_iter().zip(token_receivers.into_iter().zip(token_senders)).map(start).collect();
         let figure = |(thread, (name, _)): (io::Result<ScopedJoinHandle<'_, Result<f64>>>, (&str, _))| {
             thread?.join().unwrap_or_else(|panic| resume_unwind(panic)).context(name.to_owned())
         };
@@ -162,7 +163,7 @@ fn datagrams(path: Path<'_>, bytes: usize, flows: usize, timer: Timer) -> Result
 /// Times one path's exchanges in batches, taking turns with the threads of the other paths.
 struct Timer {
     clock: ClockId,
-    length: Duration,
+    duration: Duration,
     /// Receives a token when it is this path's turn. The channel closes when the previous path has finished.
     turn: Receiver<()>,
     next: Sender<()>,
@@ -190,12 +191,12 @@ impl Timer {
         in_turn(self.warm_up)?;
         let mut taken = Duration::ZERO;
         let mut count = 0;
-        while taken < self.length
+        while taken < self.duration
             && count < self.max_exchanges
-            && let Some(more) = in_turn(self.batch)?
+            && let Some(batch_time) = in_turn(self.batch)?
         {
-            taken = taken + more;
-            count = count + self.batch;
+            taken += batch_time;
+            count += self.batch;
         }
         Ok(taken.as_secs_f64() * 1e6 / f64::from(count))
     }

@@ -189,21 +189,23 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(row: Row, samples: &[Sample]) -> Self {
-        let own = || samples.iter().filter(|s| s.row == row);
+        let row_samples = || samples.iter().filter(|s| s.row == row);
         let less_is_better = row.metric.title_and_unit().1 == TIME;
         let ratio = |value: fn(&Sample) -> f64| {
-            let all =
-                || own().map(|s| if less_is_better { s.flannel / value(s) } else { value(s) / s.flannel });
+            let all = || {
+                row_samples()
+                    .map(|s| if less_is_better { s.flannel / value(s) } else { value(s) / s.flannel })
+            };
             Ratio {
                 median: median(all()),
                 lowest: all().fold(f64::INFINITY, f64::min),
                 highest: all().fold(0.0, f64::max),
             }
         };
-        let shares = || own().filter_map(|s| s.share);
+        let shares = || row_samples().filter_map(|s| s.share);
         Self {
             row,
-            flannel: median(own().map(|s| s.flannel)),
+            flannel: median(row_samples().map(|s| s.flannel)),
             rust: ratio(|s| s.rust),
             hosts: ratio(|s| s.hosts),
             share: shares().next().map(|_| median(shares())),

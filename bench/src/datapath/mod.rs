@@ -150,12 +150,12 @@ fn measure(
     paths: [(&str, Path<'_>); 3],
     round: u32,
 ) -> Result<[f64; 3]> {
-    let length = args.seconds;
+    let duration = args.seconds;
     let whole_seconds = args.seconds.as_secs().max(1);
     // The sender's CPU time does not include the user-space data path, so use wall-clock time in that mode.
     let clock = if args.workers { ClockId::CLOCK_MONOTONIC } else { ClockId::CLOCK_THREAD_CPUTIME_ID };
-    let cost = |exchange, length| cost::microseconds(paths, exchange, clock, length);
-    let each = |run: &dyn Fn(Path<'_>) -> Result<f64>| {
+    let cost = |exchange, duration| cost::microseconds(paths, exchange, clock, duration);
+    let on_each_path = |run: &dyn Fn(Path<'_>) -> Result<f64>| {
         let mut figures = [0.0; 3];
         // Alternate the order, because one measurement can affect the next. flannel always runs in the
         // middle, next to both paths that are compared with it.
@@ -166,23 +166,25 @@ fn measure(
         Ok(figures)
     };
     // redis-benchmark has no duration option, so estimate how many requests fit into the time.
-    let redis = |clients, each_ms| {
-        each(&|path| Ok(traffic::redis_get(path, clients, length.as_millis() * each_ms)? / 1e3))
+    let redis = |clients, requests_per_ms| {
+        on_each_path(&|path| {
+            Ok(traffic::redis_get(path, clients, duration.as_millis() * requests_per_ms)? / 1e3)
+        })
     };
-    let tcp = |streams| each(&|path| traffic::tcp(path, streams, whole_seconds));
+    let tcp = |streams| on_each_path(&|path| traffic::tcp(path, streams, whole_seconds));
     match metric {
         Metric::Redis1 => redis(1, 15),
         Metric::Redis50 => redis(50, 50),
         Metric::Tcp1 | Metric::Jumbo1 => tcp(1),
         Metric::Tcp4 | Metric::Jumbo4 => tcp(4),
         Metric::Tcp16 => tcp(16),
-        Metric::Nginx => each(&|path| Ok(traffic::nginx(path, length.as_millis() * 10)? / 1e3)),
-        Metric::Ping => each(&traffic::flood_ping_us),
-        Metric::Pingpong => cost(Exchange::RoundTrip, length),
-        Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, length),
-        Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, length),
-        Metric::Bulk => cost(Exchange::Bulk, length),
-        Metric::Connect => cost(Exchange::Connection, length),
+        Metric::Nginx => on_each_path(&|path| Ok(traffic::nginx(path, duration.as_millis() * 10)? / 1e3)),
+        Metric::Ping => on_each_path(&traffic::flood_ping_us),
+        Metric::Pingpong => cost(Exchange::RoundTrip, duration),
+        Metric::Udp64 => cost(Exchange::Datagram { bytes: 64, flows: 1 }, duration),
+        Metric::Udp1400 => cost(Exchange::Datagram { bytes: 1400, flows: 1 }, duration),
+        Metric::Bulk => cost(Exchange::Bulk, duration),
+        Metric::Connect => cost(Exchange::Connection, duration),
         // Each flow is revalidated through the slow path once a second. Measure whole seconds to include that
         // cost.
         Metric::Flows => {
@@ -194,11 +196,11 @@ fn measure(
 fn method(args: &DatapathBenchArgs) -> Vec<String> {
     let DatapathBenchArgs { rounds, seconds, backend, .. } = args;
     let packets = if args.whole { "are not segmented" } else { "are segmented to the MTU" };
-    let rights = if args.root { "all" } else { "the packaged service's" };
+    let capabilities = if args.root { "all" } else { "the packaged service's" };
     let (workers, time) = if args.workers { (", user-space data path", "elapsed") } else { ("", "CPU") };
     vec![
         format!("hosts with Docker's rules are namespaces on one machine; {backend}; packets {packets}"),
-        format!("rust: overlayd {} with {rights} capabilities{workers}", args.flags().join(" ")),
+        format!("rust: overlayd {} with {capabilities} capabilities{workers}", args.flags().join(" ")),
         format!("cost: {time} time of one thread that runs both client and server"),
         format!(
             "speedup over flannel's set-up: median and range of {rounds} rounds, {seconds:?} per path and round"

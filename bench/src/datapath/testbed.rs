@@ -21,7 +21,7 @@ use weft_tests::fabric::{Container, Host, ping};
 use weft_tests::flows::Path;
 use weft_tests::nodes::CONFIG_KEY;
 use weft_tests::ns::Namespace;
-use weft_tests::older_kernel::without_tunnel_programs;
+use weft_tests::older_kernel::without_tc_programs;
 use weft_tests::process::Process;
 use weft_tests::tutorial_hosts::SubnetEnv;
 use weft_tests::wait::{SOON, TIMEOUT, wait_for};
@@ -50,10 +50,10 @@ const PUBLISHED: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 76);
 /// # Errors
 /// Fails if not run as root, or if a device or rule cannot be created.
 pub(super) fn hosts(mtu: u32, skip_segmentation: bool) -> Result<[Host; 2]> {
-    let host = |last| -> Result<Host> {
+    let host = |last_octet| -> Result<Host> {
         Ok(Host {
             ns: Namespace::new("host")?,
-            address: Ipv4Addr::new(192, 168, 31, last),
+            address: Ipv4Addr::new(192, 168, 31, last_octet),
             port: String::new(),
         })
     };
@@ -118,14 +118,14 @@ impl<'h> Pair<'h> {
     /// Returns the endpoints of `route`. The client connects to the returned address, which differs from the
     /// server's address under DNAT.
     fn path(&self, route: Route) -> Path<'_> {
-        let Self { hosts, containers: [near, far], neighbour } = self;
+        let Self { hosts, containers: [local, remote], neighbour } = self;
         let (from, to, address) = match route {
-            Route::Direct => (&near.ns, &far.ns, far.address),
-            Route::Service => (&near.ns, &far.ns, SERVICES[0]),
-            Route::Local => (&near.ns, &neighbour.ns, neighbour.address),
-            Route::LocalService => (&near.ns, &neighbour.ns, SERVICES[1]),
-            Route::Published | Route::PublishedOn => (&hosts[0].ns, &far.ns, PUBLISHED),
-            Route::Outside | Route::OutsideOn => (&near.ns, &hosts[1].ns, hosts[1].address),
+            Route::Direct => (&local.ns, &remote.ns, remote.address),
+            Route::Service => (&local.ns, &remote.ns, SERVICES[0]),
+            Route::Local => (&local.ns, &neighbour.ns, neighbour.address),
+            Route::LocalService => (&local.ns, &neighbour.ns, SERVICES[1]),
+            Route::Published | Route::PublishedOn => (&hosts[0].ns, &remote.ns, PUBLISHED),
+            Route::Outside | Route::OutsideOn => (&local.ns, &hosts[1].ns, hosts[1].address),
         };
         Path { from, to, address: address.into() }
     }
@@ -148,17 +148,17 @@ impl<'h> Testbed<'h> {
         args: &DatapathBenchArgs,
         mtu: u32,
         flag: Option<&str>,
-        [theirs, ours]: &'h [[Host; 2]; 2],
+        [flannel_hosts, overlayd_hosts]: &'h [[Host; 2]; 2],
     ) -> Result<Self> {
-        let flannel = baseline::flannel(theirs.each_ref(), &args.backend, mtu)?;
-        let mut store = Cluster::single(&ours[0].ns, Server::Weft, ours[0].address)?;
+        let flannel = baseline::flannel(flannel_hosts.each_ref(), &args.backend, mtu)?;
+        let mut store = Cluster::single(&overlayd_hosts[0].ns, Server::Weft, overlayd_hosts[0].address)?;
         store.start()?;
         let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": args.backend}});
         store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
-        let node = |host| Daemon::start(args, flag, host, ours[0].address);
-        let (first, near) = node(&ours[0])?;
-        let (second, far) = node(&ours[1])?;
-        let pairs = [Pair::new(theirs, flannel)?, Pair::new(ours, [near, far])?];
+        let node = |host| Daemon::start(args, flag, host, overlayd_hosts[0].address);
+        let (first, local) = node(&overlayd_hosts[0])?;
+        let (second, remote) = node(&overlayd_hosts[1])?;
+        let pairs = [Pair::new(flannel_hosts, flannel)?, Pair::new(overlayd_hosts, [local, remote])?];
         // `last_port` is the index of the host's last container port. The first host has two containers.
         for (node, last_port) in [(&first, 1), (&second, 0)] {
             wait_for("the fast path on the containers' ports", SOON, || {
@@ -221,7 +221,7 @@ impl<'h> Testbed<'h> {
 struct Daemon {
     socket: PathBuf,
     _process: Process,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Daemon {
@@ -232,9 +232,9 @@ impl Daemon {
         host: &Host,
         store: Ipv4Addr,
     ) -> Result<(Self, Container)> {
-        let folder = tempfile::tempdir()?;
-        let env = folder.path().join("subnet.env");
-        let log = folder.path().join("log");
+        let dir = tempfile::tempdir()?;
+        let env = dir.path().join("subnet.env");
+        let log = dir.path().join("log");
         let mut command = host.ns.command(programs::tool("setpriv")?)?;
         command.args((!args.root).then_some(CAPABILITIES)).arg(programs::ours("overlayd")?);
         command.args([
@@ -243,13 +243,13 @@ impl Daemon {
         ]);
         command.args(["-iface=eth0", "-ip-masq"]).args(args.flags()).args(flag);
         let spawn = || Process::spawn("overlayd", command, &log);
-        let mut process = if args.workers { without_tunnel_programs(spawn) } else { spawn() }?;
+        let mut process = if args.workers { without_tc_programs(spawn) } else { spawn() }?;
         process.wait_for_log("ready subnet", TIMEOUT)?;
         let SubnetEnv { bip, mtu, .. } = SubnetEnv::read(&env)?;
         host.add_docker0(&bip, mtu)?;
         let container = host.add_container("box", &bip, mtu)?;
-        let socket = folder.path().join("overlayd.sock");
-        Ok((Self { socket, _process: process, _folder: folder }, container))
+        let socket = dir.path().join("overlayd.sock");
+        Ok((Self { socket, _process: process, _dir: dir }, container))
     }
 
     /// Returns the fast path section of the daemon's status, or null if it has no fast path.

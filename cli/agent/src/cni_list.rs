@@ -50,23 +50,23 @@ pub struct CniListArgs {
 }
 
 pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
-    let found = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
-    let user = found.with_context(|| format!("there is no user {user}"))?;
+    let account = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
+    let user = account.with_context(|| format!("there is no user {user}"))?;
     let private_list = private_list_path(Path::new(STATE_DIR), file)?;
     if !*keep {
         return install(&user, file, &private_list).map(|()| Exit::Success);
     }
     let text = render_list(file, &private_list);
-    let mut failure = None;
+    let mut last_error = None;
     loop {
-        if !fs::read_to_string(file).is_ok_and(|found| found == text) {
-            let now = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));
-            match &now {
+        if !fs::read_to_string(file).is_ok_and(|account| account == text) {
+            let current_error = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));
+            match &current_error {
                 None => eprintln!("{} was missing or modified, and has been restored", file.display()),
-                Some(why) if now != failure => eprintln!("{why}"),
+                Some(why) if current_error != last_error => eprintln!("{why}"),
                 Some(_) => {}
             }
-            failure = now;
+            last_error = current_error;
         }
         sleep(CHECK_INTERVAL);
     }
@@ -80,16 +80,18 @@ fn render_list(file: &Path, private_list: &Path) -> String {
 /// symlinks.
 fn install(user: &User, file: &Path, private_list: &Path) -> Result<()> {
     let dir = private_list.parent().context("the path of overlayd's list has no parent directory")?;
-    let made = DirBuilder::new().recursive(true).mode(0o755).create(dir);
-    made.and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
+    let created = DirBuilder::new().recursive(true).mode(0o755).create(dir);
+    created
+        .and_then(|()| chown(dir, Some(user.uid.as_raw()), None))
         .with_context(|| format!("cannot create {} for {}", dir.display(), user.name))?;
     write(file, &render_list(file, private_list))
         .with_context(|| format!("cannot write {}", file.display()))?;
     let program = env::current_exe().context("cannot determine the path of this binary")?;
     link_plugin(&PLUGIN_DIRS.map(Path::new), &program)?;
-    let lists = file.parent().context("the path of the CNI configuration list has no parent directory")?;
-    grant_search_permission(lists, user.gid.as_raw())
-        .with_context(|| format!("cannot give {} access to {}", user.name, lists.display()))
+    let config_dir =
+        file.parent().context("the path of the CNI configuration list has no parent directory")?;
+    grant_search_permission(config_dir, user.gid.as_raw())
+        .with_context(|| format!("cannot give {} access to {}", user.name, config_dir.display()))
 }
 
 /// Returns the path below `base` of overlayd's private list for the runtime's list `file`.
@@ -157,8 +159,8 @@ mod tests {
             ("/opt/cni/config/20-blue.conflist", "blue"),
             ("/etc/cni/net.d/10.conflist", "weft"),
         ] {
-            let own = private_list_path(Path::new(STATE_DIR), Path::new(file)).unwrap();
-            let list = root_owned_list(Path::new(file), &own);
+            let private_list = private_list_path(Path::new(STATE_DIR), Path::new(file)).unwrap();
+            let list = root_owned_list(Path::new(file), &private_list);
             assert_eq!(
                 (list["name"].as_str(), list["plugins"][0]["type"].as_str()),
                 (Some(name), Some("weft"))

@@ -86,7 +86,7 @@ enum DockerOptsError {
     #[error("-k {0:?}: not a variable name (use letters, digits and _, and no digit first)")]
     Key(String),
     #[error("-f {0}: {1}")]
-    Input(String, shell::Refused),
+    Input(String, shell::RejectedLine),
     #[error("{0}: an environment file cannot hold the quotation mark or line break in its value {1:?}")]
     Value(String, String),
 }
@@ -97,7 +97,7 @@ enum DockerOptsError {
 /// When a file cannot be read or written, or a variable's value is wrong; the message names it.
 pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
     let both = !args.individual && !args.combined;
-    let wanted = OutputOptions {
+    let output_options = OutputOptions {
         individual: args.individual || both,
         combined: args.combined || both,
         key: &args.key,
@@ -113,7 +113,7 @@ pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let text = render(input.as_deref().unwrap_or_default(), environment, wanted, &name)?;
+    let text = render(input.as_deref().unwrap_or_default(), environment, output_options, &name)?;
     replace(&args.output, &text)
         .map_err(|e| anyhow::anyhow!("-d {}: cannot write it: {e}", args.output.display()))?;
     if !text.contains("--bip=") {
@@ -132,13 +132,13 @@ fn can_set_accept_mark() -> bool {
 
 /// Returns a warning that explains why Docker gets no subnet, and the consequences.
 fn missing_subnet_warning(name: &str, input: Option<&str>) -> String {
-    let found = match input {
+    let cause = match input {
         None => "the file does not exist",
         Some(text) if text.trim().is_empty() => "the file is empty",
         Some(_) => "the file has no FLANNEL_SUBNET",
     };
     format!(
-        "{name}: {found}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and containers may not reach those \
+        "{name}: {cause}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and containers may not reach those \
          of other hosts. overlayd writes the file once it has a subnet: see `journalctl -u overlayd`, then run this again and restart \
          Docker"
     )
@@ -148,26 +148,29 @@ fn missing_subnet_warning(name: &str, input: Option<&str>) -> String {
 fn render(
     input: &str,
     environment: BTreeMap<String, String>,
-    wanted: OutputOptions,
+    output_options: OutputOptions,
     input_name: &str,
 ) -> Result<String, DockerOptsError> {
-    let is_name = wanted.key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if !is_name || wanted.key.is_empty() || wanted.key.starts_with(|first: char| first.is_ascii_digit()) {
-        return Err(DockerOptsError::Key(wanted.key.to_owned()));
+    let is_name = output_options.key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
+    if !is_name
+        || output_options.key.is_empty()
+        || output_options.key.starts_with(|first: char| first.is_ascii_digit())
+    {
+        return Err(DockerOptsError::Key(output_options.key.to_owned()));
     }
     // The script sources the file, so its variables replace those of the environment.
-    let read = shell::source(input, &environment);
-    if let Some(refused) = read.refused.into_iter().next() {
+    let sourced = shell::source(input, &environment);
+    if let Some(refused) = sourced.refused.into_iter().next() {
         return Err(DockerOptsError::Input(input_name.to_owned(), refused));
     }
-    let mut all = environment;
-    all.extend(read.variables);
-    let file = SubnetFile(all.clone());
+    let mut variables = environment;
+    variables.extend(sourced.variables);
+    let file = SubnetFile(variables.clone());
     let subnet = file.subnet(Family::V4).value.map(|subnet| ("BIP", format!("--bip={subnet}")));
     let ipv6 =
         file.subnet(Family::V6).value.map(|subnet| ("IPV6", format!("--ipv6 --fixed-cidr-v6={subnet}")));
     let mtu = file.mtu().value.map(|mtu| ("MTU", format!("--mtu={mtu}")));
-    let ip_masq = match file.ip_masq().value.filter(|_| wanted.ip_masq) {
+    let ip_masq = match file.ip_masq().value.filter(|_| output_options.ip_masq) {
         None => None,
         Some(value) => match flags::parse_bool(value) {
             // Either overlayd masquerades or Docker does, not both.
@@ -176,21 +179,22 @@ fn render(
         },
     };
     let mark = format!("{ACCEPT_MARK}={MARK}");
-    let has_another = all.values().any(|value| value.contains(ACCEPT_MARK) && !value.contains(&mark));
-    let mark = (wanted.mark && subnet.is_some() && !has_another).then_some(("MARK", mark));
+    let has_other_mark =
+        variables.values().any(|value| value.contains(ACCEPT_MARK) && !value.contains(&mark));
+    let mark = (output_options.mark && subnet.is_some() && !has_other_mark).then_some(("MARK", mark));
     for (name, option) in [subnet, ipv6, ip_masq, mtu, mark].into_iter().flatten() {
-        all.insert(format!("{PREFIX}{name}"), option);
+        variables.insert(format!("{PREFIX}{name}"), option);
     }
-    let options: Vec<_> = all.iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
+    let options: Vec<_> = variables.iter().filter(|(name, _)| name.starts_with(PREFIX)).collect();
     let mut text = String::new();
     for (name, option) in &options {
-        if wanted.individual {
-            push(&mut text, name, option)?;
+        if output_options.individual {
+            push_assignment(&mut text, name, option)?;
         }
     }
-    if wanted.combined {
+    if output_options.combined {
         let added: String = options.iter().flat_map(|(_, option)| [" ", option]).collect();
-        let before = all.get(wanted.key).map_or("", String::as_str);
+        let before = variables.get(output_options.key).map_or("", String::as_str);
         let combined = if before.is_empty() {
             added
         } else if before.ends_with(&added) {
@@ -198,12 +202,12 @@ fn render(
         } else {
             format!("{before} {added}")
         };
-        push(&mut text, wanted.key, &combined)?;
+        push_assignment(&mut text, output_options.key, &combined)?;
     }
     Ok(text)
 }
 
-fn push(text: &mut String, name: &str, value: &str) -> Result<(), DockerOptsError> {
+fn push_assignment(text: &mut String, name: &str, value: &str) -> Result<(), DockerOptsError> {
     if value.contains(['"', '\n', '\r']) {
         return Err(DockerOptsError::Value(name.to_owned(), value.to_owned()));
     }
@@ -223,10 +227,10 @@ mod tests {
     fn rendered(
         input: &str,
         environment: &[(&str, &str)],
-        wanted: OutputOptions,
+        output_options: OutputOptions,
     ) -> Result<String, DockerOptsError> {
         let environment = environment.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        render(input, environment, wanted, "subnet.env")
+        render(input, environment, output_options, "subnet.env")
     }
 
     #[test]
@@ -291,8 +295,9 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
         assert_eq!(first, format!("DOCKER_OPTS=\"{options}\"\n"));
         let again = rendered(SUBNET_ENV, &[("DOCKER_OPTS", options)], marked).unwrap();
         assert_eq!(again, first, "a second run must add nothing");
-        let own = rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--bridge-accept-fwmark=2")], marked).unwrap();
-        assert!(!own.contains("0x1000"), "{own}");
+        let with_custom_mark =
+            rendered(SUBNET_ENV, &[("DOCKER_OPTS", "--bridge-accept-fwmark=2")], marked).unwrap();
+        assert!(!with_custom_mark.contains("0x1000"), "{with_custom_mark}");
         assert_eq!(rendered("", &[], marked).unwrap(), "DOCKER_OPTS=\"\"\n");
     }
 

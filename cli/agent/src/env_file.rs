@@ -29,7 +29,7 @@ pub struct EnvFileArgs {
 pub fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
     let name = file.display();
     let bytes = fs::read(file).with_context(|| format!("cannot read {name}"))?;
-    if let Some(text) = converted(&bytes).map_err(|error| anyhow!("{name}: {error}"))? {
+    if let Some(text) = convert_to_utf8(&bytes).map_err(|error| anyhow!("{name}: {error}"))? {
         replace(file, &text).with_context(|| format!("cannot save {name} as UTF-8"))?;
         eprintln!("converted {name} to UTF-8 without a byte-order mark, because systemd reads nothing else");
     }
@@ -37,7 +37,7 @@ pub fn run(EnvFileArgs { file }: &EnvFileArgs) -> Result<Exit> {
 }
 
 /// Converts `bytes` to UTF-8 without a byte-order mark. Returns `None` if systemd can already read them.
-fn converted(bytes: &[u8]) -> Result<Option<String>, NotText> {
+fn convert_to_utf8(bytes: &[u8]) -> Result<Option<String>, NotText> {
     match text::decode(bytes) {
         Ok(text) => Ok(Some(text).filter(|text| text.as_bytes() != bytes)),
         // systemd does not decode comments.
@@ -59,23 +59,23 @@ mod tests {
     #[test]
     fn only_files_that_systemd_cannot_read_are_converted() {
         let settings = "# Zürich\nETCD_NAME=\"etcd01\"\r\n";
-        assert_eq!(converted(settings.as_bytes()), Ok(None));
+        assert_eq!(convert_to_utf8(settings.as_bytes()), Ok(None));
         let utf16 = |text: &str| {
             "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect()
         };
         let saved: [Vec<u8>; 2] = [["\u{feff}", settings].concat().into_bytes(), utf16(settings)];
         for bytes in saved {
-            assert_eq!(converted(&bytes), Ok(Some(settings.to_owned())));
+            assert_eq!(convert_to_utf8(&bytes), Ok(Some(settings.to_owned())));
         }
         assert_eq!(
-            converted(b"  # Z\xfcrich\nETCD_NAME=a\n"),
+            convert_to_utf8(b"  # Z\xfcrich\nETCD_NAME=a\n"),
             Ok(None),
             "a comment in ISO 8859-1 must be left alone"
         );
-        assert_eq!(converted(b"A=a\nETCD_NAME=Z\xfcrich\n"), Err(NotText { line: 2, column: 12 }));
-        assert!(converted(b"A\0=\0a\0").is_err(), "UTF-16 without a byte-order mark must be rejected");
+        assert_eq!(convert_to_utf8(b"A=a\nETCD_NAME=Z\xfcrich\n"), Err(NotText { line: 2, column: 12 }));
+        assert!(convert_to_utf8(b"A\0=\0a\0").is_err(), "UTF-16 without a byte-order mark must be rejected");
         assert!(
-            converted(b"\xef\xbb\xbfA=a\n# Z\xfcrich\n").is_err(),
+            convert_to_utf8(b"\xef\xbb\xbfA=a\n# Z\xfcrich\n").is_err(),
             "invalid UTF-8 after a byte-order mark must be rejected"
         );
     }

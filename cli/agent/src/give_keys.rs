@@ -44,8 +44,8 @@ pub struct GiveKeysArgs {
 }
 
 pub fn run(GiveKeysArgs { user, keys }: &GiveKeysArgs) -> Result<Exit> {
-    let found = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
-    let uid = found.with_context(|| format!("there is no user {user}"))?.uid.as_raw();
+    let account = User::from_name(user).with_context(|| format!("cannot look up the user {user}"))?;
+    let uid = account.with_context(|| format!("there is no user {user}"))?.uid.as_raw();
     let mut exit = Exit::Success;
     for key in keys.iter().filter(|key| !key.is_empty()).map(Path::new) {
         if let Err(error) = chown_key(key, uid) {
@@ -70,40 +70,40 @@ fn chown_key(key: &Path, uid: u32) -> Result<()> {
 fn resolve(path: &Path) -> Result<PathBuf> {
     ensure!(path.is_absolute(), "its path must begin with /");
     let mut rest: VecDeque<OsString> = parts(path);
-    let mut at = PathBuf::from("/");
+    let mut resolved = PathBuf::from("/");
     let mut dir = fs::metadata("/")?;
     let mut links = 0;
     while let Some(name) = rest.pop_front() {
         if name == ".." {
-            at.pop();
-            dir = fs::metadata(&at)?;
+            resolved.pop();
+            dir = fs::metadata(&resolved)?;
             continue;
         }
-        let next = at.join(name);
-        let found = fs::symlink_metadata(&next)?;
+        let next = resolved.join(name);
+        let entry = fs::symlink_metadata(&next)?;
         ensure!(
-            only_root_controls(&dir, &found),
+            only_root_controls(&dir, &entry),
             "users other than root can write to {}, so it could be a link to any file: keep keys in /etc/weft/ssl, or run chown yourself",
-            at.display()
+            resolved.display()
         );
-        if found.is_symlink() {
+        if entry.is_symlink() {
             links += 1;
             if links > MAX_LINKS {
                 bail!("its path leads through more than {MAX_LINKS} links");
             }
             let target = fs::read_link(&next)?;
             if target.is_absolute() {
-                (at, dir) = (PathBuf::from("/"), fs::metadata("/")?);
+                (resolved, dir) = (PathBuf::from("/"), fs::metadata("/")?);
             }
             for part in parts(&target).into_iter().rev() {
                 rest.push_front(part);
             }
         } else {
-            at = next;
-            dir = found;
+            resolved = next;
+            dir = entry;
         }
     }
-    Ok(at)
+    Ok(resolved)
 }
 
 fn parts(path: &Path) -> VecDeque<OsString> {
@@ -113,9 +113,10 @@ fn parts(path: &Path) -> VecDeque<OsString> {
 
 /// Returns whether only root can have created this directory entry, and only root can replace it.
 fn only_root_controls(dir: &Metadata, entry: &Metadata) -> bool {
-    let is_open = dir.mode() & WRITABLE_BY_ALL != 0 || dir.mode() & WRITABLE_BY_GROUP != 0 && dir.gid() != 0;
+    let is_writable_by_others =
+        dir.mode() & WRITABLE_BY_ALL != 0 || dir.mode() & WRITABLE_BY_GROUP != 0 && dir.gid() != 0;
     // In a sticky directory such as /tmp, users can create files but replace only their own.
-    dir.uid() == 0 && (!is_open || dir.mode() & STICKY != 0 && entry.uid() == 0)
+    dir.uid() == 0 && (!is_writable_by_others || dir.mode() & STICKY != 0 && entry.uid() == 0)
 }
 
 #[cfg(test)]
@@ -125,7 +126,7 @@ mod tests {
 
     use super::*;
 
-    const SERVICE: u32 = 65534;
+    const SERVICE_UID: u32 = 65534;
 
     #[test]
     #[ignore = "needs root: tests/run"]
@@ -141,28 +142,28 @@ mod tests {
         }
         // certbot links its keys like this.
         symlink("../ssl/real.pem", at("ssl/link.pem")).unwrap();
-        chown(at("data"), Some(SERVICE), None).expect("this test must run as root");
+        chown(at("data"), Some(SERVICE_UID), None).expect("this test must run as root");
         symlink(at("shadow"), at("data/key.pem")).unwrap();
         symlink(at("data/key.pem"), at("ssl/far.pem")).unwrap();
 
         for key in ["ssl/key.pem", "ssl/link.pem"] {
-            chown_key(&at(key), SERVICE).unwrap();
-            assert_eq!(owner(key), SERVICE);
+            chown_key(&at(key), SERVICE_UID).unwrap();
+            assert_eq!(owner(key), SERVICE_UID);
         }
         for key in ["data/key.pem", "data/own.pem", "ssl/far.pem"] {
-            let refused = chown_key(&at(key), SERVICE).unwrap_err().to_string();
-            let why = format!("users other than root can write to {}, ", at("data").display());
-            assert!(refused.starts_with(&why), "{key}: {refused}");
+            let error = chown_key(&at(key), SERVICE_UID).unwrap_err().to_string();
+            let expected = format!("users other than root can write to {}, ", at("data").display());
+            assert!(error.starts_with(&expected), "{key}: {error}");
             assert_eq!(owner(key), 0, "{key}");
         }
         assert_eq!(owner("shadow"), 0);
-        assert_eq!(chown_key(&at("ssl"), SERVICE).unwrap_err().to_string(), "it is not a regular file");
+        assert_eq!(chown_key(&at("ssl"), SERVICE_UID).unwrap_err().to_string(), "it is not a regular file");
         assert_eq!(
-            chown_key(Path::new("key.pem"), SERVICE).unwrap_err().to_string(),
+            chown_key(Path::new("key.pem"), SERVICE_UID).unwrap_err().to_string(),
             "No such file or directory (os error 2)"
         );
         // A key that the service already owns is accepted in any directory.
-        chown(at("data/own.pem"), Some(SERVICE), None).unwrap();
-        chown_key(&at("data/own.pem"), SERVICE).unwrap();
+        chown(at("data/own.pem"), Some(SERVICE_UID), None).unwrap();
+        chown_key(&at("data/own.pem"), SERVICE_UID).unwrap();
     }
 }

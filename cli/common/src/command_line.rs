@@ -52,35 +52,38 @@ pub fn for_clap(args: &[OsString], root: &Command) -> Vec<OsString> {
     };
     // Sort the options that precede the command, with their values: `leading` may stay there, and `moved`
     // must go after the command.
-    let mut first = Vec::new();
+    let mut leading = Vec::new();
     let mut moved = Vec::new();
-    let mut at = 1;
-    while let Some(word) = args.get(at).and_then(|word| word.to_str()).filter(|word| word.starts_with('-')) {
-        if ["-", "--", "-h", "--help", "-V", "--version"].contains(&word) {
+    let mut index = 1;
+    while let Some(token) =
+        args.get(index).and_then(|token| token.to_str()).filter(|token| token.starts_with('-'))
+    {
+        if ["-", "--", "-h", "--help", "-V", "--version"].contains(&token) {
             return args;
         }
-        let has_value = takes_next(word, args.get(at + 1), root);
-        let piece = &args[at..args.len().min(at + 1 + usize::from(has_value))];
-        let is_known = root.get_arguments().any(|arg| is_named(arg, word));
-        if is_known { &mut first } else { &mut moved }.extend_from_slice(piece);
-        at += piece.len();
+        let has_value = takes_next(token, args.get(index + 1), root);
+        let piece = &args[index..args.len().min(index + 1 + usize::from(has_value))];
+        let is_known = root.get_arguments().any(|arg| is_named(arg, token));
+        if is_known { &mut leading } else { &mut moved }.extend_from_slice(piece);
+        index += piece.len();
     }
     let mut commands = vec![root];
-    while let Some(inner) = args.get(at).and_then(|word| subcommand(commands[commands.len() - 1], word)) {
+    while let Some(inner) = args.get(index).and_then(|token| subcommand(commands[commands.len() - 1], token))
+    {
         commands.push(inner);
-        first.push(args[at].clone());
-        at += 1;
+        leading.push(args[index].clone());
+        index += 1;
     }
     if commands.len() == 1 {
         return args;
     }
     let known: Vec<&Arg> = commands.iter().flat_map(|command| command.get_arguments()).collect();
     let mut options_ended = false;
-    let normalize = |word: &OsString| {
-        options_ended |= word == "--";
-        if options_ended { Some(word.clone()) } else { normalize_option(word, &known) }
+    let normalize = |token: &OsString| {
+        options_ended |= token == "--";
+        if options_ended { Some(token.clone()) } else { normalize_option(token, &known) }
     };
-    let arguments = first.iter().chain(&moved).chain(&args[at..]).filter_map(normalize);
+    let arguments = leading.iter().chain(&moved).chain(&args[index..]).filter_map(normalize);
     args[..1].iter().cloned().chain(arguments).collect()
 }
 
@@ -91,9 +94,9 @@ fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
     let Some(next) = next.filter(|_| !option.contains('=') && (is_long || option.len() == 2)) else {
         return false;
     };
-    let mut found = Vec::new();
-    collect(root, option, &mut found);
-    match (found.contains(&true), found.contains(&false)) {
+    let mut takes_value = Vec::new();
+    collect(root, option, &mut takes_value);
+    match (takes_value.contains(&true), takes_value.contains(&false)) {
         (true, false) => true,
         (false, true) => false,
         // The option is a switch in some commands, or belongs to the `store` binary, so guess from the next
@@ -103,12 +106,12 @@ fn takes_next(option: &str, next: Option<&OsString>, root: &Command) -> bool {
 }
 
 /// Records, for each command that has this option, whether it takes a value there.
-fn collect(command: &Command, option: &str, found: &mut Vec<bool>) {
+fn collect(command: &Command, option: &str, takes_value: &mut Vec<bool>) {
     let args = command.get_arguments().filter(|arg| is_named(arg, option));
-    found.extend(args.map(|arg| {
+    takes_value.extend(args.map(|arg| {
         matches!(arg.get_action(), ArgAction::Set | ArgAction::Append) && !arg.is_require_equals_set()
     }));
-    command.get_subcommands().for_each(|command| collect(command, option, found));
+    command.get_subcommands().for_each(|command| collect(command, option, takes_value));
 }
 
 /// Returns whether `option`, with or without a value attached, names `arg`.
@@ -125,9 +128,9 @@ fn is_named(arg: &Arg, option: &str) -> bool {
 /// Finds the subcommand that an argument names. As in etcdctl, an unambiguous prefix is enough.
 fn subcommand<'a>(command: &'a Command, word: &OsStr) -> Option<&'a Command> {
     command.find_subcommand(word).or_else(|| {
-        let beginning = word.to_str().filter(|text| !text.is_empty())?;
-        let mut begin = command.get_subcommands().filter(|inner| inner.get_name().starts_with(beginning));
-        begin.next().filter(|_| begin.next().is_none())
+        let prefix = word.to_str().filter(|text| !text.is_empty())?;
+        let mut candidates = command.get_subcommands().filter(|inner| inner.get_name().starts_with(prefix));
+        candidates.next().filter(|_| candidates.next().is_none())
     })
 }
 

@@ -7,5 +7,5 @@ pub const ATTEMPTS_DIFFER: &str = "two tries had different results";
 /// Returns whether this `ping-mesh` output, in any format, is inconclusive because the store or a host was
 /// slow, so that another run may help.
 pub fn is_worth_repeating(printed: &str) -> bool {
-    printed.is_empty() || [TOO_BUSY, ATTEMPTS_DIFFER].iter().any(|words| printed.contains(words))
+    printed.is_empty() || [TOO_BUSY, ATTEMPTS_DIFFER].iter().any(|phrase| printed.contains(phrase))
 }

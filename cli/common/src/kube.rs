@@ -78,8 +78,8 @@ impl Api {
         let mut search = Search { context: context.map(str::to_owned), ..Search::default() };
         search.files.extend(kubeconfig.map(PathBuf::from));
         if search.files.is_empty() {
-            let own = || env::home_dir().unwrap_or_default().join(".kube/config").into();
-            let list = env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).unwrap_or_else(own);
+            let default_path = || env::home_dir().unwrap_or_default().join(".kube/config").into();
+            let list = env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).unwrap_or_else(default_path);
             search.files.extend(env::split_paths(&list).filter(|file| file.exists()));
             if search.files.is_empty() {
                 return Err(KubeError::NoKubeconfig(list.to_string_lossy().into_owned()));
@@ -99,15 +99,15 @@ impl Api {
         request: impl Fn() -> F,
     ) -> Result<T, KubeError> {
         let deadline = Instant::now() + self.limit;
-        let slow = |_| KubeError::Slow {
+        let timed_out = |_| KubeError::Slow {
             server: self.client.server().to_owned(),
             limit: self.limit,
             fix: self.timeout_hint,
         };
         let mut may_log_in = self.has_succeeded.load(Ordering::Relaxed);
         loop {
-            let answer = timeout_at(deadline, request()).await.map_err(slow)?;
-            let delay = match &answer {
+            let response = timeout_at(deadline, request()).await.map_err(timed_out)?;
+            let delay = match &response {
                 Err(ApiError::Status { code: 429, retry_after_s, .. }) => {
                     retry_after_s.map_or(RETRY_DELAY, |seconds| Duration::from_secs(seconds.max(1)))
                 }
@@ -123,8 +123,8 @@ impl Api {
                 _ => Duration::MAX,
             };
             if delay >= deadline.saturating_duration_since(Instant::now()) {
-                self.has_succeeded.fetch_or(answer.is_ok(), Ordering::Relaxed);
-                return Ok(answer?);
+                self.has_succeeded.fetch_or(response.is_ok(), Ordering::Relaxed);
+                return Ok(response?);
             }
             sleep(delay).await;
         }
@@ -132,8 +132,10 @@ impl Api {
 
     /// Sends a request with an optional JSON body, and parses the response. `PATCH` sends a JSON merge patch.
     pub async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, KubeError> {
-        let kind = if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
-        let request = || self.client.request(method.clone(), path, body.map(|body| (kind, body.to_string())));
+        let content_type =
+            if method == Method::PATCH { "application/merge-patch+json" } else { "application/json" };
+        let request =
+            || self.client.request(method.clone(), path, body.map(|body| (content_type, body.to_string())));
         let answer = self.with_retries(method != Method::POST, request).await?;
         Ok(serde_json::from_slice(&answer).map_err(|error| ApiError::Unreadable(error.to_string()))?)
     }
@@ -155,19 +157,21 @@ impl Api {
         read: impl Fn(&Value) -> Option<T>,
     ) -> Result<Vec<T>, KubeError> {
         let mut all = Vec::new();
-        let mut next = String::new();
-        let mut first = format!("{path}?limit=500");
+        let mut continue_token = String::new();
+        let mut base_url = format!("{path}?limit=500");
         for (name, value) in selectors {
-            let _ = write!(first, "&{name}={}", escape(value));
+            let _ = write!(base_url, "&{name}={}", escape(value));
         }
         loop {
-            let page = self.send(Method::GET, &format!("{first}&continue={}", escape(&next)), None).await?;
+            let page = self
+                .send(Method::GET, &format!("{base_url}&continue={}", escape(&continue_token)), None)
+                .await?;
             let items = page["items"]
                 .as_array()
                 .ok_or_else(|| ApiError::Unreadable(format!("{path} is not a list")))?;
             all.extend(items.iter().filter_map(&read));
-            text(&page["metadata"]["continue"]).clone_into(&mut next);
-            if next.is_empty() {
+            text(&page["metadata"]["continue"]).clone_into(&mut continue_token);
+            if continue_token.is_empty() {
                 return Ok(all);
             }
         }
@@ -207,7 +211,7 @@ mod tests {
     const BUSY: &str = "429 Too Many Requests\r\nRetry-After: 1";
     const EXPIRED: &str = "401 Unauthorized";
     /// Closes the connection without a response, as a restarting server does.
-    const GONE: &str = "";
+    const DISCONNECT: &str = "";
 
     async fn api(limit: Duration) -> (Api, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -219,21 +223,21 @@ mod tests {
     /// Sends a request to a server that replies with `answers` and then with [`OK`]. Returns whether it
     /// succeeded, and the number of attempts.
     async fn send((api, listener): &(Api, TcpListener), method: Method, answers: &[&str]) -> (bool, usize) {
-        let tries = Cell::new(0);
+        let attempts = Cell::new(0);
         let serve = async {
             loop {
                 let (mut tcp, _) = listener.accept().await.unwrap();
                 let mut head = BufReader::new(&mut tcp).lines();
                 while head.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
-                let answer = *answers.get(tries.replace(tries.get() + 1)).unwrap_or(&OK);
-                if answer != GONE {
-                    let whole = format!("HTTP/1.1 {answer}\r\nContent-Length: 2\r\n\r\n{{}}");
-                    tcp.write_all(whole.as_bytes()).await.unwrap();
+                let answer = *answers.get(attempts.replace(attempts.get() + 1)).unwrap_or(&OK);
+                if answer != DISCONNECT {
+                    let response = format!("HTTP/1.1 {answer}\r\nContent-Length: 2\r\n\r\n{{}}");
+                    tcp.write_all(response.as_bytes()).await.unwrap();
                 }
             }
         };
         tokio::select! {
-            answer = api.send(method, "/a", None) => (answer.is_ok(), tries.get()),
+            answer = api.send(method, "/a", None) => (answer.is_ok(), attempts.get()),
             never = serve => never,
         }
     }
@@ -248,10 +252,14 @@ mod tests {
     #[tokio::test]
     async fn idempotent_request_is_retried_across_a_restart_after_a_first_success() {
         let server = api(TIMEOUT).await;
-        assert_eq!(send(&server, Method::GET, &[GONE]).await, (false, 1));
+        assert_eq!(send(&server, Method::GET, &[DISCONNECT]).await, (false, 1));
         assert_eq!(send(&server, Method::GET, &[]).await, (true, 1));
-        assert_eq!(send(&server, Method::GET, &[GONE, "503 Starting"]).await, (true, 3));
-        assert_eq!(send(&server, Method::POST, &[GONE]).await, (false, 1), "a POST must not be retried");
+        assert_eq!(send(&server, Method::GET, &[DISCONNECT, "503 Starting"]).await, (true, 3));
+        assert_eq!(
+            send(&server, Method::POST, &[DISCONNECT]).await,
+            (false, 1),
+            "a POST must not be retried"
+        );
     }
 
     #[tokio::test]

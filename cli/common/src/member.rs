@@ -19,16 +19,16 @@ pub fn range(key: &str, serializable: bool) -> RangeRequest {
 }
 
 /// Reads the host list from the member at `url`. Returns a client for only that member, and the response.
-pub async fn roster_at(all: &Client, url: &str, serializable: bool) -> Result<(Client, RangeResponse)> {
-    let one = all.with_endpoints(&[url.to_owned()])?;
-    let answer = timeout(MEMBER_REQUEST_TIMEOUT, one.range(range(hosts::KEY, serializable))).await;
-    Ok((one, answer.with_context(|| format!("{url} does not answer"))??))
+pub async fn roster_at(cluster: &Client, url: &str, serializable: bool) -> Result<(Client, RangeResponse)> {
+    let member = cluster.with_endpoints(&[url.to_owned()])?;
+    let answer = timeout(MEMBER_REQUEST_TIMEOUT, member.range(range(hosts::KEY, serializable))).await;
+    Ok((member, answer.with_context(|| format!("{url} does not answer"))??))
 }
 
 /// Reads the host list from all members concurrently and returns the first success, so that a hanging member
 /// causes no delay.
-pub async fn first_responder(all: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
-    let urls = all.endpoints();
-    let requests = urls.iter().map(|url| Box::pin(roster_at(all, url, serializable)));
+pub async fn first_responder(cluster: &Client, serializable: bool) -> Result<(Client, RangeResponse)> {
+    let urls = cluster.endpoints();
+    let requests = urls.iter().map(|url| Box::pin(roster_at(cluster, url, serializable)));
     Ok(select_ok(requests).await?.0)
 }

@@ -55,6 +55,7 @@ impl Network {
 }
 
 async fn with_timeout<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
-    let slow = |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
-    tokio::time::timeout(limit, work).await.map_err(slow)
+    let timed_out =
+        |_| anyhow!("no answer from the store within {limit:?}; raise --total-timeout to wait longer");
+    tokio::time::timeout(limit, work).await.map_err(timed_out)
 }

@@ -32,8 +32,8 @@ pub struct Setting(pub String, pub Option<Value>);
 
 impl Setting {
     /// Parses `KEY=VALUE`. A value that is not valid JSON is treated as a string.
-    pub fn parse(word: &str) -> Result<Self> {
-        let (key, value) = word.split_once('=').context("write KEY=VALUE, such as Backend.MTU=1400")?;
+    pub fn parse(assignment: &str) -> Result<Self> {
+        let (key, value) = assignment.split_once('=').context("write KEY=VALUE, such as Backend.MTU=1400")?;
         let value = serde_json::from_str(value).unwrap_or_else(|_| Value::from(value));
         ensure!(!value.is_object(), "set one key at a time, such as Backend.Type=vxlan");
         Ok(Self(key.to_owned(), Some(value)))
@@ -107,11 +107,11 @@ fn check_usable(text: &str) -> Result<()> {
     for family in config.networks().map(Subnet::family) {
         // Containers need an MTU of at least 1280 for IPv6 and 576 for IPv4, and the tunnel adds its
         // overhead.
-        let least = if family == Family::V6 { 1280 } else { 576 }
+        let min_mtu = if family == Family::V6 { 1280 } else { 576 }
             + config.backend.mtu_option_overhead(family).unwrap_or(0);
         ensure!(
-            mtu.is_none_or(|mtu| mtu >= least.into()),
-            "{family} needs an MTU of {least} between the hosts: set a higher one"
+            mtu.is_none_or(|mtu| mtu >= min_mtu.into()),
+            "{family} needs an MTU of {min_mtu} between the hosts: set a higher one"
         );
         if let Some(why) = config.backend.unsupported_reason(family) {
             bail!("{why}");
@@ -141,8 +141,9 @@ pub fn between(text: &str, new_text: &str) -> Result<Edited> {
     let changed = differences(&before, &read(new_text)?);
     let mut added = new.encapsulations();
     added.dedup();
-    added.retain(|wrapping| old.as_ref().is_none_or(|old| !old.encapsulations().contains(wrapping)));
-    let describe = |wrapping| match wrapping {
+    added
+        .retain(|encapsulation| old.as_ref().is_none_or(|old| !old.encapsulations().contains(encapsulation)));
+    let describe = |encapsulation| match encapsulation {
         Encapsulation::Udp(port) => format!("UDP port {port}"),
         Encapsulation::IpInIp => "IP protocol 4".to_owned(),
         Encapsulation::Direct => "packets with containers' addresses".to_owned(),
@@ -162,7 +163,7 @@ pub fn between(text: &str, new_text: &str) -> Result<Edited> {
 pub fn value(text: &str, key: &str) -> Option<Value> {
     flatten(&read(text).ok()?)
         .into_iter()
-        .find(|(its, _)| its.eq_ignore_ascii_case(key))
+        .find(|(name, _)| name.eq_ignore_ascii_case(key))
         .map(|(_, value)| value)
 }
 
@@ -172,11 +173,11 @@ pub fn value(text: &str, key: &str) -> Option<Value> {
 /// `text` is not a JSON object.
 pub fn redacted(text: &str) -> Result<Value> {
     let config = read(text)?;
-    let mut shown = config.clone();
+    let mut redacted_config = config.clone();
     for (key, _) in flatten(&config).into_iter().filter(|(key, _)| is_secret(key, &config)) {
-        apply(&mut shown, &Setting(key, Some(HIDDEN.into())));
+        apply(&mut redacted_config, &Setting(key, Some(HIDDEN.into())));
     }
-    Ok(Value::Object(shown))
+    Ok(Value::Object(redacted_config))
 }
 
 fn read(text: &str) -> Result<Object> {
@@ -196,11 +197,11 @@ fn is_known(key: &str, config: &Object) -> bool {
 
 /// Builds a minimal config with only `key` and the backend type of `config`.
 fn single_key_config(key: &str, config: &Object) -> String {
-    let mut alone = Object::from_iter([(BACKEND.to_owned(), json!({"Type": backend_type(config)}))]);
+    let mut minimal = Object::from_iter([(BACKEND.to_owned(), json!({"Type": backend_type(config)}))]);
     if !key.eq_ignore_ascii_case("Backend.Type") {
-        apply(&mut alone, &Setting(key.to_owned(), Some(0.into())));
+        apply(&mut minimal, &Setting(key.to_owned(), Some(0.into())));
     }
-    Value::Object(alone).to_string()
+    Value::Object(minimal).to_string()
 }
 
 fn backend_type(config: &Object) -> String {
@@ -210,13 +211,13 @@ fn backend_type(config: &Object) -> String {
 
 /// Flattens the config into pairs with dotted keys, such as `Backend.MTU`.
 fn flatten(config: &Object) -> Vec<(String, Value)> {
-    let of_key = |(key, value): (&String, &Value)| match value.as_object() {
+    let flatten_entry = |(key, value): (&String, &Value)| match value.as_object() {
         Some(backend) if key.eq_ignore_ascii_case(BACKEND) => {
             backend.iter().map(|(key, value)| (format!("{BACKEND}.{key}"), value.clone())).collect()
         }
         _ => vec![(key.clone(), value.clone())],
     };
-    config.iter().flat_map(of_key).collect()
+    config.iter().flat_map(flatten_entry).collect()
 }
 
 fn apply(config: &mut Object, Setting(key, value): &Setting) {
@@ -264,8 +265,9 @@ mod tests {
 
     const PSK: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE=";
 
-    fn edited(backend: &str, words: &str) -> Result<Edited> {
-        let settings: Vec<Setting> = words.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
+    fn edited(backend: &str, assignments: &str) -> Result<Edited> {
+        let settings: Vec<Setting> =
+            assignments.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
         edit(&format!("\u{feff}{{\"Network\":\"10.5.0.0/16\",\"backend\":{{{backend}}}}}"), &settings)
     }
 
@@ -299,14 +301,14 @@ mod tests {
 
     #[test]
     fn invalid_values_and_ignored_keys_are_rejected() {
-        for (words, expected) in [
+        for (assignments, expected) in [
             ("Network=nowhere", "would be invalid"),
             ("Backend.Type=wiregaurd", "would be invalid"),
             ("Backend.PSK=secret", "would be ignored"),
             ("MTU=1400", "would be ignored"),
         ] {
-            let error = format!("{:#}", edited(r#""Type":"vxlan""#, words).unwrap_err());
-            assert!(error.contains(expected) && !error.contains("secret"), "{words}: {error}");
+            let error = format!("{:#}", edited(r#""Type":"vxlan""#, assignments).unwrap_err());
+            assert!(error.contains(expected) && !error.contains("secret"), "{assignments}: {error}");
         }
     }
 
@@ -330,15 +332,16 @@ mod usable_tests {
     #[test]
     fn unusable_settings_are_rejected() {
         let config = r#"{"Network": "10.1.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}"#;
-        for (words, why) in [
+        for (assignments, expected) in [
             ("EnableIPv6=true IPv6Network=fd00::/48 Backend.MTU=1300", "IPv6 needs an MTU of 1350"),
             ("Backend.MTU=140", "IPv4 needs an MTU of 626"),
             ("Backend.GBP=true", "Datapath=kernel"),
             ("IPv6Network=fd00::/48", "EnableIPv6=true"),
         ] {
-            let settings: Vec<Setting> = words.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
+            let settings: Vec<Setting> =
+                assignments.split(' ').map(|word| Setting::parse(word).unwrap()).collect();
             let error = edit(config, &settings).unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

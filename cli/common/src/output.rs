@@ -91,8 +91,8 @@ pub fn distinguished_name(text: &str) -> Cow<'_, str> {
     plain_or_quoted(text, "_.:-/@=, *+()")
 }
 
-fn plain_or_quoted<'a>(text: &'a str, marks: &str) -> Cow<'a, str> {
-    let is_plain = |c: char| c.is_alphanumeric() || marks.contains(c);
+fn plain_or_quoted<'a>(text: &'a str, allowed_punctuation: &str) -> Cow<'a, str> {
+    let is_plain = |c: char| c.is_alphanumeric() || allowed_punctuation.contains(c);
     if text.len() <= 255 && !text.is_empty() && text.chars().all(is_plain) {
         Cow::Borrowed(text)
     } else {

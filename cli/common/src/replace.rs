@@ -59,8 +59,8 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 
 /// Replaces a file atomically. The file keeps its owner, because a key may belong to a service's user.
 pub fn write_durably(path: &Path, mode: u32, contents: &[u8]) -> anyhow::Result<()> {
-    let folder = path.parent().context("it has no directory")?;
-    fs::create_dir_all(folder)?;
+    let dir = path.parent().context("it has no directory")?;
+    fs::create_dir_all(dir)?;
     file::replace(path, contents, Writers::Several, 0o600, |file| {
         if let Ok(before) = fs::metadata(path) {
             fchown(file, Some(before.uid()), Some(before.gid()))?;
@@ -68,7 +68,7 @@ pub fn write_durably(path: &Path, mode: u32, contents: &[u8]) -> anyhow::Result<
         file.set_permissions(Permissions::from_mode(mode))?;
         file.sync_all()
     })?;
-    File::open(folder)?.sync_all()?;
+    File::open(dir)?.sync_all()?;
     Ok(())
 }
 
@@ -79,9 +79,9 @@ mod tests {
 
     #[test]
     fn create_private_replaces_existing_files_and_symlinks() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("store.db.part");
-        let other = folder.path().join("other");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("store.db.part");
+        let other = dir.path().join("other");
         fs::write(&path, "older").unwrap();
         fs::set_permissions(&path, Permissions::from_mode(0o666)).unwrap();
         let mut opened = File::open(&path).unwrap();
@@ -100,23 +100,23 @@ mod tests {
     #[test]
     #[ignore = "needs root: tests/run"]
     fn replace_keeps_the_mode_and_rejects_symlinks_of_other_users() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("docker.env");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("docker.env");
         replace(&path, "first, longer\n").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, MODE);
         fs::set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
-        let link = folder.path().join("link");
+        let link = dir.path().join("link");
         std::os::unix::fs::symlink(&path, &link).unwrap();
         replace(&link, "second\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 2, "a temporary file was left behind");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "a temporary file was left behind");
         std::os::unix::fs::lchown(&link, Some(65534), None).expect("this test must run as root");
         let error = replace(&link, "third\n").unwrap_err().to_string();
         assert_eq!(error, "is a symlink owned by UID 65534: symlinks of other users are not followed");
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
-        let error = replace(&folder.path().join("no/such/dir"), "x").unwrap_err().to_string();
+        let error = replace(&dir.path().join("no/such/dir"), "x").unwrap_err().to_string();
         assert_eq!(error, "No such file or directory (os error 2)");
     }
 }

@@ -30,15 +30,19 @@ pub async fn output(command: &[impl AsRef<str>], timeout: Duration) -> Result<Ou
         .kill_on_drop(true)
         .spawn()
         .with_context(|| program.as_ref().to_owned())?;
-    let Ok(ended) = tokio::time::timeout(timeout, child.wait_with_output()).await else {
+    let Ok(finished) = tokio::time::timeout(timeout, child.wait_with_output()).await else {
         return Ok(Output {
             stderr: format!("timed out after {} s", timeout.as_secs()),
             ..Output::default()
         });
     };
-    let ended = ended?;
+    let finished = finished?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ok(Output { code: ended.status.code(), stdout: text(&ended.stdout), stderr: text(&ended.stderr) })
+    Ok(Output {
+        code: finished.status.code(),
+        stdout: text(&finished.stdout),
+        stderr: text(&finished.stderr),
+    })
 }
 
 /// Runs a program and returns its standard output, or `None` if it fails.
@@ -50,7 +54,7 @@ pub async fn try_stdout(command: &[&str]) -> Option<String> {
 /// Runs a program and returns its standard output. If it fails, the last line of its output becomes the
 /// error.
 pub async fn stdout(command: &[&str], timeout: Duration) -> Result<String> {
-    let ended = output(command, timeout).await?;
-    ensure!(ended.code == Some(0), "{}", last_line(&(ended.stdout + &ended.stderr)));
-    Ok(ended.stdout)
+    let finished = output(command, timeout).await?;
+    ensure!(finished.code == Some(0), "{}", last_line(&(finished.stdout + &finished.stderr)));
+    Ok(finished.stdout)
 }

@@ -22,21 +22,21 @@ pub fn tally<K: Ord>(keys: impl IntoIterator<Item = K>) -> BTreeMap<K, usize> {
 }
 
 /// Formats a count with its noun, such as `no leases`, `1 lease` or `2 leases`.
-pub fn count(number: usize, what: &str) -> String {
+pub fn count(number: usize, noun: &str) -> String {
     match number {
-        0 => format!("no {what}s"),
-        1 => format!("1 {what}"),
-        number => format!("{number} {what}s"),
+        0 => format!("no {noun}s"),
+        1 => format!("1 {noun}"),
+        number => format!("{number} {noun}s"),
     }
 }
 
 /// Joins names into an English list, and abbreviates a long one as in `a, b, c and 2 more`.
-pub fn several(names: impl IntoIterator<Item = impl ToString>) -> String {
-    const NAMED: usize = 3;
+pub fn english_list(names: impl IntoIterator<Item = impl ToString>) -> String {
+    const MAX_LISTED: usize = 3;
     let mut names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
-    if names.len() > NAMED + 1 {
-        let more = format!("{} more", names.len() - NAMED);
-        names.truncate(NAMED);
+    if names.len() > MAX_LISTED + 1 {
+        let more = format!("{} more", names.len() - MAX_LISTED);
+        names.truncate(MAX_LISTED);
         names.push(more);
     }
     match names.split_last() {
@@ -52,8 +52,8 @@ mod tests {
 
     #[test]
     fn long_lists_are_abbreviated() {
-        assert_eq!(several(["a"]), "a");
-        assert_eq!(several(["a", "b", "c", "d"]), "a, b, c and d");
-        assert_eq!(several(["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
+        assert_eq!(english_list(["a"]), "a");
+        assert_eq!(english_list(["a", "b", "c", "d"]), "a, b, c and d");
+        assert_eq!(english_list(["a", "b", "c", "d", "e"]), "a, b, c and 2 more");
     }
 }

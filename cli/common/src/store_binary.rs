@@ -21,20 +21,20 @@ pub fn exec_store(args: &[OsString]) -> Result<Infallible> {
 /// Runs `store` and returns its standard output. Returns `None` if it fails, in which case it has printed the
 /// reason to standard error.
 pub fn store_stdout(args: &[OsString]) -> Result<Option<Vec<u8>>> {
-    let done = run_store(args, Stdio::inherit())?;
-    Ok(done.status.success().then_some(done.stdout))
+    let output = run_store(args, Stdio::inherit())?;
+    Ok(output.status.success().then_some(output.stdout))
 }
 
 /// Runs `store` to completion, with its standard error connected to `stderr`.
 pub fn run_store(args: &[OsString], stderr: Stdio) -> Result<Output> {
     let program = program();
-    let done = Command::new(&program).args(args).stdin(Stdio::null()).stderr(stderr).output();
-    done.with_context(|| cannot_run(&program))
+    let output = Command::new(&program).args(args).stdin(Stdio::null()).stderr(stderr).output();
+    output.with_context(|| cannot_run(&program))
 }
 
 fn program() -> PathBuf {
-    let beside = env::current_exe().ok().and_then(|cli| Some(cli.parent()?.join("store")));
-    beside.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from("store"))
+    let sibling = env::current_exe().ok().and_then(|cli| Some(cli.parent()?.join("store")));
+    sibling.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from("store"))
 }
 
 fn cannot_run(program: &Path) -> String {

@@ -23,30 +23,31 @@ pub(crate) trait Collector {
 pub(crate) async fn collect(
     keys: &Keys,
     dir: &str,
-    limit: Duration,
+    list_timeout: Duration,
     collector: &mut impl Collector,
 ) -> Result<(), ClientError> {
     const RETRY: Duration = Duration::from_millis(200);
-    while let Some(end) = collector.deadline() {
-        let (nodes, index) = match timeout_at(end.max(Instant::now() + limit), keys.list(dir, false)).await {
-            Err(_) => break,
-            Ok(Ok(listing)) => (listing.node.unwrap_or_default().nodes, listing.etcd_index),
-            // Error 100 is "key not found": no host has reported yet.
-            Ok(Err(ClientError::Api { code: 100, index, .. })) => (vec![], index),
-            // The store may be electing a leader.
-            Ok(Err(error)) if error.is_unavailable() && Instant::now() < end => {
-                sleep(RETRY).await;
-                continue;
-            }
-            Ok(Err(error)) => return Err(error),
-        };
+    while let Some(deadline) = collector.deadline() {
+        let (nodes, index) =
+            match timeout_at(deadline.max(Instant::now() + list_timeout), keys.list(dir, false)).await {
+                Err(_) => break,
+                Ok(Ok(listing)) => (listing.node.unwrap_or_default().nodes, listing.etcd_index),
+                // Error 100 is "key not found": no host has reported yet.
+                Ok(Err(ClientError::Api { code: 100, index, .. })) => (vec![], index),
+                // The store may be electing a leader.
+                Ok(Err(error)) if error.is_unavailable() && Instant::now() < deadline => {
+                    sleep(RETRY).await;
+                    continue;
+                }
+                Ok(Err(error)) => return Err(error),
+            };
         for node in nodes {
             collector.add(node);
         }
         // Watch for the remaining reports instead of polling, because a listing of all reports is large.
         let mut changes = keys.watch(dir, index);
-        while let Some(end) = collector.deadline() {
-            match timeout_at(end, changes.next()).await {
+        while let Some(deadline) = collector.deadline() {
+            match timeout_at(deadline, changes.next()).await {
                 Err(_) => return Ok(()),
                 Ok(Ok(change)) => collector.add(change.node.unwrap_or_default()),
                 // The endpoint has gone down, or the store's history no longer contains the index. List

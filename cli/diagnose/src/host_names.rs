@@ -16,18 +16,19 @@ pub(crate) type HostNames = BTreeMap<Subnet, String>;
 /// is a valid host name that no other host uses.
 pub(crate) fn resolve<'a>(
     leases: &[Lease],
-    listed: &'a [Host],
+    roster: &'a [Host],
     reported: impl Fn(&Lease) -> Option<&'a str>,
 ) -> HostNames {
     let name = |lease: &Lease| {
-        let own = listed.iter().find(|host| IpAddr::from(host.reached_at()) == lease.value.public_ip);
-        let is_free = |name: &&str| is_host_name(name) && !listed.iter().any(|host| host.name == *name);
-        let name = own.map(|host| host.name.as_str()).or_else(|| reported(lease).filter(is_free))?;
+        let roster_entry =
+            roster.iter().find(|host| IpAddr::from(host.reached_at()) == lease.value.public_ip);
+        let is_free = |name: &&str| is_host_name(name) && !roster.iter().any(|host| host.name == *name);
+        let name = roster_entry.map(|host| host.name.as_str()).or_else(|| reported(lease).filter(is_free))?;
         Some((lease.subnet, name))
     };
     let names: BTreeMap<Subnet, &str> = leases.iter().filter_map(name).collect();
-    let holders = tally(names.values().copied());
-    let unique = names.into_iter().filter(|(_, name)| holders[name] == 1);
+    let name_counts = tally(names.values().copied());
+    let unique = names.into_iter().filter(|(_, name)| name_counts[name] == 1);
     unique.map(|(subnet, name)| (subnet, name.to_owned())).collect()
 }
 
@@ -52,8 +53,9 @@ mod tests {
         let reported =
             ["renamed", "web", "twin", "twin", "host1", "10.0.0.1", "a; reboot", "-oX", "localhost"];
         let leases: Vec<Lease> = (1..=10).map(lease).collect();
-        let by_lease = |of: &Lease| reported.get(leases.iter().position(|it| it == of)?).copied();
+        let reported_name =
+            |wanted: &Lease| reported.get(leases.iter().position(|it| it == wanted)?).copied();
         let names = [(subnet(1), "host1".to_owned()), (subnet(2), "web".to_owned())];
-        assert_eq!(resolve(&leases, &[host(1)], by_lease), names.into());
+        assert_eq!(resolve(&leases, &[host(1)], reported_name), names.into());
     }
 }

@@ -6,15 +6,15 @@ use std::net::IpAddr;
 
 use cli_common::{
     output::{self, quoted, read_json},
-    section::several,
+    section::english_list,
 };
 use overlay_api::{
     config::network::NetworkConfig,
     keys::Keys,
     leases::events::{self, Listing},
     wire::{
+        address_conflict::{self, AddressConflict, address_conflicts_dir},
         lease::{Lease, lease_key, leases_dir},
-        refusal::{self, Refusal, refusals_dir},
     },
 };
 use store_client::{ClientError, Node, Response};
@@ -51,7 +51,7 @@ impl NetworkState {
         };
         let config = format!("{prefix}/config");
         let leases = leases_dir(prefix);
-        let refusals = refusals_dir(prefix);
+        let refusals = address_conflicts_dir(prefix);
         let (config, leases, refusals) =
             tokio::join!(keys.get(&config), keys.list(&leases, with_times), keys.list(&refusals, with_times));
         // The client's role may have permission to read only the leases.
@@ -122,8 +122,8 @@ impl NetworkState {
     }
 
     pub(crate) fn requirements(&self) -> Requirements {
-        let needs = self.config.as_ref().map(Requirements::from_config).unwrap_or_default();
-        if self.prefix.is_none() { needs.in_kubernetes() } else { needs }
+        let requirements = self.config.as_ref().map(Requirements::from_config).unwrap_or_default();
+        if self.prefix.is_none() { requirements.in_kubernetes() } else { requirements }
     }
 
     /// Returns the display name of a lease's holder: its name if known, or else its address.
@@ -146,15 +146,16 @@ impl NetworkState {
 /// Returns the name of a host that was denied a lease, and a message that explains why. Returns `None` if the
 /// record is unreadable, or if the host has since acquired a lease with another address.
 fn describe_refusal(leases: &[Lease], node: &Node) -> Option<(String, String)> {
-    let Refusal { hostname, public_ip, addresses, holder, neighbour } =
+    let AddressConflict { hostname, public_ip, addresses, holder, neighbour } =
         read_json(node.value.as_deref()?, "").ok()?;
     let hostname = output::name(&hostname).into_owned();
     let is_later = |lease: &Lease| lease.modified_index > node.modified_index;
     if leases.iter().any(|lease| is_later(lease) && addresses.contains(&lease.value.public_ip)) {
         return None;
     }
-    let left = node.ttl.and_then(|ttl| u64::try_from(ttl).ok()).unwrap_or_default();
-    let also = if addresses.is_empty() { String::new() } else { format!(" (also {})", several(&addresses)) };
+    let ttl_left = node.ttl.and_then(|ttl| u64::try_from(ttl).ok()).unwrap_or_default();
+    let other_addresses =
+        if addresses.is_empty() { String::new() } else { format!(" (also {})", english_list(&addresses)) };
     let why = match neighbour {
         Some(mac) => format!(
             "another machine on its LAN, with the MAC address {}, has the same address {public_ip}; give one of them a different address",
@@ -168,8 +169,8 @@ fn describe_refusal(leases: &[Lease], node: &Node) -> Option<(String, String)> {
         ),
     };
     let line = format!(
-        "the host {hostname}{also} got no lease {} s ago: {why}",
-        refusal::TTL_S.saturating_sub(left)
+        "the host {hostname}{other_addresses} got no lease {} s ago: {why}",
+        address_conflict::TTL_S.saturating_sub(ttl_left)
     );
     Some((hostname, line))
 }

@@ -6,7 +6,7 @@ use std::{
     io::{self, Write},
 };
 
-use cli_common::section::{count, grouped, several};
+use cli_common::section::{count, english_list, grouped};
 pub(crate) use overlay_api::wire::problem::{Code, Severity};
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -42,11 +42,11 @@ impl Problems {
 
     /// Adds problems given as `(subject, code, text)`. Subjects with the same code and text are merged into
     /// one line.
-    pub(crate) fn add_each(&mut self, found: impl IntoIterator<Item = (String, Code, String)>) {
+    pub(crate) fn add_each(&mut self, problems: impl IntoIterator<Item = (String, Code, String)>) {
         let subjects: BTreeMap<_, BTreeSet<_>> =
-            grouped(found.into_iter().map(|(subject, code, text)| ((text, code), subject)));
+            grouped(problems.into_iter().map(|(subject, code, text)| ((text, code), subject)));
         for ((text, code), subjects) in subjects {
-            self.add(code, &subjects, format!("{}: {text}", several(&subjects)));
+            self.add(code, &subjects, format!("{}: {text}", english_list(&subjects)));
         }
     }
 
@@ -78,15 +78,15 @@ impl Problems {
         let max_per_code = if self.0.len() > MAX_LINES { MAX_LINES_PER_CODE } else { MAX_LINES };
         let mut by_code: BTreeMap<Code, Vec<&Problem>> = BTreeMap::new();
         for problem @ Problem { code, line, .. } in &self.0 {
-            let alike = by_code.entry(*code).or_default();
-            alike.push(problem);
-            if alike.len() <= max_per_code {
+            let same_code = by_code.entry(*code).or_default();
+            same_code.push(problem);
+            if same_code.len() <= max_per_code {
                 writeln!(out, "{indent}[{code}] {line}")?;
             }
         }
-        for (code, alike) in by_code.iter().filter(|(_, alike)| alike.len() > max_per_code) {
-            let rest = &alike[max_per_code..];
-            let subjects = several(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
+        for (code, same_code) in by_code.iter().filter(|(_, same_code)| same_code.len() > max_per_code) {
+            let rest = &same_code[max_per_code..];
+            let subjects = english_list(rest.iter().flat_map(|it| &it.subjects).collect::<BTreeSet<_>>());
             writeln!(
                 out,
                 "{indent}[{code}] and {} more, affecting {subjects}; -o json lists them all",

@@ -82,7 +82,7 @@ fn run_cluster(
     detach: &mpsc::Receiver<()>,
 ) -> Result<(), ClusterFailure> {
     let keep = plan.keep;
-    let log = Paths::new(&plan.work_dir).log("demo");
+    let log_path = Paths::new(&plan.work_dir).log("demo");
     let network = progress
         .step("three hosts and three containers: network namespaces and a bridge", || {
             build_network(progress, socket)
@@ -94,7 +94,7 @@ fn run_cluster(
     if keep {
         send(socket, &FromInner::Up { containers }).map_err(ClusterFailure::Other)?;
         detach.recv().context("the demo's supervisor has exited").map_err(ClusterFailure::Other)?;
-        return stay_up(&mut cluster, socket, &log).map_err(ClusterFailure::Other);
+        return stay_up(&mut cluster, socket, &log_path).map_err(ClusterFailure::Other);
     }
     progress.step("taking everything down", || cluster.stop()).map_err(|_| ClusterFailure::Printed)
 }
@@ -104,8 +104,8 @@ fn build_network(progress: &DemoProgress, socket: &UnixStream) -> Result<DemoNet
     let network = DemoNetwork::build()?;
     let pid_namespace = fs::metadata("/proc/self/ns/pid")?.ino();
     send(socket, &FromInner::Namespaces { networks: network.namespaces()?, pid_namespace })?;
-    for node in &network.hosts {
-        progress.detail(&format!("{}  {}", node.host.name, node.host.cidr()));
+    for host_network in &network.hosts {
+        progress.detail(&format!("{}  {}", host_network.host.name, host_network.host.cidr()));
     }
     Ok(network)
 }

@@ -37,7 +37,7 @@ pub(super) fn enter() -> Result<Privilege> {
     let uid = geteuid();
     let gid = getegid();
     if let Err(err) = unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWPID) {
-        return Err(anyhow!(refusal(err, geteuid().is_root(), &read_setting)));
+        return Err(anyhow!(explain_unshare_error(err, geteuid().is_root(), &read_setting)));
     }
     // Without root a process may map its group only after it has given up setgroups(2): user_namespaces(7).
     write("/proc/self/setgroups", "deny")?;
@@ -61,13 +61,13 @@ fn read_setting(path: &str) -> Option<String> {
 }
 
 /// Explains why the kernel refused a user namespace, and how to fix that.
-fn refusal(err: Errno, is_root: bool, setting: &dyn Fn(&str) -> Option<String>) -> String {
-    let is = |path: &str, value: &str| setting(path).as_deref() == Some(value);
-    let cause = if is("/proc/sys/kernel/unprivileged_userns_clone", "0") {
+fn explain_unshare_error(err: Errno, is_root: bool, setting: &dyn Fn(&str) -> Option<String>) -> String {
+    let has_value = |path: &str, value: &str| setting(path).as_deref() == Some(value);
+    let cause = if has_value("/proc/sys/kernel/unprivileged_userns_clone", "0") {
         "sysctl kernel.unprivileged_userns_clone is 0: set it to 1, or run the demo as root"
-    } else if is("/proc/sys/user/max_user_namespaces", "0") {
+    } else if has_value("/proc/sys/user/max_user_namespaces", "0") {
         "sysctl user.max_user_namespaces is 0: raise it, or run the demo as root"
-    } else if is("/proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1") {
+    } else if has_value("/proc/sys/kernel/apparmor_restrict_unprivileged_userns", "1") {
         "sysctl kernel.apparmor_restrict_unprivileged_userns is 1: set it to 0, or run the demo as root"
     } else if is_root {
         "root has no CAP_SYS_ADMIN here: if this is a container, start it with --privileged"
@@ -82,11 +82,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusal_names_the_blocking_sysctl() {
+    fn unshare_error_names_the_blocking_sysctl() {
         let with = |on: &'static str, value: &'static str| {
             move |path: &str| path.ends_with(on).then(|| value.to_owned())
         };
-        let refused = |setting: &dyn Fn(&str) -> Option<String>, root| refusal(Errno::EPERM, root, setting);
+        let refused = |setting: &dyn Fn(&str) -> Option<String>, root| {
+            explain_unshare_error(Errno::EPERM, root, setting)
+        };
         assert!(refused(&with("max_user_namespaces", "0"), false).contains("user.max_user_namespaces is 0"));
         assert!(
             refused(&with("unprivileged_userns_clone", "0"), false).contains("unprivileged_userns_clone")

@@ -180,9 +180,9 @@ pub(super) fn read_request(path: &Path, log: &LogArgs) -> anyhow::Result<(String
             "{file}: this is PEM, but gencert needs cfssl's CSR JSON; to sign a request in PEM, use `cli pki sign`"
         );
     }
-    let (request, empty, notes) = CertRequest::parse_with_notes(&file, &json)?;
+    let (request, empty_hosts, notes) = CertRequest::parse_with_notes(&file, &json)?;
     log.warn_ignored(&notes);
-    if empty > 0 {
+    if empty_hosts > 0 {
         log.warn(format_args!("{file}: hosts: an empty host is ignored; is a variable not set?"));
     }
     Ok((file, request))

@@ -50,8 +50,8 @@ pub(super) fn run(args: &GencrlArgs) -> anyhow::Result<ExitCode> {
     }
     let [(ca, ca_pem), (key, key_pem)] = [read_input(&args.ca)?, read_input(&args.ca_key)?];
     let now = OffsetDateTime::now_utc();
-    let valid = if args.seconds == 0 { Duration::WEEK } else { Duration::seconds(args.seconds.into()) };
-    let list = Authority::new(&ca, &ca_pem, &key, &key_pem, now)?.revoke_serials(&serials, now, valid)?;
+    let validity = if args.seconds == 0 { Duration::WEEK } else { Duration::seconds(args.seconds.into()) };
+    let list = Authority::new(&ca, &ca_pem, &key, &key_pem, now)?.revoke_serials(&serials, now, validity)?;
     print(&format!("{}\n", BASE64.encode(list))).context("standard output")?;
     Ok(ExitCode::SUCCESS)
 }

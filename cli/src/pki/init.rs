@@ -80,16 +80,16 @@ fn report(identities: &[Identity], dir: &Path) -> String {
 
 /// Returns each distinct warning with the names of the certificates that it applies to.
 fn warnings(identities: &[Identity]) -> Vec<(Vec<&'static str>, &Warning)> {
-    let mut found: Vec<(Vec<&'static str>, &Warning)> = Vec::new();
+    let mut groups: Vec<(Vec<&'static str>, &Warning)> = Vec::new();
     for identity in identities {
         for warning in &identity.warnings {
-            match found.iter_mut().find(|(_, other)| *other == warning) {
+            match groups.iter_mut().find(|(_, other)| *other == warning) {
                 Some((names, _)) => names.push(identity.name),
-                None => found.push((vec![identity.name], warning)),
+                None => groups.push((vec![identity.name], warning)),
             }
         }
     }
-    found
+    groups
 }
 
 #[cfg(test)]

@@ -108,8 +108,8 @@ fn read(path: &Path, now: OffsetDateTime) -> FileReport {
         Ok(items) => (items, None),
         Err(error) => (Vec::new(), Some(error)),
     };
-    let alone = |item| ItemReport { item, private_key: None, wrong_private_key: None, signed_by: None };
-    FileReport { file, path: path.to_owned(), error, items: items.into_iter().map(alone).collect() }
+    let unmatched = |item| ItemReport { item, private_key: None, wrong_private_key: None, signed_by: None };
+    FileReport { file, path: path.to_owned(), error, items: items.into_iter().map(unmatched).collect() }
 }
 
 /// Finds the key of every certificate and request, and the issuer of every certificate, among all files.
@@ -136,9 +136,9 @@ fn find_relations(reports: &mut [FileReport]) {
         })
         .collect();
     // If there is exactly one certificate and one key, expect them to match regardless of their file names.
-    let a_pair = keys.len() == 1 && certificates.len() == 1;
+    let is_single_pair = keys.len() == 1 && certificates.len() == 1;
     for report in reports {
-        let beside = sibling_key(&report.path);
+        let sibling = sibling_key(&report.path);
         for (index, entry) in report.items.iter_mut().enumerate() {
             let belongs = |key: &Key| match &entry.item {
                 Item::Certificate(cert) => cert.belongs_to(key),
@@ -151,7 +151,8 @@ fn find_relations(reports: &mut [FileReport]) {
                 // In a chain, only the first certificate is expected to match the key file. The others are
                 // CAs.
                 if entry.private_key.is_none() && index == 0 {
-                    let expected = keys.iter().find(|(_, path, _)| a_pair || Some(*path) == beside.as_ref());
+                    let expected =
+                        keys.iter().find(|(_, path, _)| is_single_pair || Some(*path) == sibling.as_ref());
                     entry.wrong_private_key = expected.map(|(file, _, _)| (*file).clone());
                 }
                 let signer =
@@ -273,8 +274,8 @@ mod tests {
         let key = PrivateKey::generate(request.key).unwrap();
         let now = OffsetDateTime::now_utc();
         let issued = self_signed(&request, &key, Serial::random().unwrap(), now).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ca.pem");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ca.pem");
         std::fs::write(&path, issued.cert_pem).unwrap();
         let text = read(&path, now).to_text();
         assert!(text.contains("certificate: CN=x\\u001b[2J\\n  private key: x\n"), "{text}");

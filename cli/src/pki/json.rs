@@ -76,7 +76,7 @@ fn is_api_response(json: &[u8]) -> bool {
 /// Returns the files for the parts that are present in cfssl's JSON output: `NAME-key.pem`, `NAME.pem` and
 /// `NAME.csr`.
 pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
-    let with = |suffix: &str| {
+    let with_suffix = |suffix: &str| {
         // `with_extension` would truncate a name that contains dots, such as `etcd.example.org`.
         let mut path = name.as_os_str().to_owned();
         path.push(suffix);
@@ -89,7 +89,7 @@ pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
     ]
     .into_iter()
     .filter_map(|(contents, suffix, access)| {
-        Some(File { path: with(suffix), contents: contents.clone()?, access })
+        Some(File { path: with_suffix(suffix), contents: contents.clone()?, access })
     })
     .collect()
 }
@@ -99,7 +99,7 @@ pub(super) fn envelope_files(envelope: &Envelope, name: &Path) -> Vec<File> {
 pub(super) fn write(files: &[File], force: bool) -> anyhow::Result<()> {
     let is_unchanged = |file: &&File| {
         file.access == Access::Public
-            && disk::read(&file.path).is_ok_and(|there| there == file.contents.as_bytes())
+            && disk::read(&file.path).is_ok_and(|existing| existing == file.contents.as_bytes())
     };
     let files: Vec<File> = files.iter().filter(|file| !is_unchanged(file)).cloned().collect();
     match disk::write_all(&files, force) {

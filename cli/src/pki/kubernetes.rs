@@ -54,8 +54,9 @@ impl ApiServer {
         // Clients would speak plain HTTP to an address without a scheme.
         let text = &if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
         let Some(("https" | "http", address, path)) = url::parts(text) else { bail!(FORM) };
-        let is_plain =
-            |text: &str, signs: &str| text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c));
+        let is_plain = |text: &str, punctuation: &str| {
+            text.chars().all(|c| c.is_ascii_alphanumeric() || punctuation.contains(c))
+        };
         ensure!(is_plain(address, "-._:[]") && !address.ends_with(':') && is_plain(path, "-._~/"), FORM);
         let address = HostPort::parse(address).map_err(|error| anyhow!("{error}: {FORM}"))?;
         let host = Host::parse(address.host())?;
@@ -64,16 +65,22 @@ impl ApiServer {
 
     /// Returns `--api-server` if it is given. Otherwise uses the URL in an existing `admin.kubeconfig` if
     /// `--hosts` is omitted, and finally falls back to the first host.
-    fn choose(args: &InitOptions, given: &KubernetesArgs, first: &Host) -> anyhow::Result<ApiServer> {
-        if let Some(given) = &given.api_server {
-            return Ok(given.clone());
+    fn choose(
+        args: &InitOptions,
+        kube_args: &KubernetesArgs,
+        first_host: &Host,
+    ) -> anyhow::Result<ApiServer> {
+        if let Some(api_server) = &kube_args.api_server {
+            return Ok(api_server.clone());
         }
         let path = args.out.join("admin.kubeconfig");
-        let earlier =
+        let kubeconfig =
             if args.hosts.is_none() { fs::read_to_string(&path).unwrap_or_default() } else { String::new() };
-        let (url, source) = match earlier.lines().find_map(|line| line.trim().strip_prefix("server: ")) {
+        let (url, source) = match kubeconfig.lines().find_map(|line| line.trim().strip_prefix("server: ")) {
             Some(url) => (url.to_owned(), path.display().to_string()),
-            None => (format!("https://{}", HostPort::new(&first.to_string(), 6443)), "--hosts".to_owned()),
+            None => {
+                (format!("https://{}", HostPort::new(&first_host.to_string(), 6443)), "--hosts".to_owned())
+            }
         };
         ApiServer::parse(&url).map_err(|why| {
             anyhow!("{source}: {url:?} is not a valid API server URL. Pass --api-server: {why}")
@@ -110,7 +117,7 @@ fn kubernetes_service_ip(networks: &str) -> anyhow::Result<IpAddr> {
 
 pub(super) fn run(
     args: &InitOptions,
-    given: &KubernetesArgs,
+    kube_args: &KubernetesArgs,
     mut servers: ClusterSpec,
     now: OffsetDateTime,
 ) -> anyhow::Result<ExitCode> {
@@ -118,8 +125,8 @@ pub(super) fn run(
         servers.key != KeySpec::Ed25519,
         "--key-algo: Kubernetes signs the tokens of service accounts with rsa or ecdsa only"
     );
-    let ApiServer { url: api_url, host } = ApiServer::choose(args, given, &servers.hosts[0])?;
-    let has_control_plane = args.hosts.is_some() || !args.reuse_ca || given.nodes.is_empty();
+    let ApiServer { url: api_url, host } = ApiServer::choose(args, kube_args, &servers.hosts[0])?;
+    let has_control_plane = args.hosts.is_some() || !args.reuse_ca || kube_args.nodes.is_empty();
     let name = host.to_string();
     if !servers.hosts.contains(&host) && !API_NAMES.contains(&name.as_str()) && name != "127.0.0.1" {
         if !has_control_plane {
@@ -129,26 +136,27 @@ pub(super) fn run(
         }
         servers.hosts.push(host);
     }
-    let spec = KubernetesSpec { service: given.service_cidr, api_url, nodes: given.nodes.clone(), servers };
+    let spec =
+        KubernetesSpec { service: kube_args.service_cidr, api_url, nodes: kube_args.nodes.clone(), servers };
     let dir = &args.out;
-    let (mut made, cas) = if args.reuse_ca {
+    let (mut generated, cas) = if args.reuse_ca {
         (Made::default(), read_authorities(args, now)?)
     } else {
         kubernetes::make_authorities(&spec.servers, dir, now)?
     };
     if has_control_plane {
-        made.extend(kubernetes::make_control_plane(&spec, &cas, dir, now)?);
+        generated.extend(kubernetes::make_control_plane(&spec, &cas, dir, now)?);
     }
-    made.extend(kubernetes::make_nodes(&spec, &cas, dir, now)?);
+    generated.extend(kubernetes::make_nodes(&spec, &cas, dir, now)?);
     disk::create_dir(dir)?;
-    match disk::write_all(&made.files, args.force) {
+    match disk::write_all(&generated.files, args.force) {
         Err(DiskError::Exists { paths }) => bail!(args.exists_error(&paths)),
         other => other?,
     }
-    for (name, warning) in &made.warnings {
+    for (name, warning) in &generated.warnings {
         super::print_stderr(format_args!("warning: {name}: {warning}"));
     }
-    let mut paths: Vec<&PathBuf> = made.files.iter().map(|file| &file.path).collect();
+    let mut paths: Vec<&PathBuf> = generated.files.iter().map(|file| &file.path).collect();
     paths.sort();
     let list = paths.iter().fold(String::new(), |mut list, path| {
         // Writing to a string cannot fail.

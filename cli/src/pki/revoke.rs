@@ -41,9 +41,9 @@ pub(super) fn run(args: &RevokeArgs) -> anyhow::Result<ExitCode> {
     let authority = Authority::new(&ca, &ca_pem, &key, &key_pem, now)?;
     let certificates = args.certificates.iter().map(|file| read_pem(file)).collect::<Result<Vec<_>, _>>()?;
     let certificates: Vec<_> = certificates.iter().map(|(file, pem)| (&**file, &**pem)).collect();
-    let earlier = if args.out.exists() { Some(read_pem(&args.out)?) } else { None };
-    let earlier = earlier.as_ref().map(|(file, pem)| (&**file, &**pem));
-    let contents = authority.revoke(&certificates, earlier, now)?;
+    let existing_crl = if args.out.exists() { Some(read_pem(&args.out)?) } else { None };
+    let existing_crl = existing_crl.as_ref().map(|(file, pem)| (&**file, &**pem));
+    let contents = authority.revoke(&certificates, existing_crl, now)?;
     disk::write_all(&[File { path: args.out.clone(), contents, access: Access::Public }], true)?;
     print(&format!("{}: {} revoked\n", args.out.display(), args.certificates.len()))?;
     Ok(ExitCode::SUCCESS)

@@ -74,11 +74,11 @@ impl SignerArgs {
     }
 
     pub(super) fn ca(&self) -> Option<&Path> {
-        given(self.ca.as_ref())
+        non_empty(self.ca.as_ref())
     }
 
     pub(super) fn ca_key(&self) -> Option<&Path> {
-        given(self.ca_key.as_ref())
+        non_empty(self.ca_key.as_ref())
     }
 
     /// Loads and validates the CA.
@@ -124,7 +124,7 @@ impl ProfileArgs {
     }
 
     fn read(&self, log: &LogArgs) -> anyhow::Result<Option<(String, Config)>> {
-        let Some(path) = given(self.config.as_ref()) else { return Ok(None) };
+        let Some(path) = non_empty(self.config.as_ref()) else { return Ok(None) };
         let file = path.display().to_string();
         let (config, notes) = Config::parse_with_notes(&file, &disk::read(path)?)?;
         log.warn_ignored(&notes);
@@ -149,6 +149,6 @@ fn maybe_empty() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
-fn given(path: Option<&PathBuf>) -> Option<&Path> {
+fn non_empty(path: Option<&PathBuf>) -> Option<&Path> {
     path.map(PathBuf::as_path).filter(|path| path.as_os_str() != OsStr::new(""))
 }

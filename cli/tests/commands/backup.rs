@@ -8,10 +8,10 @@ use crate::support::{EtcdctlSymlink, SingleEtcd, cli, run};
 #[test]
 fn rotation_keeps_the_newest_backups_and_unrelated_files() {
     let store = SingleEtcd::start_store();
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let cli = |args: &[&str]| run(&cli(), &store, &[args, &["--endpoints", "{}"]].concat());
     let names = || {
-        let entries = fs::read_dir(folder.path()).unwrap();
+        let entries = fs::read_dir(dir.path()).unwrap();
         let mut names: Vec<String> =
             entries.map(|it| it.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
@@ -25,9 +25,9 @@ fn rotation_keeps_the_newest_backups_and_unrelated_files() {
         "store-mine.db",
     ];
     for name in old {
-        fs::write(folder.path().join(name), "").unwrap();
+        fs::write(dir.path().join(name), "").unwrap();
     }
-    let rotate = ["backup", "rotate", "--keep=2", "--min-age=23h", folder.path().to_str().unwrap()];
+    let rotate = ["backup", "rotate", "--keep=2", "--min-age=23h", dir.path().to_str().unwrap()];
     let first = cli(&rotate);
     assert!(first.code == 0 && first.stdout.starts_with("Saved "), "{first:?}");
     let kept = names();
@@ -45,28 +45,28 @@ fn rotation_keeps_the_newest_backups_and_unrelated_files() {
     );
 
     // A corrupt backup neither counts as recent nor causes an intact one to be deleted.
-    let intact = folder.path().join("store-2021-01-01-000000.db");
-    fs::copy(folder.path().join(&kept[1]), &intact).unwrap();
-    fs::remove_file(folder.path().join(&kept[1])).unwrap();
-    fs::write(folder.path().join("store-2022-01-01-000000.db"), "cut short").unwrap();
+    let intact = dir.path().join("store-2021-01-01-000000.db");
+    fs::copy(dir.path().join(&kept[1]), &intact).unwrap();
+    fs::remove_file(dir.path().join(&kept[1])).unwrap();
+    fs::write(dir.path().join("store-2022-01-01-000000.db"), "cut short").unwrap();
     assert!(
         cli(&rotate).stdout.starts_with("Saved ") && intact.exists() && names().len() == 3,
         "{:?}",
         names()
     );
-    fs::write(folder.path().join(&names()[1]), "").unwrap();
+    fs::write(dir.path().join(&names()[1]), "").unwrap();
     assert!(!cli(&rotate).stdout.contains("new enough"));
 }
 
 #[test]
 fn listing_commands_support_json_output() {
     let store = SingleEtcd::start_store();
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("store.db");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("store.db");
     let json = |line: &str| {
         // The path may have spaces.
-        let words = line.split(' ').map(|word| if word == "FILE" { file.to_str().unwrap() } else { word });
-        let output = run(&cli(), &store, &words.chain(["-o", "json"]).collect::<Vec<_>>());
+        let args = line.split(' ').map(|word| if word == "FILE" { file.to_str().unwrap() } else { word });
+        let output = run(&cli(), &store, &args.chain(["-o", "json"]).collect::<Vec<_>>());
         serde_json::from_str::<serde_json::Value>(&output.stdout)
             .unwrap_or_else(|_| panic!("{line}: {output:?}"))
     };

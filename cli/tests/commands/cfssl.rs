@@ -180,11 +180,11 @@ fn renewed_ca_still_verifies_existing_certificates() {
 fn certinfo_and_version_print_what_scripts_look_for() {
     let dir = cfssl_dir();
     let dir = dir.path();
-    let (shown, _) = sh(
+    let (stdout, _) = sh(
         dir,
         "cfssl-certinfo -cert ca.pem; cfssl certinfo -cert - < ca.pem > again; cfssl-certinfo -cert ca.pem | cmp - again",
     );
-    let info: serde_json::Value = serde_json::from_str(&shown).unwrap();
+    let info: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(info["subject"]["common_name"], "Guide CA");
     assert_eq!(info["subject"], info["issuer"]);
     assert_eq!(info["sigalg"], "ECDSAWithSHA256");
@@ -253,8 +253,8 @@ fn gencrl_revokes_the_serial_number_that_gencert_has_logged() {
         |name| try_sh(dir, &format!("openssl verify -crl_check -CRLfile crl.pem -CAfile ca.pem {name}.pem"));
     assert!(verify("kept").0, "{:?}", verify("kept"));
     assert!(verify("lost").2.contains("certificate revoked"), "{:?}", verify("lost"));
-    let (shown, _) = sh(dir, "openssl crl -in crl.pem -noout -text");
-    assert_eq!(shown.matches("Serial Number: FF\n").count(), 1, "{shown}");
+    let (crl_text, _) = sh(dir, "openssl crl -in crl.pem -noout -text");
+    assert_eq!(crl_text.matches("Serial Number: FF\n").count(), 1, "{crl_text}");
 
     for (argument, seconds) in [("", "604800\n"), ("0", "604800\n"), ("90", "90\n")] {
         let script = format!(

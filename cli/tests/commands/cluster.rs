@@ -8,8 +8,8 @@ use weft_test_support::{command, held_port::HeldPort, programs};
 #[test]
 fn unreachable_cluster_is_reported_as_a_problem() {
     let dir = tempfile::tempdir().unwrap();
-    let nobody = HeldPort::new().unwrap();
-    let list = format!("web1 192.0.2.1 store ssh=ssh://{}\n", nobody.address);
+    let closed_port = HeldPort::new().unwrap();
+    let list = format!("web1 192.0.2.1 store ssh=ssh://{}\n", closed_port.address);
     std::fs::write(dir.path().join("weft.hosts"), list).unwrap();
     for (args, code) in [(&["check"][..], 1), (&["renew", "--yes"], 3), (&["upgrade", "--yes"], 3)] {
         let mut cli = Command::new(programs::ours("cli").unwrap());
@@ -50,14 +50,14 @@ fn inventory_and_ca_key_are_enough_to_connect() {
     shell.current_dir(dir.path()).env("PATH", path).env("XDG_CONFIG_HOME", dir.path().join("config"));
     let out = command::run(&mut shell).unwrap();
     let text = out.exits(0).unwrap();
-    for words in [
+    for expected in [
         "weft.hosts: this machine cannot reach any member",
         "weft.hosts: the key of this cluster's CA is not on this machine",
         "ca-key.pem: found",
         "ca.pem: found",
         "weft.hosts: it belongs to a different cluster: its fingerprints match neither the CA nor the key of https://127.0.0.2:2379",
     ] {
-        assert!(text.contains(words), "no `{words}` in {out}");
+        assert!(text.contains(expected), "no `{expected}` in {out}");
     }
     assert_eq!(text.matches("cluster is healthy").count(), 2, "{out}");
 }

@@ -22,7 +22,7 @@ use weft_test_support::{programs::ours, wait::TIMEOUT};
 
 /// A fake overlayd that consists only of the real status socket server.
 struct Daemon {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     capture: Arc<Capture>,
     serving: Option<Serving>,
     runtime: Runtime,
@@ -66,12 +66,12 @@ impl Daemon {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let capture = Arc::new(Capture::new());
         let offered = (report.datapath == Kind::Rust).then(|| capture.clone());
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let serving = runtime.block_on(async {
-            let status = StatusServer::bind(&folder.path().join("s.sock")).unwrap();
+            let status = StatusServer::bind(&dir.path().join("s.sock")).unwrap();
             status.serve(Arc::new(FixedSource(report, offered)))
         });
-        Self { folder, capture, serving: Some(serving), runtime }
+        Self { dir, capture, serving: Some(serving), runtime }
     }
 
     fn running() -> Self {
@@ -79,7 +79,7 @@ impl Daemon {
     }
 
     fn file(&self) -> PathBuf {
-        self.folder.path().join("x.pcapng")
+        self.dir.path().join("x.pcapng")
     }
 
     /// Starts `cli overlay datapath` in the daemon's directory.
@@ -94,7 +94,7 @@ impl Daemon {
 
     fn spawn_cli(&self, line: &str) -> Child {
         let mut command = Command::new(ours("cli").unwrap());
-        command.args(line.split_whitespace()).current_dir(self.folder.path());
+        command.args(line.split_whitespace()).current_dir(self.dir.path());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     }
 

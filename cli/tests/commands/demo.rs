@@ -120,7 +120,7 @@ fn a_failing_program_is_named_with_its_step_and_its_log() {
 
 #[test]
 #[ignore = "needs root: tests/run"]
-fn keep_keeps_the_logs_of_a_failure_and_says_where() {
+fn keep_flag_preserves_the_logs_of_a_failure_and_prints_their_path() {
     let fixture = Fixture::new("echo the disk is full >&2; exit 3");
     let output = fixture.command(&["--keep"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));

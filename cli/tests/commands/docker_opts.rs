@@ -26,7 +26,7 @@ fn text(bytes: &[u8]) -> &str {
 fn missing_subnet_warns_about_the_effect_on_docker() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
-    for (input, found) in [
+    for (input, cause) in [
         (None, "the file does not exist"),
         (Some("\n"), "the file is empty"),
         (Some("FLANNEL_MTU=1450\n"), "the file has no FLANNEL_SUBNET"),
@@ -40,7 +40,7 @@ fn missing_subnet_warns_about_the_effect_on_docker() {
         assert_eq!(
             text(&output.stderr),
             format!(
-                "warning: -f ./subnet.env: {found}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and \
+                "warning: -f ./subnet.env: {cause}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and \
                  containers may not reach those of other hosts. overlayd writes the file once it has a subnet: see `journalctl -u \
                  overlayd`, then run this again and restart Docker\n"
             )

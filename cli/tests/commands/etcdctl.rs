@@ -202,15 +202,20 @@ fn v2_auth_commands_match_etcdctl() {
             // `ETCDCTL_API` also selects the API of these commands when the binary is invoked as `cli`.
             (&cli(), "store", &by_cli),
         ] {
-            let mut found = run(program, server, args).normalize(server);
-            found.stdout = found.stdout.replace("Roles:  ", "Roles: ");
-            let is_on = args.ends_with(&["auth", "enable"]) && found.code == 0 && program != "etcdctl";
+            let mut actual = run(program, server, args).normalize(server);
+            actual.stdout = actual.stdout.replace("Roles:  ", "Roles: ");
+            let cli_enabled_auth =
+                args.ends_with(&["auth", "enable"]) && actual.code == 0 && program != "etcdctl";
             // etcd 3.4 does not report its v3 authentication status, so only Weft's store triggers the
             // warning.
-            assert_eq!(found.strip_auth_warning("v3"), is_on && name == "store", "{args:?}: {found:?}");
-            if found != expected {
+            assert_eq!(
+                actual.strip_auth_warning("v3"),
+                cli_enabled_auth && name == "store",
+                "{args:?}: {actual:?}"
+            );
+            if actual != expected {
                 differences.push(format!(
-                    "{args:?}\n  {program} on {name}: {found:?}\n  etcdctl on etcd: {expected:?}"
+                    "{args:?}\n  {program} on {name}: {actual:?}\n  etcdctl on etcd: {expected:?}"
                 ));
             }
         }
@@ -235,14 +240,14 @@ fn missing_password_is_prompted_for_and_never_logged() {
     for program in [cli().as_str(), "etcdctl"] {
         // Run the command on a terminal, using `script`.
         let line = format!("ETCDCTL_API=2 {program} {options} --debug -u root user get root");
-        let shown = run_program("script", &["-qec", &line, "/dev/null"], "secret\n");
-        assert!(shown.stdout.contains("Password: ") && shown.stdout.contains("User: root"), "{shown:?}");
-        assert_eq!(shown.code, 0, "{shown:?}");
+        let output = run_program("script", &["-qec", &line, "/dev/null"], "secret\n");
+        assert!(output.stdout.contains("Password: ") && output.stdout.contains("User: root"), "{output:?}");
+        assert_eq!(output.code, 0, "{output:?}");
     }
     let args = ["--debug", "-u", "root:secret", "user", "add", "bob:hidden"];
-    let shown = run(&cli(), &store, &args);
-    assert!(shown.code == 0 && shown.stderr.contains("/v2/auth/users/bob"), "{shown:?}");
-    assert!(!shown.stderr.contains("secret") && !shown.stderr.contains("hidden"), "{shown:?}");
+    let output = run(&cli(), &store, &args);
+    assert!(output.code == 0 && output.stderr.contains("/v2/auth/users/bob"), "{output:?}");
+    assert!(!output.stderr.contains("secret") && !output.stderr.contains("hidden"), "{output:?}");
 }
 
 #[test]
@@ -251,10 +256,9 @@ fn every_command_asks_for_a_missing_password() {
     let store = SingleEtcd::start_store();
     let v2 = |args: &str| format!("{} --endpoints {} {args}", cli(), store.url);
     let v3 = |args: &str| format!("ETCDCTL_API=3 {}", v2(args));
-    let folder = tempfile::tempdir().unwrap();
-    let save = |name: &str, options: &str| {
-        v2(&format!("backup save {} {options}", folder.path().join(name).display()))
-    };
+    let dir = tempfile::tempdir().unwrap();
+    let save =
+        |name: &str, options: &str| v2(&format!("backup save {} {options}", dir.path().join(name).display()));
     for line in [
         v3("user add root:secret"),
         v3("user grant-role root root"),
@@ -263,10 +267,10 @@ fn every_command_asks_for_a_missing_password() {
         format!("ETCDCTL_API=2 {}", v2("-u root:secret auth enable")),
         format!("ETCDCTL_API=2 {}", v2("-u root:secret role revoke --path '/*' --readwrite guest")),
     ] {
-        let done = run_program("sh", &["-c", &line], "");
-        assert_eq!(done.code, 0, "{line}: {done:?}");
+        let output = run_program("sh", &["-c", &line], "");
+        assert_eq!(output.code, 0, "{line}: {output:?}");
     }
-    for (line, passwords, shown) in [
+    for (line, passwords, expected) in [
         (v2("-u root set /a 1"), "secret\n", "1"),
         (v2("get /a --username root"), "secret\n", "1"),
         (format!("WEFT_USERNAME=root {}", v2("ls /")), "secret\n", "/a"),
@@ -281,7 +285,7 @@ fn every_command_asks_for_a_missing_password() {
         // Run the command first on a terminal, and then without one.
         let prompted = run_program("script", &["-qec", &line, "/dev/null"], passwords);
         assert!(prompted.code == 0 && prompted.stdout.contains("Password: "), "{line}: {prompted:?}");
-        assert!(prompted.stdout.contains(shown), "{line}: {prompted:?}");
+        assert!(prompted.stdout.contains(expected), "{line}: {prompted:?}");
         let refused = run_program("sh", &["-c", &line], passwords);
         assert!(refused.code != 0 && refused.stderr.contains("root: no password"), "{line}: {refused:?}");
     }
@@ -307,7 +311,7 @@ fn omitted_value_is_read_from_stdin_including_its_newline() {
 #[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn exit_codes_match_etcdctl_without_a_server() {
-    let nobody = SingleEtcd::unreachable();
+    let no_server = SingleEtcd::unreachable();
     for args in [
         ["get", "/a"].as_slice(),
         &["--no-sync", "get", "/a"],
@@ -315,7 +319,7 @@ fn exit_codes_match_etcdctl_without_a_server() {
         &["--no-sync", "rm", "/a"],
         &["member", "list"],
     ] {
-        let (cli, etcdctl) = both(&nobody, &nobody, &[&etcdctl_timeouts("2"), args].concat(), "");
+        let (cli, etcdctl) = both(&no_server, &no_server, &[&etcdctl_timeouts("2"), args].concat(), "");
         assert_eq!(cli.code, etcdctl.code, "{args:?}: {cli:?} {etcdctl:?}");
         if args.contains(&"rm") {
             // etcdctl tries only one endpoint here, and prints no list of them.
@@ -328,7 +332,7 @@ fn exit_codes_match_etcdctl_without_a_server() {
         // etcdctl prints the list a second time.
         assert_eq!(cli.stderr.lines().next(), etcdctl.stderr.lines().next(), "{args:?}");
     }
-    let health = run(&cli(), &nobody, &["health"]);
+    let health = run(&cli(), &no_server, &["health"]);
     assert_eq!(
         (health.code, health.stdout.as_str()),
         (1, "cluster may be unhealthy: failed to list members\n")
@@ -354,7 +358,7 @@ fn watch_forever_streams_changes_and_exits_zero_on_sigint() {
 
 #[test]
 fn usage_errors_use_the_exit_code_of_the_replaced_program() {
-    let nobody = SingleEtcd::unreachable();
+    let no_server = SingleEtcd::unreachable();
     for (args, code) in [
         (["get", "--bogus", "/a"].as_slice(), 1),
         (&["get", "/a", "extra"], 1),
@@ -372,7 +376,7 @@ fn usage_errors_use_the_exit_code_of_the_replaced_program() {
         (&["get", "--help"], 0),
         (&["--version"], 0),
     ] {
-        let outcome = run(&cli(), &nobody, args);
+        let outcome = run(&cli(), &no_server, args);
         assert_eq!(outcome.code, code, "{args:?}: {outcome:?}");
         assert_eq!(outcome.stderr.is_empty(), code == 0, "{args:?}: {outcome:?}");
     }
@@ -380,23 +384,24 @@ fn usage_errors_use_the_exit_code_of_the_replaced_program() {
 
 #[test]
 fn etcdctl_backup_suggests_cli_backup_save() {
-    let words = ["backup", "--data-dir", "/var/lib/etcd", "--backup-dir=/tmp/backup"];
-    let outcome = run(&EtcdctlSymlink::new().path(), &SingleEtcd::unreachable(), &words);
+    let args = ["backup", "--data-dir", "/var/lib/etcd", "--backup-dir=/tmp/backup"];
+    let outcome = run(&EtcdctlSymlink::new().path(), &SingleEtcd::unreachable(), &args);
     assert!(outcome.code == 2 && outcome.stderr.contains("`cli backup save FILE`"), "{outcome:?}");
 }
 
 #[test]
 fn completions_are_generated_for_each_shell() {
-    let nobody = SingleEtcd::unreachable();
-    for (shell, sign) in [("bash", "complete -F _cli"), ("zsh", "#compdef cli"), ("fish", "complete -c cli")]
+    let no_server = SingleEtcd::unreachable();
+    for (shell, marker) in
+        [("bash", "complete -F _cli"), ("zsh", "#compdef cli"), ("fish", "complete -c cli")]
     {
-        let outcome = run(&cli(), &nobody, &["completions", shell]);
+        let outcome = run(&cli(), &no_server, &["completions", shell]);
         assert_eq!(outcome.code, 0);
-        assert!(outcome.stdout.contains(sign) && outcome.stdout.contains("ping-mesh"), "{shell}");
+        assert!(outcome.stdout.contains(marker) && outcome.stdout.contains("ping-mesh"), "{shell}");
         assert!(!outcome.stdout.contains("give-keys"), "{shell} offers a hidden command");
     }
     // bash accepts the syntax of its script.
-    let script = run(&cli(), &nobody, &["completions", "bash"]).stdout;
+    let script = run(&cli(), &no_server, &["completions", "bash"]).stdout;
     let checked = support::run_program("bash", &["-n"], &script);
     assert_eq!((checked.code, checked.stderr.as_str()), (0, ""));
 }

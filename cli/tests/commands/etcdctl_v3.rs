@@ -223,11 +223,11 @@ fn every_command_prints_and_exits_as_etcdctl() {
 
 /// Runs all command lines with one program and returns the normalized results.
 fn outcomes(program: &str, server: &SingleEtcd) -> Vec<(&'static [&'static str], CommandResult)> {
-    let names = Placeholders::for_server(server);
+    let placeholders = Placeholders::for_server(server);
     let run = |(args, stdin): &(&'static [&'static str], &str)| {
-        let words = names.in_arguments(args);
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        (*args, names.normalize(run_with_stdin(program, server, &words, stdin)))
+        let expanded = placeholders.in_arguments(args);
+        let expanded: Vec<&str> = expanded.iter().map(String::as_str).collect();
+        (*args, placeholders.normalize(run_with_stdin(program, server, &expanded, stdin)))
     };
     let without_stderr = |(args, mut outcome): (_, CommandResult)| {
         assert!(outcome.code == 0 || !outcome.stderr.is_empty(), "{args:?}: {outcome:?}");
@@ -319,13 +319,13 @@ fn auth_commands_match_etcdctl() {
     let link = EtcdctlSymlink::new();
     let ours = link.path();
     let outcomes = |program: &str, server: &SingleEtcd| {
-        let names = Placeholders::for_server(server);
+        let placeholders = Placeholders::for_server(server);
         let run = |args: &&'static [&'static str]| {
             let mut outcome = run(program, server, args);
             let is_warned = outcome.strip_auth_warning("v2");
-            let is_on = *args == ["auth", "enable"] && outcome.code == 0 && program == ours;
-            assert_eq!(is_warned, is_on, "{args:?}: {outcome:?}");
-            (*args, names.normalize(outcome))
+            let cli_enabled_auth = *args == ["auth", "enable"] && outcome.code == 0 && program == ours;
+            assert_eq!(is_warned, cli_enabled_auth, "{args:?}: {outcome:?}");
+            (*args, placeholders.normalize(outcome))
         };
         USERS.iter().map(run).collect::<Vec<_>>()
     };
@@ -400,8 +400,8 @@ fn alarm_commands_match_etcdctl() {
     let link = EtcdctlSymlink::new();
     let ours = start();
     let theirs = start();
-    let our_names = Placeholders::for_server(&ours);
-    let their_names = Placeholders::for_server(&theirs);
+    let our_placeholders = Placeholders::for_server(&ours);
+    let their_placeholders = Placeholders::for_server(&theirs);
     // Raise one alarm at a time, because etcd lists multiple alarms in arbitrary order.
     for (member, alarm) in [(5, "NOSPACE"), (6, "CORRUPT")] {
         for etcd in [&ours, &theirs] {
@@ -415,8 +415,8 @@ fn alarm_commands_match_etcdctl() {
             &["alarm", "disarm"],
             &["alarm", "list"],
         ] {
-            let cli = our_names.normalize(run(&link.path(), &ours, args));
-            assert_eq!(cli, their_names.normalize(run("etcdctl", &theirs, args)), "{args:?}");
+            let cli = our_placeholders.normalize(run(&link.path(), &ours, args));
+            assert_eq!(cli, their_placeholders.normalize(run("etcdctl", &theirs, args)), "{args:?}");
         }
     }
 }
@@ -428,10 +428,10 @@ fn a_watch_prints_what_etcdctl_prints() {
     let ours = start();
     let theirs = start();
     let watched = |program: &str, etcd: &SingleEtcd| {
-        let done = |args: &[&str]| assert_eq!(run("etcdctl", etcd, args).code, 0);
-        done(&["put", "w/a", "1"]);
-        done(&["put", "w/a", "2\n\u{1b}"]);
-        done(&["del", "w/a"]);
+        let run_ok = |args: &[&str]| assert_eq!(run("etcdctl", etcd, args).code, 0);
+        run_ok(&["put", "w/a", "1"]);
+        run_ok(&["put", "w/a", "2\n\u{1b}"]);
+        run_ok(&["del", "w/a"]);
         let mut printed = Vec::new();
         let script = "echo $ETCD_WATCH_REVISION $ETCD_WATCH_EVENT_TYPE $ETCD_WATCH_KEY $ETCD_WATCH_VALUE";
         for (args, lines) in [
@@ -445,18 +445,20 @@ fn a_watch_prints_what_etcdctl_prints() {
             printed.push(RunningCommand::start(program, etcd, args).lines(lines).join("\n"));
         }
         let mut watch = RunningCommand::start(program, etcd, &["watch", "w/b", "--rev=5"]);
-        done(&["put", "w/b", "new"]);
+        run_ok(&["put", "w/b", "new"]);
         printed.extend(watch.lines(3));
         assert_eq!(watch.interrupt(), None, "the signal must terminate the watch");
         printed
     };
-    let names = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
-    let normal = |names: &Placeholders, lines: Vec<String>| {
-        names.normalize(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 }).stdout
+    let placeholders = (Placeholders::for_server(&ours), Placeholders::for_server(&theirs));
+    let normal = |placeholders: &Placeholders, lines: Vec<String>| {
+        placeholders
+            .normalize(CommandResult { stdout: lines.join("\n"), stderr: String::new(), code: 0 })
+            .stdout
     };
     let cli = watched(&link.path(), &ours);
     let etcdctl = watched("etcdctl", &theirs);
-    assert_eq!(normal(&names.0, cli), normal(&names.1, etcdctl));
+    assert_eq!(normal(&placeholders.0, cli), normal(&placeholders.1, etcdctl));
 }
 
 #[test]
@@ -512,12 +514,12 @@ fn an_observer_sees_each_leader() {
     let mut observers = [link.path().as_str(), "etcdctl"]
         .map(|program| RunningCommand::start(program, &etcd, &["elect", "-l", "e"]));
     for leader in ["one", "two"] {
-        let mut leads = RunningCommand::start(&link.path(), &etcd, &["elect", "e", leader]);
-        let line = leads.lines(2);
+        let mut candidate = RunningCommand::start(&link.path(), &etcd, &["elect", "e", leader]);
+        let line = candidate.lines(2);
         for observer in &mut observers {
             assert_eq!(observer.lines(2), line);
         }
-        assert_eq!(leads.interrupt(), Some(0));
+        assert_eq!(candidate.interrupt(), Some(0));
     }
     let [ours, _] = observers;
     assert_eq!(ours.interrupt(), Some(0));
@@ -558,15 +560,15 @@ fn etcdctl_api_variable_selects_the_api() {
 #[test]
 fn unsupported_features_are_rejected_with_a_hint() {
     let link = EtcdctlSymlink::new();
-    let mut nobody = SingleEtcd::unreachable();
-    nobody.api = "3";
+    let mut no_server = SingleEtcd::unreachable();
+    no_server.api = "3";
     for (args, expected) in [
         (["make-mirror", "x"].as_slice(), "make-mirror is not supported: "),
         (&["get", "a", "--discovery-srv", "example.com"], "--endpoints"),
         (&["get", "a", "--insecure-skip-tls-verify"], "--cacert"),
         (&["watch", "-i"], "--interactive"),
     ] {
-        let outcome = run(&link.path(), &nobody, args);
+        let outcome = run(&link.path(), &no_server, args);
         assert!(outcome.code == 4 && outcome.stderr.contains(expected), "{args:?}: {outcome:?}");
     }
 }
@@ -575,8 +577,8 @@ fn unsupported_features_are_rejected_with_a_hint() {
 #[ignore = "needs etcdctl: tests/run"]
 fn exit_codes_match_etcdctl_without_a_server() {
     let link = EtcdctlSymlink::new();
-    let mut nobody = SingleEtcd::unreachable();
-    nobody.api = "3";
+    let mut no_server = SingleEtcd::unreachable();
+    no_server.api = "3";
     for args in [
         ["get", "a"].as_slice(),
         &["put", "a", "b"],
@@ -589,8 +591,8 @@ fn exit_codes_match_etcdctl_without_a_server() {
         &["lease", "grant", "10"],
     ] {
         let args = [args, &["--command-timeout=300ms"]].concat();
-        let cli = run(&link.path(), &nobody, &args);
-        let etcdctl = run("etcdctl", &nobody, &args);
+        let cli = run(&link.path(), &no_server, &args);
+        let etcdctl = run("etcdctl", &no_server, &args);
         assert_eq!((cli.code, &cli.stdout), (etcdctl.code, &etcdctl.stdout), "{args:?}");
         assert!(cli.stderr.contains("http://127.0.0.1:1") || cli.stderr.contains("127.0.0.1:1"), "{cli:?}");
     }
@@ -609,12 +611,15 @@ fn values_are_raw_in_a_pipe_and_escaped_on_a_terminal() {
     // `script` gives the command a terminal.
     let program = format!("{} --endpoints {}", cli(), etcd.url);
     let command = format!("{program} {}", args.join(" "));
-    let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
-    assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");
+    let on_terminal = run_program("script", &["-qec", &command, "/dev/null"], "");
+    assert_eq!(on_terminal.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\n");
     // Enter a password on the terminal, as `expect` would.
     let command = format!("{program} user add typed --interactive=false");
-    let shown = run_program("script", &["-qec", &command, "/dev/null"], "secret\n");
-    assert!(shown.stdout.contains("User typed created") && !shown.stdout.contains("assword"), "{shown:?}");
+    let on_terminal = run_program("script", &["-qec", &command, "/dev/null"], "secret\n");
+    assert!(
+        on_terminal.stdout.contains("User typed created") && !on_terminal.stdout.contains("assword"),
+        "{on_terminal:?}"
+    );
 }
 
 /// Some published guides put a command's options before the command.

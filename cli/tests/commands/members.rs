@@ -22,23 +22,23 @@ fn members(etcd: &SingleEtcd) -> Vec<[String; 4]> {
 /// sorted, because their original order depends on the IDs.
 fn normalize(outcome: &CommandResult) -> CommandResult {
     let clean = |text: &str| {
-        let mut words = String::new();
+        let mut masked = String::new();
         let mut rest = text;
         while let Some(at) = rest.find(|c: char| c.is_ascii_hexdigit()) {
             let (before, from) = rest.split_at(at);
             let (number, after) =
                 from.split_at(from.find(|c: char| !c.is_ascii_hexdigit()).unwrap_or(from.len()));
-            words.push_str(before);
-            let is_id_or_port = number.len() > 10 || words.ends_with("127.0.0.1:");
+            masked.push_str(before);
+            let is_id_or_port = number.len() > 10 || masked.ends_with("127.0.0.1:");
             // Remove the padding before a short ID.
-            while is_id_or_port && words.ends_with("  ") {
-                words.pop();
+            while is_id_or_port && masked.ends_with("  ") {
+                masked.pop();
             }
-            words.push_str(if is_id_or_port { "*" } else { number });
+            masked.push_str(if is_id_or_port { "*" } else { number });
             rest = after;
         }
-        let words = words + rest;
-        let mut lines: Vec<String> = words
+        let masked = masked + rest;
+        let mut lines: Vec<String> = masked
             .lines()
             .filter(|line| !line.starts_with("{\"level\":"))
             .map(|line| match line.strip_prefix("ETCD_INITIAL_CLUSTER=") {
@@ -231,12 +231,12 @@ fn added_and_replaced_members_start_with_the_printed_settings() {
         outcome.stdout
     };
     // etcd changes the members only when all have been connected for five seconds.
-    let settled = |args: &[&str]| {
+    let retry_until_ok = |args: &[&str]| {
         let mut stdout = String::new();
         wait_for("the members to be connected", || {
             let outcome = run(&cli(), &etcd, args);
             let transient = ["unhealthy cluster", "HTTP status 500", "in sync with leader"];
-            let is_expected = transient.iter().any(|words| outcome.stderr.contains(words));
+            let is_expected = transient.iter().any(|message| outcome.stderr.contains(message));
             assert!(outcome.code == 0 || is_expected, "{args:?}: {outcome:?}");
             stdout = outcome.stdout;
             outcome.code == 0
@@ -251,11 +251,12 @@ fn added_and_replaced_members_start_with_the_printed_settings() {
     wait_started(&etcd, "second");
     // Add a learner through the v3 API, and promote it once it has caught up.
     let peer_url = free_url();
-    let printed = settled(&["member", "add", "third", "--learner", &format!("--peer-urls={peer_url}")]);
+    let printed =
+        retry_until_ok(&["member", "add", "third", "--learner", &format!("--peer-urls={peer_url}")]);
     let third = JoinedMember::start(program, &printed, &peer_url);
     wait_started(&etcd, "third");
     let id = members(&etcd).into_iter().find(|member| member[2] == "third").unwrap()[0].clone();
-    let output = settled(&["member", "promote", &id]);
+    let output = retry_until_ok(&["member", "promote", &id]);
     assert!(output.starts_with(&format!("Member {id:>16} promoted in cluster ")), "{output}");
 
     let new = free_url();

@@ -20,15 +20,15 @@ fn keys(store: &SingleEtcd) -> Vec<(String, String)> {
 fn keys_are_copied_and_changes_replicated_until_interrupted() {
     let old = SingleEtcd::start();
     let new = SingleEtcd::start_store();
-    let at = |store: &SingleEtcd, args: &[&str]| {
+    let etcdctl = |store: &SingleEtcd, args: &[&str]| {
         let outcome = run("etcdctl", store, args);
         assert_eq!(outcome.code, 0, "{args:?}: {outcome:?}");
         outcome.stdout
     };
-    at(&old, &["set", "/coreos.com/network/config", "{\"Network\": \"172.17.0.0/16\"}"]);
-    at(&old, &["set", "/odd key/ü", "two\nlines"]);
-    at(&old, &["mkdir", "/empty"]);
-    at(&old, &["set", "/short", "lived", "--ttl", "100000"]);
+    etcdctl(&old, &["set", "/coreos.com/network/config", "{\"Network\": \"172.17.0.0/16\"}"]);
+    etcdctl(&old, &["set", "/odd key/ü", "two\nlines"]);
+    etcdctl(&old, &["mkdir", "/empty"]);
+    etcdctl(&old, &["set", "/short", "lived", "--ttl", "100000"]);
     for n in ["1", "2", "3"] {
         assert!(old.post("/v2/keys/queue?value=x", "").contains(" 201 "), "{n}");
     }
@@ -40,15 +40,15 @@ fn keys_are_copied_and_changes_replicated_until_interrupted() {
     assert!(outcome.code == 0 && outcome.stdout.contains("Copied "), "{outcome:?}");
     assert_eq!(keys(&new), keys(&old));
     let assert_ttl_kept = |store: &SingleEtcd, key| {
-        let shown = at(store, &["-o", "extended", "get", key]);
-        let ttl = shown.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u64>();
-        assert!((100_000 - LONG.as_secs()..=100_000).contains(&ttl.unwrap()), "{shown}");
+        let output = etcdctl(store, &["-o", "extended", "get", key]);
+        let ttl = output.lines().find_map(|line| line.strip_prefix("TTL: ")).unwrap().parse::<u64>();
+        assert!((100_000 - LONG.as_secs()..=100_000).contains(&ttl.unwrap()), "{output}");
     };
     assert_ttl_kept(&new, "/short");
     // A new in-order key must sort after the copied ones.
     assert!(new.post("/v2/keys/queue?value=x", "").contains(" 201 "));
     let names = |store: &SingleEtcd| {
-        at(store, &["ls", "--sort", "/queue"]).lines().map(str::to_owned).collect::<Vec<_>>()
+        etcdctl(store, &["ls", "--sort", "/queue"]).lines().map(str::to_owned).collect::<Vec<_>>()
     };
     let before = names(&old);
     let after = names(&new);
@@ -63,14 +63,14 @@ fn keys_are_copied_and_changes_replicated_until_interrupted() {
     let lines = following.lines(3);
     assert!(lines[1].contains("begins with _") && lines[2].starts_with("Following"), "{lines:?}");
     assert_eq!(names(&new), before, "the new store's own key must be deleted");
-    at(&old, &["set", "/later", "1"]);
-    at(&old, &["rm", "--recursive", "/odd key"]);
+    etcdctl(&old, &["set", "/later", "1"]);
+    etcdctl(&old, &["rm", "--recursive", "/odd key"]);
     wait_for("the changes", || keys(&new) == keys(&old));
     assert_eq!(following.interrupt(), Some(0));
 
     // Migrate back to etcd.
-    at(&new, &["set", "/written/here", "2", "--ttl", "100000"]);
-    at(&new, &["rm", "/later"]);
+    etcdctl(&new, &["set", "/written/here", "2", "--ttl", "100000"]);
+    etcdctl(&new, &["rm", "/later"]);
     let back = run(&cli(), &old, &["migrate", "--from", &new.url, "--once", "--overwrite"]);
     assert!(back.code == 0 && back.stdout.contains("Copied "), "{back:?}");
     assert_eq!(keys(&old), keys(&new));
@@ -175,9 +175,9 @@ fn data_that_is_not_copied_is_reported() {
         let sent = run("curl", &old, &["-sf", "-X", method, "-d", json, &url]);
         assert_eq!(sent.code, 0, "{sent:?}");
     }
-    let named = run(&cli(), &new, &args);
-    assert!(named.code == 1 && named.stderr.contains("the old store has v3 keys (1)"), "{named:?}");
-    let named = run(&cli(), &new, &[&args[..], &["--only=v2"]].concat());
-    assert_eq!(named.code, 0, "{named:?}");
-    assert!(named.stdout.contains("users of the v2 API, which are not copied"), "{named:?}");
+    let outcome = run(&cli(), &new, &args);
+    assert!(outcome.code == 1 && outcome.stderr.contains("the old store has v3 keys (1)"), "{outcome:?}");
+    let outcome = run(&cli(), &new, &[&args[..], &["--only=v2"]].concat());
+    assert_eq!(outcome.code, 0, "{outcome:?}");
+    assert!(outcome.stdout.contains("users of the v2 API, which are not copied"), "{outcome:?}");
 }

@@ -69,7 +69,7 @@ fn shell(dir: &Path, script: &str) {
 }
 
 /// Creates a temporary directory with typical cfssl input files for an etcd cluster.
-fn tutorial() -> tempfile::TempDir {
+fn fixture_dir() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     for (name, contents) in FILES {
         fs::write(dir.path().join(name), contents).unwrap();
@@ -89,8 +89,8 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn tutorial_commands_create_a_ca_and_a_server_certificate() {
-    let dir = tutorial();
+fn cfssl_commands_create_a_ca_and_a_server_certificate() {
+    let dir = fixture_dir();
     let dir = dir.path();
     shell(
         dir,
@@ -126,7 +126,7 @@ fn tutorial_commands_create_a_ca_and_a_server_certificate() {
 
 #[test]
 fn gencert_prints_cfssls_envelope_or_writes_files() {
-    let dir = tutorial();
+    let dir = fixture_dir();
     let dir = dir.path();
     let json = ok(dir, "pki gencert --initca=true ca-csr.json");
     let value: serde_json::Value = serde_json::from_str(&json).unwrap();
@@ -157,7 +157,7 @@ fn gencert_prints_cfssls_envelope_or_writes_files() {
 
 #[test]
 fn warnings_go_to_standard_error_and_can_be_turned_off() {
-    let dir = tutorial();
+    let dir = fixture_dir();
     let dir = dir.path();
     ok(dir, "pki gencert -initca -out . ca-csr.json");
     let line =
@@ -165,15 +165,15 @@ fn warnings_go_to_standard_error_and_can_be_turned_off() {
     let loud = cli(dir, line);
     // The fixture's CA is valid for five years, but its signing profile issues certificates for ten.
     let warning = loud.err.strip_prefix("warning: the certificate is valid until ").unwrap();
-    let (ours, cas) = warning.split_once(", its CA only until ").unwrap();
-    assert!(cas.contains("Z: clients refuse it from then on") && cas < ours, "{warning}");
+    let (cert_expiry, ca_expiry) = warning.split_once(", its CA only until ").unwrap();
+    assert!(ca_expiry.contains("Z: clients refuse it from then on") && ca_expiry < cert_expiry, "{warning}");
     let quiet = cli(dir, &format!("{line} -loglevel 3"));
     assert_eq!((quiet.code, quiet.err.as_str()), (0, ""));
 }
 
 #[test]
 fn every_mistake_names_the_file_and_the_field() {
-    let dir = tutorial();
+    let dir = fixture_dir();
     let dir = dir.path();
     ok(dir, "pki gencert -initca -out . ca-csr.json");
     ok(dir, "pki gencert -initca -out . -name other ca-csr.json");
@@ -237,7 +237,7 @@ fn every_mistake_names_the_file_and_the_field() {
 
 #[test]
 fn genkey_and_sign_produce_a_matching_key_and_certificate() {
-    let dir = tutorial();
+    let dir = fixture_dir();
     let dir = dir.path();
     ok(dir, "pki gencert -initca -out . ca-csr.json");
     shell(
@@ -251,7 +251,7 @@ fn genkey_and_sign_produce_a_matching_key_and_certificate() {
 
 #[test]
 fn json_protects_existing_files_and_reports_upstream_errors() {
-    let dir = tutorial();
+    let dir = fixture_dir();
     let dir = dir.path();
     let envelope = ok(dir, "pki gencert -initca ca-csr.json");
     assert_eq!(cli_with(dir, "pki json -bare ca", &envelope).code, 0);
@@ -277,8 +277,8 @@ fn json_protects_existing_files_and_reports_upstream_errors() {
     let failed = cli_with(dir, "pki json x", failed);
     assert!(failed.code == 1 && failed.err.contains("the request failed: no such CA"), "{}", failed.err);
 
-    let shown = cli_with(dir, "pki json -bare -stdout x", &envelope);
-    assert!(shown.code == 0 && shown.out.starts_with("-----BEGIN CERTIFICATE-----"), "{}", shown.err);
+    let printed = cli_with(dir, "pki json -bare -stdout x", &envelope);
+    assert!(printed.code == 0 && printed.out.starts_with("-----BEGIN CERTIFICATE-----"), "{}", printed.err);
     assert!(!dir.join("x.pem").exists());
     fs::write(dir.join("answer"), &envelope).unwrap();
     ok(dir, "pki json -bare -f answer etcd.example.org");
@@ -300,8 +300,8 @@ fn init_creates_all_certificates_and_protects_existing_files() {
     assert_eq!(listed.lines().count(), 10);
     for name in &want {
         assert!(listed.contains(&format!("a/ssl/{name}\n")), "{listed}");
-        let readable = mode(&ssl.join(name));
-        assert_eq!(readable == 0o600, name.ends_with("-key.pem"), "{name}: {readable:o}");
+        let file_mode = mode(&ssl.join(name));
+        assert_eq!(file_mode == 0o600, name.ends_with("-key.pem"), "{name}: {file_mode:o}");
     }
     let all = ok(
         dir,

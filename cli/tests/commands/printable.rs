@@ -67,6 +67,6 @@ fn values_are_raw_in_a_pipe_and_escaped_on_a_terminal() {
 
     // `script` gives the command a terminal.
     let command = format!("{} --endpoints {} get /a", cli(), etcd.url);
-    let shown = run_program("script", &["-qec", &command, "/dev/null"], "");
-    assert_eq!(shown.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\\u009b2Jthree\n");
+    let on_terminal = run_program("script", &["-qec", &command, "/dev/null"], "");
+    assert_eq!(on_terminal.stdout.replace('\r', ""), "one\ttwo\n\\u001b]0;title\\u0007\\u009b2Jthree\n");
 }

@@ -22,9 +22,9 @@ pub(crate) struct EtcdctlSymlink(tempfile::TempDir);
 
 impl EtcdctlSymlink {
     pub(crate) fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        symlink(cli(), folder.path().join("etcdctl")).unwrap();
-        Self(folder)
+        let dir = tempfile::tempdir().unwrap();
+        symlink(cli(), dir.path().join("etcdctl")).unwrap();
+        Self(dir)
     }
 
     pub(crate) fn path(&self) -> String {
@@ -39,7 +39,7 @@ pub(crate) struct SingleEtcd {
     pub(crate) url: String,
     /// The value of `ETCDCTL_API` for commands that run against this server.
     pub(crate) api: &'static str,
-    folder: Option<tempfile::TempDir>,
+    dir: Option<tempfile::TempDir>,
 }
 
 impl SingleEtcd {
@@ -54,12 +54,12 @@ impl SingleEtcd {
     }
 
     fn start_program(program: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let ports = [HeldPort::new().unwrap(), HeldPort::new().unwrap()];
         let [url, peer_url] = ports.each_ref().map(|port| format!("http://{}", port.address));
         let process = Command::new(program)
             .args(["--enable-v2=true", "--data-dir"])
-            .arg(folder.path().join("data"))
+            .arg(dir.path().join("data"))
             .args(["--listen-client-urls", &url, "--advertise-client-urls", &url])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .args(["--initial-cluster", &format!("default={peer_url}")])
@@ -67,10 +67,10 @@ impl SingleEtcd {
             .stderr(Stdio::null())
             .spawn()
             .expect("etcd cannot be started: install Debian's package etcd-server");
-        let mut etcd = Self { process: Some(process), url, api: "2", folder: Some(folder) };
+        let mut etcd = Self { process: Some(process), url, api: "2", dir: Some(dir) };
         wait_for("etcd to answer", || {
-            let ended = etcd.process.as_mut().unwrap().try_wait().unwrap();
-            assert_eq!(ended, None, "{program} has exited");
+            let exit_status = etcd.process.as_mut().unwrap().try_wait().unwrap();
+            assert_eq!(exit_status, None, "{program} has exited");
             TcpStream::connect(ports[0].address).is_ok() && etcd.get("/health").contains("true")
         });
         // etcd sets the cluster version only after it has started serving, and that write consumes an index.
@@ -83,7 +83,7 @@ impl SingleEtcd {
 
     /// Returns the path of the data directory.
     pub(crate) fn data_dir(&self) -> String {
-        self.folder.as_ref().unwrap().path().join("data").to_str().unwrap().to_owned()
+        self.dir.as_ref().unwrap().path().join("data").to_str().unwrap().to_owned()
     }
 
     /// Sends an HTTP `GET` and returns the response, including its headers.
@@ -106,7 +106,7 @@ impl SingleEtcd {
 
     /// Returns an endpoint on which nothing listens.
     pub(crate) fn unreachable() -> Self {
-        Self { process: None, url: "http://127.0.0.1:1".to_owned(), api: "2", folder: None }
+        Self { process: None, url: "http://127.0.0.1:1".to_owned(), api: "2", dir: None }
     }
 }
 
@@ -131,21 +131,21 @@ impl CommandResult {
     /// Masks the values that differ between servers: ports, IDs and expiry times.
     pub(crate) fn normalize(&self, etcd: &SingleEtcd) -> Self {
         let clean = |text: &str| {
-            let mut words = text.replace(&etcd.url, "URL");
+            let mut masked = text.replace(&etcd.url, "URL");
             for (begin, ends) in [("\"expiration\":\"", '"'), ("peerURLs=", ' '), ("member ", ' ')] {
-                if let Some((before, rest)) = words.clone().split_once(begin)
+                if let Some((before, rest)) = masked.clone().split_once(begin)
                     && let Some((_, after)) = rest.split_once(ends)
                 {
-                    words = format!("{before}{begin}*{ends}{after}");
+                    masked = format!("{before}{begin}*{ends}{after}");
                 }
             }
             for begin in ["\"ttl\":", "TTL: "] {
-                words = without_numbers_after(&words, begin);
+                masked = without_numbers_after(&masked, begin);
             }
             // Mask the ID at the start of a `member list` line.
-            match words.split_once(": name=") {
+            match masked.split_once(": name=") {
                 Some((id, rest)) if id.bytes().all(|b| b.is_ascii_hexdigit()) => format!("*: name={rest}"),
-                _ => words,
+                _ => masked,
             }
         };
         Self { stdout: clean(&self.stdout), stderr: clean(&self.stderr), code: self.code }
@@ -278,14 +278,14 @@ impl CommandResult {
     /// Removes the warning about the unprotected `other` API, which `cli` prints after `auth enable` and
     /// etcdctl does not. Returns whether the warning was present.
     pub(crate) fn strip_auth_warning(&mut self, other: &str) -> bool {
-        let end = format!("still read and write every {other} key");
-        let is_there = self.stderr.starts_with("warning: only ")
-            && self.stderr.contains(&end)
+        let phrase = format!("still read and write every {other} key");
+        let has_warning = self.stderr.starts_with("warning: only ")
+            && self.stderr.contains(&phrase)
             && self.stderr.lines().count() == 1;
-        if is_there {
+        if has_warning {
             self.stderr.clear();
         }
-        is_there
+        has_warning
     }
 }
 

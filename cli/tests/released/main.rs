@@ -29,10 +29,10 @@ type AcceptedArgs = BTreeMap<String, BTreeSet<String>>;
 fn read_list(text: &str) -> AcceptedArgs {
     let mut list = AcceptedArgs::new();
     for paragraph in text.split("\n\n") {
-        let (commands, words) = paragraph.split_once(':').unwrap();
+        let (commands, args) = paragraph.split_once(':').unwrap();
         for command in commands.split(',') {
             let known = list.entry(command.trim().to_owned()).or_default();
-            known.extend(words.split_whitespace().map(str::to_owned));
+            known.extend(args.split_whitespace().map(str::to_owned));
         }
     }
     list
@@ -42,22 +42,22 @@ fn read_list(text: &str) -> AcceptedArgs {
 /// options would otherwise be repeated for every command.
 fn write_list(list: &AcceptedArgs) -> String {
     let mut commands_of: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for (command, words) in list {
-        for word in words {
+    for (command, args) in list {
+        for word in args {
             commands_of.entry(word).or_default().push(command);
         }
     }
-    let mut words_of: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
+    let mut args_by_commands: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
     for (word, commands) in commands_of {
-        words_of.entry(commands).or_default().push(word);
+        args_by_commands.entry(commands).or_default().push(word);
     }
-    let paragraphs = words_of.iter().map(|(commands, words)| (commands.join(", "), words.join(" ")));
-    paragraphs.map(|(commands, words)| commands + ":\n  " + &words + "\n").collect::<Vec<_>>().join("\n")
+    let paragraphs = args_by_commands.iter().map(|(commands, args)| (commands.join(", "), args.join(" ")));
+    paragraphs.map(|(commands, args)| commands + ":\n  " + &args + "\n").collect::<Vec<_>>().join("\n")
 }
 
 /// Adds the flags, fixed values and subcommands of a command in all spellings, and those of its subcommands.
 fn collect(path: &str, command: &clap::Command, list: &mut AcceptedArgs) {
-    let mut words = BTreeSet::new();
+    let mut accepted = BTreeSet::new();
     for arg in command.get_arguments() {
         let longs = arg.get_long().into_iter().chain(arg.get_all_aliases().unwrap_or_default());
         let shorts = arg.get_short().into_iter().chain(arg.get_all_short_aliases().unwrap_or_default());
@@ -65,27 +65,27 @@ fn collect(path: &str, command: &clap::Command, list: &mut AcceptedArgs) {
         let values = arg.get_possible_values();
         let values = || values.iter().flat_map(clap::builder::PossibleValue::get_name_and_aliases);
         if arg.is_positional() {
-            words.extend(values().map(str::to_owned));
+            accepted.extend(values().map(str::to_owned));
         }
         for name in names {
             // A switch takes `=true` and `=false` too, so a flag whose value is optional is the same to a user.
             if arg.get_num_args().unwrap().min_values() == 0 {
-                words.insert(name);
+                accepted.insert(name);
             } else {
-                words.extend(values().chain([""]).map(|value| format!("{name}={value}")));
+                accepted.extend(values().chain([""]).map(|value| format!("{name}={value}")));
             }
         }
     }
     for inner in command.get_subcommands() {
         for name in inner.get_all_aliases().chain([inner.get_name()]) {
-            words.insert(name.to_owned());
+            accepted.insert(name.to_owned());
             // clap repeats all commands below `help`.
             if name != "help" {
                 collect(&format!("{path} {name}"), inner, list);
             }
         }
     }
-    list.insert(path.to_owned(), words);
+    list.insert(path.to_owned(), accepted);
 }
 
 /// Inspects the clap definitions, because running `cli` for each of several thousand arguments would take
@@ -97,14 +97,14 @@ fn cli_has_every_released_subcommand_and_flag() {
         command.build();
         collect(name, &command, &mut offered);
     }
-    let mut gone = read_list(include_str!("cli.txt"));
-    for (command, words) in &mut gone {
-        words.retain(|word| !offered.get(command).is_some_and(|now| now.contains(word)));
+    let mut missing = read_list(include_str!("cli.txt"));
+    for (command, args) in &mut missing {
+        args.retain(|word| !offered.get(command).is_some_and(|now| now.contains(word)));
     }
     assert!(
-        gone.values().all(BTreeSet::is_empty),
+        missing.values().all(BTreeSet::is_empty),
         "released earlier but now missing:\n\n{}",
-        write_list(&gone)
+        write_list(&missing)
     );
     let for_next_release = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-cli.txt");
     // Ignore errors, because the user who runs the test may lack write permission.
@@ -113,7 +113,7 @@ fn cli_has_every_released_subcommand_and_flag() {
 
 #[test]
 fn binaries_work_under_all_released_names() {
-    for (program, api, line, answer) in [
+    for (program, api, line, expected) in [
         ("cli", "", "cli --help", "ping-mesh"),
         ("cli", "", "cli env-file --help", "UTF-8"),
         ("cli", "", "cli give-keys --help", "private keys"),
@@ -134,13 +134,13 @@ fn binaries_work_under_all_released_names() {
         ("overlayd", "", "overlayd -h", "--iface"),
         ("overlayd", "", "overlayd --help", "--iface"),
     ] {
-        let mut words = line.split(' ');
+        let mut argv = line.split(' ');
         let mut program = Command::new(ours(program).unwrap());
-        program.arg0(words.next().unwrap()).args(words);
+        program.arg0(argv.next().unwrap()).args(argv);
         let out = command::run(program.env_clear().env("ETCDCTL_API", api).env("CNI_COMMAND", "VERSION"));
         let out = out.unwrap();
-        let has_answered = out.stdout.contains(answer) || out.stderr.contains(answer);
-        assert!(out.code == Some(0) && has_answered, "`{line}` does not print {answer}: {out}");
+        let has_answered = out.stdout.contains(expected) || out.stderr.contains(expected);
+        assert!(out.code == Some(0) && has_answered, "`{line}` does not print {expected}: {out}");
     }
 }
 
@@ -153,9 +153,9 @@ fn store_and_overlayd_take_every_released_subcommand_and_flag() {
         let (with_value, switches): (Vec<_>, Vec<_>) = flags.iter().partition(|flag| flag.ends_with('='));
         let all_with_value = with_value.iter().flat_map(|flag| [flag.trim_end_matches('='), "1"]).collect();
         for flags in switches.iter().map(|switch| vec![switch.as_str()]).chain([all_with_value]) {
-            let mut words = line.split(' ');
-            let mut program = Command::new(ours(words.next().unwrap()).unwrap());
-            program.env_clear().args(words).args(flags).args(["--first-unknown", "--second-unknown"]);
+            let mut argv = line.split(' ');
+            let mut program = Command::new(ours(argv.next().unwrap()).unwrap());
+            program.env_clear().args(argv).args(flags).args(["--first-unknown", "--second-unknown"]);
             let out = command::run(&mut program).unwrap();
             assert!(out.stderr.contains("-first-unknown"), "released earlier but now missing: {out}");
         }

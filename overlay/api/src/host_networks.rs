@@ -115,17 +115,17 @@ impl HostNetworks {
     pub fn new(network: Subnet, reached: impl IntoIterator<Item = ReachableNetwork>) -> Self {
         let reached: Vec<ReachableNetwork> = reached.into_iter().collect();
         let broadcast_address = |r: &ReachableNetwork| {
-            let is_shared = matches!(r.by, ReachedBy::Address { .. }) && r.network.len() <= 30;
-            is_shared.then(|| (r.network.last(), r.interface.clone()))
+            let has_broadcast = matches!(r.by, ReachedBy::Address { .. }) && r.network.len() <= 30;
+            has_broadcast.then(|| (r.network.last(), r.interface.clone()))
         };
         let broadcast = reached.iter().filter_map(broadcast_address).collect();
-        let matters = |r: &ReachableNetwork| {
+        let is_relevant = |r: &ReachableNetwork| {
             let is_in_overlay = is_overlay_device(&r.interface)
                 && !matches!(r.by, ReachedBy::Overlay | ReachedBy::OverlayPeer)
                 || r.by == ReachedBy::Store && r.is_runtime_bridge();
             r.network.overlaps(network) && !is_in_overlay
         };
-        let reached = reached.into_iter().filter(matters);
+        let reached = reached.into_iter().filter(is_relevant);
         let (other_overlay_subnets, reached): (BTreeSet<ReachableNetwork>, _) =
             reached.partition(|r| r.by == ReachedBy::OverlayPeer);
         let other_overlay_subnets = other_overlay_subnets.into_iter().map(|r| (r.network, r)).collect();
@@ -155,11 +155,11 @@ impl HostNetworks {
         };
         let networks: Vec<&ReachableNetwork> = reached.iter().filter(networks).collect();
         // A store member inside one of these networks is protected with that network.
-        let is_alone = |r: &&ReachableNetwork| {
+        let is_unprotected_member = |r: &&ReachableNetwork| {
             let holds = |n: &ReachableNetwork| n.network.contains_subnet(r.network) && !n.is_runtime_bridge();
             r.by == ReachedBy::Store && !networks.iter().any(|n| holds(n))
         };
-        let members = reached.iter().filter(is_alone).cloned();
+        let members = reached.iter().filter(is_unprotected_member).cloned();
         let inside: BTreeSet<ReachableNetwork> =
             networks.iter().copied().cloned().chain(members).chain(hosts).collect();
         Self { inside: inside.into_iter().collect(), covering, broadcast, other_overlay_subnets }
@@ -179,7 +179,7 @@ impl HostNetworks {
     }
 
     /// Returns the host's networks that a new subnet for this host must not overlap.
-    pub fn taken(&self) -> impl Iterator<Item = &ReachableNetwork> {
+    pub fn occupied_networks(&self) -> impl Iterator<Item = &ReachableNetwork> {
         self.covering.iter().chain(self.inside.iter().filter(|r| !r.is_runtime_bridge()))
     }
 
@@ -191,7 +191,7 @@ impl HostNetworks {
     /// Returns a network of the host that overlaps the overlay network and is not contained in `own`, this
     /// host's subnet.
     pub fn overlap_outside(&self, own: Subnet) -> Option<&ReachableNetwork> {
-        self.taken().find(|reached| !own.contains_subnet(reached.network))
+        self.occupied_networks().find(|reached| !own.contains_subnet(reached.network))
     }
 
     /// Returns the subnet that this host had before `own`, if a runtime's bridge is still configured with it.
@@ -229,10 +229,10 @@ impl HostNetworks {
         network: Subnet,
         own: Subnet,
         peers: &BTreeMap<Subnet, Peer>,
-        are_assigned: bool,
+        externally_assigned: bool,
     ) -> Vec<String> {
         const MAX_LISTED: usize = 3;
-        let (effect, fix) = if are_assigned {
+        let (effect, fix) = if externally_assigned {
             (
                 "pods may get these addresses too. If flanneld has left that route to a deleted Node, remove it with `ip route del`",
                 "Otherwise give the cluster a pod network that no host uses",
@@ -240,24 +240,25 @@ impl HostNetworks {
         } else {
             ("no subnets are leased there", "Set Network in the network config to a range that no host uses")
         };
-        let covered = if are_assigned { "Give the cluster a pod network that no host uses" } else { fix };
+        let covering_fix =
+            if externally_assigned { "Give the cluster a pod network that no host uses" } else { fix };
         let inside = self.covering.iter().map(|covering| {
             format!(
                 "the overlay network {network} lies inside {covering}: machines there that have the address of a container cannot be \
-                 reached. {covered}"
+                 reached. {covering_fix}"
             )
         });
         let leads_to_peer = |r: &ReachableNetwork| {
             peers.get(&r.network).is_some_and(|peer| r.by == ReachedBy::Route(Some(peer.public_ip)))
         };
         let others = self
-            .taken()
+            .occupied_networks()
             .filter(|r| !own.contains_subnet(r.network) && !self.covering.contains(r) && !leads_to_peer(r));
         let others: Vec<String> = others.take(MAX_LISTED + 1).map(ToString::to_string).collect();
         let overlapping = (!others.is_empty()).then(|| {
             let more = if others.len() > MAX_LISTED { ", and others" } else { "" };
-            let named = others[..others.len().min(MAX_LISTED)].join("; ");
-            format!("the overlay network {network} overlaps {named}{more}: {effect}. {fix}")
+            let listed = others[..others.len().min(MAX_LISTED)].join("; ");
+            format!("the overlay network {network} overlaps {listed}{more}: {effect}. {fix}")
         });
         inside.chain(overlapping).collect()
     }
@@ -283,12 +284,12 @@ impl HostNetworks {
     /// through routes.
     pub fn has_containers(&self, own: Subnet) -> bool {
         self.inside.iter().any(|r| {
-            let is_theirs = match r.by {
+            let is_container_network = match r.by {
                 ReachedBy::Address { is_gateway } => is_gateway || r.network != own,
                 ReachedBy::Route(gateway) => gateway.is_none(),
                 ReachedBy::Store | ReachedBy::Overlay | ReachedBy::OverlayPeer | ReachedBy::Host => false,
             };
-            is_theirs && own.contains_subnet(r.network)
+            is_container_network && own.contains_subnet(r.network)
         })
     }
 

@@ -27,37 +27,37 @@ fn peer(public_ip: [u8; 4]) -> Peer {
     Peer { id: HostId::Address, public_ip: public_ip.into(), port: None }
 }
 
-const OTHER: [u8; 4] = [203, 0, 113, 9];
+const PEER_IP: [u8; 4] = [203, 0, 113, 9];
 
 /// Returns one letter for each role in which `candidate` is rejected: `n` as a new subnet, `o` as the host's
 /// own subnet and `p` as a peer's subnet. A dash means that it is accepted.
-fn refused(host: &HostNetworks, candidate: &str) -> String {
+fn rejected_roles(host: &HostNetworks, candidate: &str) -> String {
     let candidate = subnet(candidate);
-    let new = host.taken().any(|r| r.network.overlaps(candidate));
+    let new = host.occupied_networks().any(|r| r.network.overlaps(candidate));
     let own = host.shadowed_by_own(candidate).is_some();
-    let of_peer = host.shadowed_by_peer(candidate, &peer(OTHER)).is_some();
-    [(new, 'n'), (own, 'o'), (of_peer, 'p')].map(|(on, c)| if on { c } else { '-' }).iter().collect()
+    let as_peer = host.shadowed_by_peer(candidate, &peer(PEER_IP)).is_some();
+    [(new, 'n'), (own, 'o'), (as_peer, 'p')].map(|(on, c)| if on { c } else { '-' }).iter().collect()
 }
 
 #[test]
 fn host_network_that_overlaps_the_overlay_is_detected() {
     let gateway = |network: &str, bridge| reached(network, bridge, ReachedBy::Address { is_gateway: true });
-    for (what, is_inside) in [
+    for (reachable, expect_overlap) in [
         (address("172.17.200.0/24", "eth1"), true),
         (address("172.16.0.0/12", "eth1"), true),
-        (route("172.17.200.0/24", OTHER), true),
-        (route("172.17.0.0/16", OTHER), true),
+        (route("172.17.200.0/24", PEER_IP), true),
+        (route("172.17.0.0/16", PEER_IP), true),
         (address("192.168.31.0/24", "eth0"), false),
-        (route("0.0.0.0/0", OTHER), false),
+        (route("0.0.0.0/0", PEER_IP), false),
         (address("172.17.9.0/32", "flannel.1"), false),
         // `docker0` before and after dockerd has restarted with our options.
         (gateway("172.17.0.0/16", "docker0"), false),
         (gateway("172.17.5.0/24", "docker0"), false),
         (gateway("172.17.5.0/24", "br0"), false),
-        (route("172.17.5.128/25", OTHER), false),
+        (route("172.17.5.128/25", PEER_IP), false),
     ] {
-        let host = HostNetworks::new(subnet("172.17.0.0/16"), [what.clone()]);
-        assert_eq!(host.overlap_outside(subnet("172.17.5.0/24")).is_some(), is_inside, "{what}");
+        let host = HostNetworks::new(subnet("172.17.0.0/16"), [reachable.clone()]);
+        assert_eq!(host.overlap_outside(subnet("172.17.5.0/24")).is_some(), expect_overlap, "{reachable}");
     }
 }
 
@@ -84,7 +84,7 @@ fn each_kind_of_network_is_protected_as_the_table_says() {
         ],
     );
     assert_eq!(
-        host.taken().filter(|r| r.by == ReachedBy::Store).count(),
+        host.occupied_networks().filter(|r| r.by == ReachedBy::Store).count(),
         1,
         "the member inside eth0's network must not have its own entry"
     );
@@ -109,7 +109,7 @@ fn each_kind_of_network_is_protected_as_the_table_says() {
         ("10.41.0.0/16", "--p"),
         ("10.41.2.0/24", "---"),
     ] {
-        assert_eq!(refused(&host, candidate), expected, "{candidate}");
+        assert_eq!(rejected_roles(&host, candidate), expected, "{candidate}");
     }
 }
 
@@ -139,15 +139,18 @@ fn aggregate_routes_and_flannel_devices_are_ignored() {
         reached("10.244.5.9/32", "cali77", ReachedBy::Route(None)),
         reached("10.244.5.2/32", "docker0", ReachedBy::Store),
     ];
-    for one in &containers[..4] {
-        assert!(HostNetworks::new(overlay, [one.clone()]).has_containers(subnet(own)), "{one}");
+    for container_network in &containers[..4] {
+        assert!(
+            HostNetworks::new(overlay, [container_network.clone()]).has_containers(subnet(own)),
+            "{container_network}"
+        );
     }
     let host = HostNetworks::new(overlay, containers);
     assert_eq!(host.shadowed_by_own(subnet(own)), None);
     assert!(!host.has_containers(subnet("10.244.6.0/24")));
     // A route of exactly the overlay network's size is not an aggregate.
     let host = HostNetworks::new(overlay, [route("10.244.0.0/16", [192, 168, 1, 9])]);
-    assert_eq!(refused(&host, own), "nop");
+    assert_eq!(rejected_roles(&host, own), "nop");
     assert!(!host.has_containers(subnet(own)));
     let lan = HostNetworks::new(overlay, [address(own, "eth1")]);
     assert!(lan.shadowed_by_own(subnet(own)).is_some() && !lan.has_containers(subnet(own)));
@@ -164,9 +167,9 @@ fn existing_cluster_keeps_running_inside_an_interface_network() {
             reached("10.244.9.9/32", "eth0", ReachedBy::Store),
         ],
     );
-    assert_eq!(refused(&host, "10.244.5.0/24"), "n--");
+    assert_eq!(rejected_roles(&host, "10.244.5.0/24"), "n--");
     for used in ["10.244.7.0/24", "10.244.8.0/24", "10.244.9.0/24"] {
-        assert_eq!(refused(&host, used), "nop", "{used}");
+        assert_eq!(rejected_roles(&host, used), "nop", "{used}");
     }
     assert_eq!(host.covering(), [address("10.0.0.0/8", "eth0")]);
     // Without a covering network, an address needs no entry of its own: its network protects it.
@@ -174,7 +177,7 @@ fn existing_cluster_keeps_running_inside_an_interface_network() {
         subnet("10.244.0.0/16"),
         [address("10.244.7.0/24", "eth0"), reached("10.244.7.7/32", "eth0", ReachedBy::Host)],
     );
-    assert_eq!(host.taken().count(), 1);
+    assert_eq!(host.occupied_networks().count(), 1);
 }
 
 #[test]
@@ -182,10 +185,10 @@ fn default_docker_bridge_is_ignored_and_a_configured_one_is_protected() {
     let overlay = subnet("172.17.0.0/16");
     let gateway = ReachedBy::Address { is_gateway: true };
     let installed = HostNetworks::new(overlay, [reached("172.17.0.0/16", "docker0", gateway)]);
-    assert_eq!(refused(&installed, "172.17.30.0/24"), "---");
-    let earlier = HostNetworks::new(overlay, [reached("172.17.30.0/24", "docker0", gateway)]);
-    assert_eq!(refused(&earlier, "172.17.30.0/24"), "--p");
-    assert_eq!(refused(&earlier, "172.17.31.0/24"), "---");
+    assert_eq!(rejected_roles(&installed, "172.17.30.0/24"), "---");
+    let configured = HostNetworks::new(overlay, [reached("172.17.30.0/24", "docker0", gateway)]);
+    assert_eq!(rejected_roles(&configured, "172.17.30.0/24"), "--p");
+    assert_eq!(rejected_roles(&configured, "172.17.31.0/24"), "---");
 }
 
 #[test]
@@ -197,18 +200,18 @@ fn peer_conflict_names_the_shadowed_network() {
             route("10.2.0.0/16", [10, 1, 1, 1]),
             reached("10.3.0.0/16", "wg0", ReachedBy::Route(None)),
             reached("10.4.0.4/32", "eth0", ReachedBy::Store),
-            route("10.6.0.0/24", OTHER),
+            route("10.6.0.0/24", PEER_IP),
         ],
     );
     let peers = [
-        ("10.1.1.0/24", OTHER),
-        ("10.2.2.0/24", OTHER),
-        ("10.3.3.0/24", OTHER),
-        ("10.4.0.0/24", OTHER),
-        ("10.6.0.0/24", OTHER),
-        ("10.7.0.0/24", OTHER),
+        ("10.1.1.0/24", PEER_IP),
+        ("10.2.2.0/24", PEER_IP),
+        ("10.3.3.0/24", PEER_IP),
+        ("10.4.0.0/24", PEER_IP),
+        ("10.6.0.0/24", PEER_IP),
+        ("10.7.0.0/24", PEER_IP),
     ];
-    let (why, left): (Vec<_>, Vec<_>) = peers
+    let (why, accepted): (Vec<_>, Vec<_>) = peers
         .map(|(s, ip)| (host.conflict_with_peer(subnet(s), &peer(ip)), s))
         .into_iter()
         .partition(|(why, _)| why.is_some());
@@ -221,7 +224,7 @@ fn peer_conflict_names_the_shadowed_network() {
             "overlaps 10.4.0.4, an address of the store",
         ]
     );
-    assert_eq!(left, [(None, "10.6.0.0/24"), (None, "10.7.0.0/24")]);
+    assert_eq!(accepted, [(None, "10.6.0.0/24"), (None, "10.7.0.0/24")]);
 }
 
 #[test]
@@ -234,19 +237,19 @@ fn peer_at_a_broadcast_address_is_rejected() {
             route("10.97.0.0/24", [10, 99, 0, 1]),
         ],
     );
-    let harm = |public_ip| host.conflict_with_peer(subnet("172.17.5.0/24"), &peer(public_ip));
+    let conflict = |public_ip| host.conflict_with_peer(subnet("172.17.5.0/24"), &peer(public_ip));
     let why = "has the PublicIP 10.99.0.255, the broadcast address of interface eth0";
-    assert_eq!(harm([10, 99, 0, 255]).as_deref(), Some(why));
+    assert_eq!(conflict([10, 99, 0, 255]).as_deref(), Some(why));
     // A /31 link has no broadcast address, and in a routed network the last address may belong to a host.
-    assert_eq!((harm([10, 98, 0, 1]), harm([10, 97, 0, 255])), (None, None));
+    assert_eq!((conflict([10, 98, 0, 1]), conflict([10, 97, 0, 255])), (None, None));
 }
 
 #[test]
 fn route_into_part_of_a_peer_subnet_is_reported_as_overriding() {
     let routes = ["172.17.5.64/26", "172.17.6.0/26", "172.17.7.0/26"].map(|part| route(part, [10, 99, 0, 1]));
-    let to_the_peer = route("172.17.5.0/25", OTHER);
+    let to_the_peer = route("172.17.5.0/25", PEER_IP);
     let host = HostNetworks::new(subnet("172.17.0.0/16"), [&routes[..], &[to_the_peer]].concat());
-    let peers = ["172.17.4.0/24", "172.17.5.0/24", "172.17.6.0/24"].map(|one| (subnet(one), peer(OTHER)));
+    let peers = ["172.17.4.0/24", "172.17.5.0/24", "172.17.6.0/24"].map(|one| (subnet(one), peer(PEER_IP)));
     let peers = peers.into();
     assert_eq!(host.overriding_routes(&peers).collect::<Vec<_>>(), [&routes[0], &routes[1]]);
 }
@@ -274,7 +277,7 @@ proptest! {
         }).collect();
         let host = HostNetworks::new(overlay, found.clone());
         let peers = leases.iter().map(|(n, len)| inside(*n, *len));
-        let peers: BTreeSet<Subnet> = peers.filter(|subnet| host.conflict_with_peer(*subnet, &peer(OTHER)).is_none()).collect();
+        let peers: BTreeSet<Subnet> = peers.filter(|subnet| host.conflict_with_peer(*subnet, &peer(PEER_IP)).is_none()).collect();
         let counts = |r: &&ReachableNetwork| !r.network.contains_subnet(overlay) || r.network == overlay;
         let before: Vec<(Subnet, &str)> = found.iter().filter(counts).map(|r| (r.network, "host")).collect();
         let after: Vec<(Subnet, &str)> = before.iter().copied().chain(peers.iter().map(|s| (*s, "overlay"))).collect();
@@ -288,14 +291,14 @@ proptest! {
 }
 
 #[test]
-fn a_route_to_a_peer_via_that_peer_is_no_overlap() {
+fn route_to_a_peer_via_that_peer_is_not_an_overlap() {
     let network = subnet("10.244.0.0/16");
     let own = subnet("10.244.0.0/24");
     let host = HostNetworks::new(network, [route("10.244.2.0/24", [10, 99, 0, 4])]);
     let warnings =
         |to, at| host.overlap_warnings(network, own, &BTreeMap::from([(subnet(to), peer(at))]), true).len();
     assert_eq!(warnings("10.244.2.0/24", [10, 99, 0, 4]), 0);
-    assert_eq!(warnings("10.244.2.0/24", OTHER), 1);
+    assert_eq!(warnings("10.244.2.0/24", PEER_IP), 1);
     assert_eq!(warnings("10.244.3.0/24", [10, 99, 0, 4]), 1);
 }
 

@@ -44,7 +44,7 @@ impl Tls {
     /// Returns settings that trust the system's CAs and have no client certificate.
     pub async fn with_system_roots() -> Result<&'static Self, Failure> {
         static TLS: OnceCell<Tls> = OnceCell::const_new();
-        let read = async || {
+        let load = async || {
             let roots = pem::system_roots().map_err(|why| {
                 format!("the system's CAs cannot be used ({why}): install the ca-certificates package")
             })?;
@@ -55,7 +55,7 @@ impl Tls {
                 name: None,
             })
         };
-        TLS.get_or_try_init(read).await
+        TLS.get_or_try_init(load).await
     }
 
     /// Performs the TLS handshake with `host`.
@@ -148,16 +148,16 @@ async fn socks(
     port: u16,
 ) -> Result<(), Failure> {
     let length_prefixed = |text: &str| u8::try_from(text.len()).map(|len| [&[len], text.as_bytes()].concat());
-    let mut answer = [0; 2];
+    let mut reply = [0; 2];
     // The greeting is the version (5), the number of methods, and the methods: 0 (no authentication) and 2
     // (password).
     tcp.write_all(if login.is_some() { &[5, 2, 0, 2] } else { &[5, 1, 0] }).await?;
-    tcp.read_exact(&mut answer).await?;
-    if let ([5, 2], Some((name, password))) = (answer, login) {
+    tcp.read_exact(&mut reply).await?;
+    if let ([5, 2], Some((name, password))) = (reply, login) {
         tcp.write_all(&[vec![1], length_prefixed(name)?, length_prefixed(password)?].concat()).await?;
-        tcp.read_exact(&mut answer).await?;
+        tcp.read_exact(&mut reply).await?;
     }
-    if answer[1] != 0 {
+    if reply[1] != 0 {
         return Err("it rejected the credentials, or does not speak SOCKS 5".into());
     }
     // The request is the version, CONNECT (1), a reserved byte, and the address type (3, a domain name).
@@ -206,21 +206,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_socks_proxy_gets_the_login_and_the_name() {
+    async fn socks_proxy_receives_the_credentials_and_the_host_name() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("socks5://me:pw@{}", listener.local_addr().unwrap());
         let proxy = Matcher::builder().all(url).build().intercept(&Uri::from_static("https://api")).unwrap();
         let serve = async {
             let (mut tcp, _) = listener.accept().await.unwrap();
-            for (asked, answer) in [
+            for (expected_request, reply) in [
                 (&b"\x05\x02\0\x02"[..], &b"\x05\x02"[..]),
                 (b"\x01\x02me\x02pw", b"\x01\0"),
                 (b"\x05\x01\0\x03\x03api\x01\xbb", b"\x05\0\0\x01\0\0\0\0\0\0!"),
             ] {
-                let mut read = vec![0; asked.len()];
+                let mut read = vec![0; expected_request.len()];
                 tcp.read_exact(&mut read).await.unwrap();
-                assert_eq!(read, asked);
-                tcp.write_all(answer).await.unwrap();
+                assert_eq!(read, expected_request);
+                tcp.write_all(reply).await.unwrap();
             }
         };
         let (stream, ()) = tokio::join!(connect("api", 443, Some(&proxy), None), serve);

@@ -18,8 +18,8 @@ use crate::vxlan::{self, OUTER_HEADER_BYTES, OuterHeaders, SourcePorts, Vtep};
 use crate::{fold_checksum, read_at, write_at};
 
 const NOW: u64 = 1000;
-const TICKS: u32 = 237;
-const NEXT_PERIOD: u64 = NOW + TICKS as u64;
+const VALIDITY_JIFFIES: u32 = 237;
+const NEXT_PERIOD: u64 = NOW + VALIDITY_JIFFIES as u64;
 const HASH: u32 = 0x1234_5678;
 
 fn prefix(text: &str) -> Prefix {
@@ -29,7 +29,7 @@ fn prefix(text: &str) -> Prefix {
 
 fn settings() -> Settings {
     Settings {
-        validity_jiffies: TICKS,
+        validity_jiffies: VALIDITY_JIFFIES,
         allow_tcp: 1,
         ipv4: Prefixes { network: prefix("172.20.0.0/14"), local: prefix("172.21.1.128/25") },
         ipv6: Prefixes { network: prefix("fd00:17::/48"), local: prefix("fd00:17:0:1::/64") },
@@ -38,7 +38,7 @@ fn settings() -> Settings {
 }
 
 /// Builds an IP packet with `payload` bytes of data: TCP if a header is given, otherwise UDP.
-fn ip(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
+fn ip_packet(from: &str, to: &str, tcp: Option<TcpHeader>, payload: usize) -> Vec<u8> {
     let headers = match (from.parse().unwrap(), to.parse().unwrap()) {
         (IpAddr::V4(from), IpAddr::V4(to)) => IpHeaders::Ipv4(
             Ipv4Header {
@@ -79,7 +79,7 @@ fn ack_header() -> TcpHeader {
 fn outgoing(payload: usize) -> impl Iterator<Item = (Vec<u8>, usize)> {
     let ends = [("172.21.1.130", "172.22.2.2", 20), ("fd00:17:0:1::2", "fd00:17:0:2::2", 40)];
     ends.into_iter().flat_map(move |(from, to, header)| {
-        [Some(ack_header()), None].map(|tcp| (ip(from, to, tcp, payload), header))
+        [Some(ack_header()), None].map(|tcp| (ip_packet(from, to, tcp, payload), header))
     })
 }
 
@@ -157,7 +157,7 @@ fn learned_entry(bytes: &[u8]) -> FlowEntry {
 
 #[test]
 fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
-    for (from, to, out, inward) in [
+    for (from, to, outbound, inbound) in [
         ("172.21.1.130", "172.22.2.2", true, false),
         ("172.21.1.130", "172.21.1.127", true, false),
         ("172.21.1.130", "172.21.1.131", false, false),
@@ -168,10 +168,10 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         ("fd00:17:0:1::2", "fd00:18::2", false, false),
         ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
     ] {
-        let flow = parse(&ip(from, to, None, 0)).flow;
+        let flow = parse(&ip_packet(from, to, None, 0)).flow;
         let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
         assert_eq!(allowed(Settings { allow_external: 1, ..settings() }), [true, true]);
-        assert_eq!(allowed(settings()), [out, inward], "from {from} to {to}");
+        assert_eq!(allowed(settings()), [outbound, inbound], "from {from} to {to}");
         assert_eq!(
             allowed(Settings::default()),
             [false, false],
@@ -182,13 +182,13 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
 
 #[test]
 fn ineligible_packets_take_the_slow_path() {
-    let tcp = |tcp| ip("172.21.1.130", "172.22.2.2", Some(tcp), 30);
+    let tcp = |tcp| ip_packet("172.21.1.130", "172.22.2.2", Some(tcp), 30);
     let changed = |mut bytes: Vec<u8>, offset: usize, to: &[u8]| {
         bytes[offset..offset + to.len()].copy_from_slice(to);
         bytes
     };
     let plain = tcp(ack_header());
-    let ipv6 = ip("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30);
+    let ipv6 = ip_packet("fd00:17:0:1::2", "fd00:17:0:2::2", None, 30);
     for (what, bytes) in [
         ("SYN", tcp(TcpHeader { syn: true, ack: false, ..ack_header() })),
         ("FIN", tcp(TcpHeader { fin: true, ..ack_header() })),
@@ -214,7 +214,7 @@ fn ineligible_packets_take_the_slow_path() {
     let syn_ack = tcp(TcpHeader { syn: true, ..ack_header() });
     assert_eq!(decide(&parse(&syn_ack), &learned_entry(&plain), &settings(), NOW), Action::Sample);
     assert_eq!(decide(&parse(&plain), &learned_entry(&syn_ack), &settings(), NOW), Action::FastPath);
-    let padded = [&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), 0)[..], &[0; 6]].concat();
+    let padded = [&ip_packet("172.21.1.130", "172.22.2.2", Some(ack_header()), 0)[..], &[0; 6]].concat();
     assert_eq!(decide(&parse(&padded), &learned_entry(&plain), &settings(), NOW), Action::FastPath);
     let only_udp = Settings { allow_tcp: 0, ..settings() };
     assert_eq!(
@@ -225,14 +225,14 @@ fn ineligible_packets_take_the_slow_path() {
 
 #[test]
 fn tcp_reset_is_distinguished_from_refusal_and_close() {
-    for (tcp, signal) in [
+    for (tcp, expected) in [
         (TcpHeader { psh: true, ..ack_header() }, TcpEvent::None),
         (TcpHeader { syn: true, ack: false, ..ack_header() }, TcpEvent::Syn),
         (TcpHeader { fin: true, ..ack_header() }, TcpEvent::Close),
         (TcpHeader { rst: true, ..ack_header() }, TcpEvent::Reset),
         (TcpHeader { rst: true, sequence_number: 0, ..ack_header() }, TcpEvent::Close),
     ] {
-        assert_eq!(parse(&ip("172.21.1.130", "172.22.2.2", Some(tcp), 0)).tcp_event, signal);
+        assert_eq!(parse(&ip_packet("172.21.1.130", "172.22.2.2", Some(tcp), 0)).tcp_event, expected);
     }
 }
 
@@ -249,8 +249,8 @@ fn sender_and_receiver_of_the_reply_are_the_same_endpoint() {
         let frame = |to: [u8; 6], from: [u8; 6], packet: &[u8]| {
             read_at(&[&to[..], &from, &[0; 2], packet].concat(), 0)
         };
-        let sent = sent.unwrap_or_else(|| ip(own, other, None, 0));
-        let reply = ip(other, own, None, 0);
+        let sent = sent.unwrap_or_else(|| ip_packet(own, other, None, 0));
+        let reply = ip_packet(other, own, None, 0);
         let [mut sender, mut receiver] = [Endpoint::default(); 2];
         let version = sender.set_to_sender(ether_type, &frame(bridge, container, &sent), 7).unwrap();
         receiver.set_to_receiver(&parse(&reply).flow, &frame(container, bridge, &reply), 7);
@@ -264,7 +264,7 @@ fn entry_is_limited_by_expiry_epoch_and_packet_size() {
     for ((bytes, _), (longer, _)) in outgoing(1000).zip(outgoing(1001)) {
         let packet = parse(&bytes);
         let mut entry = learned_entry(&bytes);
-        let last = NOW + u64::from(TICKS) - 1;
+        let last = NOW + u64::from(VALIDITY_JIFFIES) - 1;
         let action_at = |entry: &FlowEntry, now| decide(&packet, entry, &settings(), now);
         assert_eq!(decide(&packet, &FlowEntry::default(), &settings(), NOW), Action::Sample);
         assert_eq!([last, last + 1].map(|now| action_at(&entry, now)), [Action::FastPath, Action::Sample]);
@@ -282,41 +282,41 @@ fn entry_is_limited_by_expiry_epoch_and_packet_size() {
 
 #[test]
 fn flow_is_held_until_its_last_sample_completes_and_keeps_the_largest_size() {
-    let [long, short] = [1400, 10].map(|payload| ip("172.22.2.2", "172.21.1.130", None, payload));
-    let next = |entry: &FlowEntry| decide(&parse(&long), entry, &settings(), NOW);
+    let [large, small] = [1400, 10].map(|payload| ip_packet("172.22.2.2", "172.21.1.130", None, payload));
+    let next = |entry: &FlowEntry| decide(&parse(&large), entry, &settings(), NOW);
     let mut entry = FlowEntry::default();
     (1..=3).for_each(|sample_id| entry.hold(sample_id));
-    for (sample_id, bytes, then) in
-        [(1, &long, Action::Sample), (2, &long, Action::Sample), (3, &short, Action::FastPath)]
+    for (sample_id, bytes, expected) in
+        [(1, &large, Action::Sample), (2, &large, Action::Sample), (3, &small, Action::FastPath)]
     {
         complete_sample(&mut entry, bytes, sample_id, NOW);
-        assert_eq!(next(&entry), then, "after {sample_id}");
+        assert_eq!(next(&entry), expected, "after {sample_id}");
     }
     // An unsampled packet, such as a fragment, follows the sample on the slow path, so the entry stays held.
     entry.hold(4);
     entry.hold(NO_SAMPLE);
-    complete_sample(&mut entry, &long, 4, NOW);
+    complete_sample(&mut entry, &large, 4, NOW);
     assert_eq!(next(&entry), Action::Sample);
     // If the slow path's queue never drains, the hold still ends after many samples.
     let samples = (0..5000).position(|_| {
         entry.hold(6);
-        complete_sample(&mut entry, &long, 5, NOW);
+        complete_sample(&mut entry, &large, 5, NOW);
         next(&entry) == Action::FastPath
     });
     assert!(samples.is_some_and(|samples| samples > 1000), "{samples:?}");
     // Samples of small packets do not keep large packets on the fast path.
-    let later = NOW + u64::from(TICKS);
+    let later = NOW + u64::from(VALIDITY_JIFFIES);
     for now in [later - 1, later] {
-        complete_sample(&mut entry, &short, 7, now);
+        complete_sample(&mut entry, &small, 7, now);
     }
-    let steps = [&short, &long].map(|bytes| decide(&parse(bytes), &entry, &settings(), later));
-    assert_eq!(steps, [Action::FastPath, Action::Sample]);
+    let actions = [&small, &large].map(|bytes| decide(&parse(bytes), &entry, &settings(), later));
+    assert_eq!(actions, [Action::FastPath, Action::Sample]);
 }
 
 #[test]
 fn redirect_peer_is_only_for_small_tcp_packets_and_not_right_after_a_sample() {
     let redirects_peer = |tcp, payload, now| {
-        learned_entry(&ip("172.22.2.2", "172.21.1.130", tcp, payload)).can_redirect_peer(now)
+        learned_entry(&ip_packet("172.22.2.2", "172.21.1.130", tcp, payload)).can_redirect_peer(now)
     };
     assert!(
         redirects_peer(Some(ack_header()), 0, NOW),
@@ -331,12 +331,12 @@ fn redirect_peer_is_only_for_small_tcp_packets_and_not_right_after_a_sample() {
 
 #[test]
 fn changed_result_applies_from_the_next_period_and_alternating_results_never_do() {
-    let bytes = ip("172.21.1.130", "172.22.2.2", None, 30);
+    let bytes = ip_packet("172.21.1.130", "172.22.2.2", None, 30);
     for (devices, expected) in
         [(&[8][..], [Action::SlowPath, Action::FastPath]), (&[8, 7], [Action::SlowPath; 2])]
     {
         let mut entry = learned_entry(&bytes);
-        let steps = [NEXT_PERIOD, 2 * NEXT_PERIOD].map(|now| {
+        let actions = [NEXT_PERIOD, 2 * NEXT_PERIOD].map(|now| {
             entry.hold(1);
             for device in devices {
                 learn_at(&mut entry, &bytes, *device, now);
@@ -344,7 +344,7 @@ fn changed_result_applies_from_the_next_period_and_alternating_results_never_do(
             }
             decide(&parse(&bytes), &entry, &settings(), now)
         });
-        assert_eq!(steps, expected, "{devices:?}");
+        assert_eq!(actions, expected, "{devices:?}");
     }
 }
 
@@ -355,11 +355,12 @@ fn entry_ends_with_its_connection_and_is_relearned_for_the_next() {
         TcpHeader { fin: true, ..ack_header() },
         TcpHeader { syn: true, ack: false, ..ack_header() },
     ]
-    .map(|tcp| ip("172.21.1.130", "10.96.0.1", Some(tcp), 0));
+    .map(|tcp| ip_packet("172.21.1.130", "10.96.0.1", Some(tcp), 0));
     let mut entry = learned_entry(&data);
-    let steps = [&data, &fin, &data, &syn, &data].map(|bytes| entry.decide(&parse(bytes), &settings(), NOW));
+    let actions =
+        [&data, &fin, &data, &syn, &data].map(|bytes| entry.decide(&parse(bytes), &settings(), NOW));
     assert_eq!(
-        steps,
+        actions,
         [Action::FastPath, Action::SlowPath, Action::SlowPath, Action::SlowPath, Action::Sample]
     );
     entry.hold(2);
@@ -377,38 +378,39 @@ fn entry_ends_with_its_connection_and_is_relearned_for_the_next() {
 
 #[test]
 fn peer_entry_is_limited_by_sampled_size_and_validity() {
-    let [short, long] =
-        [900, 901].map(|payload| parse(&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), payload)));
+    let [small, large] = [900, 901]
+        .map(|payload| parse(&ip_packet("172.21.1.130", "172.22.2.2", Some(ack_header()), payload)));
     let mut peer = FlowEntry::default();
-    peer.renew(&Validity::new(short.max_len, &settings(), NOW), Egress::Ethernet, &settings(), NOW);
-    peer.learn_outer_headers(&outer_headers(&[]), 2, short.max_len);
-    let cases = [(&short, NOW), (&long, NOW), (&short, NEXT_PERIOD)];
+    peer.renew(&Validity::new(small.max_len, &settings(), NOW), Egress::Ethernet, &settings(), NOW);
+    peer.learn_outer_headers(&outer_headers(&[]), 2, small.max_len);
+    let cases = [(&small, NOW), (&large, NOW), (&small, NEXT_PERIOD)];
     assert_eq!(cases.map(|(packet, now)| peer.can_tunnel(packet, &settings(), now)), [true, false, false]);
-    peer.learn_outer_headers(&outer_headers(&[]), 3, short.max_len);
+    peer.learn_outer_headers(&outer_headers(&[]), 3, small.max_len);
     assert!(
-        !peer.can_tunnel(&short, &settings(), NOW),
+        !peer.can_tunnel(&small, &settings(), NOW),
         "a changed uplink must not be used yet, because the sample may be a mirrored copy"
     );
 }
 
 #[test]
 fn sample_is_matched_by_hash_after_nat_and_cached_by_its_new_destination() {
-    let sampled = sample(&ip("172.21.1.130", "10.96.0.1", None, 30), NOW);
-    let [near, far, outside] =
-        ["172.21.1.131", "172.22.2.2", "192.0.2.1"].map(|to| ip("172.21.1.130", to, None, 30));
-    assert_eq!([HASH, 1].map(|hash| sampled.matches(&parse(&far), hash)), [true, false]);
+    let sampled = sample(&ip_packet("172.21.1.130", "10.96.0.1", None, 30), NOW);
+    let [local, remote, external] =
+        ["172.21.1.131", "172.22.2.2", "192.0.2.1"].map(|to| ip_packet("172.21.1.130", to, None, 30));
+    assert_eq!([HASH, 1].map(|hash| sampled.matches(&parse(&remote), hash)), [true, false]);
     let is_cacheable = |bytes: &[u8], to_port| sampled.is_cacheable(&parse(bytes), to_port, &settings());
     assert!(
-        is_cacheable(&near, true)
-            && is_cacheable(&forwarded(&near), true)
-            && is_cacheable(&forwarded(&far), false)
+        is_cacheable(&local, true)
+            && is_cacheable(&forwarded(&local), true)
+            && is_cacheable(&forwarded(&remote), false)
     );
-    assert!(!is_cacheable(&far, false) && !is_cacheable(&forwarded(&outside), false));
+    assert!(!is_cacheable(&remote, false) && !is_cacheable(&forwarded(&external), false));
 }
 
 #[test]
 fn gso_packet_is_measured_by_its_segments() {
-    let packet = parse_with(&ip("172.21.1.130", "172.22.2.2", Some(ack_header()), 2821), 1410, 0).unwrap();
+    let packet =
+        parse_with(&ip_packet("172.21.1.130", "172.22.2.2", Some(ack_header()), 2821), 1410, 0).unwrap();
     assert_eq!((packet.max_len, packet.segments, packet.wire_bytes), (1450, 3, 2821 + 3 * 40));
 }
 
@@ -509,12 +511,12 @@ fn outer_ecn_follows_rfc_6040_and_congestion_marks_are_detected() {
 
 proptest! {
     #[test]
-    fn rewritten_packet_has_valid_checksums(which in 0_usize..4, mut ends: [[u32; 4]; 2], ports: [u8; 4], ttl in 2_u8..) {
+    fn rewritten_packet_has_valid_checksums(which in 0_usize..4, mut endpoints: [[u32; 4]; 2], ports: [u8; 4], ttl in 2_u8..) {
         let (bytes, ip_bytes) = outgoing(31).nth(which).unwrap();
         if ip_bytes == 20 {
-            ends = ends.map(|end| [end[0], 0, 0, 0]);
+            endpoints = endpoints.map(|end| [end[0], 0, 0, 0]);
         }
-        let to = Flow { source: ends[0], destination: ends[1], ports, ttl, ..parse(&bytes).flow };
+        let to = Flow { source: endpoints[0], destination: endpoints[1], ports, ttl, ..parse(&bytes).flow };
         let after = rewritten(&bytes, &to);
         prop_assert_eq!(parse(&after).flow, to);
         let sum = |bytes: &[u8]| etherparse::checksum::Sum16BitWords::new().add_slice(bytes).ones_complement();
@@ -566,8 +568,8 @@ proptest! {
     ) {
         let (mut bytes, ip_bytes) = outgoing(80).nth(which).unwrap();
         // The offset and the value of the IP header's length field.
-        let stated = if ip_bytes == 20 { (2, length) } else { (4, length.saturating_sub(40)) };
-        write_at(&mut bytes, stated.0, u16::try_from(stated.1).unwrap().to_be_bytes());
+        let length_field = if ip_bytes == 20 { (2, length) } else { (4, length.saturating_sub(40)) };
+        write_at(&mut bytes, length_field.0, u16::try_from(length_field.1).unwrap().to_be_bytes());
         for (offset, byte) in changes {
             bytes[offset] = byte;
         }

@@ -34,10 +34,10 @@ impl Rewrite {
         compiler_barrier(self);
         if from.source != to.source || from.destination != to.destination {
             let mut sum = 0;
-            for ttl_word in 0..4 {
+            for word in 0..4 {
                 compiler_barrier(self);
-                sum += checksum_delta(from.source[ttl_word], self.to.source[ttl_word]);
-                sum += checksum_delta(from.destination[ttl_word], self.to.destination[ttl_word]);
+                sum += checksum_delta(from.source[word], self.to.source[word]);
+                sum += checksum_delta(from.destination[word], self.to.destination[word]);
             }
             self.address_delta = fold_checksum(sum);
         }
@@ -46,10 +46,9 @@ impl Rewrite {
                 fold_checksum(checksum_delta(u32::from_ne_bytes(from.ports), u32::from_ne_bytes(to.ports)));
         }
         // The TTL is the first byte of its 16-bit word in IPv4, and the second in IPv6.
-        let ttl_word = |ttl| u16::from_ne_bytes(if to.version == 4 { [ttl, 0] } else { [0, ttl] }).into();
-        self.ip_header_delta = fold_checksum(
-            u64::from(self.address_delta) + checksum_delta(ttl_word(from.ttl), ttl_word(to.ttl)),
-        );
+        let word = |ttl| u16::from_ne_bytes(if to.version == 4 { [ttl, 0] } else { [0, ttl] }).into();
+        self.ip_header_delta =
+            fold_checksum(u64::from(self.address_delta) + checksum_delta(word(from.ttl), word(to.ttl)));
     }
 
     /// Rewrites the IP header and the ports of an eligible packet. The caller must update the TCP or UDP

@@ -76,7 +76,7 @@ fn allocations(body: impl FnOnce()) -> u64 {
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const PEER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
 /// The underlay addresses as `[this host, peer]`, for IPv4 and for IPv6.
-const ENDS: [[&str; 2]; 2] = [["127.0.0.1", "127.0.0.2"], ["::1", "fd99::2"]];
+const UNDERLAY_ADDRESSES: [[&str; 2]; 2] = [["127.0.0.1", "127.0.0.2"], ["::1", "fd99::2"]];
 
 fn table(peer: IpAddr) -> ForwardingTable {
     let peer = VxlanPeer { mac: VtepMac::try_from(PEER_MAC).unwrap(), public_ip: peer };
@@ -112,9 +112,9 @@ fn once_warm_nothing_is_allocated() {
     );
     encapsulation();
     decapsulation();
-    for ends in ENDS {
-        let ends = ends.map(|ip| ip.parse().unwrap());
-        if let Err(panic) = std::thread::spawn(move || real_worker(ends)).join() {
+    for addresses in UNDERLAY_ADDRESSES {
+        let addresses = addresses.map(|ip| ip.parse().unwrap());
+        if let Err(panic) = std::thread::spawn(move || real_worker(addresses)).join() {
             std::panic::resume_unwind(panic);
         }
     }
@@ -168,8 +168,8 @@ fn decapsulation() {
         for (n, datagram) in datagrams.iter().enumerate() {
             buffers[n].copy_from_slice(datagram);
             let buffer = u32::try_from(n).unwrap();
-            let got = Datagram { buffer, bytes: datagram.len(), from, segment: None, ecn: 0 };
-            decap.push(&table, &mut buffers, got);
+            let metadata = Datagram { buffer, bytes: datagram.len(), from, segment: None, ecn: 0 };
+            decap.push(&table, &mut buffers, metadata);
         }
         decap.finish(&buffers);
         writes = decap.writes().len();

@@ -59,21 +59,21 @@ pub(crate) struct Server {
 impl Server {
     /// Parses a URL. The scheme defaults to `https`.
     pub(crate) fn parse(text: &str) -> Result<Self, AccessError> {
-        let whole = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
-        let wrong = |why: &dyn fmt::Display| {
-            let url = store_client::without_login(&whole);
+        let full_url = if text.contains("://") { text.to_owned() } else { format!("https://{text}") };
+        let invalid = |why: &dyn fmt::Display| {
+            let url = store_client::without_login(&full_url);
             AccessError(format!("the API server's URL {url:?} cannot be used: {why}"))
         };
-        let Some((scheme @ ("http" | "https"), address, path)) = url::parts(&whole) else {
-            return Err(wrong(&"it must begin with https:// or http://"));
+        let Some((scheme @ ("http" | "https"), address, path)) = url::parts(&full_url) else {
+            return Err(invalid(&"it must begin with https:// or http://"));
         };
         if address.contains('@') || path.contains(['?', '#']) {
-            return Err(wrong(&"it must not contain credentials or a query"));
+            return Err(invalid(&"it must not contain credentials or a query"));
         }
-        let address = HostPort::parse(address).map_err(|why| wrong(&why))?;
+        let address = HostPort::parse(address).map_err(|why| invalid(&why))?;
         let url = format!("{scheme}://{}{}", address.without_zone(), path.trim_end_matches('/'));
         if address.host().is_empty() || url.parse::<hyper::Uri>().is_err() {
-            return Err(wrong(&"write it as https://HOST:6443"));
+            return Err(invalid(&"write it as https://HOST:6443"));
         }
         Ok(Self { url, is_tls: scheme == "https", address })
     }
@@ -150,9 +150,9 @@ impl Access {
         url: Option<&str>,
         in_cluster: Option<&str>,
     ) -> Result<Self, AccessError> {
-        let nowhere = "no API server is known: specify a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
+        let no_server = "no API server is known: specify a kubeconfig, or run in a pod, which has KUBERNETES_SERVICE_HOST and \
                        KUBERNETES_SERVICE_PORT";
-        let server = Server::parse(url.or(in_cluster).ok_or_else(|| AccessError(nowhere.to_owned()))?)?;
+        let server = Server::parse(url.or(in_cluster).ok_or_else(|| AccessError(no_server.to_owned()))?)?;
         let is_pod = in_cluster.is_some() && server.is_tls;
         let file = |name| is_pod.then(|| Credential::File(Path::new(SERVICE_ACCOUNT).join(name)));
         Ok(Self {

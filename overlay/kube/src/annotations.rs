@@ -17,7 +17,7 @@ use std::net::IpAddr;
 
 use overlay_api::config::Prefix;
 use overlay_api::config::network::NetworkConfig;
-use overlay_api::wire::lease::{Ipv6Half, Lease, LeaseName, LeaseValue, VXLAN};
+use overlay_api::wire::lease::{Ipv6Endpoint, Lease, LeaseName, LeaseValue, VXLAN};
 use overlay_types::{Family, HostId, Vni, VtepMac};
 use serde_json::Value;
 
@@ -117,12 +117,15 @@ pub fn lease(node: &Node, prefix: &Prefix, families: Families) -> Result<Option<
     let name = names(family).public_ip;
     let public_ip = annotated_address(prefix, node, name, family)?;
     let public_ip = public_ip.ok_or_else(|| AnnotationError::Missing(prefix.key(name)))?;
-    let second = node.subnet(Family::V6).filter(|_| families.ipv4 && families.ipv6).and_then(|subnet| {
+    let ipv6_part = node.subnet(Family::V6).filter(|_| families.ipv4 && families.ipv6).and_then(|subnet| {
         let public_ip = annotated_address(prefix, node, names(Family::V6).public_ip, Family::V6).ok()??;
         let public_ip = Some(public_ip).filter(|address| !address.is_unspecified());
-        Some((subnet, Ipv6Half { public_ip, backend_data: annotated_data(prefix, node, Family::V6).ok()? }))
+        Some((
+            subnet,
+            Ipv6Endpoint { public_ip, backend_data: annotated_data(prefix, node, Family::V6).ok()? },
+        ))
     });
-    let (ipv6_subnet, ipv6) = second.unzip();
+    let (ipv6_subnet, ipv6) = ipv6_part.unzip();
     let backend_type = annotation(prefix, node, BACKEND_TYPE).unwrap_or_default().to_owned();
     let value =
         LeaseValue { public_ip, backend_type, backend_data: annotated_data(prefix, node, family)?, ipv6 };
@@ -142,9 +145,9 @@ pub fn from_lease(value: &LeaseValue, vni: Vni, node: &Node, prefix: &Prefix) ->
         all.insert(names.data, data_text(&value.backend_type, backend_data, vni));
     };
     add(value.public_ip, value.backend_data.as_ref());
-    if let Some(half) = &value.ipv6 {
+    if let Some(ipv6) = &value.ipv6 {
         // WireGuard can carry IPv6 in IPv4, but flanneld drops a peer without this annotation.
-        add(half.public_ip.unwrap_or(Family::V6.unspecified()), half.backend_data.as_ref());
+        add(ipv6.public_ip.unwrap_or(Family::V6.unspecified()), ipv6.backend_data.as_ref());
     } else if value.public_ip.is_ipv6() && value.backend_type != VXLAN {
         add(Family::V4.unspecified(), None);
     }
@@ -199,9 +202,9 @@ pub(crate) fn own_address(node: &Node, prefix: &Prefix, family: Family) -> Optio
 
 /// Returns the errors in user-written annotations. Invalid annotations are treated as absent.
 pub fn user_annotation_errors(node: &Node, prefix: &Prefix) -> Vec<AnnotationError> {
-    let of_family = |family| {
+    let errors_for = |family| {
         let Names { node_public_ip, overwrite, .. } = names(family);
         [node_public_ip, overwrite].map(|name| annotated_address(prefix, node, name, family).err())
     };
-    Family::ALL.into_iter().flat_map(of_family).flatten().collect()
+    Family::ALL.into_iter().flat_map(errors_for).flatten().collect()
 }

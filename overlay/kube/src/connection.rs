@@ -59,18 +59,18 @@ fn certificates(credential: &Credential) -> Result<Vec<CertificateDer<'static>>,
 fn identity(certificate: &Credential, key: &Credential) -> Result<CertifiedKey, AccessError> {
     let private = PrivateKeyDer::from_pem_slice(&key.read()?).ok();
     let private = private.and_then(|private| pem::provider().key_provider.load_private_key(private).ok());
-    let both = CertifiedKey::new(
+    let certified_key = CertifiedKey::new(
         certificates(certificate)?,
         private.ok_or_else(|| key.error("no usable private key"))?,
     );
     // Any other error means that webpki cannot parse the certificate, for example because it is X.509
     // version 1. The API server can parse it.
-    if both.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
+    if certified_key.keys_match() == Err(InconsistentKeys::KeyMismatch.into()) {
         return Err(
             certificate.error("cannot be used with its key: the certificate and the key do not match")
         );
     }
-    Ok(both)
+    Ok(certified_key)
 }
 
 /// Verifies servers as Go does: the server's certificate must be signed by a trusted certificate, or be one

@@ -30,7 +30,7 @@ impl Access {
         let mut access = if files.is_empty() {
             Self::without_kubeconfig(url.as_deref(), in_cluster.as_deref())?
         } else {
-            let wrong = |files: &[PathBuf], why: Error| {
+            let file_error = |files: &[PathBuf], why: Error| {
                 let files: Vec<_> = files.iter().map(|file| file.to_string_lossy()).collect();
                 AccessError(format!("the kubeconfig {}: {why}", files.join(":")))
             };
@@ -39,9 +39,9 @@ impl Access {
                 let bytes = std::fs::read(file).map_err(Error::from);
                 let added =
                     bytes.and_then(|bytes| config.add(&bytes, file.parent().unwrap_or(Path::new(""))));
-                added.map_err(|why| wrong(std::slice::from_ref(file), why))?;
+                added.map_err(|why| file_error(std::slice::from_ref(file), why))?;
             }
-            config.access(context.as_deref(), url.as_deref()).map_err(|why| wrong(files, why))?
+            config.access(context.as_deref(), url.as_deref()).map_err(|why| file_error(files, why))?
         };
         if let Some(Renewal::Provider(provider_search)) = &mut access.renewal {
             provider_search.clone_from(search);
@@ -175,12 +175,12 @@ fn cluster_info(cluster: &Value) -> Value {
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark, which PowerShell writes.
 fn decode(bytes: &[u8]) -> Result<String> {
-    let wide = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
+    let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         String::from_utf16(&rest.chunks_exact(2).map(|it| unit([it[0], it[1]])).collect::<Vec<_>>()).ok()
     };
     let text = match bytes {
-        [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
     text.context("it is not UTF-8 or UTF-16 text")
@@ -219,7 +219,7 @@ fn check_size(text: &str) -> Result<()> {
     // The lists and maps that are still open, each with its anchor ID.
     let mut open: Vec<(usize, Size)> = Vec::new();
     loop {
-        let (event, place) = parser.next_token().map_err(|error| invalid(&error))?;
+        let (event, marker) = parser.next_token().map_err(|error| invalid(&error))?;
         let (anchor, size) = match event {
             Event::StreamEnd => return Ok(()),
             Event::SequenceStart(..) | Event::MappingStart(..) if open.len() == MAX_DEPTH => {
@@ -232,7 +232,8 @@ fn check_size(text: &str) -> Result<()> {
             Event::SequenceEnd | Event::MappingEnd => open.pop().unwrap_or((NO_ANCHOR, EMPTY)),
             Event::Scalar(text, _, anchor, _) => (anchor, Size { bytes: EMPTY.bytes + text.len(), ..EMPTY }),
             Event::Alias(anchor) => {
-                let inside_itself = || format!("the alias in line {} is inside its own anchor", place.line());
+                let inside_itself =
+                    || format!("the alias in line {} is inside its own anchor", marker.line());
                 let size: Size = *anchored.get(&anchor).with_context(inside_itself)?;
                 copied += size.bytes;
                 (NO_ANCHOR, size)

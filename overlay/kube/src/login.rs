@@ -45,7 +45,7 @@ impl ExecPlugin {
     /// Runs the plugin. It may interact with the user through standard input and standard error.
     async fn run(&self) -> Result<ExpiringLogin, AccessError> {
         let exec = &self.exec;
-        let wrong = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
+        let plugin_error = |why: &dyn fmt::Display| AccessError(format!("{self:?}: {why}"));
         let is_interactive = exec["interactiveMode"] != "Never" && io::stdin().is_terminal();
         let mut spec = json!({ "interactive": is_interactive });
         if exec["provideClusterInfo"] == true {
@@ -53,23 +53,23 @@ impl ExecPlugin {
         }
         let request = json!({ "apiVersion": exec["apiVersion"], "kind": "ExecCredential", "spec": spec });
         let list = |field: &str| exec[field].as_array().into_iter().flatten();
-        let word = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
+        let to_text = |it: &Value| it.as_str().map_or_else(|| it.to_string(), str::to_owned);
         let started = Command::new(&self.path)
-            .args(list("args").map(word))
-            .envs(list("env").map(|it| (word(&it["name"]), word(&it["value"]))))
+            .args(list("args").map(to_text))
+            .envs(list("env").map(|it| (to_text(&it["name"]), to_text(&it["value"]))))
             .env("KUBERNETES_EXEC_INFO", request.to_string())
             .stdin(if is_interactive { Stdio::inherit() } else { Stdio::null() })
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
         let hint = string(exec, "installHint").map(|hint| format!(". {}", hint.trim())).unwrap_or_default();
-        let child = started.map_err(|error| wrong(&format_args!("{error}{hint}")))?;
-        let output = child.wait_with_output().await.map_err(|error| wrong(&error))?;
+        let child = started.map_err(|error| plugin_error(&format_args!("{error}{hint}")))?;
+        let output = child.wait_with_output().await.map_err(|error| plugin_error(&error))?;
         if !output.status.success() {
-            return Err(wrong(&format_args!("it has failed ({})", output.status)));
+            return Err(plugin_error(&format_args!("it has failed ({})", output.status)));
         }
         parse_exec_credential(&output.stdout)
-            .ok_or_else(|| wrong(&"it has printed neither a token nor a certificate with its key"))
+            .ok_or_else(|| plugin_error(&"it has printed neither a token nor a certificate with its key"))
     }
 }
 
@@ -82,7 +82,7 @@ async fn auth_provider_login(search: &Search) -> Result<ExpiringLogin, AccessErr
     if before.is_valid() {
         return Ok(before);
     }
-    let wrong = |why: &dyn fmt::Display| {
+    let renewal_error = |why: &dyn fmt::Display| {
         AccessError(format!(
             "the token of the kubeconfig's auth-provider has expired, and kubectl cannot renew it: {why}"
         ))
@@ -91,13 +91,13 @@ async fn auth_provider_login(search: &Search) -> Result<ExpiringLogin, AccessErr
     kubectl.args(["get", "--raw=/version", "--request-timeout=30s"]);
     kubectl.args(search.context.iter().map(|context| format!("--context={context}")));
     kubectl.args(search.url.iter().map(|url| format!("--server={url}")));
-    kubectl.env("KUBECONFIG", std::env::join_paths(&search.files).map_err(|error| wrong(&error))?);
-    let ended = kubectl.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
-    ended.map_err(|error| wrong(&format_args!("{error}; put kubectl on the PATH")))?;
+    kubectl.env("KUBECONFIG", std::env::join_paths(&search.files).map_err(|error| renewal_error(&error))?);
+    let status = kubectl.stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true).status().await;
+    status.map_err(|error| renewal_error(&format_args!("{error}; put kubectl on the PATH")))?;
     // Ignore kubectl's exit status. Its request may have failed for an unrelated reason, which our own
     // request will report.
     let after = read()?;
-    if after.login == before.login { Err(wrong(&"log in at the provider again")) } else { Ok(after) }
+    if after.login == before.login { Err(renewal_error(&"log in at the provider again")) } else { Ok(after) }
 }
 
 /// Returns the time at which kubectl considers a JSON Web Token expired, or `None` for any other kind of
@@ -136,9 +136,9 @@ mod tests {
     /// plugin's token grows by one `x` on each run and expires at `until`.
     async fn tokens(until: &str, statuses: &[u16]) -> Vec<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let script = r#"printf x >>"$0"; read -r runs <"$0"; printf '{"status": {"token": "%s", "expirationTimestamp": "%s"}}' $runs $1"#;
-        let exec = json!({"command": "sh", "args": ["-c", script, folder.path().join("runs"), until], "interactiveMode": "Never"});
+        let exec = json!({"command": "sh", "args": ["-c", script, directory.path().join("runs"), until], "interactiveMode": "Never"});
         let server = Server::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
         let renewal = Some(Renewal::Program(ExecPlugin { path: "sh".into(), exec, cluster: Value::Null }));
         let client = Client::new(Access { renewal, ..Access::new(server) }).unwrap();
@@ -150,15 +150,15 @@ mod tests {
                 while let Some(line) = head.next_line().await.unwrap().filter(|line| !line.is_empty()) {
                     tokens.extend(line.strip_prefix("authorization: Bearer ").map(str::to_owned));
                 }
-                let answer = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}");
-                tcp.write_all(answer.as_bytes()).await.unwrap();
+                let response = format!("HTTP/1.1 {status} X\r\nContent-Length: 2\r\n\r\n{{}}");
+                tcp.write_all(response.as_bytes()).await.unwrap();
                 std::future::pending().await
             };
-            let answer = tokio::select! {
-                answer = client.get::<Value>("/a") => answer,
+            let response = tokio::select! {
+                response = client.get::<Value>("/a") => response,
                 never = serve => never,
             };
-            assert_eq!(answer.map_or_else(|error| error.code(), |_| Some(200)), Some(*status));
+            assert_eq!(response.map_or_else(|error| error.code(), |_| Some(200)), Some(*status));
         }
         tokens
     }

@@ -128,14 +128,17 @@ impl From<Object> for Node {
     fn from(Object { metadata, spec, status }: Object) -> Self {
         let created =
             metadata.creation_timestamp.and_then(|text| OffsetDateTime::parse(&text, &Rfc3339).ok());
-        let only = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
+        let single_cidr = spec.pod_cidr.filter(|cidr| !cidr.is_empty());
         Self {
             name: metadata.name,
             uid: metadata.uid,
             version: metadata.resource_version,
             created_s: created.and_then(|time| time.unix_timestamp().try_into().ok()).unwrap_or_default(),
             annotations: metadata.annotations.unwrap_or_default(),
-            pod_cidrs: spec.pod_cidrs.filter(|all| !all.is_empty()).unwrap_or_else(|| Vec::from_iter(only)),
+            pod_cidrs: spec
+                .pod_cidrs
+                .filter(|all| !all.is_empty())
+                .unwrap_or_else(|| Vec::from_iter(single_cidr)),
             internal_ips: values(status.addresses, "InternalIP").filter_map(|it| it.parse().ok()).collect(),
             is_silent: values(status.conditions, "Ready").any(|status| status == "Unknown"),
         }

@@ -96,8 +96,11 @@ impl OwnNode {
         let name = || self.name.clone();
         let node = node.ok_or_else(|| NoSubnet::NoNode(name()))?;
         if node.pod_cidrs.is_empty() {
-            let second = self.ipv6.map(|ipv6| format!(",{ipv6}")).unwrap_or_default();
-            return Err(NoSubnet::NoPodCidr { node: name(), networks: format!("{}{second}", self.network) });
+            let ipv6_suffix = self.ipv6.map(|ipv6| format!(",{ipv6}")).unwrap_or_default();
+            return Err(NoSubnet::NoPodCidr {
+                node: name(),
+                networks: format!("{}{ipv6_suffix}", self.network),
+            });
         }
         let inside = |network: Subnet| match node.subnet(network.family()) {
             Some(subnet) if network.contains_subnet(subnet) => Ok(subnet),
@@ -109,9 +112,9 @@ impl OwnNode {
 
     /// Returns the addresses with which `node` overrides `-public-ip` and `-public-ipv6`.
     pub fn public_ips(&self, node: &Node) -> [Option<IpAddr>; 2] {
-        let has_left = self.guesses_address && node.annotations.contains_key(SHARED_ADDRESS);
+        let uses_fallback = self.guesses_address && node.annotations.contains_key(SHARED_ADDRESS);
         Family::ALL.map(|family| {
-            let internal = node.internal_ip(family).filter(|_| has_left);
+            let internal = node.internal_ip(family).filter(|_| uses_fallback);
             annotations::node_public_ip(node, &self.prefix, family).or(internal)
         })
     }
@@ -120,8 +123,9 @@ impl OwnNode {
     /// Node is ignored, because its address may have been reassigned to this host.
     pub fn shares_address(&self, other: &Node, address: IpAddr) -> bool {
         let announced = annotations::own_address(other, &self.prefix, Family::of(address));
-        let left = other.annotations.get(SHARED_ADDRESS).and_then(|text| text.parse().ok());
-        other.name != self.name && (left == Some(address) || announced == Some(address) && !other.is_silent)
+        let abandoned = other.annotations.get(SHARED_ADDRESS).and_then(|text| text.parse().ok());
+        other.name != self.name
+            && (abandoned == Some(address) || announced == Some(address) && !other.is_silent)
     }
 
     /// Returns the `InternalIP` that `node` can use instead of a shared `address`. Returns `None` if the user
@@ -187,12 +191,13 @@ pub fn left_by_flanneld(
     let (inside, outside): (Vec<_>, Vec<_>) = routes.partition(|(to, ..)| network.contains_subnet(*to));
     let (to_nodes, others): (Vec<_>, Vec<_>) =
         inside.into_iter().partition(|(to, ..)| pod_cidrs.contains(to));
-    let forms: BTreeSet<_> = to_nodes.iter().map(|(to, _, interface)| (to.len(), *interface)).collect();
+    let node_route_shapes: BTreeSet<_> =
+        to_nodes.iter().map(|(to, _, interface)| (to.len(), *interface)).collect();
     let routers: BTreeSet<IpAddr> = outside.iter().map(|(_, gateway, _)| *gateway).collect();
     others
         .into_iter()
         .filter(|(to, gateway, interface)| {
-            forms.contains(&(to.len(), *interface)) && !routers.contains(gateway)
+            node_route_shapes.contains(&(to.len(), *interface)) && !routers.contains(gateway)
         })
         .map(|(to, gateway, _)| (to, gateway))
         .collect()

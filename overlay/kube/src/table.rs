@@ -56,7 +56,7 @@ impl NodeTable {
         holders.dedup_by(|(name, lease), (holder, first)| {
             let is_same = lease.name() == first.name();
             if is_same {
-                warn_of_shared(name, holder, lease);
+                warn_duplicate_pod_cidr(name, holder, lease);
             }
             is_same
         });
@@ -78,9 +78,9 @@ impl NodeTable {
 
     /// Returns the Node whose lease is effective for the name `wanted`.
     fn holder(&self, wanted: &LeaseName) -> Option<(&str, &Lease)> {
-        let with_it =
+        let candidates =
             self.leases().filter(|(_, lease)| lease.subnet == wanted.subnet && lease.rest == wanted.rest);
-        with_it.min_by_key(|&(name, lease)| self.rank(name, lease))
+        candidates.min_by_key(|&(name, lease)| self.rank(name, lease))
     }
 
     fn replace(&mut self, name: &str, now: Option<Result<Lease, AnnotationError>>) -> Option<Lease> {
@@ -98,24 +98,26 @@ impl NodeTable {
         if self.nodes.get(name) == now.as_ref() {
             return Vec::new();
         }
-        let taken = now.as_ref().and_then(|now| now.as_ref().ok()).map(Lease::name);
-        let left =
-            self.replace(name, now).map(|before| before.name()).filter(|left| Some(left) != taken.as_ref());
-        if let Some((holder, lease)) = taken.as_ref().and_then(|taken| self.holder(taken))
+        let acquired = now.as_ref().and_then(|now| now.as_ref().ok()).map(Lease::name);
+        let released = self
+            .replace(name, now)
+            .map(|before| before.name())
+            .filter(|released| Some(released) != acquired.as_ref());
+        if let Some((holder, lease)) = acquired.as_ref().and_then(|acquired| self.holder(acquired))
             && holder != name
         {
-            warn_of_shared(name, holder, lease);
+            warn_duplicate_pod_cidr(name, holder, lease);
         }
         let event = |name: LeaseName| match self.holder(&name) {
             Some((_, lease)) => LeaseEvent::Put(lease.clone()),
             None => LeaseEvent::Removed(name),
         };
         // Emit the new lease first, so that a route that both leases need is not removed in between.
-        taken.into_iter().chain(left).map(event).collect()
+        acquired.into_iter().chain(released).map(event).collect()
     }
 }
 
-fn warn_of_shared(name: &str, holder: &str, lease: &Lease) {
+fn warn_duplicate_pod_cidr(name: &str, holder: &str, lease: &Lease) {
     warn!(
         "ignoring the Node {name}: the Node {holder} has the podCIDR {} too; delete one of the two",
         lease.subnet

@@ -7,7 +7,7 @@ use overlay_api::config::Prefix;
 use overlay_api::config::kube::in_cluster_url;
 use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
 use overlay_api::leases::events::LeaseEvent;
-use overlay_api::wire::lease::{Ipv6Half, LeaseName, LeaseValue};
+use overlay_api::wire::lease::{Ipv6Endpoint, LeaseName, LeaseValue};
 use overlay_types::{Family, Vni};
 use proptest::prelude::*;
 use serde_json::json;
@@ -66,21 +66,31 @@ fn annotations_match_flanneld_and_round_trip() {
             backend_data: data.clone(),
             ipv6,
         };
-        let half = |public_ip| Some(Ipv6Half { public_ip, backend_data: data.clone() });
-        let of_v4 = [("public-ip", "10.0.0.1"), ("backend-data", text.as_str())];
-        let of_v6 = [("public-ipv6", "fd99::1"), ("backend-v6-data", text.as_str())];
-        let in_v4 = [("public-ipv6", "::"), ("backend-v6-data", text.as_str())];
+        let ipv6_endpoint = |public_ip| Some(Ipv6Endpoint { public_ip, backend_data: data.clone() });
+        let ipv4_annotations = [("public-ip", "10.0.0.1"), ("backend-data", text.as_str())];
+        let ipv6_annotations = [("public-ipv6", "fd99::1"), ("backend-v6-data", text.as_str())];
+        let ipv6_over_ipv4 = [("public-ipv6", "::"), ("backend-v6-data", text.as_str())];
         let no_v4 = if backend == "vxlan" {
             vec![]
         } else {
             vec![("public-ip", "0.0.0.0"), ("backend-data", "null")]
         };
         for (families, value, pairs, name) in [
-            (IPV4, value(v4, None), of_v4.to_vec(), "10.244.0.0-24"),
-            (BOTH, value(v4, half(Some(v6))), [of_v4, of_v6].concat(), "10.244.0.0-24&fd00::-64"),
-            (BOTH, value(v4, half(None)), [of_v4, in_v4].concat(), "10.244.0.0-24&fd00::-64"),
-            (BOTH, value(v4, None), of_v4.to_vec(), "10.244.0.0-24"),
-            (IPV6, value(v6, None), [no_v4, of_v6.to_vec()].concat(), "0.0.0.0-0&fd00::-64"),
+            (IPV4, value(v4, None), ipv4_annotations.to_vec(), "10.244.0.0-24"),
+            (
+                BOTH,
+                value(v4, ipv6_endpoint(Some(v6))),
+                [ipv4_annotations, ipv6_annotations].concat(),
+                "10.244.0.0-24&fd00::-64",
+            ),
+            (
+                BOTH,
+                value(v4, ipv6_endpoint(None)),
+                [ipv4_annotations, ipv6_over_ipv4].concat(),
+                "10.244.0.0-24&fd00::-64",
+            ),
+            (BOTH, value(v4, None), ipv4_annotations.to_vec(), "10.244.0.0-24"),
+            (IPV6, value(v6, None), [no_v4, ipv6_annotations.to_vec()].concat(), "0.0.0.0-0&fd00::-64"),
         ] {
             let node = announce(node("a", &["fd00::/64", "10.244.0.0/24"]), &value);
             let always = vec![("kube-subnet-manager", "true"), ("backend-type", backend)];
@@ -110,18 +120,18 @@ fn invalid_annotations_report_the_reason() {
 }
 
 #[test]
-fn prefixes_are_completed_as_by_flanneld() {
-    for (given, key) in [("a.b", "a.b/k"), ("a.b/", "a.b/k"), ("a.b/x", "a.b/x-k"), ("a.b/x-", "a.b/x-k")] {
-        assert_eq!(Prefix::parse(given).unwrap().key("k"), key);
+fn annotation_prefix_is_completed_like_flanneld() {
+    for (prefix, key) in [("a.b", "a.b/k"), ("a.b/", "a.b/k"), ("a.b/x", "a.b/x-k"), ("a.b/x-", "a.b/x-k")] {
+        assert_eq!(Prefix::parse(prefix).unwrap().key("k"), key);
     }
-    for given in ["", "a", "a/b.c", "A.b", "a..b", "a.b/x/y"] {
-        assert!(Prefix::parse(given).is_err(), "{given}");
+    for prefix in ["", "a", "a/b.c", "A.b", "a..b", "a.b/x/y"] {
+        assert!(Prefix::parse(prefix).is_err(), "{prefix}");
     }
     assert_eq!(Prefix::parse(Prefix::FLANNEL), Ok(Prefix::default()));
 }
 
 #[test]
-fn the_lines_of_a_watch_are_read() {
+fn watch_lines_are_parsed() {
     let added = br#"{"type":"ADDED","object":{"metadata":{"name":"a","uid":"u","resourceVersion":"7",
         "creationTimestamp":"1970-01-01T00:01:00Z"},"spec":{"podCIDR":"10.244.1.5/24"},"status":{"images":[]}}}"#;
     let expected =
@@ -165,7 +175,7 @@ users:
 ";
 
 #[test]
-fn a_kubeconfig_is_read_as_by_kubectl() {
+fn kubeconfig_is_parsed_like_kubectl() {
     let read = |text: &str, url| Access::from_kubeconfig(text, Path::new("/etc/k"), url);
     let access = read(KUBECONFIG, None).unwrap();
     assert_eq!(access.server.url, "https://10.0.0.1:6443");
@@ -208,9 +218,9 @@ fn yaml_aliases_are_resolved_within_size_and_depth_limits() {
 fn first_kubeconfig_entry_wins_and_keeps_its_directory() {
     let mut config = Kubeconfig::default();
     let first = "{users: [{name: u, user: {tokenFile: t, as: me}}], contexts: [{name: a, context: {cluster: c, user: u}}]}";
-    let wide: Vec<u8> =
+    let utf16: Vec<u8> =
         "\u{feff}".encode_utf16().chain(first.encode_utf16()).flat_map(u16::to_le_bytes).collect();
-    for (bytes, directory) in [(&b""[..], "/empty"), (&wide, "/first"), (KUBECONFIG.as_bytes(), "/second")] {
+    for (bytes, directory) in [(&b""[..], "/empty"), (&utf16, "/first"), (KUBECONFIG.as_bytes(), "/second")] {
         config.add(bytes, Path::new(directory)).unwrap();
     }
     for context in [None, Some("a")] {
@@ -233,9 +243,9 @@ fn proxy_variables_apply_except_to_loopback_and_no_proxy() {
         "NO_PROXY" => Some("10.96.0.0/12,.inside".to_owned()),
         _ => None,
     };
-    let has_one = |server: &str| proxy_for(&Server::parse(server).unwrap(), &env).is_some();
-    assert!(["10.0.0.1", "api.example:6443"].into_iter().all(has_one));
-    assert!(!["10.96.0.1", "api.inside", "localhost:6443", "127.0.0.1", "[::1]"].into_iter().any(has_one));
+    let uses_proxy = |server: &str| proxy_for(&Server::parse(server).unwrap(), &env).is_some();
+    assert!(["10.0.0.1", "api.example:6443"].into_iter().all(uses_proxy));
+    assert!(!["10.96.0.1", "api.inside", "localhost:6443", "127.0.0.1", "[::1]"].into_iter().any(uses_proxy));
 }
 
 #[test]
@@ -291,13 +301,13 @@ fn own_node_state_selects_wait_patch_or_restart() {
         OwnNode { name: "a".into(), prefix: Prefix::default(), network, ipv6: None, guesses_address: true };
     let name = LeaseName::new("10.244.0.0/24".parse().unwrap(), None);
     let announced = Announced { name, value: vxlan(), vni: Vni::DEFAULT, public_ips: [None; 2] };
-    let need = |node: &Node| own.required_action(Some(node), &announced);
+    let action_for = |node: &Node| own.required_action(Some(node), &announced);
     assert_eq!(own.required_action(None, &announced), NodeAction::Wait(NoSubnet::NoNode("a".into())));
     assert!(
-        matches!(need(&node("a", &[])), NodeAction::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
+        matches!(action_for(&node("a", &[])), NodeAction::Wait(why) if why.to_string().contains("--cluster-cidr=10.244.0.0/16"))
     );
-    assert!(matches!(need(&node("a", &["10.244.0.0/24"])), NodeAction::Patch(all) if all.len() == 4));
-    assert!(matches!(need(&node("a", &["10.244.1.0/24"])), NodeAction::Restart(_)));
+    assert!(matches!(action_for(&node("a", &["10.244.0.0/24"])), NodeAction::Patch(all) if all.len() == 4));
+    assert!(matches!(action_for(&node("a", &["10.244.1.0/24"])), NodeAction::Restart(_)));
     for (cidr, why) in
         [("10.245.0.0/24", "lies outside the network 10.244.0.0/16"), ("fd00::/64", "no IPv4 podCIDR")]
     {
@@ -312,13 +322,13 @@ fn own_node_state_selects_wait_patch_or_restart() {
     };
     let public_ip =
         |text: &str| NodeAction::Patch([(own.prefix.key("public-ip"), Some(text.to_owned()))].into());
-    assert_eq!(need(&with("other", "x")), NodeAction::Nothing);
-    assert_eq!(need(&with("public-ip", "10.0.0.9")), public_ip("10.0.0.1"));
-    assert_eq!(need(&with("public-ip-overwrite", "192.0.2.1")), public_ip("192.0.2.1"));
-    assert!(matches!(need(&with("node-public-ip", "10.0.1.1")), NodeAction::Restart(_)));
+    assert_eq!(action_for(&with("other", "x")), NodeAction::Nothing);
+    assert_eq!(action_for(&with("public-ip", "10.0.0.9")), public_ip("10.0.0.1"));
+    assert_eq!(action_for(&with("public-ip-overwrite", "192.0.2.1")), public_ip("192.0.2.1"));
+    assert!(matches!(action_for(&with("node-public-ip", "10.0.1.1")), NodeAction::Restart(_)));
     let mistaken = with("public-ip-overwrite", "eth0");
     assert_eq!(
-        (need(&mistaken), annotations::user_annotation_errors(&mistaken, &own.prefix).len()),
+        (action_for(&mistaken), annotations::user_annotation_errors(&mistaken, &own.prefix).len()),
         (NodeAction::Nothing, 1)
     );
     assert_eq!(
@@ -374,8 +384,11 @@ fn stale_flanneld_route_must_resemble_a_route_to_an_existing_node() {
         route("10.244.128.0/17", 15, "eth0"),
     ];
     let pod_cidrs = ["10.244.1.0/24".parse().unwrap()].into();
-    let left =
+    let stale_routes =
         |routes: &[ReachableNetwork]| left_by_flanneld(routes, "10.244.0.0/16".parse().unwrap(), &pod_cidrs);
-    assert_eq!(Vec::from_iter(left(&routes)), [(routes[1].network, std::net::IpAddr::from([10, 0, 0, 12]))]);
-    assert!(left(&routes[1..]).is_empty());
+    assert_eq!(
+        Vec::from_iter(stale_routes(&routes)),
+        [(routes[1].network, std::net::IpAddr::from([10, 0, 0, 12]))]
+    );
+    assert!(stale_routes(&routes[1..]).is_empty());
 }

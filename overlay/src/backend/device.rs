@@ -109,8 +109,8 @@ impl Device {
     /// The address and the peers of an earlier run stay until new ones are set.
     pub(super) async fn open(netlink: Netlink, mut link: LinkSpec) -> Result<Self, DeviceError> {
         let existing = netlink.link(&link.name).await?;
-        let ours = existing.filter(|e| matches!(e.kind, KindState::Vxlan(_) | KindState::Tap(_)));
-        if let Some(mac) = ours.and_then(|e| e.mac) {
+        let reusable = existing.filter(|e| matches!(e.kind, KindState::Vxlan(_) | KindState::Tap(_)));
+        if let Some(mac) = reusable.and_then(|e| e.mac) {
             debug!(device = link.name, %mac, "keeping the existing device's MAC address");
             link.mac = mac;
         }
@@ -211,9 +211,9 @@ impl Device {
                 }
             }
         }
-        let (made, observed) = self.repair(|_| true, was_in_sync).await?;
+        let (applied, observed) = self.repair(|_| true, was_in_sync).await?;
         self.cached = Some(Box::new(observed));
-        Ok(made)
+        Ok(applied)
     }
 
     /// Applies all planned changes that pass the `wanted` filter. Returns their number.
@@ -234,11 +234,11 @@ impl Device {
         wanted: fn(&Change) -> bool,
         was_in_sync: bool,
     ) -> Result<(usize, Observed), DeviceError> {
-        let mut made = 0;
+        let mut applied = 0;
         // A later pass can find more differences, because the state is not read atomically.
         let mut repaired = BTreeSet::new();
         let mut is_repair = was_in_sync;
-        let mut refused = None;
+        let mut entry_error = None;
         for _ in 0..MAX_PASSES {
             let observed = self.netlink.observe(self.name()).await?;
             let changes = plan(&self.desired, &observed).into_iter().filter(wanted);
@@ -246,7 +246,7 @@ impl Device {
             if changes.is_empty() && entries.is_empty() {
                 // Count the repairs only now, because readers of the counters assume that they are complete.
                 repairs::count_repairs(&repaired);
-                return Ok((made, observed));
+                return Ok((applied, observed));
             }
             let mut index = observed.link.map_or(0, |link| link.index);
             let is_new = changes.contains(&Change::CreateLink);
@@ -267,28 +267,28 @@ impl Device {
             for change in changes {
                 // Fail early, because no later change can succeed without the device.
                 self.apply(index, &change).await?;
-                made += 1;
+                applied += 1;
                 if change == Change::CreateLink {
                     let link = self.netlink.link(self.name()).await?;
                     index = link.map_or(0, |link| link.index);
                 }
             }
-            refused = self.netlink.apply_entries(self.name(), index, &entries).await.err();
-            made += entries.len();
+            entry_error = self.netlink.apply_entries(self.name(), index, &entries).await.err();
+            applied += entries.len();
         }
-        if let Some(error) = refused {
+        if let Some(error) = entry_error {
             return Err(error.into());
         }
         let observed = self.netlink.observe(self.name()).await?;
-        let left: Vec<Change> = plan(&self.desired, &observed).into_iter().filter(wanted).collect();
-        match left.first() {
+        let remaining: Vec<Change> = plan(&self.desired, &observed).into_iter().filter(wanted).collect();
+        match remaining.first() {
             None => {
                 repairs::count_repairs(&repaired);
-                Ok((made, observed))
+                Ok((applied, observed))
             }
             Some(first) => Err(DeviceError::NotReconciled {
                 device: self.name().to_owned(),
-                left: if left.len() == 1 {
+                left: if remaining.len() == 1 {
                     first.to_string()
                 } else {
                     format!("{first} and make other changes")

@@ -20,7 +20,7 @@ pub(super) const ALLOC: WithoutTunnel = WithoutTunnel { mode: RouteMode::Unmanag
 impl Backend for WithoutTunnel {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            vxlan::stop_userspace(host.resumed, &host.local);
+            vxlan::stop_userspace(host.resumed, &host.host_options);
             Ok(Box::new(Routed::new(host.context, Vni::DEFAULT, self.mode, None)) as Box<dyn DataPath>)
         })
     }

@@ -23,8 +23,8 @@ pub(super) struct IpIp {
 impl Backend for IpIp {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { context, local, resumed, .. } = host;
-            vxlan::stop_userspace(resumed, &local);
+            let HostSetup { context, host_options, resumed, .. } = host;
+            vxlan::stop_userspace(resumed, &host_options);
             let mtu = inner_mtu(None, &context.external, ("IP in IP", OVERHEAD_BYTES))?;
             let kind = KindSpec::IpIp(context.external.address);
             let tunnel = Tunnel::open(&context, "ipip", (DEVICE, kind), mtu, 0).await?;

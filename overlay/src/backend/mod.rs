@@ -87,20 +87,20 @@ pub(crate) trait Backend: Send + Sync {
         &self,
         ipv4: HostSetup,
         ipv6: HostSetup,
-    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+    ) -> BoxFuture<'_, Result<DualStackPaths, DeviceError>> {
         open_each(self, ipv4, ipv6)
     }
 }
 
 /// The data paths for IPv4 and IPv6.
-pub(crate) type BothFamilies = [Box<dyn DataPath>; 2];
+pub(crate) type DualStackPaths = [Box<dyn DataPath>; 2];
 
 /// Sets up two independent data paths.
 fn open_each<B: Backend + ?Sized>(
     backend: &B,
     ipv4: HostSetup,
     ipv6: HostSetup,
-) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+) -> BoxFuture<'_, Result<DualStackPaths, DeviceError>> {
     Box::pin(async move { Ok([backend.open(ipv4).await?, backend.open(ipv6).await?]) })
 }
 
@@ -112,7 +112,7 @@ pub struct BackendContext {
     /// The overlay network.
     pub network: Subnet,
     /// The network of the previous run, if it was a different one.
-    pub former: Option<Subnet>,
+    pub previous_network: Option<Subnet>,
     /// Where WireGuard's private key is kept.
     pub key_file: PathBuf,
     /// Whether to add a blackhole route for this host's subnet.
@@ -123,10 +123,10 @@ pub struct BackendContext {
 pub(crate) struct HostSetup {
     pub context: BackendContext,
     /// The data path options from this host's flags, as opposed to the shared network config.
-    pub local: HostOptions,
+    pub host_options: HostOptions,
     /// The bytes from which a new device's MAC address is derived: the previous address if it is known,
     /// otherwise random.
-    pub random: [u8; 6],
+    pub mac_seed: [u8; 6],
     /// The user-space data path of the previous run, if it was resumed.
     pub resumed: Option<UserspaceVxlan>,
     /// Whether this is a restart within the process, because the host's address or subnet has changed.
@@ -144,7 +144,7 @@ pub trait DataPath: Send {
     }
 
     /// Returns how far the eBPF fast path may forward packets.
-    fn reach(&self) -> FastPathSupport {
+    fn fast_path_support(&self) -> FastPathSupport {
         FastPathSupport::Device
     }
 
@@ -164,7 +164,7 @@ pub trait DataPath: Send {
     fn reserve(&mut self, network: Subnet);
 
     /// Returns the source of the status that the status server and `/metrics` report.
-    fn source(&self) -> Arc<dyn Source>;
+    fn status_source(&self) -> Arc<dyn Source>;
 
     /// Gives the device our subnet's base address and brings it up. Called once, after the lease is acquired.
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>>;
@@ -173,7 +173,7 @@ pub trait DataPath: Send {
     ///
     /// If peers have only been added since the last call, `new` lists them, and the others need not be
     /// checked.
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
@@ -184,6 +184,6 @@ pub trait DataPath: Send {
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
-        self.sync_new(peers, None)
+        self.sync_incremental(peers, None)
     }
 }

@@ -66,9 +66,9 @@ struct Host {
     external: External,
     network: Subnet,
     /// The network of an earlier run, until its routes have been removed.
-    former: Option<Subnet>,
+    previous_network: Option<Subnet>,
     vni: Vni,
-    own: Option<Subnet>,
+    own_subnet: Option<Subnet>,
     has_blackhole: bool,
 }
 
@@ -79,11 +79,12 @@ impl Routed {
         mode: RouteMode,
         tunnel: Option<Box<dyn DataPath>>,
     ) -> Self {
-        let BackendContext { netlink, external, network, former, has_blackhole, .. } = context;
+        let BackendContext { netlink, external, network, previous_network, has_blackhole, .. } = context;
         let backend = if let RouteMode::Cloud(name) = mode { name } else { "host-gw" };
         let status =
             Arc::new(DeviceStatus::for_backend(backend, &external.name, external.mtu, 0, external.address));
-        let host = Host { netlink, external, network, former, vni, own: None, has_blackhole };
+        let host =
+            Host { netlink, external, network, previous_network, vni, own_subnet: None, has_blackhole };
         Self { host, mode, tunnel, status, is_clean: false, unreachable: Problems::new(Code::Routes) }
     }
 
@@ -91,7 +92,7 @@ impl Routed {
     /// the tunnel has no route. The blackhole route keeps packets for this host's subnet from leaving at all.
     fn guard_routes(&self) -> BTreeSet<OwnRoute> {
         let guard = (self.mode == RouteMode::OnlyTunnel).then_some(OwnRoute::Guard(self.host.network));
-        let blackhole = self.host.own.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
+        let blackhole = self.host.own_subnet.filter(|_| self.host.has_blackhole).map(OwnRoute::Blackhole);
         guard.into_iter().chain(blackhole).collect()
     }
 }
@@ -108,9 +109,9 @@ pub(crate) async fn remove_devices(
     keep: impl Fn(&str) -> bool,
 ) -> Result<Vec<String>, DeviceError> {
     let interfaces = netlink.interfaces().await?;
-    let others: BTreeSet<&str> =
+    let foreign_devices: BTreeSet<&str> =
         other_network_devices(vni, &interfaces).into_iter().map(|device| device.name.as_str()).collect();
-    let is_stale = |name: &str| is_overlay_device(name) && !keep(name) && !others.contains(name);
+    let is_stale = |name: &str| is_overlay_device(name) && !keep(name) && !foreign_devices.contains(name);
     let mut removed = Vec::new();
     for device in interfaces.iter().filter(|device| is_stale(&device.name)) {
         let is_in_networks = |address: &IpAddr| networks.iter().any(|network| network.contains(*address));
@@ -126,7 +127,7 @@ pub(crate) async fn remove_devices(
 
 impl Host {
     /// Splits the peers into those that are reached without a tunnel, with their routes, and all others.
-    async fn split(
+    async fn partition_peers(
         &self,
         mode: RouteMode,
         peers: &BTreeMap<Subnet, Peer>,
@@ -159,7 +160,7 @@ impl Host {
 
     /// Returns the current overlay network and the previous one, if any.
     fn networks(&self) -> Vec<Subnet> {
-        [self.network].into_iter().chain(self.former).collect()
+        [self.network].into_iter().chain(self.previous_network).collect()
     }
 
     /// Installs `routes` and removes any other routes that overlayd owns. If `peers` is given, also removes
@@ -170,23 +171,24 @@ impl Host {
         routes: &BTreeSet<OwnRoute>,
     ) -> Result<usize, DeviceError> {
         // A gateway route to this host's subnet is stale: it points to the subnet's previous owner.
-        let is_flannels = |route: &Route| {
+        let is_flannel_route = |route: &Route| {
             peers.filter(|_| route.gateway.is_some()).is_some_and(|peers| {
-                Some(route.to) == self.own || peers.get(&route.to).map(|peer| peer.public_ip) == route.gateway
+                Some(route.to) == self.own_subnet
+                    || peers.get(&route.to).map(|peer| peer.public_ip) == route.gateway
             })
         };
-        let made = self.netlink.reconcile_routes(&self.networks(), routes, is_flannels).await?;
-        self.former = None;
-        Ok(made)
+        let applied = self.netlink.reconcile_routes(&self.networks(), routes, is_flannel_route).await?;
+        self.previous_network = None;
+        Ok(applied)
     }
 
     /// Returns the extra routes that a host without a tunnel needs: a local route for its overlay address,
     /// which is not assigned to any device, and the route that reserves the network.
-    fn without_tunnel(&self, device: u32) -> impl Iterator<Item = OwnRoute> {
-        let here = self.own.map(|own| OwnRoute::Local(own.base()));
+    fn routes_without_tunnel(&self, device: u32) -> impl Iterator<Item = OwnRoute> {
+        let local = self.own_subnet.map(|own| OwnRoute::Local(own.base()));
         let network = self.network;
         let reserving = Route::can_reserve(network).then_some(OwnRoute::Reserving { network, device });
-        here.into_iter().chain(reserving)
+        local.into_iter().chain(reserving)
     }
 }
 
@@ -201,9 +203,9 @@ impl DataPath for Routed {
         is_direct.then_some(&self.host.external.name)
     }
 
-    fn reach(&self) -> FastPathSupport {
+    fn fast_path_support(&self) -> FastPathSupport {
         match &self.tunnel {
-            Some(tunnel) => tunnel.reach(),
+            Some(tunnel) => tunnel.fast_path_support(),
             None if self.mode == RouteMode::Unmanaged => {
                 FastPathSupport::Unsupported("the alloc backend does not forward packets")
             }
@@ -229,16 +231,16 @@ impl DataPath for Routed {
         }
     }
 
-    fn source(&self) -> Arc<dyn Source> {
+    fn status_source(&self) -> Arc<dyn Source> {
         match &self.tunnel {
-            Some(tunnel) => tunnel.source(),
+            Some(tunnel) => tunnel.status_source(),
             None => Arc::clone(&self.status) as Arc<dyn Source>,
         }
     }
 
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>> {
         Box::pin(async move {
-            self.host.own = Some(own);
+            self.host.own_subnet = Some(own);
             self.status.set_subnet(own);
             // Install the guard routes before the old devices and their routes are removed.
             self.host.netlink.add_routes(&self.guard_routes()).await?;
@@ -254,7 +256,7 @@ impl DataPath for Routed {
         })
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
@@ -265,41 +267,46 @@ impl DataPath for Routed {
                 // Without a device, a local route is needed to respond to other hosts' probes.
                 guard.extend(
                     self.host
-                        .own
+                        .own_subnet
                         .filter(|_| self.mode == RouteMode::Unmanaged)
                         .map(|own| OwnRoute::Local(own.base())),
                 );
-                let mut made = match &mut self.tunnel {
-                    Some(tunnel) => tunnel.sync_new(peers, new).await?,
+                let mut applied = match &mut self.tunnel {
+                    Some(tunnel) => tunnel.sync_incremental(peers, new).await?,
                     None => 0,
                 };
                 if new.is_none() && !(self.is_clean && guard.is_empty()) {
                     // With `alloc`, routes that look like flanneld's may belong to the operator, so keep
                     // them.
                     let peers = Some(peers).filter(|_| self.mode != RouteMode::Unmanaged);
-                    made += self.host.sync_routes(peers, &guard).await?;
+                    applied += self.host.sync_routes(peers, &guard).await?;
                     self.is_clean = true;
                 }
-                return Ok(made);
+                return Ok(applied);
             }
             let is_cloud = matches!(self.mode, RouteMode::Cloud(_));
-            let (mut routes, others) =
-                if is_cloud { Default::default() } else { self.host.split(self.mode, peers).await? };
+            let (mut routes, off_link_peers) = if is_cloud {
+                Default::default()
+            } else {
+                self.host.partition_peers(self.mode, peers).await?
+            };
             self.status.set_peers(if is_cloud { peers.len() } else { routes.len() });
             routes.extend(self.guard_routes());
             let Some(tunnel) = &mut self.tunnel else {
-                self.unreachable.set(others.iter().map(|(subnet, peer)| {
+                self.unreachable.set(off_link_peers.iter().map(|(subnet, peer)| {
                     format!(
                         "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the host-gw backend has no tunnel. In the network config, set Backend.Type to vxlan and Backend.DirectRouting to true, and restart overlayd on all hosts",
                         peer.public_ip, self.host.external.name
                     )
                 }));
-                routes.extend(self.host.without_tunnel(self.host.index(&self.host.external.name).await?));
+                routes.extend(
+                    self.host.routes_without_tunnel(self.host.index(&self.host.external.name).await?),
+                );
                 return self.host.sync_routes(Some(peers), &routes).await;
             };
             // Sync the tunnel first: a peer that is no longer on-link needs its tunnel route before its
             // direct route is removed.
-            let made = tunnel.sync(&others).await?;
+            let applied = tunnel.sync(&off_link_peers).await?;
             if matches!(self.mode, RouteMode::TunnelRoutes { .. }) {
                 let device = self.host.index(tunnel.device()).await?;
                 let via_tunnel = |(subnet, peer): (&Subnet, &Peer)| OwnRoute::ToPeer {
@@ -308,9 +315,9 @@ impl DataPath for Routed {
                     device,
                     onlink: true,
                 };
-                routes.extend(others.iter().map(via_tunnel));
+                routes.extend(off_link_peers.iter().map(via_tunnel));
             }
-            Ok(made + self.host.sync_routes(Some(peers), &routes).await?)
+            Ok(applied + self.host.sync_routes(Some(peers), &routes).await?)
         })
     }
 }

@@ -56,7 +56,7 @@ impl DataPath for Tunnel {
         self.device.reserve(network);
     }
 
-    fn source(&self) -> Arc<dyn Source> {
+    fn status_source(&self) -> Arc<dyn Source> {
         Arc::clone(&self.status) as Arc<dyn Source>
     }
 
@@ -65,7 +65,7 @@ impl DataPath for Tunnel {
         Box::pin(self.device.set_address(own.base()))
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         _: Option<&'a BTreeMap<Subnet, Peer>>,

@@ -46,8 +46,8 @@ pub(super) struct Udp {
 impl Backend for Udp {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { context, local, resumed, .. } = host;
-            vxlan::stop_userspace(resumed, &local);
+            let HostSetup { context, host_options, resumed, .. } = host;
+            vxlan::stop_userspace(resumed, &host_options);
             let data_path = UdpDataPath::open(&context, self.port).await?;
             Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::Tunnel, Some(Box::new(data_path))))
                 as Box<dyn DataPath>)
@@ -110,10 +110,11 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
     }
     // An ICMP error quotes the IP header and the first 8 bytes of the payload.
     let quoted = &packet[..packet.len().min(header.slice().len() + 8)];
-    let why = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Network);
-    let answer = PacketBuilder::ipv4(ipv4(own.base()).octets(), header.source(), ICMP_REPLY_TTL).icmpv4(why);
-    let mut bytes = Vec::with_capacity(answer.size(quoted.len()));
-    answer.write(&mut bytes, quoted).ok()?;
+    let icmp_type = Icmpv4Type::DestinationUnreachable(DestUnreachableHeader::Network);
+    let reply =
+        PacketBuilder::ipv4(ipv4(own.base()).octets(), header.source(), ICMP_REPLY_TTL).icmpv4(icmp_type);
+    let mut bytes = Vec::with_capacity(reply.size(quoted.len()));
+    reply.write(&mut bytes, quoted).ok()?;
     Some(bytes)
 }
 
@@ -188,12 +189,12 @@ async fn send_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16
         };
         let packet = &mut buffer[..length];
         let action = decide(packet, &table.read().unwrap_or_else(PoisonError::into_inner));
-        let done = match action {
+        let result = match action {
             Action::Send(host) => socket.send_to(packet, SocketAddrV4::new(host, port)).await,
             Action::Reply(answer) => device.get_ref().write(&answer),
             Action::Drop => continue,
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             debug!("dropped a packet to another host: {error}");
         }
     }
@@ -220,7 +221,7 @@ impl DataPath for UdpDataPath {
         self.tunnel.device()
     }
 
-    fn reach(&self) -> FastPathSupport {
+    fn fast_path_support(&self) -> FastPathSupport {
         FastPathSupport::Unsupported("the udp backend forwards packets in user space")
     }
 
@@ -236,8 +237,8 @@ impl DataPath for UdpDataPath {
         self.tunnel.reserve(network);
     }
 
-    fn source(&self) -> Arc<dyn Source> {
-        self.tunnel.source()
+    fn status_source(&self) -> Arc<dyn Source> {
+        self.tunnel.status_source()
     }
 
     fn configure(&mut self, own: Subnet) -> BoxFuture<'_, Result<(), DeviceError>> {
@@ -245,7 +246,7 @@ impl DataPath for UdpDataPath {
         self.tunnel.configure(own)
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
@@ -254,7 +255,7 @@ impl DataPath for UdpDataPath {
             table.peers = peers.iter().map(|(subnet, peer)| (*subnet, ipv4(peer.public_ip))).collect();
         });
         Box::pin(async move {
-            let mut made = 0;
+            let mut applied = 0;
             if self.tunnel.device.state().await?.is_none()
                 || !self.tasks.is_empty() && self.tasks.try_join_next().is_some()
             {
@@ -264,9 +265,9 @@ impl DataPath for UdpDataPath {
                 (self.tunnel, self.tasks) = start(&self.context, self.port, self.mtu, &self.table).await?;
                 self.tunnel.device.desired =
                     super::plan::Desired { link: self.tunnel.device.desired.link.clone(), ..desired };
-                made = 1;
+                applied = 1;
             }
-            Ok(made + self.tunnel.sync_new(peers, new).await?)
+            Ok(applied + self.tunnel.sync_incremental(peers, new).await?)
         })
     }
 }
@@ -288,7 +289,7 @@ mod tests {
     }
 
     /// Returns `PING` as it is read from the device, before its TTL is decremented.
-    fn before() -> [u8; 36] {
+    fn original_ping() -> [u8; 36] {
         let mut packet = PING;
         packet[8] = 9;
         packet[10] -= 1;
@@ -297,7 +298,7 @@ mod tests {
 
     #[test]
     fn packets_match_flannel_byte_for_byte() {
-        let mut packet = before();
+        let mut packet = original_ping();
         assert_eq!(decide(&mut packet, &table()), Action::Send([10, 99, 0, 3].into()));
         assert_eq!(packet, PING);
         packet[8] = 1;
@@ -307,7 +308,7 @@ mod tests {
 
     #[test]
     fn unknown_destination_gets_icmp_unreachable() {
-        let mut packet = before();
+        let mut packet = original_ping();
         // Change the destination to 172.17.11.0, which no peer has.
         packet[18] = 11;
         assert_eq!(decide(&mut packet, &table()), Action::Drop, "an ICMP packet must not get an ICMP error");

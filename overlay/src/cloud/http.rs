@@ -37,8 +37,8 @@ impl Endpoint {
     /// Returns the API endpoint from the first of these environment `variables` that is set, or else
     /// `default_url`.
     pub(super) fn api(variables: &[&str], default_url: &str) -> Result<Self, CloudError> {
-        let given = variables.iter().find_map(|name| Some((*name, env_var(name)?)));
-        let (name, url) = given.unwrap_or(("the cloud's settings", default_url.to_owned()));
+        let from_env = variables.iter().find_map(|name| Some((*name, env_var(name)?)));
+        let (name, url) = from_env.unwrap_or(("the cloud's settings", default_url.to_owned()));
         Self::parse(name, &url, false)
     }
 
@@ -83,15 +83,15 @@ impl Endpoint {
             let request = request.header("content-length", body.len());
             self.send(request.body(Full::new(Bytes::from(body)))?).await
         };
-        let answer =
+        let response =
             timeout(REQUEST_TIMEOUT, Box::pin(exchange)).await.unwrap_or_else(|elapsed| Err(elapsed.into()));
         let url = &self.url;
-        match answer {
+        match response {
             Ok(Response { status: 429 | 503, .. }) => Err(self.throttled()),
             Ok(Response { status: status @ 500.., .. }) => {
                 Err(CloudError::Transient(format!("{url} returned HTTP {status}")))
             }
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(error) => {
                 Err(CloudError::Transient(format!("{url} does not answer: {}", innermost(&*error))))
             }
@@ -121,15 +121,15 @@ async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
     request: Request<Full<Bytes>>,
 ) -> Result<Response, Failure> {
-    let answer = if request.uri().scheme_str() == Some("https") {
+    let response = if request.uri().scheme_str() == Some("https") {
         let stream =
             Tls::with_system_roots().await?.handshake(host_and_port(request.uri()).0, stream).await?;
         send_http1(Box::new(stream), request).await?
     } else {
         send_http1(Box::new(stream), request).await?
     };
-    let status = answer.status().as_u16();
-    let body = Limited::new(answer.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
+    let status = response.status().as_u16();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await?.to_bytes();
     Ok(Response { status, text: String::from_utf8_lossy(&body).into_owned() })
 }
 
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_url_is_refused_and_not_shown() {
+    fn invalid_url_is_rejected_without_printing_it() {
         for url in ["https://me:secret@host", "ftp://host", "host", "http://", "http://host/?secret"] {
             let error = Endpoint::parse("NAME", url, false).map(drop).map_err(|error| error.to_string());
             assert!(error.is_err_and(|text| text.contains("NAME") && !text.contains("secret")), "{url}");

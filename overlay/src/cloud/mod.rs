@@ -32,10 +32,10 @@ use crate::problem::{Problems, stats};
 /// The route tables of a cloud, as one host uses them.
 trait Cloud: Send {
     /// Reads the routes. Also enables IP forwarding for this instance, if the cloud's API allows that.
-    fn read(&mut self) -> impl Future<Output = Result<CloudState, CloudError>> + Send;
+    fn prepare_and_read(&mut self) -> impl Future<Output = Result<CloudState, CloudError>> + Send;
 
     /// Creates a route in `table` that sends `subnet` to this host, replacing `old`.
-    fn set(
+    fn set_route(
         &mut self,
         table: &str,
         subnet: Subnet,
@@ -43,7 +43,7 @@ trait Cloud: Send {
     ) -> impl Future<Output = Result<(), CloudError>> + Send;
 
     /// Deletes a route. Succeeds if the route no longer exists.
-    fn delete(&mut self, route: &Route) -> impl Future<Output = Result<(), CloudError>> + Send;
+    fn delete_route(&mut self, route: &Route) -> impl Future<Output = Result<(), CloudError>> + Send;
 }
 
 /// The reason why a cloud API call failed. The messages never contain credentials.
@@ -76,7 +76,7 @@ pub(crate) struct CloudHost {
 pub(crate) async fn reconcile(config: CloudConfig, host: CloudHost) {
     match config {
         CloudConfig::Aws { tables } => {
-            Box::pin(reconcile_loop(aws::Aws::new(tables, host.address), host)).await
+            Box::pin(reconcile_loop(aws::Aws::new(tables, host.address), host)).await;
         }
         CloudConfig::Gce => Box::pin(reconcile_loop(gce::Gce::new(host.address), host)).await,
     }
@@ -122,12 +122,12 @@ async fn round(
     planner: &mut Planner,
     host: &CloudHost,
 ) -> Result<Vec<CloudError>, CloudError> {
-    let view = cloud.read().await?;
+    let state = cloud.prepare_and_read().await?;
     // Read the leases after the routes, because a host acquires its lease before it creates its route.
     let leased: BTreeSet<Subnet> = host.leases.borrow().iter().flatten().map(|lease| lease.subnet).collect();
-    let plan = planner.plan(&view, &leased);
+    let plan = planner.plan(&state, &leased);
     let mut errors: Vec<_> =
-        view.problems.iter().chain(&plan.problems).cloned().map(CloudError::Permanent).collect();
+        state.problems.iter().chain(&plan.problems).cloned().map(CloudError::Permanent).collect();
     if plan.is_waiting {
         errors.push(CloudError::Transient(format!(
             "not replacing the VPC route to {} yet: waiting for the other hosts' leases",
@@ -137,7 +137,7 @@ async fn round(
     for change in &plan.changes {
         let (failure, outcome) = match *change {
             Change::Set { table, old, is_repair } => {
-                let outcome = cloud.set(table, host.own, old).await;
+                let outcome = cloud.set_route(table, host.own, old).await;
                 match (&outcome, old) {
                     (Ok(()), Some(old)) => warn!(
                         "the route to {} in {table} pointed to {}, and now points to this host",
@@ -161,7 +161,7 @@ async fn round(
                 )
             }
             Change::Delete(route) => {
-                let outcome = cloud.delete(route).await;
+                let outcome = cloud.delete_route(route).await;
                 if outcome.is_ok() {
                     info!("deleted the route to {} in {}: its lease is gone", route.to, route.table);
                 }

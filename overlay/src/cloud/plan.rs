@@ -48,7 +48,7 @@ pub(super) enum Hop {
     /// An instance that is stopped or deleted.
     Dead,
     /// A gateway, a peering or the like, which neither flannel nor overlayd sets.
-    NoInstance,
+    NotAnInstance,
 }
 
 /// The cloud's state as read in one round.
@@ -93,7 +93,7 @@ struct History {
 #[derive(Debug)]
 pub(super) struct Planner {
     network: Subnet,
-    own: Subnet,
+    own_subnet: Subnet,
     /// The first addresses of the subnets that hosts lease.
     range: RangeInclusive<IpAddr>,
     /// Keyed by table, destination and target, so a modified route starts with an empty history.
@@ -108,9 +108,9 @@ pub(super) struct Planner {
 }
 
 impl Planner {
-    pub(super) fn new(network: Subnet, own: Subnet, range: RangeInclusive<IpAddr>) -> Self {
+    pub(super) fn new(network: Subnet, own_subnet: Subnet, range: RangeInclusive<IpAddr>) -> Self {
         let (history, was_correct, replaced, missing) = Default::default();
-        Self { network, own, range, history, was_correct, replaced, missing }
+        Self { network, own_subnet, range, history, was_correct, replaced, missing }
     }
 
     /// Records that this host's route has replaced `route`.
@@ -119,36 +119,37 @@ impl Planner {
     }
 
     /// Plans one round. `leased` contains the other hosts' subnets.
-    pub(super) fn plan<'a>(&mut self, view: &'a CloudState, leased: &BTreeSet<Subnet>) -> Plan<'a> {
+    pub(super) fn plan<'a>(&mut self, state: &'a CloudState, leased: &BTreeSet<Subnet>) -> Plan<'a> {
         let earlier = std::mem::take(&mut self.history);
         let mut expired = Vec::new();
         let mut foreign_routes = Vec::new();
-        let targets_instance = |route: &&Route| route.to != self.own && route.hop != Hop::NoInstance;
+        let targets_instance =
+            |route: &&Route| route.to != self.own_subnet && route.hop != Hop::NotAnInstance;
         for route in
-            view.routes.iter().filter(targets_instance).filter(|it| self.network.contains_subnet(it.to))
+            state.routes.iter().filter(targets_instance).filter(|it| self.network.contains_subnet(it.to))
         {
             let key = (route.table.clone(), route.to, route.target.clone());
             let mut history = earlier.get(&key).copied().unwrap_or_default();
             if leased.contains(&route.to) {
                 history = History { had_lease: true, rounds_without_lease: 0 };
-            } else if history.had_lease || route.to.len() == self.own.len() {
+            } else if history.had_lease || route.to.len() == self.own_subnet.len() {
                 history.rounds_without_lease = history.rounds_without_lease.saturating_add(1);
-                let is_certain = history.rounds_without_lease >= ROUNDS_WITHOUT_LEASE;
+                let is_confirmed = history.rounds_without_lease >= ROUNDS_WITHOUT_LEASE;
                 if history.had_lease || route.hop == Hop::Dead && self.range.contains(&route.to.base()) {
-                    expired.extend(is_certain.then_some(route));
+                    expired.extend(is_confirmed.then_some(route));
                 } else if route.hop == Hop::Running {
-                    foreign_routes.push((route, is_certain));
+                    foreign_routes.push((route, is_confirmed));
                 }
             }
             self.history.insert(key, history);
         }
         let mut plan = Plan::default();
-        for table in &view.tables {
+        for table in &state.tables {
             let foreign = foreign_routes
                 .iter()
                 .filter(|(it, _)| it.table == *table)
                 .max_by_key(|(_, certain)| *certain);
-            self.plan_own_route(table, view, foreign.copied(), &mut plan);
+            self.plan_own_route(table, state, foreign.copied(), &mut plan);
         }
         // If another cluster shares the table, one of our expired leases may have had the same subnet as one
         // of its hosts.
@@ -156,29 +157,29 @@ impl Planner {
         plan.changes.extend(
             expired.into_iter().filter(|it| it.hop == Hop::Dead || !is_shared(it)).map(Change::Delete),
         );
-        plan.problems.extend(self.missing_routes(view, leased));
+        plan.problems.extend(self.missing_routes(state, leased));
         plan
     }
 
     /// Returns a problem for each table that lacks the routes of other hosts.
-    fn missing_routes(&mut self, view: &CloudState, leased: &BTreeSet<Subnet>) -> Vec<String> {
+    fn missing_routes(&mut self, state: &CloudState, leased: &BTreeSet<Subnet>) -> Vec<String> {
         let earlier = std::mem::take(&mut self.missing);
-        let mut of_table = |table: &String| {
+        let mut check_table = |table: &String| {
             let routed =
-                view.routes.iter().filter(|route| route.table == *table).map(|route| route.to).collect();
-            let mut first = None;
+                state.routes.iter().filter(|route| route.table == *table).map(|route| route.to).collect();
+            let mut first_missing = None;
             for subnet in leased.difference(&routed) {
                 let key = (table.clone(), *subnet);
                 let rounds = earlier.get(&key).map_or(1, |rounds| rounds.saturating_add(1));
-                first = first.or((rounds >= ROUNDS_WITHOUT_ROUTE).then_some(*subnet));
+                first_missing = first_missing.or((rounds >= ROUNDS_WITHOUT_ROUTE).then_some(*subnet));
                 self.missing.insert(key, rounds);
             }
             Some(format!(
                 "{table} is missing VPC routes to other hosts' subnets, such as {}. Check that host's log. If the hosts use different AWS route tables, list all of them in Backend.RouteTableID",
-                first?
+                first_missing?
             ))
         };
-        view.tables.iter().filter_map(&mut of_table).collect()
+        state.tables.iter().filter_map(&mut check_table).collect()
     }
 
     /// Plans this host's route in `table`. `foreign` is a route in that table to a running instance without a
@@ -186,13 +187,13 @@ impl Planner {
     fn plan_own_route<'a>(
         &mut self,
         table: &'a str,
-        view: &'a CloudState,
+        state: &'a CloudState,
         foreign: Option<(&Route, bool)>,
         plan: &mut Plan<'a>,
     ) {
         let network = self.network;
-        let own = self.own;
-        let old = view.routes.iter().filter(|route| route.table == table && route.to == own);
+        let own = self.own_subnet;
+        let old = state.routes.iter().filter(|route| route.table == table && route.to == own);
         let old = old.max_by_key(|route| route.hop == Hop::ThisHost);
         let is_repair = self.was_correct.contains(table);
         if let Some((foreign, true)) = foreign {
@@ -210,7 +211,7 @@ impl Planner {
                 plan.is_waiting = true;
             }
             Some(Route { hop, target, .. })
-                if *hop == Hop::NoInstance
+                if *hop == Hop::NotAnInstance
                     || *hop == Hop::Running
                         && (!is_repair && foreign.is_some()
                             || self.replaced.contains(&(table.to_owned(), target.clone()))) =>
@@ -228,8 +229,8 @@ impl Planner {
 /// 1, adds jitter so that hosts that start together do not call the API together.
 pub(super) fn next_delay(resync: Duration, hosts: usize, failures: u32, random: f64) -> Duration {
     let interval = resync.max(INTERVAL_PER_HOST.saturating_mul(u32::try_from(hosts).unwrap_or(u32::MAX)));
-    let backing_off = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(interval * 4);
-    (if failures == 0 { interval } else { backing_off }).mul_f64(1.0 + random / 4.0)
+    let backoff = Duration::from_secs(1 << failures.saturating_sub(1).min(16)).min(interval * 4);
+    (if failures == 0 { interval } else { backoff }).mul_f64(1.0 + random / 4.0)
 }
 
 #[cfg(test)]
@@ -253,25 +254,26 @@ mod tests {
 
     /// Plans one round and describes the result as strings.
     fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
-        let view = CloudState { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
-        let plan = planner.plan(&view, &leased.iter().copied().map(subnet).collect());
-        let words = plan.changes.iter().map(|change| match change {
+        let state =
+            CloudState { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
+        let plan = planner.plan(&state, &leased.iter().copied().map(subnet).collect());
+        let actions = plan.changes.iter().map(|change| match change {
             Change::Set { old: None, .. } => "create".to_owned(),
             Change::Set { old: Some(old), .. } => format!("replace {}", old.target),
             Change::Delete(route) => format!("delete {}", route.target),
         });
         let problems = plan.problems.iter().map(|_| "problem".to_owned());
-        words.chain(problems).chain(plan.is_waiting.then(|| "wait".to_owned())).collect()
+        actions.chain(problems).chain(plan.is_waiting.then(|| "wait".to_owned())).collect()
     }
 
     #[test]
-    fn the_own_route_is_made_replaced_or_left_alone() {
-        let first = |hop| round(&mut planner(), &[route(subnet(1), "x", hop)], &[]);
+    fn own_route_is_created_replaced_or_left_alone() {
+        let first_round = |hop| round(&mut planner(), &[route(subnet(1), "x", hop)], &[]);
         assert_eq!(round(&mut planner(), &[], &[]), ["create"]);
-        assert!(first(Hop::ThisHost).is_empty());
-        assert_eq!(first(Hop::Dead), ["replace x"]);
-        assert_eq!(first(Hop::Running), ["replace x"]);
-        assert_eq!(first(Hop::NoInstance), ["problem"]);
+        assert!(first_round(Hop::ThisHost).is_empty());
+        assert_eq!(first_round(Hop::Dead), ["replace x"]);
+        assert_eq!(first_round(Hop::Running), ["replace x"]);
+        assert_eq!(first_round(Hop::NotAnInstance), ["problem"]);
     }
 
     #[test]
@@ -287,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_cluster_with_the_same_network_takes_nothing_from_the_first() {
+    fn second_cluster_with_the_same_network_does_not_replace_routes() {
         let routes = [route(subnet(1), "a", Hop::Running), route(subnet(2), "b", Hop::Running)];
         let mut second = planner();
         assert_eq!(round(&mut second, &routes, &[]), ["wait"]);
@@ -347,12 +349,12 @@ mod tests {
                         1 => format!("10.5.{third}.0/25").parse().unwrap(),
                         _ => subnet(third),
                     };
-                    route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NoInstance][hop])
+                    route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NotAnInstance][hop])
                 });
                 let view = CloudState { tables: vec!["t".to_owned()], routes: routes.collect(), problems: Vec::new() };
                 for change in planner.plan(&view, &leased).changes {
                     let (Change::Delete(route) | Change::Set { old: Some(route), .. }) = change else { continue };
-                    prop_assert!(route.hop != Hop::NoInstance && !leased.contains(&route.to));
+                    prop_assert!(route.hop != Hop::NotAnInstance && !leased.contains(&route.to));
                     prop_assert!((1..5).any(|third| route.to == subnet(third)));
                     let was_ours = route.to == subnet(1) || with_lease.contains(&(route.to, route.target.clone()));
                     prop_assert!(route.hop == Hop::Dead || was_ours);

@@ -51,11 +51,11 @@ impl DaemonError {
     /// was set on the command line. `flag_address` returns the command line's address for a family.
     ///
     /// Any other address came from the lease source, which waits for a valid one after a restart.
-    pub(super) fn lost_address(&self, flag: impl Fn(Family) -> Option<IpAddr>) -> Option<IpAddr> {
+    pub(super) fn lost_address(&self, flag_address: impl Fn(Family) -> Option<IpAddr>) -> Option<IpAddr> {
         let Self::Host(HostError::Interface(InterfaceError::PublicIp { public_ip, .. })) = self else {
             return None;
         };
-        Some(*public_ip).filter(|address| flag(Family::of(*address)) != Some(*address))
+        Some(*public_ip).filter(|address| flag_address(Family::of(*address)) != Some(*address))
     }
 }
 

@@ -9,7 +9,7 @@ use overlay_types::{Family, HostId, VtepMac};
 use tracing::info;
 
 use super::DaemonError;
-use super::ipv6_stack::{Ipv6Host, Ipv6Stack};
+use super::ipv6_stack::{InspectedIpv6, OpenedIpv6};
 use super::start::{Resumed, Startup};
 use crate::backend::{BackendContext, DataPath, DeviceError, HostSetup, remove_devices, vxlan};
 use crate::diagnosis::status_socket::server::StatusServer;
@@ -30,7 +30,7 @@ pub(super) struct InspectedHost {
     /// The settings for opening the device.
     setup: HostSetup,
     /// The IPv6 results, if the network is dual-stack.
-    ipv6: Option<Ipv6Host>,
+    ipv6: Option<InspectedIpv6>,
 }
 
 /// This host once it has a lease. Its devices have no address yet.
@@ -39,7 +39,7 @@ pub(super) struct LeasedHost {
     pub(super) endpoint: Endpoint,
     pub(super) datapath: Box<dyn DataPath>,
     /// The IPv6 state, if the network is dual-stack.
-    pub(super) second: Option<Ipv6Stack>,
+    pub(super) ipv6: Option<OpenedIpv6>,
     pub(super) maintainer: Box<dyn LeaseMaintainer>,
     pub(super) name: LeaseName,
     pub(super) id: HostId,
@@ -61,7 +61,7 @@ impl Startup<'_> {
         &self,
         mut host_watch: HostWatch,
         mut endpoint: Endpoint,
-        [(local, resumed), second]: [Resumed; 2],
+        [(host_options, resumed), ipv6_resumed]: [Resumed; 2],
         mac: [u8; 6],
     ) -> Result<InspectedHost, DaemonError> {
         let Self { config, netlink, leases, network, previous_env, .. } = self;
@@ -76,25 +76,26 @@ impl Startup<'_> {
             (host_watch, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
         let networks = host_watch
-            .discover_networks(network.network, backend, &leases.endpoints(), leases.are_assigned())
+            .discover_networks(network.network, backend, &leases.endpoints(), leases.subnets_are_assigned())
             .await?
             .clone();
         let ipv6 = if let Some(ipv6) = network.ipv6 {
             let mut host =
-                Ipv6Host::find(netlink, config, ipv6, previous_env, &**leases, backend, second).await?;
+                InspectedIpv6::inspect(netlink, config, ipv6, previous_env, &**leases, backend, ipv6_resumed)
+                    .await?;
             host.setup.has_moved = self.has_moved;
             Some(host)
         } else {
-            vxlan::stop_userspace(second.1, &second.0);
+            vxlan::stop_userspace(ipv6_resumed.1, &ipv6_resumed.0);
             None
         };
         if backend.routes_whole_network() {
-            let of_ipv6 = ipv6.as_ref().map(Ipv6Host::networks);
-            let hidden = [Some(&networks), of_ipv6]
+            let ipv6_networks = ipv6.as_ref().map(InspectedIpv6::host_networks);
+            let shadowed_store = [Some(&networks), ipv6_networks]
                 .into_iter()
                 .flatten()
                 .find_map(HostNetworks::unrouted_store_member);
-            if let Some(address) = hidden {
+            if let Some(address) = shadowed_store {
                 // `udp` leases have no `BackendType`.
                 let name = Some(backend.lease_type()).filter(|name| !name.is_empty()).unwrap_or("udp");
                 return Err(DaemonError::StoreHidden { address, backend: name });
@@ -104,12 +105,12 @@ impl Startup<'_> {
             netlink: netlink.for_family(family),
             external: endpoint.external.clone(),
             network: network.network,
-            former: self.previous().network.filter(|former| *former != network.network),
+            previous_network: self.previous().network.filter(|former| *former != network.network),
             key_file: config.key_file(),
             has_blackhole: config.blackhole_route,
         };
-        let random = leases.former_mac(family).map_or(mac, VtepMac::octets);
-        let setup = HostSetup { context, local, random, resumed, has_moved: self.has_moved };
+        let mac_seed = leases.former_mac(family).map_or(mac, VtepMac::octets);
+        let setup = HostSetup { context, host_options, mac_seed, resumed, has_moved: self.has_moved };
         Ok(InspectedHost { host_watch, endpoint, networks, setup, ipv6 })
     }
 
@@ -127,7 +128,7 @@ impl Startup<'_> {
     async fn remove_other_tunnels(&self) -> Result<(), DaemonError> {
         let backend = &self.network.backend;
         let is_wireguard = |name: &str| name.starts_with("flannel-wg");
-        let stays = |name: &str| match backend {
+        let should_keep = |name: &str| match backend {
             BackendConfig::WireGuard(_) => is_wireguard(name),
             BackendConfig::Udp { .. } => {
                 name.strip_prefix("flannel").is_some_and(|it| it.parse::<u8>().is_ok())
@@ -135,7 +136,7 @@ impl Startup<'_> {
             _ => !is_wireguard(name),
         };
         let networks: Vec<_> = self.network.networks().chain(self.previous().network).collect();
-        let removed = remove_devices(&self.netlink, backend.vni(), &networks, stays).await?;
+        let removed = remove_devices(&self.netlink, backend.vni(), &networks, should_keep).await?;
         if removed.iter().any(|name| is_wireguard(name)) {
             log_warn(
                 "containers' packets are no longer encrypted: the network config now selects a different backend",
@@ -155,19 +156,20 @@ impl Startup<'_> {
         let InspectedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
         let backend = &*self.backend;
         let lease_type = self.network.backend.lease_type();
-        let (datapath, second) = match ipv6 {
-            Some(host) => {
-                host.open(backend, lease_type, setup).await.map(|(first, second)| (first, Some(second)))?
-            }
+        let (datapath, opened_ipv6) = match ipv6 {
+            Some(host) => host
+                .open_dual_stack(backend, lease_type, setup)
+                .await
+                .map(|(ipv4_datapath, opened_ipv6)| (ipv4_datapath, Some(opened_ipv6)))?,
             None => (backend.open(setup).await?, None),
         };
-        self.status_tx.send_replace(Some(datapath.source()));
+        self.status_tx.send_replace(Some(datapath.status_source()));
 
         let value = LeaseValue {
             public_ip: endpoint.public_ip,
             backend_type: lease_type.to_owned(),
             backend_data: datapath.lease_data(),
-            ipv6: second.as_ref().map(|second| second.half.clone()),
+            ipv6: opened_ipv6.as_ref().map(|opened_ipv6| opened_ipv6.lease_fields.clone()),
         };
         let id = value.host_id().unwrap_or(HostId::Address);
         if let HostId::Vtep(own) = id {
@@ -178,15 +180,15 @@ impl Startup<'_> {
             id,
             network: self.network.network,
             range: self.network.range,
-            host: networks,
+            host_networks: networks,
             previous: self.previous().subnet,
-            ipv6: second.as_ref().map(|second| second.settings.clone()),
+            ipv6: opened_ipv6.as_ref().map(|opened_ipv6| opened_ipv6.settings.clone()),
             has_moved: self.has_moved,
             renew_margin: self.config.renew_margin,
             seed: rand::random(),
         };
         let (name, maintainer) = self.leases.acquire(self.config, settings).await?;
-        Ok(LeasedHost { host_watch, endpoint, datapath, second, maintainer, name, id })
+        Ok(LeasedHost { host_watch, endpoint, datapath, ipv6: opened_ipv6, maintainer, name, id })
     }
 
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of

@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
 use crate::host::system::service_manager::notify;
-use crate::leases::Saver;
+use crate::leases::LeaseSaver;
 use crate::leases::registry::Update;
 use crate::leases::source::LeaseMaintainer;
 
@@ -29,7 +29,7 @@ pub(super) struct MainLoop {
     /// The URLs of the servers that have the leases.
     pub(super) endpoints: Vec<String>,
     /// The name of this host's lease.
-    pub(super) own: LeaseName,
+    pub(super) own_lease: LeaseName,
     /// One stack for each address family of the overlay.
     pub(super) stacks: Vec<Stack>,
     pub(super) updates: mpsc::Receiver<Update>,
@@ -37,7 +37,7 @@ pub(super) struct MainLoop {
     /// Notified when another program changes one of our devices.
     pub(super) device_changes: mpsc::Receiver<()>,
     /// Saves the lease to disk, for after a reboot.
-    pub(super) saver: Saver,
+    pub(super) saver: LeaseSaver,
     /// Whether the leases have been listed. Until then the kernel keeps the entries of an earlier run.
     pub(super) is_listed: bool,
 }
@@ -49,7 +49,7 @@ fn earlier(one: Option<tokio::time::Instant>, other: tokio::time::Instant) -> to
 impl MainLoop {
     /// Runs until the lease is lost or the host's address has changed; returns why.
     pub(super) async fn run(mut self) -> DaemonError {
-        let mut reconcile = tokio::time::Instant::now() + RECONCILE_RETRY;
+        let mut next_reconcile = tokio::time::Instant::now() + RECONCILE_RETRY;
         let mut announced = false;
         let announce_by = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
@@ -71,11 +71,11 @@ impl MainLoop {
                         continue;
                     }
                     // If a reconciliation is imminent, another program may have changed the device.
-                    let is_due = reconcile <= tokio::time::Instant::now() + CHANGE_DELAY;
+                    let is_due = next_reconcile <= tokio::time::Instant::now() + CHANGE_DELAY;
                     let is_unchanged = self.is_listed && !is_due && self.device_changes.is_empty();
                     match self.follow_leases(is_unchanged, !announced).await {
                         // Events never postpone the next reconciliation.
-                        Ok(next) => reconcile = next.map_or(reconcile, |next| next.min(reconcile)),
+                        Ok(next) => next_reconcile = next.map_or(next_reconcile, |next| next.min(next_reconcile)),
                         Err(error) => return error,
                     }
                 }
@@ -88,10 +88,10 @@ impl MainLoop {
                     for stack in &mut self.stacks {
                         stack.host_watch.invalidate();
                     }
-                    reconcile = reconcile.min(tokio::time::Instant::now() + CHANGE_DELAY);
+                    next_reconcile = next_reconcile.min(tokio::time::Instant::now() + CHANGE_DELAY);
                 }
-                () = tokio::time::sleep_until(reconcile) => {
-                    reconcile = match self.reconcile_all().await {
+                () = tokio::time::sleep_until(next_reconcile) => {
+                    next_reconcile = match self.reconcile_all().await {
                         Ok(next) => next,
                         Err(error) => return error,
                     };
@@ -101,7 +101,7 @@ impl MainLoop {
             if !announced && (self.is_listed || tokio::time::Instant::now() >= announce_by) {
                 announced = true;
                 let peers = self.stacks.iter().map(|stack| stack.peers().len()).max().unwrap_or_default();
-                info!(subnet = %self.own.subnet, peers, "ready");
+                info!(subnet = %self.own_lease.subnet, peers, "ready");
                 if let Err(error) = notify(&[NotifyState::Ready], &[]) {
                     warn!("NOTIFY_SOCKET: {error}");
                 }
@@ -125,13 +125,13 @@ impl MainLoop {
                 continue;
             }
             self.maintainer.handle_skipped(stack.skipped());
-            let soon = if is_unchanged && stack.host_watch.is_fresh() {
+            let due = if is_unchanged && stack.host_watch.is_fresh() {
                 stack.program(&mut *self.maintainer, true, change).await
             } else {
                 let change = if is_unchanged { change } else { PeerChange::Other };
                 stack.sync(&mut *self.maintainer, self.is_listed, change).await?
             };
-            next = Some(earlier(next, soon));
+            next = Some(earlier(next, due));
         }
         if next.is_some() {
             self.publish_readiness();
@@ -143,12 +143,12 @@ impl MainLoop {
     async fn reconcile_all(&mut self) -> Result<tokio::time::Instant, DaemonError> {
         let mut next = None;
         for stack in &mut self.stacks {
-            let store = stack.host_watch.check_store_moved(&self.endpoints, stack.peers());
-            if let Some(Err(moved)) = self.maintainer.renew_during(store).await {
+            let store_check = stack.host_watch.check_store_moved(&self.endpoints, stack.peers());
+            if let Some(Err(moved)) = self.maintainer.renew_during(store_check).await {
                 return Err(moved.into());
             }
-            let soon = stack.sync(&mut *self.maintainer, self.is_listed, PeerChange::Other).await?;
-            next = Some(earlier(next, soon));
+            let due = stack.sync(&mut *self.maintainer, self.is_listed, PeerChange::Other).await?;
+            next = Some(earlier(next, due));
         }
         self.publish_readiness();
         Ok(next.unwrap_or_else(|| tokio::time::Instant::now() + RECONCILE_RETRY))

@@ -113,9 +113,9 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
 pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
-        if let Some(names) = DnsService::start(config, Role::Fallback, &mut Vec::new()) {
+        if let Some(dns) = DnsService::start(config, Role::Fallback, &mut Vec::new()) {
             stop.wait().await;
-            names.stop().await;
+            dns.stop().await;
         }
         Ok(())
     })

@@ -35,7 +35,7 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
 use crate::host::saved_subnet::write_subnet_env;
 use crate::host::underlay::endpoint::Endpoint;
-use crate::leases::Saver;
+use crate::leases::LeaseSaver;
 use crate::leases::source::LeaseMaintainer;
 
 /// How many lease updates can queue while the device is programmed. A full queue blocks the watch.
@@ -61,12 +61,12 @@ impl ConfiguredHost {
     /// peers.
     pub(super) fn sync_dns_records(
         &self,
-        names: &DnsService,
+        dns_service: &DnsService,
         client: Client,
         prefix: &str,
     ) -> impl Future<Output = ()> + use<> {
         let peers = self.probe_contexts.iter().map(|context| context.targets.clone()).collect();
-        names.sync_with_store(client, prefix.to_owned(), self.name.clone(), peers)
+        dns_service.sync_with_store(client, prefix.to_owned(), self.name.clone(), peers)
     }
 }
 
@@ -78,7 +78,7 @@ impl Startup<'_> {
         tasks: &mut JoinSet<()>,
     ) -> Result<ConfiguredHost, DaemonError> {
         let Self { config, netlink, network, previous_env, .. } = self;
-        let LeasedHost { host_watch, endpoint, datapath, second, maintainer, name, id } = host;
+        let LeasedHost { host_watch, endpoint, datapath, ipv6: opened_ipv6, maintainer, name, id } = host;
         let this_host = |name: &LeaseName, id, overlay| ThisHost {
             name: name.clone(),
             id,
@@ -96,31 +96,32 @@ impl Startup<'_> {
             leftovers::remove(netlink, other, previous_env, network.backend.vni(), network.nftables).await?;
         }
         setup.warn_of_new_subnet(netlink, name.subnet, self.previous().subnet).await;
-        let first_mtu = stack.datapath.mtu();
+        let primary_mtu = stack.datapath.mtu();
         let mut ipv6_mtu = None;
-        let mut source = stack.datapath.source();
+        let mut source = stack.datapath.status_source();
         let mut stacks = vec![stack];
         let mut probe_contexts = vec![probe_contexts];
         let mut ipv6 = None;
-        if let Some((second, half)) = second.zip(name.ipv6_half()) {
-            ipv6 = Some((second.settings.network, half.subnet));
-            let this_host = this_host(&half, second.id, second.settings.network);
-            let (stack, context) = setup.stack(this_host, second.datapath, second.host_watch, tasks).await?;
+        if let Some((opened_ipv6, ipv6_name)) = opened_ipv6.zip(name.ipv6_name()) {
+            ipv6 = Some((opened_ipv6.settings.network, ipv6_name.subnet));
+            let this_host = this_host(&ipv6_name, opened_ipv6.id, opened_ipv6.settings.network);
+            let (stack, context) =
+                setup.stack(this_host, opened_ipv6.datapath, opened_ipv6.host_watch, tasks).await?;
             probe_contexts.push(context);
             ipv6_mtu = Some(stack.datapath.mtu());
-            source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.source() });
+            source = Arc::new(DualStack { ipv4: source, ipv6: stack.datapath.status_source() });
             stacks.push(stack);
         }
         for context in &probe_contexts {
-            self.filter.set_own_subnet(context.wanted.subnet).await;
+            self.filter.set_own_subnet(context.firewall.subnet).await;
             tasks.spawn(
-                self.filter.clone().follow_leases(context.wanted.subnet, context.targets.clone()).boxed(),
+                self.filter.clone().follow_leases(context.firewall.subnet, context.targets.clone()).boxed(),
             );
         }
         let checks = stacks.iter().filter_map(|stack| stack.source_check.clone()).collect();
         let source = setup.fast_path(&stacks, Arc::new(SourceCheckStatus { source, checks }), tasks)?;
         self.status_tx.send_replace(Some(Arc::clone(&source)));
-        let mtu = self.leases.containers_mtu(first_mtu, ipv6_mtu);
+        let mtu = self.leases.containers_mtu(primary_mtu, ipv6_mtu);
         let env =
             SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
         Ok(ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source })
@@ -133,7 +134,7 @@ impl Startup<'_> {
             tasks.spawn(
                 self.isolation
                     .clone()
-                    .follow_hosts(context.wanted.subnet.family(), context.targets.clone())
+                    .follow_hosts(context.firewall.subnet.family(), context.targets.clone())
                     .boxed(),
             );
         }
@@ -149,9 +150,9 @@ impl Startup<'_> {
         let backend = &self.network.backend;
         let env = &host.env;
         let ipv6 = env.ipv6.map(|(_, subnet)| subnet);
-        let offered = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
+        let cni_network = CniNetwork { subnet: env.subnet, ipv6, mtu: env.mtu, vni: backend.vni() };
         // Write the CNI list first, because the plugin reads it as soon as `subnet.env` exists.
-        let bridge = cni::install(self.config, offered, tasks)?;
+        let bridge = cni::install(self.config, cni_network, tasks)?;
         write_subnet_env(self.config, &self.render(env))
             .map_err(|error| DaemonError::SubnetFile { path: file.clone(), error })?;
         info!(file = %file.display(), "Wrote subnet file to {}", file.display());
@@ -165,19 +166,19 @@ impl Startup<'_> {
         host: ConfiguredHost,
         bridge: &str,
         ready: watch::Sender<bool>,
-        is_ready: watch::Receiver<bool>,
+        ready_rx: watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
     ) -> Result<MainLoop, DaemonError> {
         let Self { config, leases, .. } = self;
         let identities = self.identities(&host, bridge);
         let ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source } = host;
-        let (updates, received) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
+        let (updates, updates_rx) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
         tasks.spawn(leases.watch(updates).boxed());
 
         let mut probers: Vec<Arc<Prober>> = Vec::new();
-        for (me, context) in identities.iter().zip(probe_contexts) {
+        for (identity, context) in identities.iter().zip(probe_contexts) {
             let prober = Arc::new(Prober::new(
-                me.clone(),
+                identity.clone(),
                 context,
                 Arc::clone(&source),
                 probers.first().map(Arc::as_ref),
@@ -208,19 +209,19 @@ impl Startup<'_> {
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
             reconcile: device_changed,
-            reconciled: is_ready,
+            reconciled: ready_rx,
         };
         let reporter = Arc::new(reporter);
         self.reporter_tx.send_replace(Some(Arc::clone(&reporter)));
         tasks.spawn(reporter.serve(requests_rx).boxed());
 
-        let saver = Saver::new(config, self.render(&env), endpoint.public_ip);
+        let saver = LeaseSaver::new(config, self.render(&env), endpoint.public_ip);
         Ok(MainLoop {
             maintainer,
             endpoints: leases.endpoints(),
-            own: name,
+            own_lease: name,
             stacks,
-            updates: received,
+            updates: updates_rx,
             ready,
             device_changes,
             saver,
@@ -238,13 +239,13 @@ impl Startup<'_> {
     fn identities(&self, host: &ConfiguredHost, bridge: &str) -> Vec<Identity> {
         let backend = &self.network.backend;
         let identity = |(stack, context): (&Stack, &ProbeContext)| Identity {
-            subnet: context.wanted.subnet,
+            subnet: context.firewall.subnet,
             public_ip: stack.host_watch.endpoint().public_ip,
             hostname: hostname(),
-            network: context.wanted.network,
+            network: context.firewall.network,
             vni: backend.vni(),
-            device: context.wanted.device,
-            wrapping: backend.encapsulation(context.wanted.network.family()),
+            device: context.firewall.device,
+            encapsulation: backend.encapsulation(context.firewall.network.family()),
             is_encrypted: backend.is_encrypted(),
             mtu: host.env.mtu.min(stack.datapath.mtu()),
             bridge: bridge.to_owned(),

@@ -45,8 +45,8 @@ impl Source for SourceCheckStatus {
         let mut report = self.source.report();
         let Some(mut engine) = report.engine.take_if(|_| !self.checks.is_empty()) else { return report };
         engine.settings.source_check = true;
-        for (is_in_force, drops) in self.checks.iter().map(SourceCheck::read) {
-            engine.settings.source_check &= is_in_force;
+        for (is_active, drops) in self.checks.iter().map(SourceCheck::read) {
+            engine.settings.source_check &= is_active;
             for peer in &mut engine.peers {
                 let spoofed = peer.mac.parse().ok().and_then(|mac| drops.spoofed_by_mac.get(&mac));
                 peer.counters.dropped += spoofed.unwrap_or(&0);

@@ -22,7 +22,7 @@ use crate::netfilter::{ScopeChoice, SourceCheck};
 use crate::problem::{Problems, log_only, log_warn, stats};
 
 /// How often the kernel's state is reconciled with the leases.
-const RECONCILE: Duration = Duration::from_secs(10);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(10);
 /// The reconciliation interval after a failure, or after an incremental update that skipped the full
 /// comparison.
 pub(super) const RECONCILE_RETRY: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ pub(super) struct Stack {
     pub(super) source_check: Option<SourceCheck>,
     pub(super) host_watch: HostWatch,
     /// This host, as its lease describes it.
-    us: ThisHost,
+    this_host: ThisHost,
     /// Publishes the list of other hosts to the background tasks. It is `None` until the leases are listed.
     targets: watch::Sender<Option<Vec<ProbeTarget>>>,
     /// Publishes the firewall rule scope that suits this host's own networks.
@@ -52,7 +52,7 @@ pub(super) struct Stack {
     /// so it reports them to `cli health`.
     overlapping: Problems,
     /// The host's own routes into other hosts' subnets, which bypass the overlay.
-    detours: Problems,
+    overriding_routes: Problems,
     /// Set while programming the device fails.
     failing: Problems,
     /// Whether the kernel has the desired state, so that packets can pass.
@@ -65,7 +65,7 @@ impl Stack {
         datapath: Box<dyn DataPath>,
         source_check: Option<SourceCheck>,
         host_watch: HostWatch,
-        us: ThisHost,
+        this_host: ThisHost,
         targets: watch::Sender<Option<Vec<ProbeTarget>>>,
         rule_set: watch::Sender<ScopeChoice>,
     ) -> Self {
@@ -73,24 +73,24 @@ impl Stack {
             datapath,
             source_check,
             host_watch,
-            table: LeaseTable::new(us.clone()),
-            us,
+            table: LeaseTable::new(this_host.clone()),
+            this_host,
             targets,
             rule_set,
             overlapping: Problems::new(Code::LeaseIgnored),
-            detours: Problems::new(Code::Routes),
+            overriding_routes: Problems::new(Code::Routes),
             failing: Problems::new(Code::Routes),
             is_ready: false,
         }
     }
 
-    pub(super) fn own(&self) -> Subnet {
-        self.us.name.subnet
+    pub(super) fn own_subnet(&self) -> Subnet {
+        self.this_host.name.subnet
     }
 
     /// Returns whether this is the IPv6 stack of a dual-stack network.
     fn is_secondary(&self) -> bool {
-        self.own().family() == Family::V6 && !self.us.name.rest.is_empty()
+        self.own_subnet().family() == Family::V6 && !self.this_host.name.rest.is_empty()
     }
 
     pub(super) fn peers(&self) -> &BTreeMap<Subnet, Peer> {
@@ -103,8 +103,8 @@ impl Stack {
 
     /// Adds or updates a lease. For a dual-stack lease, only this family's part is used.
     pub(super) fn upsert(&mut self, lease: &Lease) {
-        let is_same_family = lease.subnet.family() == self.own().family();
-        let lease = if is_same_family { Some(lease.clone()) } else { lease.ipv6_half() };
+        let is_same_family = lease.subnet.family() == self.own_subnet().family();
+        let lease = if is_same_family { Some(lease.clone()) } else { lease.ipv6_lease() };
         let Some(lease) = lease else { return };
         let subnet = lease.subnet;
         if self.table.upsert(lease) {
@@ -116,27 +116,27 @@ impl Stack {
     }
 
     /// Returns the lease's name in this family's table.
-    fn known_as(&self, name: &LeaseName) -> Option<LeaseName> {
-        let is_same_family = name.subnet.family() == self.own().family();
-        if is_same_family { Some(name.clone()) } else { name.ipv6_half() }
+    fn name_in_table(&self, name: &LeaseName) -> Option<LeaseName> {
+        let is_same_family = name.subnet.family() == self.own_subnet().family();
+        if is_same_family { Some(name.clone()) } else { name.ipv6_name() }
     }
 
     pub(super) fn remove(&mut self, name: &LeaseName) {
-        if let Some(name) = self.known_as(name) {
+        if let Some(name) = self.name_in_table(name) {
             self.table.remove(&name);
         }
     }
 
     /// Removes all leases that are not in `listed`.
     pub(super) fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
-        let listed = listed.iter().filter_map(|name| self.known_as(name)).collect();
+        let listed = listed.iter().filter_map(|name| self.name_in_table(name)).collect();
         self.table.retain(&listed);
     }
 
     /// Computes the peers from the leases and logs the differences.
     pub(super) fn refresh(&mut self) -> PeerChange {
-        self.us.networks.clone_from(self.host_watch.networks());
-        let before = match self.table.evaluate(&self.us) {
+        self.this_host.networks.clone_from(self.host_watch.networks());
+        let before = match self.table.evaluate(&self.this_host) {
             None => return PeerChange::None,
             Some(SelectionChange::Added(peers)) => {
                 peer_log::log_changes(&BTreeMap::new(), &peers);
@@ -150,16 +150,16 @@ impl Stack {
             }
             Some(SelectionChange::Other(before)) => before,
         };
-        let now = self.table.selection();
+        let current = self.table.selection();
         let line = |skip: &Skipped| format!("ignoring the lease {}: it {}", skip.subnet, skip.why);
-        self.overlapping.set(now.local_conflicts.iter().map(line));
+        self.overlapping.set(current.local_conflicts.iter().map(line));
         let known: BTreeSet<&Skipped> = before.skipped.iter().collect();
-        for skip in now.skipped.iter().filter(|skip| !known.contains(skip)) {
+        for skip in current.skipped.iter().filter(|skip| !known.contains(skip)) {
             log_only(Code::LeaseIgnored, &line(skip));
         }
-        peer_log::log_changes(&before.peers, &now.peers);
+        peer_log::log_changes(&before.peers, &current.peers);
         stats::set_lease_count(self.table.leases().len());
-        let changed = *now != before;
+        let changed = *current != before;
         if changed || self.targets.borrow().is_none() {
             self.targets.send_replace(Some(self.mesh_targets()));
         }
@@ -167,9 +167,9 @@ impl Stack {
     }
 
     /// Warns when the host's own routes divert part of a peer's subnet away from the overlay.
-    fn warn_of_detours(&mut self) {
+    fn warn_of_overriding_routes(&mut self) {
         let detours = self.host_watch.networks().overriding_routes(&self.table.selection().peers);
-        self.detours.set(detours.map(|route| {
+        self.overriding_routes.set(detours.map(|route| {
             format!("containers in {route}, cannot be reached from here: delete that route if they should be")
         }));
     }
@@ -196,7 +196,7 @@ impl Stack {
             }
         };
         let mut targets: Vec<ProbeTarget> =
-            self.table.leases().filter(|lease| lease.subnet != self.own()).map(target).collect();
+            self.table.leases().filter(|lease| lease.subnet != self.own_subnet()).map(target).collect();
         // A subnet can have two keys: one of an IPv4-only host and one of a dual-stack host.
         targets.dedup_by_key(|target| target.subnet);
         targets
@@ -213,7 +213,7 @@ impl Stack {
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
         // Inspect first, so that a route which the host has gained meanwhile is not replaced.
-        let inspection = self.host_watch.inspect(self.us.name.subnet);
+        let inspection = self.host_watch.inspect(self.this_host.name.subnet);
         let is_reachable = match maintainer.renew_during(inspection).await {
             Some(Ok(is_reachable)) => is_reachable,
             Some(Err(error)) => {
@@ -225,7 +225,7 @@ impl Stack {
         if !self.is_secondary() {
             maintainer.handle_address(self.host_watch.has_address());
         }
-        let rule_set = ScopeChoice::for_host(self.host_watch.networks(), self.own());
+        let rule_set = ScopeChoice::for_host(self.host_watch.networks(), self.own_subnet());
         if *self.rule_set.borrow() != rule_set {
             self.rule_set.send_replace(rule_set);
         }
@@ -244,12 +244,13 @@ impl Stack {
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {
-        self.host_watch.warn_of_overlaps(self.us.name.subnet, &self.table.selection().peers);
-        self.warn_of_detours();
+        self.host_watch.warn_of_overlaps(self.this_host.name.subnet, &self.table.selection().peers);
+        self.warn_of_overriding_routes();
         if !self.is_secondary() {
             let own = self.host_watch.endpoint().public_ip;
-            let same = self.table.leases().find(|it| it.value.public_ip == own && it.subnet != self.own());
-            maintainer.handle_same_address(same.map(|lease| (lease.subnet, own)));
+            let duplicate =
+                self.table.leases().find(|it| it.value.public_ip == own && it.subnet != self.own_subnet());
+            maintainer.handle_same_address(duplicate.map(|lease| (lease.subnet, own)));
         }
         let new = match &change {
             PeerChange::Added(peers) => Some(peers),
@@ -259,7 +260,7 @@ impl Stack {
         if let Some(check) = &self.source_check {
             check.set_peers(self.peers(), new);
         }
-        let work = self.datapath.sync_new(&self.table.selection().peers, new);
+        let work = self.datapath.sync_incremental(&self.table.selection().peers, new);
         let Some(outcome) = maintainer.renew_during(work).await else {
             return tokio::time::Instant::now();
         };
@@ -280,7 +281,8 @@ impl Stack {
         }
         let is_ready = outcome.is_ok() && is_reachable;
         self.is_ready = is_ready;
-        tokio::time::Instant::now() + if is_ready && new.is_none() { RECONCILE } else { RECONCILE_RETRY }
+        tokio::time::Instant::now()
+            + if is_ready && new.is_none() { RECONCILE_INTERVAL } else { RECONCILE_RETRY }
     }
 }
 

@@ -41,23 +41,23 @@ impl StackSetup<'_> {
     /// Gives the device its address, and starts the task that maintains the firewall rules.
     pub(super) async fn stack(
         &self,
-        us: ThisHost,
+        this_host: ThisHost,
         mut datapath: Box<dyn DataPath>,
         host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
         let Self { config, network, previous_env } = *self;
-        let own = us.name.subnet;
-        let family = us.network.family();
+        let own = this_host.name.subnet;
+        let family = this_host.network.family();
         let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
         if check.is_none() {
             leftovers::remove_source_check(family, network.backend.vni());
         }
         datapath.configure(own).await?;
-        datapath.reserve(us.network);
+        datapath.reserve(this_host.network);
         info!(device = datapath.device(), subnet = %own, mtu = %datapath.mtu(), "lease acquired, device ready");
         let wanted = FirewallConfig {
-            network: us.network,
+            network: this_host.network,
             subnet: own,
             vni: network.backend.vni(),
             device: DeviceName::new(datapath.device()),
@@ -66,14 +66,14 @@ impl StackSetup<'_> {
             ip_masq: config.ip_masq,
             forward: config.forward_rules,
             docker: config.docker_forward_rules,
-            dns: config.dns.is_some() && us.network == network.network,
+            dns: config.dns.is_some() && this_host.network == network.network,
             is_divided: false,
         };
-        let (targets, known_targets) = watch::channel(None);
-        let (rule_set, known_rule_set) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
-        let earlier = Previous::parse_family(family, previous_env).network;
-        if let Some(firewall) = Firewall::find(wanted, earlier, network.nftables) {
-            tasks.spawn(firewall.maintain(config.iptables_resync, known_rule_set).boxed());
+        let (targets, targets_rx) = watch::channel(None);
+        let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
+        let previous_network = Previous::parse_family(family, previous_env).network;
+        if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
+            tasks.spawn(firewall.maintain(config.iptables_resync, rule_set_rx).boxed());
         }
         // With CNI, the bridge plugin turns forwarding on for the first container.
         if config.cni_conf.is_none() && sysctl::forwards(family) == Some(false) {
@@ -89,26 +89,33 @@ impl StackSetup<'_> {
         let external = &host_watch.endpoint().external;
         if let BackendConfig::Cloud(cloud) = &network.backend {
             let address = external.address;
-            let leases = known_targets.clone();
+            let leases = targets_rx.clone();
             let resync = config.cloud_resync;
             tasks.spawn(
                 cloud::reconcile(
                     cloud.clone(),
-                    CloudHost { network: us.network, own, range: network.range, address, leases, resync },
+                    CloudHost {
+                        network: this_host.network,
+                        own,
+                        range: network.range,
+                        address,
+                        leases,
+                        resync,
+                    },
                 )
                 .boxed(),
             );
         }
         let context = ProbeContext {
-            wanted,
+            firewall: wanted,
             uplink: external.name.clone(),
             address: external.address,
             is_one_flow: network.backend.has_symmetric_ports(),
-            keepalive_turn: network.backend.keepalive_interval(),
+            keepalive_interval: network.backend.keepalive_interval(),
             routing: if wanted.uplink.is_some() { Routing::DirectInLan } else { network.backend.routing() },
-            targets: known_targets,
+            targets: targets_rx,
         };
-        Ok((Stack::new(datapath, check, host_watch, us, targets, rule_set), context))
+        Ok((Stack::new(datapath, check, host_watch, this_host, targets, rule_set), context))
     }
 
     /// If the subnet has changed from `before` to `own`, logs how to move the containers.
@@ -144,16 +151,17 @@ impl StackSetup<'_> {
             tasks.spawn(fast_path::remove(netlink, vni).boxed());
             return Ok(source);
         }
-        let half = |(stack, network): (&Stack, Subnet)| FamilyConfig {
+        let family_config = |(stack, network): (&Stack, Subnet)| FamilyConfig {
             network,
-            subnet: stack.own(),
+            subnet: stack.own_subnet(),
             device: stack.datapath.device().to_owned(),
             uplink: stack.host_watch.endpoint().external.name.clone(),
         };
-        let halves = stacks.iter().zip(self.network.networks()).map(half).collect();
-        let reach = stacks.first().map_or(FastPathSupport::Device, |stack| stack.datapath.reach());
+        let families = stacks.iter().zip(self.network.networks()).map(family_config).collect();
+        let support =
+            stacks.first().map_or(FastPathSupport::Device, |stack| stack.datapath.fast_path_support());
         let (source, task) =
-            fast_path::start(netlink, vni, halves, reach, options.fast_path_external, source);
+            fast_path::start(netlink, vni, families, support, options.fast_path_external, source);
         tasks.spawn(task.boxed());
         Ok(source)
     }

@@ -69,19 +69,19 @@ pub(super) struct Startup<'a> {
 pub(super) async fn start(
     config: &Config,
     fd_stores: &[FdStore; 2],
-    names: Option<&DnsService>,
+    dns: Option<&DnsService>,
     has_moved: bool,
     mac: &mut [u8; 6],
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
-    let last = read_config(&config.persistent_file("config.json"));
-    let last_vni = last.as_ref().map(|last| last.backend.vni());
+    let saved_config = read_config(&config.persistent_file("config.json"));
+    let last_vni = saved_config.as_ref().map(|saved_config| saved_config.backend.vni());
     // Keep the previous run's source check from expiring until the new one is installed.
-    let mut until_set_up = JoinSet::new();
+    let mut startup_tasks = JoinSet::new();
     if let Some(vni) = last_vni {
-        until_set_up.spawn(source_check::renew_previous(vni));
+        startup_tasks.spawn(source_check::renew_previous(vni));
     }
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
@@ -94,17 +94,17 @@ pub(super) async fn start(
         .as_ref()
         .map_or_else(|| read_previous_env(&config.subnet_file), |saved| saved.subnet_env.clone());
     protect_host_routes(&netlink, &host_watch, &previous_env).await;
-    let isolation = Isolation::start(config, names, source.kubernetes(), tasks);
-    if let Some(last) = &last {
+    let isolation = Isolation::start(config, dns, source.kubernetes(), tasks);
+    if let Some(saved_config) = &saved_config {
         // Containers may start before the store answers.
-        isolation.configure(last, &previous_env).await;
+        isolation.configure(saved_config, &previous_env).await;
     }
-    let (ready, is_ready) = watch::channel(false);
+    let (ready, ready_rx) = watch::channel(false);
     let (status_tx, status_rx) = watch::channel(None);
     let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
-        tasks.spawn(health.serve(is_ready.clone(), status_rx, reporter, netlink.clone()).boxed());
+        tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
     let (leases, network) =
@@ -114,7 +114,7 @@ pub(super) async fn start(
         Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
         None => Exchange::Kube(mailbox),
     };
-    let start = Startup {
+    let startup = Startup {
         config,
         netlink,
         filter,
@@ -129,18 +129,18 @@ pub(super) async fn start(
         reporter_tx,
     };
 
-    let host = start.inspect_host(host_watch, endpoint, resumed, *mac).await?;
-    let (status, mut claim) = start.claim_files_and_vni().await?;
-    start.filter.configure(&start.network, config.kube.is_some()).await;
-    let leased = Box::pin(start.lease(host, mac)).await?;
+    let host = startup.inspect_host(host_watch, endpoint, resumed, *mac).await?;
+    let (status, mut claim) = startup.claim_files_and_vni().await?;
+    startup.filter.configure(&startup.network, config.kube.is_some()).await;
+    let leased = Box::pin(startup.lease(host, mac)).await?;
     claim.advertise_subnet(leased.name.subnet);
 
-    let configured = start.set_up(leased, tasks).await?;
-    drop(until_set_up);
+    let configured = startup.set_up(leased, tasks).await?;
+    drop(startup_tasks);
     // If the network's VNI has changed, remove the old VNI's rules. If the claim fails, another overlayd now
     // uses that VNI.
-    if let Some(vni) = last_vni.filter(|last| *last != start.network.backend.vni())
-        && let Ok(_claim) = VniClaim::try_take(vni, start.leases.name())
+    if let Some(vni) = last_vni.filter(|saved_config| *saved_config != startup.network.backend.vni())
+        && let Ok(_claim) = VniClaim::try_take(vni, startup.leases.name())
     {
         for family in Family::ALL {
             leftovers::remove_source_check(family, vni);
@@ -149,16 +149,16 @@ pub(super) async fn start(
             warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
         });
     }
-    start.start_isolation(&configured, tasks).await;
-    let bridge = start.publish_subnet(&configured, tasks)?;
+    startup.start_isolation(&configured, tasks).await;
+    let bridge = startup.publish_subnet(&configured, tasks)?;
     // Dropping this removes the socket.
-    let _status =
-        status.map(|status| status.serve_with(Arc::clone(&configured.source), Some(start.isolation.clone())));
+    let _status = status
+        .map(|status| status.serve_with(Arc::clone(&configured.source), Some(startup.isolation.clone())));
 
-    if let (Some(names), Some(client), Some((_, prefix))) = (names, source.store(), start.leases.keys()) {
-        tasks.spawn(configured.sync_dns_records(names, client, &prefix).boxed());
+    if let (Some(dns), Some(client), Some((_, prefix))) = (dns, source.store(), startup.leases.keys()) {
+        tasks.spawn(configured.sync_dns_records(dns, client, &prefix).boxed());
     }
-    let main_loop = start.serve(configured, &bridge, ready, is_ready, tasks)?;
+    let main_loop = startup.serve(configured, &bridge, ready, ready_rx, tasks)?;
     Err(main_loop.run().await)
 }
 
@@ -181,13 +181,14 @@ async fn resume_datapaths(
     fd_stores: &[FdStore; 2],
     tasks: &mut JoinSet<()>,
 ) -> [Resumed; 2] {
-    let [first, second] = fd_stores;
+    let [primary_store, ipv6_store] = fd_stores;
     let local = |fd_store: &FdStore, handover| HostOptions {
         options: config.datapath.clone(),
         handover: config.runtime_file(handover),
         fd_store: fd_store.clone(),
     };
-    let (local, ipv6_local) = (local(first, "handover.json"), local(second, "handover-ipv6.json"));
+    let (local, ipv6_local) =
+        (local(primary_store, "handover.json"), local(ipv6_store, "handover-ipv6.json"));
     let resumed = vxlan::resume(netlink, external, &local).await;
     let ipv6_resumed = vxlan::resume(netlink, external, &ipv6_local).await;
     for fd_store in fd_stores {
@@ -216,21 +217,22 @@ async fn wait_for_store(
     host_watch: &HostWatch,
     saved: Option<&SavedSubnet>,
 ) -> Result<Connected, SourceError> {
-    let mut connecting = source.connect(config, Box::new(move |of_node| mailbox.handle_annotations(of_node)));
-    if let Ok(found) = timeout(STORE_TIMEOUT, &mut connecting).await {
-        return found;
+    let mut connecting =
+        source.connect(config, Box::new(move |annotations| mailbox.handle_annotations(annotations)));
+    if let Ok(connected) = timeout(STORE_TIMEOUT, &mut connecting).await {
+        return connected;
     }
     // These tasks end when the store answers.
-    let mut meanwhile = JoinSet::new();
+    let mut interim_tasks = JoinSet::new();
     if let Some(saved) = saved {
         saved_subnet::restore(config, saved, host_watch, netlink).await;
-        after_reboot::maintain_rules(config, saved, host_watch, netlink, &mut meanwhile).await;
+        after_reboot::maintain_rules(config, saved, host_watch, netlink, &mut interim_tasks).await;
     }
     cni::restore(config);
     let routes = host_watch.remove_routes_to_store(&source.endpoints()).await;
     let wait = if routes.is_empty() { Duration::ZERO } else { STORE_TIMEOUT_WITHOUT_ROUTES };
-    if let Ok(found) = timeout(wait, &mut connecting).await {
-        return found;
+    if let Ok(connected) = timeout(wait, &mut connecting).await {
+        return connected;
     }
     host_watch.restore_routes(routes).await;
     connecting.await

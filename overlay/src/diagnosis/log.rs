@@ -36,7 +36,7 @@ const MAX_LINES: usize = 200;
 
 /// The log of this process.
 pub struct Log {
-    lines: RepeatFilter,
+    repeat_filter: RepeatFilter,
     file: Option<PathBuf>,
 }
 
@@ -46,7 +46,7 @@ impl Log {
         let starting = format!("overlayd v{} starting: {config}", env!("CARGO_PKG_VERSION"));
         let file = service_manager::is_present().then(|| config.runtime_file("start.json"));
         let earlier = file.as_ref().and_then(|file| serde_json::from_str(&file::read(file, true).ok()?).ok());
-        let lines = RepeatFilter(Arc::new(Mutex::new(History::new(earlier, &starting, now()))));
+        let repeat_filter = RepeatFilter(Arc::new(Mutex::new(History::new(earlier, &starting, now()))));
 
         // Libraries log only warnings and errors. Targets match by prefix, so "overlay" covers `overlay_datapath`. Warnings
         // are always collected, for `cli health`.
@@ -54,7 +54,8 @@ impl Log {
         let targets = Targets::new()
             .with_default(tracing::Level::WARN)
             .with_targets([PROGRAM, "overlay", "store"].map(|name| (name, level)));
-        let printed = FilterExt::<Registry>::and(lines.clone(), LevelFilter::from_level(config.log_level));
+        let printed =
+            FilterExt::<Registry>::and(repeat_filter.clone(), LevelFilter::from_level(config.log_level));
         // `Printable` escapes all control characters, including line ends, which the layer's own sanitization lets through.
         let format = tracing_subscriber::fmt::layer()
             .with_writer(|| Printable::lines(std::io::stderr()))
@@ -65,7 +66,7 @@ impl Log {
         };
         tracing_subscriber::registry().with(layer).with(ProblemLayer).with(targets).init();
         info!(target: PROGRAM, "{starting}");
-        Self { lines, file }
+        Self { repeat_filter, file }
     }
 
     /// Logs why the daemon exits, and saves this start's lines for the next.
@@ -73,11 +74,11 @@ impl Log {
         // The text of each error includes its cause.
         error!(target: PROGRAM, "{reason}");
         let Some(file) = self.file else { return };
-        let shown = reason.to_string().replace(char::is_control, " ");
-        if let Err(error) = notify(&[NotifyState::Status(&shown)], &[]) {
+        let status = reason.to_string().replace(char::is_control, " ");
+        if let Err(error) = notify(&[NotifyState::Status(&status)], &[]) {
             debug!("NOTIFY_SOCKET: {error}");
         }
-        let text = serde_json::to_string(&lock(&self.lines.0).logged).unwrap_or_default();
+        let text = serde_json::to_string(&lock(&self.repeat_filter.0).logged).unwrap_or_default();
         if let Err(error) = file::write_atomically(&file, &text) {
             debug!("{}: {error}", file.display());
         }
@@ -165,10 +166,10 @@ mod tests {
 
     /// Simulates a start at `now` that logs `lines`, and returns the lines that are not suppressed.
     fn start(earlier: &mut Option<Logged>, now: u64, lines: &[&str]) -> Vec<String> {
-        let mut memory = History::new(earlier.take(), lines[0], now);
-        let seen = lines.iter().filter(|line| memory.admit(|| (**line).to_owned(), now));
+        let mut history = History::new(earlier.take(), lines[0], now);
+        let seen = lines.iter().filter(|line| history.admit(|| (**line).to_owned(), now));
         let seen = seen.map(|line| (*line).to_owned()).collect();
-        *earlier = Some(memory.logged);
+        *earlier = Some(history.logged);
         seen
     }
 

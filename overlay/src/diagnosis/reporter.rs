@@ -30,9 +30,9 @@ use crate::problem;
 /// How long a report waits for the main loop to reconcile. After that it uses the result of the previous reconciliation.
 const RECONCILE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a report is written without a request, so that the store always has one.
-const REFRESH: Duration = Duration::from_secs(REPORT_TTL_S / 2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(REPORT_TTL_S / 2);
 /// The delay before a failed write is retried.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The inputs of the report.
 pub(crate) struct Reporter {
@@ -56,7 +56,7 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     /// Writes a report now, whenever `requests` changes, and periodically, until the task is aborted.
-    pub(crate) async fn serve(self: Arc<Self>, mut asked: watch::Receiver<u64>) {
+    pub(crate) async fn serve(self: Arc<Self>, mut requests: watch::Receiver<u64>) {
         let mut reconciled = self.reconciled.clone();
         let mut was_refused = false;
         loop {
@@ -67,7 +67,7 @@ impl Reporter {
             let next = match self.exchange.report(self.me.subnet, value).await {
                 Ok(()) => {
                     was_refused = false;
-                    REFRESH
+                    REFRESH_INTERVAL
                 }
                 Err(error) => {
                     let is_unreachable =
@@ -81,10 +81,10 @@ impl Reporter {
                             self.exchange.fix()
                         );
                     }
-                    RETRY
+                    RETRY_DELAY
                 }
             };
-            if let Ok(Err(_)) = tokio::time::timeout(next, asked.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(next, requests.changed()).await {
                 return;
             }
         }
@@ -92,14 +92,14 @@ impl Reporter {
 
     /// Returns the state of this host's container bridge. If no bridge has this host's subnet, uses the
     /// bridge that the runtime should have configured.
-    async fn containers(&self) -> Result<Option<ContainerBridge>, NetlinkError> {
+    async fn container_bridge(&self) -> Result<Option<ContainerBridge>, NetlinkError> {
         let bridges = self.netlink.bridges().await?;
         let own = Bridge::for_subnet(&bridges, self.me.subnet);
         let name = own.map_or(&self.me.bridge, |bridge| &bridge.name);
         if own.is_none() && belongs_to_other_network(name, self.me.vni, &self.netlink.interfaces().await?) {
             return Ok(None);
         }
-        let containers = self.netlink.containers(name).await?;
+        let containers = self.netlink.container_bridge(name).await?;
         let name = Some(name.clone()).filter(|name| name != DOCKER_BRIDGE);
         Ok(containers.map(|containers| ContainerBridge { name, ..containers }))
     }
@@ -113,9 +113,9 @@ impl Reporter {
             return Ok(None);
         };
         let bridge = containers.name.as_deref().unwrap_or(DOCKER_BRIDGE);
-        let found = self.netlink.for_family(Family::V6).containers(bridge).await?;
-        let has_it = found.is_none_or(|bridge| bridge.network_in(subnet).is_some());
-        Ok((!has_it).then(|| {
+        let found = self.netlink.for_family(Family::V6).container_bridge(bridge).await?;
+        let has_ipv6 = found.is_none_or(|bridge| bridge.network_in(subnet).is_some());
+        Ok((!has_ipv6).then(|| {
             let fix = Runtime::from_bridge(bridge).add_ipv6_advice(subnet);
             format!("containers have no IPv6, because {bridge} has no address in {subnet}: {fix}")
         }))
@@ -125,30 +125,37 @@ impl Reporter {
     /// the subnet's first address.
     async fn faults_of_named_networks(
         &self,
-        first: Option<&ContainerBridge>,
+        primary: Option<&ContainerBridge>,
     ) -> Result<Vec<(Code, String)>, NetlinkError> {
-        let Some(first) = first else { return Ok(Vec::new()) };
-        let named =
-            [self.netlink.containers(NAMED_BRIDGE).await?, self.netlink.containers(PODMAN_BRIDGE).await?];
-        Ok(slices::faults(self.me.subnet, self.mtu.get(), first, &named))
+        let Some(primary) = primary else { return Ok(Vec::new()) };
+        let named = [
+            self.netlink.container_bridge(NAMED_BRIDGE).await?,
+            self.netlink.container_bridge(PODMAN_BRIDGE).await?,
+        ];
+        Ok(slices::faults(self.me.subnet, self.mtu.get(), primary, &named))
     }
 
     pub(crate) async fn report(&self) -> NodeReport {
         let (errors, warnings): (Vec<_>, Vec<_>) =
             problem::all().into_iter().partition(|it| it.code.severity() == Severity::Error);
-        let mut found: Vec<(Code, String)> = errors.into_iter().map(|it| (it.code, it.text)).collect();
-        let unread = |error: NetlinkError| vec![error.to_string()];
-        let bridge = self.containers().await.unwrap_or_else(|error| {
-            found.push((Code::BridgeAddress, error.to_string()));
+        let mut problems: Vec<(Code, String)> = errors.into_iter().map(|it| (it.code, it.text)).collect();
+        let error_messages = |error: NetlinkError| vec![error.to_string()];
+        let bridge = self.container_bridge().await.unwrap_or_else(|error| {
+            problems.push((Code::BridgeAddress, error.to_string()));
             None
         });
-        let without_ipv6 = self.without_ipv6(bridge.as_ref()).await.map_or_else(unread, Vec::from_iter);
-        found.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
-        let of_named = self.faults_of_named_networks(bridge.as_ref()).await;
-        found.extend(of_named.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]));
-        let shut = device_faults(&self.netlink, &self.me).await;
-        found.extend(shut.iter().chain(&conntrack_fault()).map(|fault| (fault.code, fault.describe())));
-        let (codes, complaints) = found.into_iter().unzip();
+        let without_ipv6 =
+            self.without_ipv6(bridge.as_ref()).await.map_or_else(error_messages, Vec::from_iter);
+        problems.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
+        let named_network_faults = self.faults_of_named_networks(bridge.as_ref()).await;
+        problems.extend(
+            named_network_faults.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]),
+        );
+        let device_problems = device_faults(&self.netlink, &self.me).await;
+        problems.extend(
+            device_problems.iter().chain(&conntrack_fault()).map(|fault| (fault.code, fault.describe())),
+        );
+        let (codes, messages) = problems.into_iter().unzip();
         let warning = |it: problem::Problem| Warning {
             age_s: it.age().map(|age| age.as_secs()),
             code: Some(it.code),
@@ -170,7 +177,7 @@ impl Reporter {
             mtu: self.mtu.get(),
             ip_forward: sysctl::forwards(self.me.subnet.family()),
             docker0: bridge,
-            errors: complaints,
+            errors: messages,
             codes,
             warnings: warnings.into_iter().map(warning).collect(),
             encryption,

@@ -33,26 +33,26 @@ impl LocalNetworks {
     /// Returns whether the cache is still valid and contains the address.
     pub(super) fn contains_cached(&self, address: IpAddr) -> bool {
         let known = lock(&self.cache);
-        let recent = known.as_ref().filter(|(read, _)| read.elapsed() < MAX_AGE);
+        let recent = known.as_ref().filter(|(scanned_at, _)| scanned_at.elapsed() < MAX_AGE);
         recent.is_some_and(|(_, networks)| networks.iter().any(|network| network.contains(address)))
     }
 
     /// Returns whether the address is local. A cache miss triggers a new scan, because a container may send a
     /// query right after its bridge was created.
     pub(super) async fn contains(&self, address: IpAddr) -> bool {
-        let asked = Instant::now();
-        let _reading = self.refresh_lock.lock().await;
-        let last = lock(&self.cache).as_ref().map(|(read, _)| *read);
-        if !self.contains_cached(address) && last.is_none_or(|read| read < asked) {
-            sleep_until(last.map_or(asked, |read| read + MIN_REFRESH_INTERVAL)).await;
-            let read = Instant::now();
+        let requested_at = Instant::now();
+        let _refresh_guard = self.refresh_lock.lock().await;
+        let last_scan = lock(&self.cache).as_ref().map(|(scanned_at, _)| *scanned_at);
+        if !self.contains_cached(address) && last_scan.is_none_or(|scanned_at| scanned_at < requested_at) {
+            sleep_until(last_scan.map_or(requested_at, |scanned_at| scanned_at + MIN_REFRESH_INTERVAL)).await;
+            let scanned_at = Instant::now();
             let networks = async { Netlink::open()?.local_networks().await }.await;
             let networks = networks.inspect_err(|error| {
                 debug!(
                     "cannot list the local networks, so only overlay addresses may send DNS queries: {error}"
-                )
+                );
             });
-            *lock(&self.cache) = Some((read, networks.unwrap_or_default()));
+            *lock(&self.cache) = Some((scanned_at, networks.unwrap_or_default()));
         }
         self.contains_cached(address)
     }

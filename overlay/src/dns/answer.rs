@@ -54,7 +54,7 @@ impl Fallback {
     pub fn choose(self, forwarded: Option<Vec<u8>>) -> Vec<u8> {
         match (forwarded, self.if_nxdomain) {
             (None, _) => self.if_failed,
-            (Some(reply), Some(ours)) if code(&reply) == RCODE::NameError => ours,
+            (Some(reply), Some(local_reply)) if code(&reply) == RCODE::NameError => local_reply,
             (Some(reply), _) => reply,
         }
     }
@@ -99,9 +99,9 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         }
         return Decision::Forward(Fallback { if_nxdomain: Some(reply), ..fallback(RCODE::ServerFailure) });
     }
-    let absent = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
+    let not_found_code = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
     if let Some(name) = in_zone {
-        let code = if table.has_subdomains(name) { RCODE::NoError } else { absent };
+        let code = if table.has_subdomains(name) { RCODE::NoError } else { not_found_code };
         return Decision::Reply(query.reply_with_code(code));
     }
     // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
@@ -113,7 +113,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         || query.reversed_address().is_some_and(|address| table.is_own(address));
     Decision::Forward(Fallback {
         triggers_llmnr,
-        ..fallback(if triggers_llmnr { absent } else { RCODE::ServerFailure })
+        ..fallback(if triggers_llmnr { not_found_code } else { RCODE::ServerFailure })
     })
 }
 
@@ -152,6 +152,6 @@ pub(crate) fn should_wait_for_list(query: &Query, client: IpAddr, table: &Table)
     }
     let in_zone = strip_domain(&query.name, ZONE);
     let name = in_zone.unwrap_or(&query.name);
-    let matters = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
-    matters && table.depends_on_unknown_client(name, client)
+    let may_depend_on_client = if table.is_own(client) { !name.contains('.') } else { in_zone.is_none() };
+    may_depend_on_client && table.depends_on_unknown_client(name, client)
 }

@@ -80,13 +80,14 @@ impl State {
         &mut self,
         claim: &Arc<Claim>,
         answer: Option<Verdict>,
-        asked: Instant,
+        sent_at: Instant,
         table: &mut Table,
         now: Instant,
     ) -> bool {
         self.last_response.extend(answer.map(|_| (claim.host, now)));
         // One lost check does not make a host unresponsive if it answers other checks.
-        let is_answering = self.last_response.get(&claim.host).is_some_and(|heard| asked <= *heard);
+        let is_answering =
+            self.last_response.get(&claim.host).is_some_and(|responded_at| sent_at <= *responded_at);
         let before = table.verdict(claim).filter(|before| is_answering || *before == Verdict::Denied);
         table.set_verdict(claim, answer.or(before).or(Some(Verdict::Unknown)))
             | table.set_answering(claim.host, is_answering)
@@ -120,14 +121,14 @@ impl LivenessChecker {
 
     /// Keeps the table's verdicts up to date. Never returns.
     pub(super) async fn run(&self, table: &watch::Sender<Table>) {
-        let mut following = FuturesUnordered::new();
+        let mut check_loops = FuturesUnordered::new();
         loop {
             tokio::select! {
                 () = self.has_new.notified() => {
                     let new = std::mem::take(&mut lock(&self.state).new);
-                    following.extend(new.into_iter().map(|claim| self.check_while_in_use(claim, table)));
+                    check_loops.extend(new.into_iter().map(|claim| self.check_while_in_use(claim, table)));
                 }
-                Some(()) = following.next() => {}
+                Some(()) = check_loops.next() => {}
             }
         }
     }
@@ -137,14 +138,14 @@ impl LivenessChecker {
             let table = table.borrow();
             // The client's first query waits for this check, so keep it short if the host is known to be down
             // or firewalled.
-            let is_expected = table.is_answering(claim.host).unwrap_or(table.is_stale(&claim));
-            (table.server_address(), if is_expected { RESPONSE_TIMEOUT } else { RETRY_INTERVAL })
+            let expects_response = table.is_answering(claim.host).unwrap_or(table.is_stale(&claim));
+            (table.server_address(), if expects_response { RESPONSE_TIMEOUT } else { RETRY_INTERVAL })
         };
         // Reuse one socket, or every check would leave a conntrack entry on both hosts.
-        let mut answered = Instant::now();
+        let mut last_answered_at = Instant::now();
         let mut socket = None;
         loop {
-            let asked = Instant::now();
+            let sent_at = Instant::now();
             let answer = timeout(std::mem::replace(&mut time_limit, RESPONSE_TIMEOUT), async {
                 loop {
                     match query_host(&mut socket, from, &claim).await {
@@ -154,14 +155,14 @@ impl LivenessChecker {
                 }
             });
             let answer = answer.await.ok();
-            let before = table.borrow().is_answering(claim.host);
+            let was_answering = table.borrow().is_answering(claim.host);
             table.send_if_modified(|table| {
-                lock(&self.state).record_result(&claim, answer, asked, table, Instant::now())
+                lock(&self.state).record_result(&claim, answer, sent_at, table, Instant::now())
             });
             if answer.is_some() {
-                answered = asked;
+                last_answered_at = sent_at;
             }
-            log(&claim, before, answered.elapsed(), &table.borrow());
+            log_host_status(&claim, was_answering, last_answered_at.elapsed(), &table.borrow());
             if answer.is_some() {
                 sleep(CHECK_INTERVAL).await;
             }
@@ -176,16 +177,16 @@ impl LivenessChecker {
 
 /// Logs when a host stops responding, recovers or stays unresponsive. `was_answering` is whether it responded before
 /// the latest check.
-fn log(claim: &Claim, before: Option<bool>, unanswered: Duration, table: &Table) {
+fn log_host_status(claim: &Claim, was_answering: Option<bool>, unanswered_for: Duration, table: &Table) {
     let host = claim.host;
-    match before.zip(table.is_answering(host)) {
+    match was_answering.zip(table.is_answering(host)) {
         Some((true, false)) => {
             log_info(&format!(
                 "the host of {host} does not answer: DNS now prefers containers on other hosts"
             ));
         }
         Some((false, true)) => log_info(&format!("the host of {host} answers again")),
-        Some((false, false)) if unanswered > WARN_AFTER && table.records().contains_key(&claim.key) => {
+        Some((false, false)) if unanswered_for > WARN_AFTER && table.records().contains_key(&claim.key) => {
             log_warn(&format!(
                 "DNS avoids the containers in {host}, because their host no longer answers at {}, UDP port {PORT}: if the host is up, run `cli ping-mesh`, and open that port in its firewall",
                 server_address(host)
@@ -255,30 +256,36 @@ mod tests {
         let mut table = table(&[], vec![(2, replicas(2)), (3, replicas(3))]);
         let mut state = State::default();
         let mut now = Instant::now();
-        let uses = |state: &mut State, table: &Table, now| {
+        let mark_in_use = |state: &mut State, table: &Table, now| {
             state.mark_in_use(table.claims("web.shop", HOST.parse().unwrap()), table, now)
         };
-        assert!(state.new.is_empty() && !uses(&mut state, &table, now));
+        assert!(state.new.is_empty() && !mark_in_use(&mut state, &table, now));
         let claims = std::mem::take(&mut state.new);
-        for (down, wanted, why) in [
+        for (down, expected, why) in [
             (&[3][..], "10.1.2.2 10.1.3.2", "a host that has never responded must not be avoided"),
             (&[], "10.1.2.2 10.1.3.2", "both responding hosts must be served"),
             (&[3], "10.1.2.2", "an unresponsive host must be avoided"),
             (&[2, 3], "10.1.2.2 10.1.3.2", "all hosts must be served if none responds"),
             (&[2], "10.1.3.2", "a recovered host must be served again"),
         ] {
-            let asked = now + CHECK_INTERVAL;
-            now = asked + RESPONSE_TIMEOUT;
+            let sent_at = now + CHECK_INTERVAL;
+            now = sent_at + RESPONSE_TIMEOUT;
             for claim in &claims {
                 let is_down = down.iter().any(|host| lease(*host).subnet == claim.host);
-                state.record_result(claim, (!is_down).then_some(Verdict::Confirmed), asked, &mut table, now);
+                state.record_result(
+                    claim,
+                    (!is_down).then_some(Verdict::Confirmed),
+                    sent_at,
+                    &mut table,
+                    now,
+                );
                 assert!(!state.remove_if_unused(claim, &mut table, now));
             }
-            assert!(uses(&mut state, &table, now) && state.new.is_empty());
-            assert_eq!(resolve_a(&table, HOST, "web.shop"), wanted, "{why}");
+            assert!(mark_in_use(&mut state, &table, now) && state.new.is_empty());
+            assert_eq!(resolve_a(&table, HOST, "web.shop"), expected, "{why}");
         }
         assert!(claims.iter().all(|claim| state.remove_if_unused(claim, &mut table, now + IDLE_TIMEOUT)));
-        assert!(state.in_use.is_empty() && !uses(&mut state, &table, now + IDLE_TIMEOUT));
+        assert!(state.in_use.is_empty() && !mark_in_use(&mut state, &table, now + IDLE_TIMEOUT));
     }
 
     #[test]
@@ -299,27 +306,27 @@ mod tests {
         after.send_modify(|table| table.set_local(&[lease(1).subnet], &[]));
         // Returns the answer to a single query at `second`, while only the hosts in `up` respond.
         let mut resolve_at = |second: u64, up: &[u8]| {
-            let asked = start + Duration::from_secs(second);
+            let sent_at = start + Duration::from_secs(second);
             let mut answer = String::new();
             after.send_modify(|table| {
                 let claims = table.claims("web.shop", HOST.parse().unwrap());
-                assert!(!state.mark_in_use(claims, table, asked), "the query must wait for the hosts");
+                assert!(!state.mark_in_use(claims, table, sent_at), "the query must wait for the hosts");
                 let claims = std::mem::take(&mut state.new);
                 for claim in &claims {
                     let is_up = up.iter().any(|host| lease(*host).subnet == claim.host);
                     state.record_result(
                         claim,
                         is_up.then_some(Verdict::Confirmed),
-                        asked,
+                        sent_at,
                         table,
-                        asked + RESPONSE_TIMEOUT,
+                        sent_at + RESPONSE_TIMEOUT,
                     );
                 }
                 answer = resolve_a(table, HOST, "web.shop");
                 assert!(claims.iter().all(|claim| state.remove_if_unused(
                     claim,
                     table,
-                    asked + IDLE_TIMEOUT
+                    sent_at + IDLE_TIMEOUT
                 )));
             });
             answer

@@ -66,12 +66,11 @@ impl Forwarder {
     /// Forwards the query, and returns the first reply that is not a server failure.
     pub(super) async fn forward(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         let (id, rest) = query.bytes().split_at(ID_BYTES);
-        let question = (query.transport, rest.to_vec());
+        let key = (query.transport, rest.to_vec());
         let (sender, receiver) = watch::channel(None);
-        let mut shared =
-            self.state().pending.entry(question.clone()).or_insert_with(|| receiver.clone()).clone();
+        let mut shared = self.state().pending.entry(key.clone()).or_insert_with(|| receiver.clone()).clone();
         if shared.same_channel(&receiver) {
-            let _pending = PendingGuard(self, question);
+            let _pending = PendingGuard(self, key);
             let outcome = timeout(DEADLINE, self.query_in_order(query, servers)).await;
             if outcome.is_err() {
                 self.count_timeout(servers);
@@ -103,15 +102,15 @@ impl Forwarder {
 
     async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
-        let mut left = servers.iter().copied();
-        let mut asked = FuturesUnordered::new();
+        let mut remaining = servers.iter().copied();
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            let next = left.next();
-            asked.extend(next.map(|server| async move { (server, query_upstream(server, query).await) }));
-            let is_silent = next.is_some_and(|server| self.state().unresponsive.contains(&server));
-            let head_start = if is_silent { SHORT_HEAD_START } else { HEAD_START };
+            let next = remaining.next();
+            in_flight.extend(next.map(|server| async move { (server, query_upstream(server, query).await) }));
+            let is_unresponsive = next.is_some_and(|server| self.state().unresponsive.contains(&server));
+            let head_start = if is_unresponsive { SHORT_HEAD_START } else { HEAD_START };
             tokio::select! {
-                outcome = asked.next() => {
+                outcome = in_flight.next() => {
                     let (server, outcome) = outcome?;
                     self.state().unresponsive.remove(&server);
                     if outcome.is_ok() {

@@ -80,8 +80,9 @@ impl Listener {
     /// Makes `server` listen at `address` instead of any previous address. Call this periodically: a failure
     /// is reported as a problem until a later call succeeds.
     pub(super) fn listen(&mut self, address: SocketAddr, server: &Arc<Server>) {
-        let is_there = |socket: &Socket| socket.local_addr().is_ok_and(|at| at.as_socket() == Some(address));
-        let inherited = self.inherited.take().filter(is_there);
+        let is_bound_to_address =
+            |socket: &Socket| socket.local_addr().is_ok_and(|at| at.as_socket() == Some(address));
+        let inherited = self.inherited.take().filter(is_bound_to_address);
         if self.address != Some(address) && inherited.is_none() {
             self.close();
         }

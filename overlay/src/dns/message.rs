@@ -61,33 +61,33 @@ impl Query {
         }
         // An error reply is only a header. It keeps the query's ID, opcode and RD flag (mask 0x79), and sets
         // the QR flag (0x80).
-        let refusal = |code: RCODE| {
+        let error_reply = |code: RCODE| {
             let mut header = vec![0; HEADER_BYTES];
             header[..4].copy_from_slice(&[bytes[0], bytes[1], bytes[2] & 0x79 | 0x80, code as u8]);
             Some(header)
         };
         if header_buffer::opcode_unchecked(bytes) != OPCODE::StandardQuery {
-            return Err(refusal(RCODE::NotImplemented));
+            return Err(error_reply(RCODE::NotImplemented));
         }
-        let question_end = question_end(bytes).ok_or_else(|| refusal(RCODE::FormatError))?;
+        let question_end = question_end(bytes).ok_or_else(|| error_reply(RCODE::FormatError))?;
         // `simple-dns` rejects types that it does not know, such as SSHFP, but they must be forwarded too. So
         // parse a copy whose type is A.
-        let mut known = bytes.to_vec();
-        known[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
-        let packet = Packet::parse(&known).map_err(|_| refusal(RCODE::FormatError))?;
-        let asked = &packet.questions.first().ok_or_else(|| refusal(RCODE::FormatError))?.qname;
-        let plain = |byte: &u8| {
+        let mut as_type_a = bytes.to_vec();
+        as_type_a[question_end - TYPE_AND_CLASS_BYTES..question_end].copy_from_slice(&A_IN);
+        let packet = Packet::parse(&as_type_a).map_err(|_| error_reply(RCODE::FormatError))?;
+        let qname = &packet.questions.first().ok_or_else(|| error_reply(RCODE::FormatError))?.qname;
+        let normalize = |byte: &u8| {
             if byte.is_ascii_graphic() && *byte != b'.' { char::from(byte.to_ascii_lowercase()) } else { '?' }
         };
         let mut name = String::with_capacity(question_end);
-        for label in asked.as_bytes() {
-            name.extend(label.iter().map(plain).chain(['.']));
+        for label in qname.as_bytes() {
+            name.extend(label.iter().map(normalize).chain(['.']));
         }
         name.pop();
         let query = Self {
             bytes: bytes.to_vec(),
             question_end,
-            original_name: asked.clone().into_owned(),
+            original_name: qname.clone().into_owned(),
             name,
             transport,
             edns_bytes: packet.opt().map(|opt| opt.udp_packet_size),
@@ -121,8 +121,8 @@ impl Query {
 
     /// Returns whether the query requests records of this type.
     pub fn wants(&self, kind: TYPE) -> bool {
-        let asked = u16::from_be_bytes([self.type_and_class()[0], self.type_and_class()[1]]);
-        asked == ANY || asked == u16::from(kind)
+        let qtype = u16::from_be_bytes([self.type_and_class()[0], self.type_and_class()[1]]);
+        qtype == ANY || qtype == u16::from(kind)
     }
 
     fn type_and_class(&self) -> &[u8] {
@@ -139,8 +139,8 @@ impl Query {
             return Some(Ipv4Addr::from_bits(octets.parse::<Ipv4Addr>().ok()?.to_bits().swap_bytes()).into());
         }
         let nibbles: Vec<&str> = self.name.strip_suffix(".ip6.arpa")?.rsplit('.').collect();
-        let is_whole = nibbles.len() == 32 && nibbles.iter().all(|it| it.len() == 1 && *it != "+");
-        let bits = u128::from_str_radix(&nibbles.concat(), 16).ok().filter(|_| is_whole)?;
+        let is_complete = nibbles.len() == 32 && nibbles.iter().all(|it| it.len() == 1 && *it != "+");
+        let bits = u128::from_str_radix(&nibbles.concat(), 16).ok().filter(|_| is_complete)?;
         Some(Ipv6Addr::from_bits(bits).into())
     }
 
@@ -178,8 +178,9 @@ impl Query {
         // random.
         let first = usize::from(self.id()).checked_rem(wanted.len()).unwrap_or(0);
         wanted.rotate_left(first);
-        let mut free_bytes =
-            self.limit().saturating_sub(self.question_end + self.edns_bytes.map_or(0, |_| OPT_BYTES));
+        let mut free_bytes = self
+            .max_reply_size()
+            .saturating_sub(self.question_end + self.edns_bytes.map_or(0, |_| OPT_BYTES));
         let fitting = wanted.iter().map_while(|address| {
             let (data, bytes) = match *address {
                 IpAddr::V4(address) => (RData::A(address.into()), 4),
@@ -200,7 +201,7 @@ impl Query {
     }
 
     /// Returns the size of the largest reply that the client accepts.
-    pub fn limit(&self) -> usize {
+    pub fn max_reply_size(&self) -> usize {
         usize::from(match self.transport {
             Transport::Udp => self.edns_bytes.unwrap_or(0).clamp(PLAIN_UDP_BYTES, EDNS_UDP_BYTES),
             Transport::Tcp => u16::MAX,
@@ -209,9 +210,10 @@ impl Query {
 
     fn reply(&self, code: RCODE, records: Vec<RData<'_>>, is_truncated: bool) -> Vec<u8> {
         let mut packet = Packet::new_reply(self.id());
-        let is_desired = header_buffer::has_flags_unchecked(&self.bytes, PacketFlag::RECURSION_DESIRED);
+        let is_recursion_desired =
+            header_buffer::has_flags_unchecked(&self.bytes, PacketFlag::RECURSION_DESIRED);
         let mut flags = PacketFlag::RECURSION_AVAILABLE;
-        flags.set(PacketFlag::RECURSION_DESIRED, is_desired);
+        flags.set(PacketFlag::RECURSION_DESIRED, is_recursion_desired);
         flags.set(PacketFlag::AUTHORITATIVE_ANSWER, matches!(code, RCODE::NoError | RCODE::NameError));
         flags.set(PacketFlag::TRUNCATION, is_truncated);
         packet.set_flags(flags);

@@ -54,9 +54,9 @@ fn name((project, service): Service) -> Name {
 
 impl Host {
     fn address(&self, number: u8, (project, service): Service) -> String {
-        let place = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
-        let own = 2 * place(PROJECTS, project) + place(SERVICES, service);
-        format!("10.1.{number}.{}", 10 + (own + self.rotations) % 4)
+        let index_of = |all: [&str; 2], one| all.iter().position(|it| *it == one).unwrap();
+        let index = 2 * index_of(PROJECTS, project) + index_of(SERVICES, service);
+        format!("10.1.{number}.{}", 10 + (index + self.rotations) % 4)
     }
 
     fn list(&self, number: u8) -> List {
@@ -81,18 +81,18 @@ impl Host {
 
 impl Cluster {
     /// Applies one random event, such as a container start, a host's power loss or a store outage.
-    fn step(&mut self, random: &mut StdRng) {
-        let number = HOSTS[random.random_range(..HOSTS.len())];
-        let service = (PROJECTS[random.random_range(..2usize)], SERVICES[random.random_range(..2usize)]);
+    fn step(&mut self, rng: &mut StdRng) {
+        let number = HOSTS[rng.random_range(..HOSTS.len())];
+        let service = (PROJECTS[rng.random_range(..2usize)], SERVICES[rng.random_range(..2usize)]);
         let host = self.hosts.entry(number).or_default();
-        match random.random_range(..19u8) {
+        match rng.random_range(..19u8) {
             0..3 if host.has_docker => drop(host.containers.insert(service, true)),
             3 if host.has_docker => drop(host.containers.entry(service).and_modify(|runs| *runs = false)),
             4 if host.has_docker => drop((host.containers.remove(&service), host.published.remove(&service))),
             5 => {
                 host.table = None;
                 host.has_docker = false;
-                host.containers.values_mut().for_each(|runs| *runs &= random.random_bool(0.7));
+                host.containers.values_mut().for_each(|runs| *runs &= rng.random_bool(0.7));
             }
             6 | 7 if host.table.is_none() => {
                 let table = host.table.insert(Table::default());
@@ -100,7 +100,7 @@ impl Cluster {
                 table.restore_as_stale(host.saved.clone());
             }
             8 | 9 => host.has_docker = host.table.is_some(),
-            10 => self.has_store = random.random_bool(0.7),
+            10 => self.has_store = rng.random_bool(0.7),
             11 if self.has_store && host.table.is_none() => {
                 for key in records::published_by(&lease(number), &self.store).keys() {
                     self.store.remove(key);
@@ -125,7 +125,7 @@ impl Cluster {
             let list = host.list(*number);
             if let Some(table) = &mut host.table {
                 table.set_local(&[lease(*number).subnet], &list.containers);
-                table.set_present(&list);
+                table.set_existing_names(&list);
             }
         }
     }
@@ -196,7 +196,7 @@ impl Cluster {
     /// Runs all queries and checks the answers. Returns how many answers had no address.
     fn run_queries(&mut self) -> anyhow::Result<usize> {
         let mut without_address = 0;
-        for (number, client, service @ (project, word)) in self.queries() {
+        for (number, client, service @ (project, short_name)) in self.queries() {
             // A stale address is harmless if its host is powered off.
             let is_harmless = |cluster: &Self, address: &str| {
                 cluster.hosts.iter().any(|(number, host)| match host.table {
@@ -204,12 +204,18 @@ impl Cluster {
                     None => address.starts_with(&format!("10.1.{number}.1")),
                 })
             };
-            for asked in [word.to_owned(), format!("{word}.{project}"), format!("1.{word}.{project}")] {
-                self.check(number, &asked, &client);
-                let answer = resolve_a(self.hosts[&number].table.as_ref().unwrap(), &client, &asked);
+            for query_name in [
+                short_name.to_owned(),
+                format!("{short_name}.{project}"),
+                format!("1.{short_name}.{project}"),
+            ] {
+                self.check(number, &query_name, &client);
+                let answer = resolve_a(self.hosts[&number].table.as_ref().unwrap(), &client, &query_name);
                 without_address += usize::from(answer == "NoError");
                 if answer != "NoError" && !answer.split(' ').all(|address| is_harmless(self, address)) {
-                    anyhow::bail!("on host {number}, {asked} resolves to {answer} for {client} of {project}");
+                    anyhow::bail!(
+                        "on host {number}, {query_name} resolves to {answer} for {client} of {project}"
+                    );
                 }
             }
         }
@@ -221,12 +227,12 @@ impl Cluster {
 fn service_never_resolves_to_another_project_or_upstream() {
     let mut without_address = 0;
     for seed in 0..20 {
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut cluster = Cluster::default();
         for step in 0..300 {
-            cluster.step(&mut random);
+            cluster.step(&mut rng);
             without_address +=
-                cluster.run_queries().unwrap_or_else(|wrong| panic!("seed {seed}, step {step}: {wrong}"));
+                cluster.run_queries().unwrap_or_else(|error| panic!("seed {seed}, step {step}: {error}"));
         }
 
         // Removed projects must leave no records behind.

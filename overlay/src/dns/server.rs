@@ -70,7 +70,7 @@ impl Server {
     pub(super) fn new() -> Self {
         let [waiting, connections, unknown_clients] =
             [WAITING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
-                .map(|(total, each)| Quota::new(total, each));
+                .map(|(total, per_client)| Quota::new(total, per_client));
         Self {
             table: watch::Sender::default(),
             resolvers: watch::Sender::default(),

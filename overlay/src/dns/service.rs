@@ -138,7 +138,7 @@ impl DnsService {
                 LocalList::Present(list) => table.change_of_services(&lease, &hostname(), list),
                 LocalList::Pending | LocalList::Missing => None,
             };
-            let keep = reconcile_services(&client, &prefix, table.subscribe(), change);
+            let reconcile = reconcile_services(&client, &prefix, table.subscribe(), change);
             let render = async {
                 loop {
                     let host = |list| Some(records::for_host(&lease, &hostname(), list));
@@ -162,7 +162,7 @@ impl DnsService {
                 }
                 tokio::join!(follow_peers(peers, &table), follow(&client, &prefix, &table));
             };
-            tokio::join!(render, publish, keep, subscribe);
+            tokio::join!(render, publish, reconcile, subscribe);
         }
     }
 
@@ -231,19 +231,19 @@ struct HostFiles {
 impl HostFiles {
     async fn follow(mut self) {
         loop {
-            let has_moved = self.subnet_env.has_changed();
-            if has_moved {
+            let subnets_changed = self.subnet_env.has_changed();
+            if subnets_changed {
                 let text = file::read(&self.subnet_env.path, false).unwrap_or_default();
                 self.subnets = Family::ALL
                     .iter()
                     .filter_map(|family| Previous::parse_family(*family, &text).subnet)
                     .collect();
             }
-            if self.poll_list() | self.poll_withdrawn() || has_moved {
+            if self.poll_list() | self.poll_withdrawn() || subnets_changed {
                 self.apply_list();
             }
             let address = self.subnets.first().map(|subnet| SocketAddr::new(server_address(*subnet), PORT));
-            if self.resolv_conf.has_changed() || has_moved {
+            if self.resolv_conf.has_changed() || subnets_changed {
                 self.read_resolvers(address);
             }
             // Start the listeners last, because queries may already be queued in their sockets.
@@ -272,7 +272,7 @@ impl HostFiles {
             let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
             table.set_local(&self.subnets, &present.containers);
             if list != LocalList::Pending {
-                table.set_present(present);
+                table.set_existing_names(present);
             }
         });
     }
@@ -313,7 +313,7 @@ impl HostFiles {
             .is_some()
     }
 
-    fn read_resolvers(&mut self, own: Option<SocketAddr>) {
+    fn read_resolvers(&mut self, own_address: Option<SocketAddr>) {
         let path = self.resolv_conf.path.display();
         let (text, unreadable) = match fs::read(&self.resolv_conf.path) {
             Ok(text) => (text, None),
@@ -321,10 +321,10 @@ impl HostFiles {
             Err(error) => (Vec::new(), Some(format!("{path} cannot be read: {error}"))),
         };
         let resolvers =
-            Resolvers::parse(&text, &self.options.upstream, own, |name| if_nametoindex(name).ok());
-        let only_us =
+            Resolvers::parse(&text, &self.options.upstream, own_address, |name| if_nametoindex(name).ok());
+        let no_upstream =
             resolvers.servers.is_empty().then(|| "overlayd itself is the only name server".to_owned());
-        let why = unreadable.filter(|_| self.options.upstream.is_empty()).or(only_us);
+        let why = unreadable.filter(|_| self.options.upstream.is_empty()).or(no_upstream);
         self.resolver_problems.set(why.map(|why| {
             format!("containers cannot resolve external names, because {why}: set another name server in {path} or with -dns-upstream")
         }));
@@ -377,9 +377,9 @@ mod tests {
         before.send_replace(table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]));
         drop(saver);
 
-        let names = DnsService::start(&config, Role::Daemon, &mut Vec::new()).unwrap();
+        let service = DnsService::start(&config, Role::Daemon, &mut Vec::new()).unwrap();
         let start = Instant::now();
-        let has_records = || names.server.table.borrow().records() == before.borrow().records();
+        let has_records = || service.server.table.borrow().records() == before.borrow().records();
         for (second, list, is_restored) in [
             (4, LocalList::Pending, false),
             (6, LocalList::Missing, false),
@@ -387,16 +387,15 @@ mod tests {
             (11, LocalList::Missing, true),
         ] {
             sleep_until(start + Duration::from_secs(second)).await;
-            assert_eq!((&*names.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
+            assert_eq!((&*service.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
         }
 
         // In the store, records expire 24 s after their host has died. Restored records must last longer.
         let endpoints = vec![format!("unix://{}", missing("store"))];
         let client = Client::new(store_client::Config { endpoints, ..store_client::Config::default() });
         let (_peers, peers) = watch::channel(Some(Vec::new()));
-        let sharing =
-            Box::pin(names.sync_with_store(client.unwrap(), "/n".to_owned(), lease(1), vec![peers]));
-        assert!(timeout(Duration::from_secs(100), sharing).await.is_err() && has_records());
-        names.stop().await;
+        let sync = Box::pin(service.sync_with_store(client.unwrap(), "/n".to_owned(), lease(1), vec![peers]));
+        assert!(timeout(Duration::from_secs(100), sync).await.is_err() && has_records());
+        service.stop().await;
     }
 }

@@ -113,11 +113,11 @@ pub async fn follow(client: &Client, prefix: &str, table: &watch::Sender<Table>)
         } else {
             (!error.is_unavailable()).then(|| format!("the store refuses to list {dir}: {error}"))
         };
-        let pause = if why.is_some() { RENEWAL_INTERVAL } else { RETRY_DELAY };
+        let delay = if why.is_some() { RENEWAL_INTERVAL } else { RETRY_DELAY };
         problems.set(
             why.map(|why| format!("the names of other hosts' containers are unknown here, because {why}")),
         );
-        sleep(pause).await;
+        sleep(delay).await;
     }
 }
 
@@ -171,13 +171,13 @@ impl Publisher {
     /// `None`. `seen` mirrors the store, and so reveals changes by other writers. Returns when the sender of
     /// `wanted` is dropped.
     pub async fn run(mut self, mut wanted: watch::Receiver<Option<Records>>, seen: watch::Receiver<Table>) {
-        let mut due = Instant::now();
+        let mut next_renewal = Instant::now();
         let mut problems = Problems::new(Code::NamesStore);
         loop {
             let records = wanted.borrow_and_update().clone();
             let mut outcome = Ok(());
-            if due <= Instant::now() {
-                due = Instant::now() + RENEWAL_INTERVAL;
+            if next_renewal <= Instant::now() {
+                next_renewal = Instant::now() + RENEWAL_INTERVAL;
                 let seen = records::published_by(&self.host, seen.borrow().records());
                 self.stored.take_if(|stored| *stored != seen);
                 outcome = self.renew().await;
@@ -191,11 +191,11 @@ impl Publisher {
                     let is_refused = self.handle_failure(&error);
                     problems.set(is_refused.then(|| self.explain(&error)));
                     sleep(if is_refused { RENEWAL_INTERVAL } else { RETRY_DELAY }).await;
-                    due = Instant::now();
+                    next_renewal = Instant::now();
                     continue;
                 }
             }
-            if let Ok(Err(_)) = timeout_at(due, wanted.changed()).await {
+            if let Ok(Err(_)) = timeout_at(next_renewal, wanted.changed()).await {
                 return;
             }
         }
@@ -216,7 +216,7 @@ impl Publisher {
 
     /// Reads this host's records, and adopts or creates a v3 lease if needed. Records bound to another lease are
     /// returned with empty values, so that they are rewritten.
-    async fn read(&mut self) -> Result<Records, ClientError> {
+    async fn load_records_and_lease(&mut self) -> Result<Records, ClientError> {
         let key = format!("{}{}", self.dir, self.host);
         // `0` follows `/` in ASCII, so the range covers the host's own key and all keys under it.
         let range = RangeRequest {
@@ -245,7 +245,7 @@ impl Publisher {
         // applied.
         let stored = match self.stored.take() {
             Some(stored) => stored,
-            None => self.read().await?,
+            None => self.load_records_and_lease().await?,
         };
         let wanted = wanted
             .unwrap_or_else(|| stored.clone().into_iter().filter(|(_, value)| !value.is_empty()).collect());

@@ -109,17 +109,18 @@ pub(super) fn resolve_a(table: &Table, client: &str, name: &str) -> String {
 
 #[test]
 fn direct_client_resolves_containers_in_its_private_network() {
-    let with = |mut container: Container, network: &str, address: &str| {
+    let with_network = |mut container: Container, network: &str, address: &str| {
         let network = json!({"name": network, "addresses": [address], "aliases": [format!("{}.example", container.id)]});
         container.networks.push(serde_json::from_value(network).unwrap());
         container
     };
-    let private =
-        |container, network, address| with(Container { networks: vec![], ..container }, network, address);
-    let web = with(replica("shop", "web", 1, "10.1.1.130"), "back", "172.19.0.2");
+    let private = |container, network, address| {
+        with_network(Container { networks: vec![], ..container }, network, address)
+    };
+    let web = with_network(replica("shop", "web", 1, "10.1.1.130"), "back", "172.19.0.2");
     let local = [
         Container { asks_overlayd: true, ..web },
-        with(replica("shop", "api", 1, "10.1.1.131"), "back", "172.19.0.3"),
+        with_network(replica("shop", "api", 1, "10.1.1.131"), "back", "172.19.0.3"),
         private(replica("shop", "db", 1, HOST), "back", "172.19.0.4"),
         private(container("cache", &[]), "other", "172.20.0.2"),
     ];
@@ -129,7 +130,7 @@ fn direct_client_resolves_containers_in_its_private_network() {
         replica("shop", "api", 1, "10.1.2.130"),
     ];
     let table = table(&local, vec![(2, remote)]);
-    for (name, wanted) in [
+    for (name, expected) in [
         ("db", "172.19.0.4"),
         ("shop-db-1", "172.19.0.4"),
         ("id-shop-db-1.example", "172.19.0.4"),
@@ -141,7 +142,7 @@ fn direct_client_resolves_containers_in_its_private_network() {
         ("id-db", "10.1.2.2"),
         ("cache", "forwarded: NameError"),
     ] {
-        assert_eq!(resolve_a(&table, "10.1.1.130", name), wanted, "{name}");
+        assert_eq!(resolve_a(&table, "10.1.1.130", name), expected, "{name}");
     }
     assert_eq!(resolve_a(&table, "10.1.1.131", "db.shop"), "172.19.0.4");
     assert_eq!(
@@ -156,15 +157,16 @@ fn direct_client_resolves_containers_in_its_private_network() {
 
 #[test]
 fn direct_client_resolves_the_names_that_its_runtime_would() {
-    let with = |container, local| Container {
+    let direct_client = |container, local| Container {
         asks_overlayd: true,
         local: serde_json::from_value(local).unwrap(),
         ..container
     };
     let mut on_docker0 = container("git", &["10.1.1.2"]);
     on_docker0.networks[0].name = Text::lossy("bridge");
-    let mut web = with(replica("shop", "web", 1, "10.1.1.130"), json!({"links": [["orders", "shop-db-1"]]}));
-    let mut db = with(replica("shop", "db", 1, "10.1.1.131"), json!({"hostname": "pg1"}));
+    let mut web =
+        direct_client(replica("shop", "web", 1, "10.1.1.130"), json!({"links": [["orders", "shop-db-1"]]}));
+    let mut db = direct_client(replica("shop", "db", 1, "10.1.1.131"), json!({"hostname": "pg1"}));
     for (container, address) in [(&mut web, "172.19.0.2"), (&mut db, "172.19.0.3")] {
         container
             .networks
@@ -173,8 +175,8 @@ fn direct_client_resolves_the_names_that_its_runtime_would() {
     let local = [
         web,
         db,
-        with(replica("shop", "mq", 1, "10.1.1.132"), json!({"hostname": "rabbit"})),
-        with(replica("blog", "mq", 1, "10.1.1.133"), json!({"hostname": "rabbit"})),
+        direct_client(replica("shop", "mq", 1, "10.1.1.132"), json!({"hostname": "rabbit"})),
+        direct_client(replica("blog", "mq", 1, "10.1.1.133"), json!({"hostname": "rabbit"})),
         container("cache", &["10.1.1.134"]),
         container("api.example.com", &["10.1.1.135"]),
         on_docker0,
@@ -185,7 +187,7 @@ fn direct_client_resolves_the_names_that_its_runtime_would() {
         container("rabbit", &["10.1.2.4"]),
     ];
     let table = table(&local, vec![(2, remote)]);
-    for (name, wanted) in [
+    for (name, expected) in [
         ("orders.weft-short.internal", "172.19.0.3"),
         ("pg1.weft-short.internal", "172.19.0.3"),
         ("rabbit.weft-short.internal", "10.1.1.132"),
@@ -202,7 +204,7 @@ fn direct_client_resolves_the_names_that_its_runtime_would() {
         ("wiki", "10.1.2.2"),
         ("git", "10.1.1.2"),
     ] {
-        assert_eq!(resolve_a(&table, "10.1.1.130", name), wanted, "{name}");
+        assert_eq!(resolve_a(&table, "10.1.1.130", name), expected, "{name}");
     }
     assert_eq!(resolve_a(&table, "10.1.1.133", "orders"), "10.1.2.3");
     assert_eq!(resolve_a(&table, "10.1.1.2", "rabbit"), "10.1.2.4");
@@ -244,10 +246,10 @@ fn service_name_resolves_within_the_clients_project() {
         replica("blog", "web", 1, "10.1.1.3"),
         container("solo", &["10.1.1.4"]),
     ];
-    let second = vec![replica("shop", "db", 1, "10.1.2.2"), replica("blog", "db", 1, "10.1.2.3")];
+    let on_host_2 = vec![replica("shop", "db", 1, "10.1.2.2"), replica("blog", "db", 1, "10.1.2.3")];
     let table = table(
         &local,
-        vec![(2, second), (3, vec![replica("shop", "db", 2, "10.1.3.2"), container("db", &["10.1.3.9"])])],
+        vec![(2, on_host_2), (3, vec![replica("shop", "db", 2, "10.1.3.2"), container("db", &["10.1.3.9"])])],
     );
     assert_eq!(resolve_a(&table, "10.1.1.2", "db"), "10.1.2.2 10.1.3.2");
     assert_eq!(resolve_a(&table, "10.1.1.3", "db"), "10.1.2.3");
@@ -296,7 +298,7 @@ fn stopped_service_resolves_neither_to_an_unrelated_container_nor_upstream() {
         vec![replica("shop", "db", 1, "10.1.2.2"), replica("com", "db", 1, "10.1.2.3"), private],
     ));
     table.set_records(&all);
-    for (client, name, wanted) in [
+    for (client, name, expected) in [
         ("10.1.1.2", "db", "NoError"),
         ("10.1.1.2", "db.weft-short.internal", "NoError"),
         ("10.1.1.3", "db", "NoError"),
@@ -309,7 +311,7 @@ fn stopped_service_resolves_neither_to_an_unrelated_container_nor_upstream() {
         (HOST, "db.com", "forwarded: NameError"),
         ("10.1.1.4", "db", "NoError"),
     ] {
-        assert_eq!(resolve_a(&table, client, name), wanted, "{name} for {client}");
+        assert_eq!(resolve_a(&table, client, name), expected, "{name} for {client}");
     }
     assert!(should_wait_for_list(&query("db", TYPE::A), ip("10.1.1.9"), &table));
 }
@@ -383,7 +385,7 @@ fn service_that_never_ran_does_not_resolve_to_an_unrelated_container() {
         table(&[replica("shop", "web", 1, "10.1.1.2"), replica("blog", "web", 1, "10.1.1.3")], vec![]);
     let list = List::default().with_services(["db.shop".parse().unwrap()]);
     for (local, hosts) in [(true, &[][..]), (false, &[2, 3]), (false, &[2])] {
-        table.set_present(&if local { list.clone() } else { List::default() });
+        table.set_existing_names(&if local { list.clone() } else { List::default() });
         let mut all = unrelated.clone();
         all.extend(hosts.iter().flat_map(|host| records::for_host(&lease(*host), "web", Some(&list))));
         table.set_records(&all);
@@ -406,11 +408,11 @@ fn containers_outside_the_overlay_get_only_the_zone() {
 
 #[test]
 fn only_shared_names_omit_unhealthy_containers() {
-    let sick = |container| Container { health: Health::Unhealthy, ..container };
+    let unhealthy = |container| Container { health: Health::Unhealthy, ..container };
     let containers = vec![
         replica("shop", "db", 1, "10.1.2.2"),
-        sick(replica("shop", "db", 2, "10.1.2.3")),
-        sick(replica("shop", "mq", 1, "10.1.2.4")),
+        unhealthy(replica("shop", "db", 2, "10.1.2.3")),
+        unhealthy(replica("shop", "mq", 1, "10.1.2.4")),
     ];
     let table = table(&[], vec![(2, containers)]);
     assert_eq!(resolve_a(&table, HOST, "db.shop"), "10.1.2.2");
@@ -456,7 +458,7 @@ fn liveness_check_resolves_only_container_ids() {
     let mut table = table(&[container("db", &["10.1.1.2", "172.18.0.2"])], vec![]);
     let answer = |table: &Table, name| format_reply(&answer_liveness_check(&query(name, TYPE::A), table));
     assert_eq!(answer(&table, "id-db.weft.internal"), "ServerFailure");
-    table.set_present(&List::default());
+    table.set_existing_names(&List::default());
     let names = ["id-db.weft.internal", "db.weft.internal", "example.org"];
     assert_eq!(names.map(|name| answer(&table, name)), ["10.1.1.2", "NoError", "Refused"]);
     let clients = ["10.1.2.1", "10.1.2.0", "10.1.2.2", "10.1.4.1"];
@@ -474,7 +476,7 @@ fn names_aliases_and_host_names_last_as_long_as_their_containers() {
     let web = Container { asks_overlayd: true, ..replica("shop", "web", 1, "10.1.1.2") };
     let mut client = table(&[web, container("rabbit", &["10.1.1.3"])], vec![]);
     // Returns the names that still exist without an address, given the running and stopped containers.
-    let mut lasting = |running: Vec<Container>, stopped: &[&str]| {
+    let mut persisted_names = |running: Vec<Container>, stopped: &[&str]| {
         let list = List::new(running, vec![]).with_stopped(stopped.iter().map(|it| it.parse().unwrap()));
         let list = list.with_services(["mq.shop".parse().unwrap()]);
         host.apply_all(host.change_of_services(&lease(2), "web", &list).map(|it| it.0).into_iter().collect());
@@ -483,10 +485,10 @@ fn names_aliases_and_host_names_last_as_long_as_their_containers() {
         names.filter(|name| resolve_a(&client, "10.1.1.2", name) == "NoError").collect::<Vec<_>>().join(" ")
     };
     let all = "shop-mq-1 queue rabbit cache";
-    assert_eq!(lasting(vec![mq, container("cache", &["10.1.2.3"]), once], &[]), all);
-    assert_eq!(lasting(vec![], &["shop-mq-1", "cache", "once"]), all);
-    assert_eq!(lasting(vec![], &[]), "shop-mq-1 queue rabbit");
-    assert_eq!(lasting(vec![replica("shop", "mq", 1, "10.1.2.2")], &[]), "shop-mq-1");
+    assert_eq!(persisted_names(vec![mq, container("cache", &["10.1.2.3"]), once], &[]), all);
+    assert_eq!(persisted_names(vec![], &["shop-mq-1", "cache", "once"]), all);
+    assert_eq!(persisted_names(vec![], &[]), "shop-mq-1 queue rabbit");
+    assert_eq!(persisted_names(vec![replica("shop", "mq", 1, "10.1.2.2")], &[]), "shop-mq-1");
 }
 
 /// RFC 2308, sections 2 and 3, and RFC 8020, section 3.1.
@@ -540,7 +542,7 @@ fn container_cannot_shadow_an_external_domain() {
 }
 
 #[test]
-fn a_search_reaches_the_container_while_the_name_servers_fail() {
+fn search_continues_to_the_container_when_upstream_servers_fail() {
     let table = table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]);
     assert_eq!(resolve(&table, HOST, "db.corp.example", TYPE::A, Some(RCODE::NoError)), "forwarded: NoError");
     assert_eq!(resolve(&table, HOST, "db.corp.example", TYPE::A, None), "forwarded: NameError");
@@ -568,11 +570,11 @@ fn queries_that_trigger_llmnr_are_recognized() {
 
 #[test]
 fn addresses_outside_a_peers_subnets_are_ignored() {
-    let liar =
+    let spoofed =
         vec![container("db", &["10.1.3.2", "192.0.2.1", "10.1.2.2"]), container("bank", &["10.1.1.2"])];
     let remote = vec![
         (1, vec![container("stale", &["10.1.1.7"])]),
-        (2, liar),
+        (2, spoofed),
         (4, vec![container("far", &["10.1.4.2"])]),
     ];
     let mut table = table(&[container("outside", &["172.18.0.2"])], remote);
@@ -602,7 +604,7 @@ fn large_answer_is_truncated_to_the_clients_limit() {
         let query = Query::parse(&message("db.shop", TYPE::A, edns), transport).unwrap();
         let reply = query.reply_with_addresses(&found.addresses);
         let packet = Packet::parse(&reply).unwrap();
-        assert!(reply.len() <= query.limit());
+        assert!(reply.len() <= query.max_reply_size());
         assert_eq!(
             (packet.answers.len(), packet.has_flags(PacketFlag::TRUNCATION)),
             (records, records < 200)
@@ -619,13 +621,13 @@ fn malformed_and_unusual_queries_get_the_correct_replies() {
         bytes[at] = byte;
         Query::parse(&bytes, Transport::Udp)
     };
-    let refusal = |outcome: Result<Query, Option<Vec<u8>>>| outcome.unwrap_err().map(|reply| code(&reply));
+    let error_code = |outcome: Result<Query, Option<Vec<u8>>>| outcome.unwrap_err().map(|reply| code(&reply));
     // Byte 2 holds the QR flag and the opcode, byte 5 the question count, byte 12 the length of the first
     // label, and byte 17 the query type.
-    assert_eq!(refusal(changed(2, 0x80)), None);
-    assert_eq!(refusal(changed(2, 5 << 3)), Some(RCODE::NotImplemented));
-    assert_eq!(refusal(changed(5, 2)), Some(RCODE::FormatError));
-    assert_eq!(refusal(changed(12, 0xc0)), Some(RCODE::FormatError));
+    assert_eq!(error_code(changed(2, 0x80)), None);
+    assert_eq!(error_code(changed(2, 5 << 3)), Some(RCODE::NotImplemented));
+    assert_eq!(error_code(changed(5, 2)), Some(RCODE::FormatError));
+    assert_eq!(error_code(changed(12, 0xc0)), Some(RCODE::FormatError));
     assert_eq!(changed(13, b'.').unwrap().name, "?b");
     let unknown_type = changed(17, 200).unwrap();
     let reply = unknown_type.reply_with_addresses(&[ip(HOST)]);
@@ -651,8 +653,8 @@ fn a_later_version_of_edns_gets_badvers() {
 fn upstream_servers_exclude_overlayd_itself() {
     let file = b"nameserver 10.1.1.1\nnonsense\nnameserver 127.0.0.53\nnameserver fe80::1%eth0\nsearch Corp.Example. .\n";
     let server = |text: &str| text.parse::<SocketAddr>().unwrap();
-    let parse = |file: &[u8], given: &[SocketAddr]| {
-        Resolvers::parse(file, given, Some(server("10.1.1.1:53")), |_| Some(2))
+    let parse = |file: &[u8], upstream: &[SocketAddr]| {
+        Resolvers::parse(file, upstream, Some(server("10.1.1.1:53")), |_| Some(2))
     };
     assert_eq!(parse(file, &[]).servers, ["127.0.0.53:53", "[fe80::1%2]:53"].map(server));
     assert_eq!(parse(file, &[]).search, ["corp.example"]);
@@ -692,8 +694,8 @@ fn container_start_is_one_change_and_large_lists_are_batched() {
 
 fn any_containers() -> impl Strategy<Value = Vec<Container>> {
     let one = ("[ab]", "[xy]", 1..3u32, 2..4u8, 2..5u8, any::<bool>()).prop_map(
-        |(project, service, n, host, last, is_sick)| Container {
-            health: if is_sick { Health::Unhealthy } else { Health::Healthy },
+        |(project, service, n, host, last, is_unhealthy)| Container {
+            health: if is_unhealthy { Health::Unhealthy } else { Health::Healthy },
             ..replica(&project, &service, n, &format!("10.1.{host}.{last}"))
         },
     );
@@ -705,17 +707,17 @@ proptest! {
 
     #[test]
     fn incremental_updates_match_a_rebuilt_table(steps in prop::collection::vec((any_containers(), any_containers()), 1..5)) {
-        let mut followed = table(&[], vec![]);
+        let mut incremental = table(&[], vec![]);
         for (second, third) in steps {
             let fresh = table(&[], vec![(2, second), (3, third)]);
-            for change in records::changes(followed.records(), fresh.records()) {
-                followed.apply(change);
+            for change in records::changes(incremental.records(), fresh.records()) {
+                incremental.apply(change);
             }
             for name in ["x.a", "y.a", "x.b", "y.b", "1.x.a", "a-x-1", "b-y-2"] {
-                prop_assert_eq!(followed.lookup(name, ip(HOST)), fresh.lookup(name, ip(HOST)));
+                prop_assert_eq!(incremental.lookup(name, ip(HOST)), fresh.lookup(name, ip(HOST)));
             }
             for address in (2..5).flat_map(|last| [2, 3].map(|host| IpAddr::from([10, 1, host, last]))) {
-                prop_assert_eq!(followed.name_of(address), fresh.name_of(address));
+                prop_assert_eq!(incremental.name_of(address), fresh.name_of(address));
             }
         }
     }
@@ -733,7 +735,7 @@ proptest! {
                 Decision::Reply(reply) => reply,
                 Decision::Forward(fallback) => fallback.choose(None),
             };
-            prop_assert!(reply.len() <= query.limit() && query.is_answered_by(&reply, u16::from_be_bytes([bytes[0], bytes[1]])));
+            prop_assert!(reply.len() <= query.max_reply_size() && query.is_answered_by(&reply, u16::from_be_bytes([bytes[0], bytes[1]])));
         }
     }
 }

@@ -63,7 +63,7 @@ impl fmt::Display for VniTaken {
 pub(crate) struct VniClaim {
     vni: Vni,
     /// The sockets whose names advertise our network and subnets to other overlayd processes.
-    names: Vec<UnixDatagram>,
+    advertisements: Vec<UnixDatagram>,
     _lock: JoinSet<()>,
 }
 
@@ -79,37 +79,37 @@ impl VniClaim {
     /// Advertises this network's subnet to the overlayd processes of other networks. Not every backend has a
     /// device from which they could read it.
     pub(crate) fn advertise_subnet(&mut self, subnet: Subnet) {
-        self.names.extend(bind(&format!("{SUBNET_NAME_PREFIX}{}/{subnet}", self.vni)).ok());
+        self.advertisements.extend(bind(&format!("{SUBNET_NAME_PREFIX}{}/{subnet}", self.vni)).ok());
     }
 
     /// Claims a VNI like [`Self::take`], but does not wait for the current holder to exit.
     pub(crate) fn try_take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         // Advertise the network before taking the lock, so that a process that fails to get the lock can name
         // the holder.
-        let named = bind(&network_socket_name(vni, network)).ok();
+        let advertisement = bind(&network_socket_name(vni, network)).ok();
         let lock = lock_name(vni);
         let mut tasks = JoinSet::new();
         match listen(&lock) {
             Ok(listener) => {
                 tasks.spawn(accept_connections(listener).boxed());
-                Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
+                Ok(Self { vni, advertisements: Vec::from_iter(advertisement), _lock: tasks })
             }
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 let holder = socket_holder::of_abstract_socket(&lock);
                 if !shared_files::is_ours(&lock) {
                     warn!("{holder} claims the VNI {vni} without being root: ignoring it");
-                    return Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks });
+                    return Ok(Self { vni, advertisements: Vec::from_iter(advertisement), _lock: tasks });
                 }
-                let names = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
+                let sockets = fs::read_to_string("/proc/thread-self/net/unix").unwrap_or_default();
                 let network = network.to_owned();
                 // Skip our own entry in the table. If we could not bind that name, the entry belongs to the
                 // other process.
-                let other = find_other_network(&names, vni, named.is_some().then_some(&network));
+                let other = find_other_network(&sockets, vni, advertisement.is_some().then_some(&network));
                 Err(VniTaken { vni, network, other, holder })
             }
             Err(error) => {
                 warn!("cannot check whether another network of this host uses the VNI {vni}: {error}");
-                Ok(Self { vni, names: Vec::from_iter(named), _lock: tasks })
+                Ok(Self { vni, advertisements: Vec::from_iter(advertisement), _lock: tasks })
             }
         }
     }
@@ -235,13 +235,16 @@ mod tests {
         );
         // The network with VNI 1 uses a backend without a `flannel.1` device, and advertises its subnet
         // instead.
-        let is_of_first = |own, subnet| {
+        let belongs_to_vni_1 = |own, subnet| {
             let sockets =
                 format!("{sockets}0: 00000002 00000000 00000000 0002 01 9 @weft/subnet/1/{subnet}\n");
             bridge_serves_other_network("docker0", vni(own), &interfaces[1..], &sockets)
         };
-        assert!(is_of_first(2, "172.17.5.0/24") && !is_of_first(1, "172.17.5.0/24"));
-        assert!(!is_of_first(2, "172.17.6.0/24"), "a bridge outside the advertised subnet must not match");
+        assert!(belongs_to_vni_1(2, "172.17.5.0/24") && !belongs_to_vni_1(1, "172.17.5.0/24"));
+        assert!(
+            !belongs_to_vni_1(2, "172.17.6.0/24"),
+            "a bridge outside the advertised subnet must not match"
+        );
     }
 
     /// Runs in its own process, because a child forked by another test would hold copies of the sockets until
@@ -252,11 +255,11 @@ mod tests {
         let vni = Vni::try_from(0x00ff_fff1).unwrap();
         let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();
         let me = format!("process {}", std::process::id());
-        let refusal = VniClaim::try_take(vni, "/blue/network").unwrap_err().to_string();
-        let words = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network already uses on this host \
+        let error = VniClaim::try_take(vni, "/blue/network").unwrap_err().to_string();
+        let expected = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network already uses on this host \
             (process ";
-        assert!(refusal.starts_with(words) && refusal.contains(&me), "{refusal}");
-        assert!(refusal.contains("another Backend.VNI in one of the two configs"), "{refusal}");
+        assert!(error.starts_with(expected) && error.contains(&me), "{error}");
+        assert!(error.contains("another Backend.VNI in one of the two configs"), "{error}");
         let twice = VniClaim::try_take(vni, "/coreos.com/network").unwrap_err().to_string();
         assert!(
             twice.starts_with(me.as_str()) && twice.contains("serves the network /coreos.com/network"),
@@ -279,7 +282,7 @@ mod tests {
         let vni = Vni::try_from(0x00ff_fff3).unwrap();
         let long = format!("/{}", "ä".repeat(200));
         let _claim = VniClaim::try_take(vni, &long).unwrap();
-        let refusal = VniClaim::try_take(vni, "/blue").unwrap_err().to_string();
-        assert!(refusal.contains("which the network /ääää"), "{refusal}");
+        let error = VniClaim::try_take(vni, "/blue").unwrap_err().to_string();
+        assert!(error.contains("which the network /ääää"), "{error}");
     }
 }

@@ -124,31 +124,31 @@ async fn watch_root_owned_list(file: PathBuf, own: PathBuf) {
     let wanted = root_owned_list(&file, &own);
     let path = file.display();
     let fix = format!("restart overlayd, or run `cli cni-list weft-overlay {path}` as root");
-    let mut wrong = Problems::new(Code::Cni);
+    let mut problem = Problems::new(Code::Cni);
     let mut was_accessible = false;
     loop {
         let found = fs::read(&file);
         was_accessible |= found.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::NotFound);
         match found {
             Ok(text) if serde_json::from_slice::<Value>(&text).is_ok_and(|list| list == wanted) => {
-                wrong.resolve();
+                problem.resolve();
             }
-            Ok(_) => wrong.warn(&format!(
+            Ok(_) => problem.warn(&format!(
                 "the CNI list {path} has been changed, so new containers may not get this host's subnet: {fix}"
             )),
-            Err(error) if error.kind() == ErrorKind::NotFound => wrong.warn(&format!(
+            Err(error) if error.kind() == ErrorKind::NotFound => problem.warn(&format!(
                 "the CNI list {path} is missing, so new containers do not get this host's subnet: {fix}"
             )),
             // For example, the directory was deleted, and containerd has recreated it with access for root
             // only.
-            Err(error) if was_accessible => wrong.warn(&format!(
+            Err(error) if was_accessible => problem.warn(&format!(
                 "the CNI list {path} can no longer be read, and may be missing ({}): {fix}",
                 error.kind()
             )),
             // Runtimes run as root, so they may still be able to read it.
             Err(error) => {
                 debug!("{path} cannot be checked: {error}");
-                wrong.resolve();
+                problem.resolve();
             }
         }
         sleep(CHECK_INTERVAL).await;
@@ -169,15 +169,15 @@ async fn remove_stale_bridge(netlink: Netlink, network: CniNetwork) {
                     "removed the bridge {bridge}, which had the earlier address {address} and no containers: it is recreated when the next container starts"
                 );
             }
-            Ok(Some(earlier)) => {
-                let impact = if earlier.blocks_new_containers() {
+            Ok(Some(stale)) => {
+                let impact = if stale.blocks_new_containers() {
                     "no new container can start on this host"
                 } else {
                     "some containers have IPv6 addresses that other hosts cannot reach"
                 };
                 waiting.warn(&format!(
                     "{impact} while {bridge} has the earlier address {}: {STOP_CONTAINERS}; overlayd then removes the bridge",
-                    earlier.address
+                    stale.address
                 ));
             }
             Err(error) => waiting.warn(&format!("{bridge}: {error}")),

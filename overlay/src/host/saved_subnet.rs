@@ -68,8 +68,8 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
 /// Containers wait for the store instead if the subnet overlaps a host network, if another machine has this
 /// host's address, or if packets could leave unencrypted.
 pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &HostWatch, netlink: &Netlink) {
-    let before = Previous::parse(&saved.subnet_env);
-    if let Some(reached) = host_watch.hidden_by(&before).await {
+    let previous = Previous::parse(&saved.subnet_env);
+    if let Some(reached) = host_watch.shadowed_by(&previous).await {
         warn!(
             "this host's subnet from before the reboot overlaps {reached}: containers wait until the store gives it another one"
         );

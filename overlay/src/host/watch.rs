@@ -42,22 +42,22 @@ pub(crate) struct HostWatch {
     flags: EndpointFlags,
     /// Whether Kubernetes assigns the hosts' subnets.
     subnets_are_assigned: bool,
-    watch: EndpointTracker,
+    tracker: EndpointTracker,
     /// The overlay network, once the config is known.
     network: Subnet,
     vni: Vni,
     routing: Routing,
     /// The addresses of the store members, each with the interface through which the host reaches it.
-    store: Vec<ReachableNetwork>,
+    store_routes: Vec<ReachableNetwork>,
     /// The addresses that the store's endpoints resolved to when the store was reachable.
-    members: BTreeSet<IpAddr>,
+    store_addresses: BTreeSet<IpAddr>,
     networks: HostNetworks,
     /// When an inspection last found nothing wrong.
     last_good: Option<Instant>,
     /// The problem that is reported while the host has no usable underlay address.
-    cut_off: Problems,
+    address_problem: Problems,
     /// The problem that is reported while our own subnet shadows one of the host's networks.
-    hidden: Problems,
+    shadowing_problem: Problems,
     /// The overlaps with the overlay network. `None` until the peers are known.
     overlaps: Option<Problems>,
 }
@@ -108,23 +108,23 @@ impl HostWatch {
         if family == Family::V6 {
             // Skip the uplink if overlayd cannot write sysctls (in a container) and the uplink already
             // forwards, because it then has no advertised routes left to lose.
-            let is_settled = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
-            netlink.keep_router_advertisements((!is_settled).then_some(external.name.as_str())).await;
+            let skip_uplink = sysctl::is_read_only() && sysctl::is_ipv6_router(&external.name) == Some(true);
+            netlink.keep_router_advertisements((!skip_uplink).then_some(external.name.as_str())).await;
         }
         let host_watch = Self {
             netlink: netlink.for_family(family),
             flags,
             subnets_are_assigned: false,
-            watch: EndpointTracker::new(endpoint.clone()),
+            tracker: EndpointTracker::new(endpoint.clone()),
             network: Subnet::all(family),
             vni: Vni::DEFAULT,
             routing: Routing::Tunnel,
-            store: Vec::new(),
-            members: BTreeSet::new(),
+            store_routes: Vec::new(),
+            store_addresses: BTreeSet::new(),
             networks: HostNetworks::default(),
             last_good: None,
-            cut_off: Problems::new(Code::HostAddress),
-            hidden: Problems::new(Code::Overlap),
+            address_problem: Problems::new(Code::HostAddress),
+            shadowing_problem: Problems::new(Code::Overlap),
             overlaps: None,
         };
         Ok((host_watch, endpoint))
@@ -138,17 +138,17 @@ impl HostWatch {
             Err(error) => return warn!("{error}"),
         };
         let connected = HostNetworks::new(network, host.networks.iter().cloned());
-        let hides = |subnet: Subnet| {
-            let taken = connected.taken().filter(|r| !connected.covering().contains(r));
+        let shadows = |subnet: Subnet| {
+            let taken = connected.occupied_networks().filter(|r| !connected.covering().contains(r));
             network.contains_subnet(subnet) && taken.into_iter().any(|r| r.network.overlaps(subnet))
         };
-        let withdrawn = match self.netlink.withdraw_routes(&host, hides).await {
+        let withdrawn = match self.netlink.withdraw_routes(&host, shadows).await {
             Ok(withdrawn) => withdrawn,
             Err(error) => return warn!("{error}"),
         };
         for (_, subnet) in withdrawn {
             warn!(%subnet, "deleted the overlay's route to {subnet}: this host is connected to a network there");
-            match self.netlink.restore_route(&host, subnet).await {
+            match self.netlink.restore_connected_route(&host, subnet).await {
                 Ok(true) => info!(%subnet, "restored the interface's own route to {subnet}"),
                 Ok(false) => {}
                 Err(error) => warn!("{error}"),
@@ -172,8 +172,8 @@ impl HostWatch {
             return Vec::new();
         }
         let members = addresses(endpoints).await;
-        let leads_there = |subnet: Subnet| members.iter().any(|member| subnet.contains(*member));
-        let withdrawn = self.netlink.withdraw_routes(&host, leads_there).await;
+        let contains_store = |subnet: Subnet| members.iter().any(|member| subnet.contains(*member));
+        let withdrawn = self.netlink.withdraw_routes(&host, contains_store).await;
         let withdrawn = withdrawn.inspect_err(|error| warn!("{error}")).unwrap_or_default();
         for (device, subnet) in &withdrawn {
             let device = &device.name;
@@ -186,7 +186,7 @@ impl HostWatch {
     /// Restores the routes that [`Self::remove_routes_to_store`] removed, when that did not help.
     pub(crate) async fn restore_routes(&self, routes: Vec<(Interface, Subnet)>) {
         for (device, subnet) in routes {
-            match self.netlink.restore_peer(&device, subnet).await {
+            match self.netlink.restore_peer_route(&device, subnet).await {
                 Ok(()) => {
                     info!(%subnet, "restored the route to {subnet}: the store does not answer without it either");
                 }
@@ -197,8 +197,8 @@ impl HostWatch {
 
     /// Returns the network that would become unreachable if containers used the subnet from before the
     /// reboot.
-    pub(crate) async fn hidden_by(&self, before: &Previous) -> Option<ReachableNetwork> {
-        let (network, own) = before.network.zip(before.subnet)?;
+    pub(crate) async fn shadowed_by(&self, previous: &Previous) -> Option<ReachableNetwork> {
+        let (network, own) = previous.network.zip(previous.subnet)?;
         let host = self.netlink.host_state(None, Some(network)).await.ok()?;
         HostNetworks::new(network, host.networks).shadowed_by_own(own).cloned()
     }
@@ -218,17 +218,17 @@ impl HostWatch {
         self.vni = backend.vni();
         self.routing = backend.routing();
         self.subnets_are_assigned = subnets_are_assigned;
-        let host = self.host().await?;
+        let host = self.read_host_state().await?;
         let endpoint = choose(&self.flags, &host)?;
-        if endpoint != *self.watch.in_use() {
+        if endpoint != *self.tracker.in_use() {
             return Err(HostError::Moved(Box::new(endpoint)));
         }
-        self.store.clear();
-        self.members = addresses(endpoints).await;
-        for address in self.members.clone() {
-            self.store.extend(self.route_to_member(&host, address).await?);
+        self.store_routes.clear();
+        self.store_addresses = addresses(endpoints).await;
+        for address in self.store_addresses.clone() {
+            self.store_routes.extend(self.route_to_member(&host, address).await?);
         }
-        self.find_networks(host).await?;
+        self.update_networks(host).await?;
         Ok(&self.networks)
     }
 
@@ -237,16 +237,17 @@ impl HostWatch {
     /// # Errors
     /// When packets sent to `-public-ip` cannot reach this host.
     pub(crate) async fn check(&self) -> Result<(), HostError> {
-        let host = self.host().await?;
-        Ok(check(&self.flags, self.watch.in_use(), &host)?)
+        let host = self.read_host_state().await?;
+        Ok(check(&self.flags, self.tracker.in_use(), &host)?)
     }
 
     /// Warns of networks that overlap the overlay network. Those inside our own subnet belong to containers, and are fine.
     /// Stops checking once there are no overlaps.
     pub(crate) fn warn_of_overlaps(&mut self, own: Subnet, peers: &BTreeMap<Subnet, Peer>) {
         if self.overlaps.as_ref().is_none_or(Problems::is_active) {
-            let now = self.networks.overlap_warnings(self.network, own, peers, self.subnets_are_assigned);
-            self.overlaps.get_or_insert_with(|| Problems::new(Code::NetworkOverlap)).set(now);
+            let warnings =
+                self.networks.overlap_warnings(self.network, own, peers, self.subnets_are_assigned);
+            self.overlaps.get_or_insert_with(|| Problems::new(Code::NetworkOverlap)).set(warnings);
         }
     }
 
@@ -278,8 +279,8 @@ impl HostWatch {
         if stats::snapshot().last_contact.is_none_or(|heard| heard.elapsed() < STORE_UNREACHABLE_AFTER) {
             return Ok(());
         }
-        let now = addresses(endpoints).await;
-        for address in now.difference(&self.members) {
+        let resolved = addresses(endpoints).await;
+        for address in resolved.difference(&self.store_addresses) {
             if let Some(subnet) = peers.keys().find(|subnet| subnet.contains(*address)) {
                 return Err(HostError::StoreMoved { address: *address, subnet: *subnet });
             }
@@ -295,15 +296,16 @@ impl HostWatch {
     /// subnet and has no containers yet.
     pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, HostError> {
         self.last_good = None;
-        let host = match self.host().await {
+        let host = match self.read_host_state().await {
             Ok(host) => host,
             Err(error) => {
-                self.cut_off.warn(&format!("this host's addresses and routes cannot be read: {error}"));
+                self.address_problem
+                    .warn(&format!("this host's addresses and routes cannot be read: {error}"));
                 return Ok(false);
             }
         };
-        let verdict = self.watch.evaluate(&self.flags, &host, Instant::now());
-        if let Err(error) = self.find_networks(host).await {
+        let verdict = self.tracker.evaluate(&self.flags, &host, Instant::now());
+        if let Err(error) = self.update_networks(host).await {
             warn!("{error}");
         }
         match self.networks.shadowed_by_own(own) {
@@ -321,23 +323,23 @@ impl HostWatch {
                 } else {
                     "To move them to a different subnet, restart overlayd and then the container runtime"
                 };
-                self.hidden.warn(&format!(
+                self.shadowing_problem.warn(&format!(
                     "this host's own subnet {own} overlaps {reached}, which cannot be reached while containers use the subnet. \
                      {fix}"
                 ));
             }
-            None => drop(self.hidden.resolve()),
+            None => drop(self.shadowing_problem.resolve()),
         }
         match verdict {
             EndpointVerdict::Good => {
-                if self.cut_off.resolve() {
+                if self.address_problem.resolve() {
                     info!("this host has its address again");
                 }
                 self.last_good = Some(Instant::now());
                 Ok(true)
             }
             EndpointVerdict::Waiting(why) => {
-                self.cut_off.warn(&format!("no packets can pass: {why}"));
+                self.address_problem.warn(&format!("no packets can pass: {why}"));
                 Ok(false)
             }
             EndpointVerdict::Changed(endpoint) => Err(HostError::Moved(Box::new(endpoint))),
@@ -347,12 +349,12 @@ impl HostWatch {
 
     /// Returns the underlay interface and this host's addresses.
     pub(crate) fn endpoint(&self) -> &Endpoint {
-        self.watch.in_use()
+        self.tracker.in_use()
     }
 
     /// Returns whether the host had its address at the last inspection.
     pub(crate) fn has_address(&self) -> bool {
-        self.watch.has_address(Instant::now())
+        self.tracker.has_address(Instant::now())
     }
 
     /// Returns whether an inspection within the last `INSPECTION_TTL` found nothing wrong.
@@ -370,7 +372,7 @@ impl HostWatch {
         &self.networks
     }
 
-    async fn host(&self) -> Result<HostInterfaces, NetlinkError> {
+    async fn read_host_state(&self) -> Result<HostInterfaces, NetlinkError> {
         let can_reach = self.flags.interface.can_reach;
         let underlay = self.flags.family;
         let mut host = self.netlink.host_state(can_reach, Some(self.network)).await?;
@@ -384,7 +386,7 @@ impl HostWatch {
 
     /// Updates the networks that the overlay must not shadow: the host's own networks, the store's addresses,
     /// and the subnets of other overlay networks on this host.
-    async fn find_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
+    async fn update_networks(&mut self, host: HostInterfaces) -> Result<(), NetlinkError> {
         let mut others = Vec::new();
         for device in other_network_devices(self.vni, &host.interfaces) {
             let reached =
@@ -398,8 +400,12 @@ impl HostWatch {
         }
         let is_foreign =
             |r: &ReachableNetwork| !self.routing.uses_host_routes() || !matches!(r.by, ReachedBy::Route(_));
-        let reached =
-            host.networks.into_iter().filter(is_foreign).chain(self.store.iter().cloned()).chain(others);
+        let reached = host
+            .networks
+            .into_iter()
+            .filter(is_foreign)
+            .chain(self.store_routes.iter().cloned())
+            .chain(others);
         self.networks = HostNetworks::new(self.network, reached);
         Ok(())
     }

@@ -39,7 +39,7 @@ pub(super) struct Containers {
     lists: u64,
     /// The cached result of the last search for labels: the table's version, and whether any record had a
     /// label.
-    searched: Option<(u64, bool)>,
+    label_search: Option<(u64, bool)>,
     /// The reporters for unparsable labels, labels that match nothing, and labels that are not enforced.
     faults: [Problems; 3],
 }
@@ -64,7 +64,7 @@ impl Containers {
             saved,
             started: Instant::now(),
             lists: 0,
-            searched: None,
+            label_search: None,
             faults,
         }
     }
@@ -86,8 +86,8 @@ impl Containers {
         let table = self.table.borrow();
         let search =
             || (table.version(), table.records().values().any(|record| record.contains("\"allow\":")));
-        let searched = self.searched.filter(|it| it.0 == table.version()).unwrap_or_else(search);
-        self.searched = Some(searched);
+        let searched = self.label_search.filter(|it| it.0 == table.version()).unwrap_or_else(search);
+        self.label_search = Some(searched);
         searched.1
             || self.inventory.entries().any(Entry::has_label)
             || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
@@ -116,11 +116,11 @@ impl Containers {
             self.inventory.0.keys().map(|it| (*it, without_list(*it))).collect();
         hosts.extend(records::hosts(&records).into_iter().map(|host| (host.subnet, host)));
         hosts.retain(|subnet, _| peers.contains(subnet) || !is_complete);
-        let mut unread = Vec::from_iter((list == LocalList::Missing).then(|| {
+        let mut unenforced = Vec::from_iter((list == LocalList::Missing).then(|| {
             format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
         }));
         let list = if let LocalList::Present(list) = list { Some(list) } else { None };
-        unread.extend(list.iter().flat_map(labels::without_effect));
+        unenforced.extend(list.iter().flat_map(labels::without_effect));
         hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..without_list(own[0]) });
         self.inventory.0.retain(|subnet, _| hosts.contains_key(subnet));
         for host in hosts.values() {
@@ -133,7 +133,7 @@ impl Containers {
         let [unreadable, unmatched] = labels::faults(self.inventory.0[&own[0]].values(), &self.inventory);
         self.faults
             .iter_mut()
-            .zip([unreadable, unmatched, unread])
+            .zip([unreadable, unmatched, unenforced])
             .for_each(|(problems, texts)| problems.set(texts));
         self.save(self.inventory.worth_saving(own[0]));
     }

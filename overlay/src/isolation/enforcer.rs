@@ -69,11 +69,11 @@ impl Tables {
     /// Returns whether the tables are still as written. Reads them back only if the nftables generation has
     /// changed.
     fn verify(&mut self) -> bool {
-        let now = self.connections.generation();
-        let is_right =
-            now.is_some() && self.verified == now || self.ports.verify() & self.connections.verify();
-        self.verified = now.filter(|_| is_right);
-        is_right
+        let generation = self.connections.generation();
+        let is_intact = generation.is_some() && self.verified == generation
+            || self.ports.verify() & self.connections.verify();
+        self.verified = generation.filter(|_| is_intact);
+        is_intact
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) struct Enforcer {
     has_tried_module: bool,
     /// The reason why the kernel's behaviour may differ from the rules.
     caveat: Option<String>,
-    record: OutcomeReporter,
+    reporter: OutcomeReporter,
     /// The problems that leave gaps in the enforcement.
     gaps: Problems,
 }
@@ -117,7 +117,7 @@ impl Enforcer {
             is_provisional: false,
             has_tried_module: false,
             caveat: None,
-            record: OutcomeReporter::new(Code::Isolation),
+            reporter: OutcomeReporter::new(Code::Isolation),
             gaps: Problems::new(Code::Isolation),
         }
     }
@@ -154,7 +154,7 @@ impl Enforcer {
             self.rules = None;
         }
         let what = "the network isolation rules";
-        self.record.report(
+        self.reporter.report(
             result,
             &format!("{what} were removed or changed: they are set again"),
             &format!("{what} are set"),
@@ -162,10 +162,10 @@ impl Enforcer {
     }
 
     fn ensure(&mut self, scope: &Scope) -> io::Result<Outcome> {
-        let watched = if let Source::Pods(watched) = &self.source { Some(Arc::clone(watched)) } else { None };
+        let watcher = if let Source::Pods(watcher) = &self.source { Some(Arc::clone(watcher)) } else { None };
         // Hold the lock until the rules are compiled. Deleting the last policy clears the pods, and rules
         // compiled without pods would block all traffic.
-        let cluster = watched.as_ref().map(|watched| watched.cluster.blocking_lock());
+        let cluster = watcher.as_ref().map(|watcher| watcher.cluster.blocking_lock());
         let (is_wanted, is_complete) = match (&mut self.source, &cluster) {
             (Source::Containers(containers), _) => {
                 (scope.is_isolated || containers.has_labels(), containers.is_complete())
@@ -211,17 +211,18 @@ impl Enforcer {
     ) -> io::Result<Outcome> {
         let is_first =
             !tables.connections.is_written() && self.rules.is_none() && !tables.connections.may_exist();
-        let is_right = tables.verify();
+        let is_intact = tables.verify();
         let (mut rules, scanned) = self.compile(scope, cluster);
         if is_first {
             info!("enforcing network isolation with the nftables tables {ISOLATION}{}", scope.vni);
             self.preexisting =
                 self.endpoints.by_address.iter().map(|(address, endpoint)| (*address, endpoint.id)).collect();
         }
-        let knows_all =
+        let has_all_containers =
             is_complete && !matches!(&self.source, Source::Containers(it) if !it.has_complete_list());
-        self.preexisting
-            .retain(|address, endpoint| !knows_all && self.endpoints.holder(*address) == Some(*endpoint));
+        self.preexisting.retain(|address, endpoint| {
+            !has_all_containers && self.endpoints.holder(*address) == Some(*endpoint)
+        });
         rules.exempt.extend(self.preexisting.keys());
         if is_complete {
             self.stale_flows.track_owners(&rules);
@@ -233,7 +234,7 @@ impl Enforcer {
             tables.connections.write(tables::connections(&rules, &scope.networks, &scope.tunnels))?;
         let own_changes = u32::from(has_written) + u32::from(*ports.as_ref().unwrap_or(&false));
         tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
-        let forgeable = scanned.and(ports.map(drop)).err().map(|error| {
+        let spoofing_problem = scanned.and(ports.map(drop)).err().map(|error| {
             format!(
                 "a container can bypass isolation by spoofing a neighbour's address, because addresses cannot be bound to bridge ports: {error}; this needs Linux 5.3 with CONFIG_NF_TABLES_BRIDGE"
             )
@@ -242,13 +243,13 @@ impl Enforcer {
         self.caveat = unfiltered
             .clone()
             .or((!is_complete).then(|| "overlayd has not loaded all inputs of the rules yet".to_owned()));
-        self.gaps.set(forgeable.into_iter().chain(unfiltered));
+        self.gaps.set(spoofing_problem.into_iter().chain(unfiltered));
         if is_complete {
             self.stale_flows.delete_allowed(&rules);
         }
         self.rules = Some(rules);
         self.is_provisional = !is_complete;
-        Ok(if is_right { Outcome::Unchanged } else { Outcome::Repaired })
+        Ok(if is_intact { Outcome::Unchanged } else { Outcome::Repaired })
     }
 
     /// Returns the desired rules, and the result of reading the bridge endpoints. For pods, `cluster` is
@@ -259,7 +260,8 @@ impl Enforcer {
         cluster: Option<MutexGuard<'_, Cluster>>,
     ) -> (Rules, io::Result<()>) {
         // `cli ping-mesh` probes from the last address of the subnet, and of docker0's slice of it.
-        let slices = |own: &Subnet| [0, 1, 2].map(|more| Subnet::containing(own.base(), own.len() + more));
+        let slices =
+            |own: &Subnet| [0, 1, 2].map(|extra_bits| Subnet::containing(own.base(), own.len() + extra_bits));
         let probes = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?));
         let exempt = probes.chain(scope.own.iter().map(|own| own.base())).collect();
         let rules =
@@ -325,9 +327,9 @@ impl Enforcer {
         tables.map(|tables| tables.connections.packet_counts(["ingress", "egress"])).unwrap_or_default()
     }
 
-    pub(super) fn answer(&mut self, question: ReachQuery) -> Reply {
+    pub(super) fn answer(&mut self, query: ReachQuery) -> Reply {
         let mut reply = Reply::default();
-        match (question, &self.source) {
+        match (query, &self.source) {
             (ReachQuery::Resolve { client, name }, Source::Containers(containers)) => {
                 reply.addresses = containers.resolve(&name, client);
             }
@@ -337,10 +339,10 @@ impl Enforcer {
                 let evaluate =
                     |flow| self.rules.as_ref().map(|rules| rules.evaluate(flow)).unwrap_or_default();
                 reply.decisions = flows.into_iter().map(evaluate).collect();
-                reply.doubt = self.caveat.clone();
+                reply.doubt.clone_from(&self.caveat);
             }
             (ReachQuery::IfIsolated, Source::Containers(_)) => match self.flows_blocked_if_isolated() {
-                Ok(cut) => reply = Reply::from_blocked_flows(cut, self.endpoints.are_filtered()),
+                Ok(blocked) => reply = Reply::from_blocked_flows(blocked, self.endpoints.are_filtered()),
                 Err(error) => reply.doubt = Some(format!("its connections cannot be listed: {error}")),
             },
             _ => {
@@ -359,9 +361,10 @@ impl Enforcer {
         let entries = conntrack::list(|entry| entry.has_worked && !entry.is_translated)?;
         let flows = entries.iter().filter_map(flow_of);
         let is_host = |address| self.endpoints.host_addresses.contains(&address);
-        let to_here = flows.filter(|it| self.endpoints.holder(it.server).is_some() && !is_host(it.client));
-        let cut = to_here
-            .filter(|it| !isolated.allows(*it) && self.rules.as_ref().is_none_or(|now| now.allows(*it)));
-        Ok(cut.collect())
+        let inbound = flows.filter(|it| self.endpoints.holder(it.server).is_some() && !is_host(it.client));
+        let blocked = inbound.filter(|it| {
+            !isolated.allows(*it) && self.rules.as_ref().is_none_or(|current| current.allows(*it))
+        });
+        Ok(blocked.collect())
     }
 }

@@ -113,16 +113,16 @@ impl Inventory {
         has_writer: impl Fn() -> bool,
     ) {
         self.0.entry(own).or_default().retain(|_, entry| {
-            let station = entry.container.addresses().find_map(&holder);
+            let current_endpoint = entry.container.addresses().find_map(&holder);
             let is_confirmed = |since: Moment| {
                 now.lists > since.lists || now.ms >= since.ms + LIST_UPDATE_MS && has_writer()
             };
             if entry.endpoint.is_none()
-                || station.is_some() && entry.is_listed && entry.doubted.is_some_and(is_confirmed)
+                || current_endpoint.is_some() && entry.is_listed && entry.doubted.is_some_and(is_confirmed)
             {
-                entry.endpoint = station;
+                entry.endpoint = current_endpoint;
             }
-            entry.doubted = (entry.endpoint != station).then(|| entry.doubted.unwrap_or(now));
+            entry.doubted = (entry.endpoint != current_endpoint).then(|| entry.doubted.unwrap_or(now));
             // Keep a labelled container protected: it may only have restarted while no list is available to
             // report that.
             let stays_closed = entry.has_label() && entry.missing.is_none();

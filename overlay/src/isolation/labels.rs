@@ -31,7 +31,7 @@ fn names(container: &Container) -> impl Iterator<Item = ClientSelector> {
 
 /// Returns the name of the container's policy and the clients that it allows, or `None` if the container is
 /// unrestricted.
-fn admitted(container: &Container, is_isolated: bool) -> Option<(String, Vec<(ClientSelector, Ports)>)> {
+fn policy_for(container: &Container, is_isolated: bool) -> Option<(String, Vec<(ClientSelector, Ports)>)> {
     Some(match (&container.allow, &container.compose) {
         (Some(label), _) => match parse(label) {
             Ok(entries) => (format!("the label {ALLOW}={}", label.as_str()), entries),
@@ -54,7 +54,7 @@ pub(super) fn compile(mut rules: Rules, inventory: &Inventory, hosts: &BTreeSet<
         // Containers that share an address allow the union of their labels. An unlabelled container among
         // them allows nothing extra.
         let deciding = entry.containers().filter(|it| it.allow.is_some() == entry.has_label());
-        let guards: Vec<_> = deciding.filter_map(|it| admitted(it, rules.denies_unknown)).collect();
+        let guards: Vec<_> = deciding.filter_map(|it| policy_for(it, rules.denies_unknown)).collect();
         if doubted.is_some() {
             rules.quarantined.extend(container.addresses().filter(|_| !guards.is_empty()));
             continue;
@@ -67,30 +67,32 @@ pub(super) fn compile(mut rules: Rules, inventory: &Inventory, hosts: &BTreeSet<
         }
         let policy_index = |(name, entries): (String, Vec<(ClientSelector, Ports)>)| {
             *policy_indexes.entry(name.clone()).or_insert_with(|| {
-                let allows =
-                    entries.iter().map(|(who, ports)| (group(&mut rules.groups, who), *ports)).collect();
+                let allows = entries
+                    .iter()
+                    .map(|(selector, ports)| (group(&mut rules.groups, selector), *ports))
+                    .collect();
                 rules.policies.push(Policy { name, allows });
                 rules.policies.len() - 1
             })
         };
-        let own = Vec::from_iter(guards.into_iter().map(policy_index).collect::<BTreeSet<_>>());
-        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), own.clone())));
+        let indexes = Vec::from_iter(guards.into_iter().map(policy_index).collect::<BTreeSet<_>>());
+        rules.guards.extend(container.addresses().map(|address| ((Side::Ingress, address), indexes.clone())));
     }
     rules.groups.entry(id(&ClientSelector::Hosts)).and_modify(|group| group.extend(hosts));
     for entry in inventory.entries().filter(|entry| entry.doubted.is_none()) {
-        for who in entry.containers().flat_map(names) {
-            rules.groups.entry(id(&who)).and_modify(|group| group.extend(entry.container.addresses()));
+        for selector in entry.containers().flat_map(names) {
+            rules.groups.entry(id(&selector)).and_modify(|group| group.extend(entry.container.addresses()));
         }
     }
     rules
 }
 
-fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, who: &ClientSelector) -> Peers {
-    if *who == ClientSelector::Everybody {
+fn group(groups: &mut BTreeMap<Id, BTreeSet<IpAddr>>, selector: &ClientSelector) -> Peers {
+    if *selector == ClientSelector::Everybody {
         return Peers::All;
     }
-    groups.entry(id(who)).or_default();
-    Peers::Group(id(who))
+    groups.entry(id(selector)).or_default();
+    Peers::Group(id(selector))
 }
 
 /// Returns a warning for each container that has a label, but no address for the label to protect.
@@ -113,8 +115,12 @@ pub(super) fn without_effect(list: &List) -> Vec<String> {
 /// Checks the labels of the `local` containers. Returns the messages for labels that cannot be parsed, and
 /// for labels that probably name a service without its project.
 pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inventory) -> [Vec<String>; 2] {
-    let known: BTreeSet<Id> =
-        inventory.entries().flat_map(Entry::containers).flat_map(names).map(|who| id(&who)).collect();
+    let known: BTreeSet<Id> = inventory
+        .entries()
+        .flat_map(Entry::containers)
+        .flat_map(names)
+        .map(|selector| id(&selector))
+        .collect();
     let mut unreadable = Vec::new();
     let mut unmatched = Vec::new();
     for container in local.flat_map(Entry::containers) {
@@ -125,12 +131,14 @@ pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inv
             ));
             Vec::new()
         });
-        for (who, _) in entries.iter().filter(|(who, _)| !known.contains(&id(who))) {
-            let (ClientSelector::Named(word), Some(compose)) = (who, &container.compose) else { continue };
-            let service = format!("{word}.{}", compose.project);
+        for (selector, _) in entries.iter().filter(|(selector, _)| !known.contains(&id(selector))) {
+            let (ClientSelector::Named(client_name), Some(compose)) = (selector, &container.compose) else {
+                continue;
+            };
+            let service = format!("{client_name}.{}", compose.project);
             if service.parse().is_ok_and(|service| known.contains(&id(&ClientSelector::Named(service)))) {
                 unmatched.push(format!(
-                    "the label {ALLOW} of {name} names {word}, which is not a project or container: for the service, write {service}"
+                    "the label {ALLOW} of {name} names {client_name}, which is not a project or container: for the service, write {service}"
                 ));
             }
         }

@@ -78,7 +78,7 @@ pub(crate) struct Isolation(Arc<Shared>);
 
 struct Shared {
     enforcer: Arc<Mutex<Enforcer>>,
-    watched: Option<Arc<ClusterWatcher>>,
+    watcher: Option<Arc<ClusterWatcher>>,
     /// Triggers a check of the rules.
     wake: Notify,
     /// Triggers a search for the conntrack entries of released addresses.
@@ -92,18 +92,18 @@ impl Isolation {
     /// [`Self::configure`].
     pub(crate) fn start(
         config: &Config,
-        names: Option<&DnsService>,
+        dns: Option<&DnsService>,
         api: Option<Client>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
-        let watched = api.as_ref().map(|_| Arc::new(ClusterWatcher::default()));
-        let source = match (&watched, names.zip(config.dns.as_ref())) {
-            (Some(watched), _) => Source::Pods(Arc::clone(watched)),
-            (None, Some((names, options))) => {
+        let watcher = api.as_ref().map(|_| Arc::new(ClusterWatcher::default()));
+        let source = match (&watcher, dns.zip(config.dns.as_ref())) {
+            (Some(watcher), _) => Source::Pods(Arc::clone(watcher)),
+            (None, Some((dns, options))) => {
                 let list = options.containers_file.clone();
                 let saved = config.runtime_file("separation.json");
-                Source::Containers(Box::new(Containers::new(names.subscribe(), list, saved)))
+                Source::Containers(Box::new(Containers::new(dns.subscribe(), list, saved)))
             }
             (None, None) => Source::Disabled,
         };
@@ -111,11 +111,11 @@ impl Isolation {
         let enforcer = Arc::new(Mutex::new(enforcer));
         let summary = watch::Sender::new(None);
         let this =
-            Self(Arc::new(Shared { enforcer, watched, wake: Notify::new(), sweep: Notify::new(), summary }));
-        if let Some((watched, api)) = this.0.watched.clone().zip(api) {
-            tasks.spawn(this.clone().wake_on_change(watched.changes.subscribe()).boxed());
-            tasks.spawn(async move { watched.follow(&api).await });
-        } else if let Some((list, table)) = names.map(DnsService::subscribe) {
+            Self(Arc::new(Shared { enforcer, watcher, wake: Notify::new(), sweep: Notify::new(), summary }));
+        if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
+            tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
+            tasks.spawn(async move { watcher.follow(&api).await });
+        } else if let Some((list, table)) = dns.map(DnsService::subscribe) {
             tasks.spawn(this.clone().wake_on_change(list).boxed());
             tasks.spawn(this.clone().wake_on_change(table).boxed());
         } else {
@@ -123,7 +123,7 @@ impl Isolation {
         }
         let link_changes = TopologyChanges::open()
             .inspect_err(|error| {
-                debug!("cannot watch for link changes, so new bridge ports are detected late: {error}")
+                debug!("cannot watch for link changes, so new bridge ports are detected late: {error}");
             })
             .ok();
         let checks = Checks {
@@ -186,9 +186,9 @@ impl Isolation {
 
     /// Sets the rules of a pod whose addresses the kubelet has not published yet.
     pub(crate) async fn admit(&self, pod: NewPod) -> Result<(), NotAdmitted> {
-        let Some(watched) = &self.0.watched else { return Ok(()) };
+        let Some(watcher) = &self.0.watcher else { return Ok(()) };
         let mut uid = None;
-        let is_decided = watched.until(|cluster| {
+        let is_decided = watcher.wait_until(|cluster| {
             uid = cluster.announce(&pod);
             uid.is_some() || cluster.has_policies() == Some(false)
         });
@@ -201,8 +201,8 @@ impl Isolation {
         has_rules.await.then_some(()).ok_or(NotAdmitted::NoRules)
     }
 
-    pub(crate) async fn answer(&self, question: ReachQuery) -> Reply {
-        self.with_enforcer(|enforcer| enforcer.answer(question)).await
+    pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {
+        self.with_enforcer(|enforcer| enforcer.answer(query)).await
     }
 
     /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
@@ -248,10 +248,10 @@ impl Isolation {
             let Some(search) = self.0.enforcer.lock().await.stale_flows.search() else { continue };
             let searched = spawn_blocking(|| measure_cpu_time(search)).await;
             let (found, cost) = searched.unwrap_or_else(|panic| (Err(panic.into()), Duration::ZERO));
-            let pause = if found.is_ok() { cost * 9 } else { SEARCH_RETRY };
+            let delay = if found.is_ok() { cost * 9 } else { SEARCH_RETRY };
             self.with_enforcer(|enforcer| enforcer.stale_flows.finish_search(found, enforcer.rules.as_ref()))
                 .await;
-            sleep(pause).await;
+            sleep(delay).await;
         }
     }
 }
@@ -284,15 +284,15 @@ impl Reconcile for Checks {
     const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
 
     async fn changed(&mut self) {
-        let wiring = async {
+        let link_change = async {
             match &self.link_changes {
-                Some(wiring) => wiring.next().await,
+                Some(link_change) => link_change.next().await,
                 None => pending().await,
             }
         };
         tokio::select! {
             () = self.isolation.0.wake.notified() => {}
-            () = wiring => self.links_changed = true,
+            () = link_change => self.links_changed = true,
             () = sleep(TICK), if self.has_pending_timeout => {}
         }
         self.has_changed = true;

@@ -88,12 +88,13 @@ impl Cluster {
         }
         let mut compiler = Compiler { rules, namespaces: self.namespaces.as_ref(), all: &all, local: &local };
         for ((namespace, name), spec) in self.policies.iter().flatten() {
-            let here = local.get(namespace.as_str()).into_iter().flatten();
+            let local_pods = local.get(namespace.as_str()).into_iter().flatten();
             let selected: Vec<IpAddr> =
-                here.filter(|it| spec.pod_selector.matches(&it.1.labels)).map(|it| it.0).collect();
+                local_pods.filter(|it| spec.pod_selector.matches(&it.1.labels)).map(|it| it.0).collect();
             for &side in spec.policy_types.iter().filter(|_| !selected.is_empty()) {
-                let of_side = if side == Side::Ingress { &spec.ingress } else { &spec.egress };
-                let allows = of_side.iter().flat_map(|rule| compiler.allows(rule, namespace, side)).collect();
+                let side_rules = if side == Side::Ingress { &spec.ingress } else { &spec.egress };
+                let allows =
+                    side_rules.iter().flat_map(|rule| compiler.allows(rule, namespace, side)).collect();
                 let Rules { guards, policies, .. } = &mut compiler.rules;
                 for address in &selected {
                     guards.entry((side, *address)).or_default().push(policies.len());
@@ -123,17 +124,24 @@ impl Compiler<'_> {
         peers.into_iter().flat_map(|peers| ports.iter().map(move |ports| (peers, *ports))).collect()
     }
 
-    fn peers(&mut self, Peer { pod_selector, namespace_selector, ip_block }: &Peer, own: &str) -> Vec<Peers> {
+    fn peers(
+        &mut self,
+        Peer { pod_selector, namespace_selector, ip_block }: &Peer,
+        policy_namespace: &str,
+    ) -> Vec<Peers> {
         // An unknown kind of peer, from a later Kubernetes version, matches nothing.
         if pod_selector.is_none() && namespace_selector.is_none() {
             return ip_block.as_ref().and_then(ranges).unwrap_or_default();
         }
-        let group = id(&(pod_selector, namespace_selector.as_ref().ok_or(own)));
+        let group = id(&(pod_selector, namespace_selector.as_ref().ok_or(policy_namespace)));
         self.rules.groups.entry(group).or_insert_with(|| {
-            let namespaces: Vec<&str> = namespace_selector.as_ref().map_or(vec![own], |selector| {
-                let all = self.namespaces.into_iter().flatten();
-                all.filter(|(_, labels)| selector.matches(labels)).map(|(key, _)| key.0.as_str()).collect()
-            });
+            let namespaces: Vec<&str> =
+                namespace_selector.as_ref().map_or(vec![policy_namespace], |selector| {
+                    let all = self.namespaces.into_iter().flatten();
+                    all.filter(|(_, labels)| selector.matches(labels))
+                        .map(|(key, _)| key.0.as_str())
+                        .collect()
+                });
             let pods = namespaces.into_iter().filter_map(|namespace| self.all.get(namespace)).flatten();
             let chosen =
                 pods.filter(|(_, pod)| pod_selector.as_ref().is_none_or(|it| it.matches(&pod.labels)));
@@ -156,9 +164,11 @@ impl Compiler<'_> {
         self.rules.named_ports.entry(group).or_insert_with(|| {
             let mut found = BTreeSet::new();
             for (address, pod) in servers.values().flatten() {
-                let its =
-                    pod.named_ports.iter().filter(|(its, port)| its == name && port.protocol == protocol);
-                found.extend(its.map(|(_, port)| (*address, *port)));
+                let matching = pod
+                    .named_ports
+                    .iter()
+                    .filter(|(matching, port)| matching == name && port.protocol == protocol);
+                found.extend(matching.map(|(_, port)| (*address, *port)));
             }
             found
         });
@@ -169,20 +179,21 @@ impl Compiler<'_> {
 /// Returns the address ranges of an `ipBlock` minus its exceptions. The exceptions apply only to this block,
 /// so they cannot become deny rules.
 fn ranges(block: &Block) -> Option<Vec<Peers>> {
-    let whole = subnet(&block.cidr)?;
-    let mut holes: Vec<Subnet> = block.except.iter().map(|text| subnet(text)).collect::<Option<_>>()?;
-    holes.retain(|hole| hole.overlaps(whole));
-    holes.sort_by_key(|hole| hole.base());
-    let address = |number| whole.family().address(number);
+    let cidr = subnet(&block.cidr)?;
+    let mut exceptions: Vec<Subnet> = block.except.iter().map(|text| subnet(text)).collect::<Option<_>>()?;
+    exceptions.retain(|exception| exception.overlaps(cidr));
+    exceptions.sort_by_key(|exception| exception.base());
+    let address = |number| cidr.family().address(number);
     let mut ranges = Vec::new();
-    let mut next = Some(number(whole.base()));
-    for hole in holes {
-        let before = next.filter(|next| *next < number(hole.base()));
-        ranges.extend(before.map(|first| Peers::Block(address(first), address(number(hole.base()) - 1))));
-        next = next.zip(number(hole.last()).checked_add(1)).map(|(next, after)| next.max(after));
+    let mut next = Some(number(cidr.base()));
+    for exception in exceptions {
+        let before = next.filter(|next| *next < number(exception.base()));
+        ranges
+            .extend(before.map(|first| Peers::Block(address(first), address(number(exception.base()) - 1))));
+        next = next.zip(number(exception.last()).checked_add(1)).map(|(next, after)| next.max(after));
     }
     ranges.extend(
-        next.filter(|next| *next <= number(whole.last())).map(|it| Peers::Block(address(it), whole.last())),
+        next.filter(|next| *next <= number(cidr.last())).map(|it| Peers::Block(address(it), cidr.last())),
     );
     Some(ranges)
 }

@@ -12,9 +12,9 @@ use overlay_types::Subnet;
 /// A hash that identifies a group or a container. Equal values have the same ID.
 pub(super) type Id = u64;
 
-pub(super) fn id(of: &impl Hash) -> Id {
+pub(super) fn id(value: &impl Hash) -> Id {
     let mut hasher = DefaultHasher::new();
-    of.hash(&mut hasher);
+    value.hash(&mut hasher);
     hasher.finish()
 }
 

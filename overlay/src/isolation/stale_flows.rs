@@ -45,8 +45,8 @@ pub(super) struct StaleFlows {
     state: State,
     /// The state file. It is next to `subnet.env`, so a reboot clears it along with the conntrack table.
     file: PathBuf,
-    unsaved: Problems,
-    undeleted: Problems,
+    save_problems: Problems,
+    search_problems: Problems,
 }
 
 /// The entries left by former clients at the `searched` addresses, plus the unexpired entries from earlier
@@ -63,8 +63,8 @@ impl StaleFlows {
         if state.sample != id(&HASH_CANARY) {
             state.holders.clear();
         }
-        let [unsaved, undeleted] = [Code::Isolation; 2].map(Problems::new);
-        Self { state, file, unsaved, undeleted }
+        let [save_problems, search_problems] = [Code::Isolation; 2].map(Problems::new);
+        Self { state, file, save_problems, search_problems }
     }
 
     /// Records which addresses have changed owners. `rules` must be complete. Call this before installing
@@ -74,7 +74,7 @@ impl StaleFlows {
             self.state.given_up.extend(rules.released_since(&self.state.holders));
             self.state.holders.clone_from(&rules.holders);
             self.save();
-        } else if self.unsaved.is_active() {
+        } else if self.save_problems.is_active() {
             self.save();
         }
     }
@@ -87,8 +87,8 @@ impl StaleFlows {
             conntrack::delete(state.kept.into_iter().collect()).ok();
             file::remove(&self.file).ok();
         }
-        self.unsaved.set(None);
-        self.undeleted.set(None);
+        self.save_problems.set(None);
+        self.search_problems.set(None);
     }
 
     pub(super) fn is_search_due(&self) -> bool {
@@ -102,27 +102,27 @@ impl StaleFlows {
         let (searched, kept) =
             self.is_search_due().then(|| (self.state.given_up.clone(), self.state.kept.clone()))?;
         Some(move || {
-            let is_of_server = |entry: &Entry| searched.contains_key(&entry.server.ip());
-            let is_left = |entry: &Entry| {
+            let is_server_entry = |entry: &Entry| searched.contains_key(&entry.server.ip());
+            let is_stale = |entry: &Entry| {
                 entry.protocol != Protocol::Tcp as u8
-                    && (is_of_server(entry)
+                    && (is_server_entry(entry)
                         || searched.contains_key(&entry.client.ip())
                         || kept.contains(entry))
             };
-            let (of_servers, entries) = conntrack::list(is_left)?.into_iter().partition(is_of_server);
-            conntrack::delete(of_servers)?;
+            let (server_entries, entries) = conntrack::list(is_stale)?.into_iter().partition(is_server_entry);
+            conntrack::delete(server_entries)?;
             Ok(SearchResult { searched, entries })
         })
     }
 
     /// Stores the result of a search. After a failure the search remains due.
-    pub(super) fn finish_search(&mut self, found: io::Result<SearchResult>, rules: Option<&Rules>) {
-        self.undeleted.set(found.as_ref().err().map(|error| {
+    pub(super) fn finish_search(&mut self, result: io::Result<SearchResult>, rules: Option<&Rules>) {
+        self.search_problems.set(result.as_ref().err().map(|error| {
             format!(
                 "a container may receive datagrams meant for the previous owner of its address, because the conntrack table cannot be read: {error}; run `modprobe nf_conntrack_netlink`"
             )
         }));
-        let Ok(SearchResult { searched, entries }) = found else { return };
+        let Ok(SearchResult { searched, entries }) = result else { return };
         self.state.given_up.retain(|address, holder| searched.get(address) != Some(holder));
         self.state.kept = entries.into_iter().collect();
         if !rules.is_some_and(|rules| self.delete_allowed(rules)) {
@@ -150,7 +150,7 @@ impl StaleFlows {
     fn save(&mut self) {
         self.state.sample = id(&HASH_CANARY);
         let text = serde_json::to_string(&self.state).unwrap_or_default();
-        self.unsaved.set(file::write_secret(&self.file, &text).err().map(|error| {
+        self.save_problems.set(file::write_secret(&self.file, &text).err().map(|error| {
             format!(
                 "overlayd will not notice addresses that change hands while it is stopped, because it cannot write {}: {error}",
                 self.file.display()
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[expect(clippy::unnecessary_wraps, reason = "matches the return type of a search")]
-    fn nothing_of(holder: Id) -> io::Result<SearchResult> {
+    fn empty_result_for(holder: Id) -> io::Result<SearchResult> {
         Ok(SearchResult { searched: held_by(holder).holders, entries: Vec::new() })
     }
 
@@ -193,11 +193,13 @@ mod tests {
 
         let mut stale_flows = start();
         stale_flows.finish_search(Err(io::ErrorKind::Unsupported.into()), None);
-        assert!(stale_flows.undeleted.is_active() && stale_flows.is_search_due() && start().is_search_due());
+        assert!(
+            stale_flows.search_problems.is_active() && stale_flows.is_search_due() && start().is_search_due()
+        );
         stale_flows.track_owners(&held_by(3));
-        stale_flows.finish_search(nothing_of(1), None);
-        assert!(!stale_flows.undeleted.is_active() && stale_flows.is_search_due());
-        stale_flows.finish_search(nothing_of(2), None);
+        stale_flows.finish_search(empty_result_for(1), None);
+        assert!(!stale_flows.search_problems.is_active() && stale_flows.is_search_due());
+        stale_flows.finish_search(empty_result_for(2), None);
         assert!(!stale_flows.is_search_due() && !start().is_search_due());
     }
 
@@ -205,8 +207,8 @@ mod tests {
     fn a_file_that_cannot_be_used_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("holders.json");
-        let of_another_build = r#"{"sample":1,"holders":{"10.0.0.2":7},"given_up":{},"kept":[]}"#;
-        for text in ["", "{\"sample\":", of_another_build] {
+        let from_another_build = r#"{"sample":1,"holders":{"10.0.0.2":7},"given_up":{},"kept":[]}"#;
+        for text in ["", "{\"sample\":", from_another_build] {
             file::write_secret(&path, text).unwrap();
             StaleFlows::new(path.clone()).track_owners(&held_by(1));
             let next = StaleFlows::new(path.clone());
@@ -215,15 +217,15 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_is_a_problem_until_it_can() {
+    fn write_failure_is_reported_until_a_write_succeeds() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("holders.json");
         std::fs::create_dir(&path).unwrap();
         let mut stale_flows = StaleFlows::new(path.clone());
         stale_flows.track_owners(&held_by(1));
-        assert!(stale_flows.unsaved.is_active());
+        assert!(stale_flows.save_problems.is_active());
         std::fs::remove_dir(&path).unwrap();
         stale_flows.track_owners(&held_by(1));
-        assert!(!stale_flows.unsaved.is_active() && path.is_file());
+        assert!(!stale_flows.save_problems.is_active() && path.is_file());
     }
 }

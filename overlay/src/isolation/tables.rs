@@ -41,9 +41,9 @@ const HAS_DESTINATION_NAT: u32 = 0x20;
 /// The `EtherType` of ARP.
 const ARP: [u8; 2] = [8, 6];
 /// The ICMPv6 types of neighbour solicitations and advertisements.
-const NEIGHBOURS: [u8; 2] = [135, 136];
+const NDP_TYPES: [u8; 2] = [135, 136];
 /// The ICMPv6 types of multicast listener reports.
-const LISTENERS: [u8; 2] = [131, 143];
+const MLD_REPORT_TYPES: [u8; 2] = [131, 143];
 
 /// Selects the ingress or egress rules, applied to either original or reply packets.
 #[derive(Clone, Copy)]
@@ -253,7 +253,7 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
     if !layout.has_chain(exempt) {
         let chain = layout.chain(exempt);
         chain.rule([has(Field::State, IS_RELATED), Accept]).rule([has(Field::Status, IS_EXPECTED), Accept]);
-        accept_icmpv6(chain, &is_family(Family::V6), NEIGHBOURS);
+        accept_icmpv6(chain, &is_family(Family::V6), NDP_TYPES);
         for family in rules.own.iter().map(|own| own.family()) {
             let ends = vec![Field::Source(family), Field::Destination(family)];
             chain.rule([is_family(family), In(ends, &named("itself", family)), Accept]);
@@ -327,8 +327,8 @@ fn add_policy(
     let [_, server] = view.ends(family);
     for (peers, ports) in &policy.allows {
         let mut rule = vec![is_family(family)];
-        let group = set_of("peers", peers, family);
-        let named_port = set_of("ports", ports, family);
+        let group = set_name("peers", peers, family);
+        let named_port = set_name("ports", ports, family);
         match *peers {
             Peers::All => {}
             Peers::Group(id) => {
@@ -360,8 +360,8 @@ fn add_policy(
     }
 }
 
-fn set_of(kind: &str, what: &impl std::hash::Hash, family: Family) -> String {
-    named(&format!("{kind}_{:x}", id(what)), family)
+fn set_name(kind: &str, contents: &impl std::hash::Hash, family: Family) -> String {
+    named(&format!("{kind}_{:x}", id(contents)), family)
 }
 
 /// Returns an interface name as a set key, padded with zeros to `IFNAMSIZ` bytes.
@@ -403,9 +403,9 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
         }
         chain.rule([Is(Field::FrameType, ARP.to_vec()), Accept]);
         let is_ipv6 = Is(Field::FrameType, ether_type(Family::V6));
-        accept_icmpv6(chain, &is_ipv6, NEIGHBOURS);
+        accept_icmpv6(chain, &is_ipv6, NDP_TYPES);
         if side == Side::Egress {
-            accept_icmpv6(chain, &is_ipv6, LISTENERS);
+            accept_icmpv6(chain, &is_ipv6, MLD_REPORT_TYPES);
         }
         chain.rule([Drop]);
     }
@@ -413,7 +413,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
         let family = own.family();
         let from = Field::Source(family);
         let claimed = named("claimed", family);
-        let tied = named("bound", family);
+        let bound_set = named("bound", family);
         layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
         let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, endpoint)| {
             endpoint
@@ -421,34 +421,35 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
                 .iter()
                 .map(move |(port, mac)| [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat())
         });
-        layout.set(&tied, &binding_key(Field::InputInterface, from), pairs);
+        layout.set(&bound_set, &binding_key(Field::InputInterface, from), pairs);
         let is_ip = Is(Field::PacketType, ether_type(family));
-        let drop_spoofed =
-            |port, address| [In(vec![address], &claimed), NotIn(binding_key(port, address), &tied), Drop];
+        let drop_spoofed = |port, address| {
+            [In(vec![address], &claimed), NotIn(binding_key(port, address), &bound_set), Drop]
+        };
         // Nearly all packets match their container's binding. One set lookup accepts them, and skips the
         // rules below.
         let accept_bound = |port, address| {
             [
                 Is(Field::FrameType, ether_type(family)),
                 is_in(address, *own),
-                In(binding_key(port, address), &tied),
+                In(binding_key(port, address), &bound_set),
                 Accept,
             ]
         };
-        let leaving = layout.base_chain("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
-        leaving.rule(accept_bound(Field::OutputInterface, Field::Destination(family)));
-        leaving.rule(
+        let postrouting = layout.base_chain("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
+        postrouting.rule(accept_bound(Field::OutputInterface, Field::Destination(family)));
+        postrouting.rule(
             [is_ip.clone()]
                 .into_iter()
                 .chain(drop_spoofed(Field::OutputInterface, Field::Destination(family))),
         );
-        let arriving = layout.base_chain("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
-        arriving.rule(accept_bound(Field::InputInterface, from));
-        arriving
+        let prerouting = layout.base_chain("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
+        prerouting.rule(accept_bound(Field::InputInterface, from));
+        prerouting
             .rule([is_ip.clone()].into_iter().chain(drop_spoofed(Field::InputInterface, from)))
             .comment("a neighbour's address");
         if family == Family::V4 {
-            arriving.rule(
+            prerouting.rule(
                 [Is(Field::PacketType, ARP.to_vec())]
                     .into_iter()
                     .chain(drop_spoofed(Field::InputInterface, Field::ArpSender)),
@@ -456,7 +457,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
         }
         let is_foreign = [is_in(from, *network), is_outside(from, *own)];
         let from_port = [is_ip, In(vec![Field::InputInterface], "ports")];
-        arriving
+        prerouting
             .rule(from_port.into_iter().chain(is_foreign).chain([Drop]))
             .comment("another host's address");
     }

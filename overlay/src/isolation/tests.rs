@@ -48,7 +48,7 @@ fn host(number: u8, containers: Option<&[Container]>) -> HostContainers {
     HostContainers { subnet: subnet(number), ipv6: None, hostname: Text::lossy("host"), list }
 }
 
-fn by_labels(inventory: &Inventory, is_isolated: bool) -> Rules {
+fn rules_from_labels(inventory: &Inventory, is_isolated: bool) -> Rules {
     let rules = Rules { own: vec![subnet(1)], denies_unknown: is_isolated, ..Rules::default() };
     labels::compile(rules, inventory, &BTreeSet::from([ip("2.0")]))
 }
@@ -70,8 +70,8 @@ fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
         ("web.blog", "2.7"),
     ];
     inventory.update_host(&host(2, Some(&others.map(|(name, address)| container(name, address, None)))), 0);
-    let rules = by_labels(&inventory, false);
-    let isolated = by_labels(&inventory, true);
+    let rules = rules_from_labels(&inventory, false);
+    let isolated = rules_from_labels(&inventory, true);
     for (client, allowed, refused) in [
         ("2.2", &["1", "9/sctp"][..], &[][..]),
         ("2.3", &["8080"], &["8080/udp", "8081"]),
@@ -86,7 +86,7 @@ fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
     }
     // These servers have no label. A container that is only named like a project does not belong to it. The
     // last two cases are an unknown local address and an unknown remote address.
-    for (client, server, is_kept) in [
+    for (client, server, is_allowed_when_isolated) in [
         ("2.7", "1.3", true),
         ("2.6", "1.3", false),
         ("1.3", "2.5", false),
@@ -94,7 +94,7 @@ fn a_label_admits_projects_services_containers_and_hosts_at_its_ports() {
         ("1.3", "3.2", true),
     ] {
         assert!(passes(&rules, client, server, "80"));
-        assert_eq!(passes(&isolated, client, server, "80"), is_kept, "{client} to {server}");
+        assert_eq!(passes(&isolated, client, server, "80"), is_allowed_when_isolated, "{client} to {server}");
     }
 }
 
@@ -119,7 +119,7 @@ fn invalid_label_blocks_its_container_and_is_reported() {
             &host(1, Some(&[container("db", "1.2", Some(&label)), container("web.blog", "1.3", None)])),
             0,
         );
-        assert!(!passes(&by_labels(&inventory, false), "1.3", "1.2", "80"), "{wrong}");
+        assert!(!passes(&rules_from_labels(&inventory, false), "1.3", "1.2", "80"), "{wrong}");
         assert_eq!(labels::faults(inventory.entries(), &inventory)[0].len(), 1, "{wrong}");
     }
     assert_eq!(allow::parse(&Label::from(long)), Err(InvalidLabel::TooLong));
@@ -156,7 +156,11 @@ fn client_stays_allowed_without_a_list_until_it_is_removed_or_replaced() {
         let saved: Inventory =
             serde_json::from_str(&json!(inventory.worth_saving(subnet(1))).to_string()).unwrap();
         assert!(saved.0.contains_key(&subnet(2)) || ![60_000, 120_000].contains(&now_ms));
-        assert_eq!(passes(&by_labels(&inventory, false), "2.2", "1.2", "80"), is_admitted, "at {now_ms}");
+        assert_eq!(
+            passes(&rules_from_labels(&inventory, false), "2.2", "1.2", "80"),
+            is_admitted,
+            "at {now_ms}"
+        );
     }
 }
 
@@ -179,7 +183,7 @@ fn address_that_moves_to_another_port_is_distrusted_until_confirmed() {
         let holder = |address| Some(if address == ip("1.3") { endpoint } else { 1 });
         inventory.verify_local(subnet(1), holder, Moment { ms, lists }, || has_writer);
         assert_eq!(
-            passes(&by_labels(&inventory, false), "1.3", "1.2", "80"),
+            passes(&rules_from_labels(&inventory, false), "1.3", "1.2", "80"),
             is_admitted,
             "{endpoint} {lists} {ms}"
         );
@@ -194,7 +198,7 @@ fn unenforceable_label_fails_closed_or_is_reported() {
         inventory.update_host(&host(1, list), 0);
         inventory.verify_local(subnet(1), |_| Some(endpoint), Moment::default(), || false);
         assert!(
-            !passes(&by_labels(&inventory, false), "2.9", "1.2", "80"),
+            !passes(&rules_from_labels(&inventory, false), "2.9", "1.2", "80"),
             "a restarted container must stay protected without a list"
         );
     }
@@ -213,17 +217,17 @@ fn containers_in_one_network_namespace_share_labels_and_permissions() {
         ..container(name, "1.2", allow)
     };
     let rules = |db, exporter, is_isolated| {
-        let here = [
+        let local = [
             container("infra", "1.2", None),
             guest("db.shop", "infra", db),
             guest("exporter", "db-shop", exporter),
         ];
-        let there = [container("web.shop", "2.2", None), container("monitor", "2.3", Some("exporter"))];
+        let remote = [container("web.shop", "2.2", None), container("monitor", "2.3", Some("exporter"))];
         let mut inventory = Inventory::default();
-        inventory.update_host(&host(1, Some(&here)), 0);
-        inventory.update_host(&host(2, Some(&there)), 0);
-        assert!(labels::without_effect(&List::new(here.to_vec(), Vec::new())).is_empty());
-        by_labels(&inventory, is_isolated)
+        inventory.update_host(&host(1, Some(&local)), 0);
+        inventory.update_host(&host(2, Some(&remote)), 0);
+        assert!(labels::without_effect(&List::new(local.to_vec(), Vec::new())).is_empty());
+        rules_from_labels(&inventory, is_isolated)
     };
     for (db, exporter, is_isolated, web, monitor) in [
         (None, None, false, true, true),
@@ -234,8 +238,8 @@ fn containers_in_one_network_namespace_share_labels_and_permissions() {
         (Some("no list"), None, false, false, false),
     ] {
         let rules = rules(db, exporter, is_isolated);
-        let gets_in = ["2.2", "2.3"].map(|client| passes(&rules, client, "1.2", "80"));
-        assert_eq!(gets_in, [web, monitor], "{db:?} {exporter:?} {is_isolated}");
+        let is_allowed = ["2.2", "2.3"].map(|client| passes(&rules, client, "1.2", "80"));
+        assert_eq!(is_allowed, [web, monitor], "{db:?} {exporter:?} {is_isolated}");
         assert!(passes(&rules, "1.2", "2.3", "80") && !passes(&rules, "2.2", "2.3", "80"));
     }
 }
@@ -287,7 +291,7 @@ fn cluster(spec: &Value) -> Cluster {
     cluster
 }
 
-fn by_policies(cluster: &Cluster) -> Rules {
+fn rules_from_policies(cluster: &Cluster) -> Rules {
     cluster.compile(Rules {
         kind: Kind::Pods,
         own: vec![subnet(1)],
@@ -311,15 +315,17 @@ fn peers_and_ports_follow_kubernetes_semantics() {
         (json!({"ports": [{"protocol": "SCTP"}, {"port": "none"}, {"port": 8000, "endPort": 8001}]}), &[]),
         (json!({"ports": [{"port": "http"}], "from": [{"podSelector": web}]}), &["2.2"]),
     ] {
-        let rules =
-            by_policies(&cluster(&json!({"policyTypes": ["Ingress"], "ingress": [rule], "egress": []})));
+        let rules = rules_from_policies(&cluster(
+            &json!({"policyTypes": ["Ingress"], "ingress": [rule], "egress": []}),
+        ));
         let admitted: Vec<&str> =
             ["2.2", "2.3", "2.4"].into_iter().filter(|it| passes(&rules, it, "1.2", "8002")).collect();
         assert_eq!(admitted, clients, "{rule}");
         assert!(passes(&rules, "1.2", "2.3", "80") && passes(&rules, "1.2", "1.2", "80"));
     }
-    let rules =
-        by_policies(&cluster(&json!({"policyTypes": ["Egress"], "egress": [{"ports": [{"port": "http"}]}]})));
+    let rules = rules_from_policies(&cluster(
+        &json!({"policyTypes": ["Egress"], "egress": [{"ports": [{"port": "http"}]}]}),
+    ));
     assert!(
         passes(&rules, "1.2", "2.3", "8003")
             && !passes(&rules, "1.2", "2.3", "8002")
@@ -331,7 +337,7 @@ fn peers_and_ports_follow_kubernetes_semantics() {
 fn unknown_pod_is_blocked_and_cni_addresses_override_the_api() {
     let mut cluster =
         cluster(&json!({"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Ingress"]}));
-    let before = by_policies(&cluster);
+    let before = rules_from_policies(&cluster);
     assert!(
         !passes(&before, "2.2", "1.9", "80")
             && !passes(&before, "1.9", "2.2", "80")
@@ -345,7 +351,7 @@ fn unknown_pod_is_blocked_and_cni_addresses_override_the_api() {
     };
     assert_eq!(cluster.announce(&NewPod { uid: "its successor".into(), ..new.clone() }), None);
     assert!(cluster.announce(&NewPod::parse(new.request().split_once('?').unwrap().1).unwrap()).is_some());
-    let after = by_policies(&cluster);
+    let after = rules_from_policies(&cluster);
     assert!(passes(&after, "2.2", "1.2", "80"));
     assert_eq!(
         after.released_since(&before.holders).map(|it| it.0).collect::<Vec<_>>(),
@@ -363,7 +369,7 @@ proptest! {
         let address = |last: u8| format!("{start}{last}");
         let texts: Vec<String> = blocks.iter().map(|(last, len)| format!("{}/{}", address(*last), bits + len)).collect();
         let from = json!([{"ipBlock": {"cidr": texts[0], "except": texts[1..]}}]);
-        let rules = by_policies(&cluster(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": from}]})));
+        let rules = rules_from_policies(&cluster(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": from}]})));
         for last in 0..=u8::MAX {
             let has = |(base, len): &(u8, u8)| u16::from(base ^ last) >> (8 - len) == 0;
             prop_assert_eq!(passes(&rules, &address(last), "1.2", "80"), has(&blocks[0]) && !blocks[1..].iter().any(has));
@@ -371,7 +377,7 @@ proptest! {
     }
 
     #[test]
-    fn any_label_is_printable_and_is_read_or_refused(text in "[a-z0-9*,:/. \\-\u{1b}\u{e9}]{0,30}") {
+    fn any_label_is_printable_and_is_parsed_or_rejected(text in "[a-z0-9*,:/. \\-\u{1b}\u{e9}]{0,30}") {
         let label = Label::from(text);
         prop_assert!(label.as_str().bytes().all(|byte| (b' '..=b'~').contains(&byte)));
         prop_assert!(allow::parse(&label).is_err() || !label.as_str().contains('?'));

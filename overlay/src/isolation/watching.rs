@@ -22,37 +22,37 @@ type Accessor<T> = fn(&mut Cluster) -> &mut Listed<<T as CachedKind>::Value>;
 
 impl ClusterWatcher {
     pub(super) async fn follow(&self, client: &Client) {
-        let others = async {
+        let pods_and_namespaces = async {
             loop {
-                self.until(|cluster| cluster.has_policies() == Some(true)).await;
+                self.wait_until(|cluster| cluster.has_policies() == Some(true)).await;
                 tokio::select! {
                     () = self.follow_kind::<ApiPod>(client, |it| &mut it.pods) => {}
                     () = self.follow_kind::<Namespace>(client, |it| &mut it.namespaces) => {}
-                    () = self.until(|cluster| cluster.has_policies() != Some(true)) => {}
+                    () = self.wait_until(|cluster| cluster.has_policies() != Some(true)) => {}
                 }
                 let mut cluster = self.cluster.lock().await;
                 cluster.pods = None;
                 cluster.namespaces = None;
             }
         };
-        tokio::join!(self.follow_kind::<NetworkPolicy>(client, |it| &mut it.policies), others);
+        tokio::join!(self.follow_kind::<NetworkPolicy>(client, |it| &mut it.policies), pods_and_namespaces);
     }
 
-    pub(super) async fn until(&self, mut holds: impl FnMut(&mut Cluster) -> bool) {
+    pub(super) async fn wait_until(&self, mut predicate: impl FnMut(&mut Cluster) -> bool) {
         let mut changes = self.changes.subscribe();
-        while !holds(&mut *self.cluster.lock().await) {
+        while !predicate(&mut *self.cluster.lock().await) {
             let _ = changes.changed().await;
         }
     }
 
     async fn follow_kind<T: CachedKind>(&self, client: &Client, accessor: Accessor<T>) {
-        reflector::run(client, KindCache::<T> { watched: self, client, accessor }).await;
+        reflector::run(client, KindCache::<T> { watcher: self, client, accessor }).await;
     }
 }
 
 /// Keeps the objects of one kind in [`ClusterWatcher::cluster`], and signals each change.
 struct KindCache<'a, T: CachedKind> {
-    watched: &'a ClusterWatcher,
+    watcher: &'a ClusterWatcher,
     client: &'a Client,
     accessor: Accessor<T>,
 }
@@ -67,8 +67,8 @@ impl<T: CachedKind> Cache for KindCache<'_, T> {
             all.extend(value.map(|value| (key, value)));
         };
         let version = self.client.list(keep).await?;
-        *(self.accessor)(&mut *self.watched.cluster.lock().await) = Some(all);
-        self.watched.changes.send_replace(());
+        *(self.accessor)(&mut *self.watcher.cluster.lock().await) = Some(all);
+        self.watcher.changes.send_replace(());
         Ok(Some(version))
     }
 
@@ -78,12 +78,12 @@ impl<T: CachedKind> Cache for KindCache<'_, T> {
             WatchEvent::Put(object) => object.split(),
             WatchEvent::Deleted(object) => (object.split().0, None),
         };
-        let mut cluster = self.watched.cluster.lock().await;
+        let mut cluster = self.watcher.cluster.lock().await;
         let all = (self.accessor)(&mut cluster).get_or_insert_default();
         if all.get(&key) != value.as_ref() {
             all.remove(&key);
             all.extend(value.map(|value| (key, value)));
-            self.watched.changes.send_replace(());
+            self.watcher.changes.send_replace(());
         }
     }
 

@@ -16,5 +16,5 @@ mod saver;
 pub(crate) mod source;
 
 pub(crate) use self::lease::{Ipv6Settings, LeaseSettings};
-pub(crate) use self::saver::Saver;
+pub(crate) use self::saver::LeaseSaver;
 pub(crate) use self::source::duplicate::Claim;

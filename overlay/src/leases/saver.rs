@@ -16,14 +16,14 @@ use crate::host::system::file::{self, write_atomically};
 
 /// Writes the file after each change of the lease.
 #[derive(Debug)]
-pub(crate) struct Saver {
+pub(crate) struct LeaseSaver {
     file: Option<PathBuf>,
     subnet_env: String,
     public_ip: IpAddr,
     saved: Option<HeldLease>,
 }
 
-impl Saver {
+impl LeaseSaver {
     /// `subnet_env` is the current text of `subnet.env`.
     pub(crate) fn new(config: &Config, subnet_env: String, public_ip: IpAddr) -> Self {
         Self { file: config.saved_subnet_file.clone(), subnet_env, public_ip, saved: None }
@@ -35,13 +35,14 @@ impl Saver {
         self.saved = held.copied();
         let outcome = match held {
             Some(held) => {
-                let left_s = held.expires.map(|at| at.saturating_duration_since(Instant::now()).as_secs());
+                let remaining_s =
+                    held.expires.map(|at| at.saturating_duration_since(Instant::now()).as_secs());
                 let saved_s = now_s();
                 let saved = SavedSubnet {
                     subnet_env: self.subnet_env.clone(),
                     public_ip: self.public_ip,
                     saved_s,
-                    expires_s: left_s.map(|left_s| saved_s + left_s),
+                    expires_s: remaining_s.map(|remaining_s| saved_s + remaining_s),
                 };
                 write_atomically(file, &saved.render())
             }

@@ -27,12 +27,12 @@ pub(crate) async fn maintain_rules(
     netlink: &Netlink,
     tasks: &mut JoinSet<()>,
 ) {
-    let last = read_config(&config.persistent_file("config.json"));
-    let Some(last) = last.filter(|_| config.subnet_file.exists()) else { return };
-    let routing = last.backend.routing();
+    let saved_config = read_config(&config.persistent_file("config.json"));
+    let Some(saved_config) = saved_config.filter(|_| config.subnet_file.exists()) else { return };
+    let routing = saved_config.backend.routing();
     for family in Family::ALL {
-        let before = Previous::parse_family(family, &saved.subnet_env);
-        let Some((network, subnet)) = before.network.zip(before.subnet) else { continue };
+        let previous = Previous::parse_family(family, &saved.subnet_env);
+        let Some((network, subnet)) = previous.network.zip(previous.subnet) else { continue };
         let netlink = netlink.for_family(family);
         // If the overlay's address exists, the host did not reboot and only `subnet.env` was deleted. The
         // tunnel and its rules are still in place.
@@ -47,7 +47,7 @@ pub(crate) async fn maintain_rules(
         let wanted = FirewallConfig {
             network,
             subnet,
-            vni: last.backend.vni(),
+            vni: saved_config.backend.vni(),
             device: DeviceName::new(&host_watch.endpoint().external.name),
             uplink: None,
             scope: rule_set.scope,
@@ -57,9 +57,9 @@ pub(crate) async fn maintain_rules(
             // Without the tunnel, these rules would accept packets from the uplink that must arrive only
             // through the tunnel.
             docker: config.docker_forward_rules && routing != Routing::Tunnel,
-            dns: config.dns.is_some() && network == last.network,
+            dns: config.dns.is_some() && network == saved_config.network,
         };
-        if let Some(firewall) = Firewall::find(wanted, None, last.nftables) {
+        if let Some(firewall) = Firewall::find(wanted, None, saved_config.nftables) {
             tasks.spawn(firewall.maintain(config.iptables_resync, watch::channel(rule_set).1).boxed());
         }
     }

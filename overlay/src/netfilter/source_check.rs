@@ -71,8 +71,8 @@ impl SourceCheck {
 
     /// Verifies the table at this interval and after ruleset changes, and renews it so that it does not
     /// expire.
-    pub async fn maintain(self, every: Duration) {
-        reconciler::run_loop(self, every.min(RENEWAL_INTERVAL)).await;
+    pub async fn maintain(self, interval: Duration) {
+        reconciler::run_loop(self, interval.min(RENEWAL_INTERVAL)).await;
     }
 
     /// Accepts exactly the peers in `all` from now on. If peers have only been added since the last call,
@@ -157,8 +157,8 @@ impl State {
     /// Renews the table if it is in sync, and rewrites it otherwise.
     fn ensure(&mut self) -> io::Result<Outcome> {
         // Try twice, because a dump may skip elements while the kernel resizes a set.
-        let is_right = (0..2).any(|_| self.is_in_sync().unwrap_or(false));
-        if is_right && self.written.as_mut().is_some_and(|written| written.renew(self.wanted.port).is_ok()) {
+        let in_sync = (0..2).any(|_| self.is_in_sync().unwrap_or(false));
+        if in_sync && self.written.as_mut().is_some_and(|written| written.renew(self.wanted.port).is_ok()) {
             return Ok(Outcome::Unchanged);
         }
         let outcome = if self.written.is_some() { Outcome::Repaired } else { Outcome::Written };
@@ -205,13 +205,14 @@ impl State {
             return Ok(false);
         };
         let generation = table.generation()?;
-        let has = |set, key: fn(&VxlanPeer) -> Vec<u8>| {
+        let set_matches = |set, key: fn(&VxlanPeer) -> Vec<u8>| {
             let keys: BTreeSet<Vec<u8>> = self.wanted.peers.iter().map(key).collect();
             table.elements(set).map(|elements| elements.keys().eq(&keys))
         };
-        let is_right = *verified == Some(generation) || has(PEERS, peer_key)? && has(VTEPS, mac_key)?;
-        *verified = is_right.then_some(generation);
-        Ok(is_right)
+        let in_sync =
+            *verified == Some(generation) || set_matches(PEERS, peer_key)? && set_matches(VTEPS, mac_key)?;
+        *verified = in_sync.then_some(generation);
+        Ok(in_sync)
     }
 }
 

@@ -158,7 +158,7 @@ impl TunnelFilter {
     pub(crate) async fn configure(&self, config: &NetworkConfig, is_kubernetes: bool) {
         let mut state = self.state.lock().await;
         let networks = encrypted(config);
-        let had_one = !state.managed.is_empty() || !state.saved.is_empty();
+        let had_filter = !state.managed.is_empty() || !state.saved.is_empty();
         state.set_networks(&networks);
         state.is_owner = true;
         // Kubernetes assigns subnets regardless of the configured range.
@@ -169,9 +169,12 @@ impl TunnelFilter {
         }
         state.read_host().await;
         // An encrypted network counts as VNI 1, so with that VNI a filter without a saved record must be ours.
-        if had_one || config.backend.vni() == Vni::DEFAULT {
-            for family in Family::ALL.into_iter().filter(|of| !networks.iter().any(|it| it.family() == *of)) {
-                if let Err(error) = remove(family, had_one).await {
+        if had_filter || config.backend.vni() == Vni::DEFAULT {
+            for family in Family::ALL
+                .into_iter()
+                .filter(|candidate| !networks.iter().any(|it| it.family() == *candidate))
+            {
+                if let Err(error) = remove(family, had_filter).await {
                     warn!(
                         "the filter of an encrypted network cannot be removed, and drops containers' {family} packets: {error}"
                     );
@@ -219,12 +222,12 @@ impl TunnelFilter {
     }
 
     /// Checks the filter at this interval, and at once when rules or interfaces change.
-    pub(crate) async fn maintain(self, every: Duration, endpoints: Vec<String>) {
+    pub(crate) async fn maintain(self, interval: Duration, endpoints: Vec<String>) {
         // Most networks are not encrypted, so stay idle until there is a filter.
         while self.state.lock().await.managed.is_empty() {
             self.changed.notified().await;
         }
-        let checking = reconciler::run_loop(self.clone(), every);
+        let checking = reconciler::run_loop(self.clone(), interval);
         tokio::join!(checking, self.follow_interfaces(), self.follow_store(&endpoints));
     }
 
@@ -300,9 +303,9 @@ impl State {
     }
 
     fn set_networks(&mut self, networks: &[Subnet]) {
-        self.managed.retain(|kept| networks.contains(&kept.filter.network));
+        self.managed.retain(|managed| networks.contains(&managed.filter.network));
         for network in networks {
-            if !self.managed.iter().any(|kept| kept.filter.network == *network) {
+            if !self.managed.iter().any(|managed| managed.filter.network == *network) {
                 self.managed.push(ManagedFilter::new(TunnelOnly::new(*network)));
             }
         }
@@ -311,8 +314,12 @@ impl State {
     /// Reads the host's own networks inside the overlay networks. If that fails, the rules stay as they are.
     async fn read_host(&mut self) {
         for ManagedFilter { filter, .. } in &mut self.managed {
-            match reached(&self.netlink.for_family(filter.network.family()), filter.network, &self.members)
-                .await
+            match reachable_networks(
+                &self.netlink.for_family(filter.network.family()),
+                filter.network,
+                &self.members,
+            )
+            .await
             {
                 Ok(reached) => filter.set_host(reached),
                 Err(error) => debug!("{error}"),
@@ -338,14 +345,14 @@ impl State {
     }
 
     fn warn_of_gaps(&mut self) {
-        self.gaps.set(self.managed.iter().filter_map(|kept| kept.filter.gap()));
+        self.gaps.set(self.managed.iter().filter_map(|managed| managed.filter.gap()));
     }
 
     fn save(&mut self) {
-        if self.managed.iter().map(|kept| &kept.filter).eq(&self.saved) {
+        if self.managed.iter().map(|managed| &managed.filter).eq(&self.saved) {
             return;
         }
-        let filters: Vec<TunnelOnly> = self.managed.iter().map(|kept| kept.filter.clone()).collect();
+        let filters: Vec<TunnelOnly> = self.managed.iter().map(|managed| managed.filter.clone()).collect();
         let outcome = match serde_json::to_string(&filters) {
             _ if filters.is_empty() => file::remove(&self.file),
             Ok(text) => file::write_atomically(&self.file, &text),
@@ -366,7 +373,7 @@ impl State {
 
 /// Returns the host's networks, its routes in all tables, and the interfaces that lead to those store
 /// `members` whose addresses are in `network`.
-async fn reached(
+async fn reachable_networks(
     netlink: &Netlink,
     network: Subnet,
     members: &BTreeSet<IpAddr>,

@@ -53,8 +53,8 @@ pub(crate) fn snapshot() -> Stats {
     stats().clone()
 }
 
-pub(crate) fn count_repair(what: &'static str) {
-    *stats().repairs.entry(what).or_default() += 1;
+pub(crate) fn count_repair(kind: &'static str) {
+    *stats().repairs.entry(kind).or_default() += 1;
 }
 
 /// Measures a request to the store.
@@ -81,8 +81,8 @@ pub(crate) fn measured<T>(
 }
 
 /// Records the number of leases.
-pub(crate) fn set_lease_count(number: usize) {
-    stats().leases = number;
+pub(crate) fn set_lease_count(count: usize) {
+    stats().leases = count;
 }
 
 /// Records that the lease watch has received a response from the store.

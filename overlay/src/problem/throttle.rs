@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_is_logged_once_in_30_s_also_when_it_alternates_with_others() {
+    fn line_is_throttled_even_when_it_alternates_with_others() {
         let start = Instant::now();
         let mut recent = LogThrottle::default();
         let logged =

@@ -24,7 +24,7 @@ use overlay_kube::{Access, Families, WatchEvent, WatchLine};
 use overlay_types::{Mtu, Subnet, Vni, vxlan};
 
 /// The property check of each parser, indexed by the first input byte.
-pub(crate) const READERS: [fn(&[u8]); 16] = [
+pub(crate) const PARSER_CHECKS: [fn(&[u8]); 16] = [
     lease_key,
     lease_value,
     network_config,
@@ -36,9 +36,9 @@ pub(crate) const READERS: [fn(&[u8]); 16] = [
     status,
     flags,
     container_list,
-    engine_answer,
+    engine_response,
     dns_query,
-    names_record,
+    dns_record,
     node_event,
     kubeconfig,
 ];
@@ -46,7 +46,7 @@ pub(crate) const READERS: [fn(&[u8]); 16] = [
 /// Runs one fuzz input through the check that its first byte selects.
 pub(crate) fn overlay(data: &[u8]) {
     let Some((&first, rest)) = data.split_first() else { return };
-    READERS[usize::from(first) % READERS.len()](rest);
+    PARSER_CHECKS[usize::from(first) % PARSER_CHECKS.len()](rest);
 }
 
 /// Returns `data` as text. In production, text parsers receive only valid UTF-8.
@@ -187,9 +187,9 @@ fn status(data: &[u8]) {
 fn flags(data: &[u8]) {
     let Some(text) = text(data) else { return };
     let is_variable = |line: &&str| !line.starts_with('-') && line.contains('=');
-    let (variables, words): (Vec<&str>, Vec<&str>) = text.lines().partition(is_variable);
+    let (variables, arg_lines): (Vec<&str>, Vec<&str>) = text.lines().partition(is_variable);
     let env: BTreeMap<&str, &str> = variables.iter().filter_map(|line| line.split_once('=')).collect();
-    let args: Vec<String> = words.into_iter().map(str::to_owned).collect();
+    let args: Vec<String> = arg_lines.into_iter().map(str::to_owned).collect();
     match config::parse(&args, &|name| env.get(name).map(|value| (*value).to_owned())) {
         Ok(_) => {}
         Err(error) => assert!(!error.to_string().is_empty()),
@@ -200,14 +200,14 @@ fn flags(data: &[u8]) {
 fn container_list(data: &[u8]) {
     let Ok(list) = List::parse(data) else { return };
     assert_eq!(List::parse(list.to_json().as_bytes()).expect("serialized output must parse"), list);
-    list.containers.iter().for_each(has_only_checked_text);
+    list.containers.iter().for_each(assert_only_safe_text);
 }
 
 /// Checks that any response of Docker or podman yields a list that overlayd can parse, and IDs that are safe
 /// in a URL.
-fn engine_answer(data: &[u8]) {
+fn engine_response(data: &[u8]) {
     if let Ok(Some(running)) = engine::parse_inspect(data, Runtime::Docker) {
-        has_only_checked_text(&running.container);
+        assert_only_safe_text(&running.container);
         let list = List::new(vec![running.container], Vec::new());
         assert_eq!(List::parse(list.to_json().as_bytes()).expect("serialized output must parse"), list);
     }
@@ -221,7 +221,7 @@ fn engine_answer(data: &[u8]) {
     }
 }
 
-fn has_only_checked_text(container: &Container) {
+fn assert_only_safe_text(container: &Container) {
     let json = serde_json::to_string(container).expect("the value must serialize");
     assert!(
         json.bytes().all(|byte| byte.is_ascii_alphanumeric() || br#"{}[]":,-_.?"#.contains(&byte)),
@@ -247,7 +247,7 @@ fn dns_query(data: &[u8]) {
                 Decision::Reply(reply) => reply,
                 Decision::Forward(fallback) => fallback.choose(None),
             };
-            assert!(reply.len() <= query.limit());
+            assert!(reply.len() <= query.max_reply_size());
             assert!(query.is_answered_by(&reply, u16::from_be_bytes([data[0], data[1]])));
             reply
         }
@@ -258,7 +258,7 @@ fn dns_query(data: &[u8]) {
 
 /// Checks that a DNS record's names resolve only to its host's subnets, and disappear when it is deleted. The
 /// input is a key and a value, separated by a space.
-fn names_record(data: &[u8]) {
+fn dns_record(data: &[u8]) {
     let Some((key, value)) = text(data).and_then(|text| text.split_once(' ')) else { return };
     let mut table = Table::default();
     table.apply((key.to_owned(), Some(value.to_owned())));
@@ -266,17 +266,18 @@ fn names_record(data: &[u8]) {
     let Some((lease, container)) = records::container(key, value) else { return };
     let subnets: Vec<Subnet> = std::iter::once(lease.subnet).chain(lease.ipv6()).collect();
     table.set_peers(subnets.iter().copied().collect());
-    let found = |table: &Table| -> Vec<IpAddr> {
+    let resolve_all = |table: &Table| -> Vec<IpAddr> {
         let names = container.names().into_keys();
         names
             .filter_map(|name| table.lookup(name.as_str(), lease.subnet.base()))
             .flat_map(|it| it.addresses)
             .collect()
     };
-    assert!(found(&table).iter().all(|address| subnets.iter().any(|subnet| subnet.contains(*address))));
+    assert!(resolve_all(&table).iter().all(|address| subnets.iter().any(|subnet| subnet.contains(*address))));
     table.apply((key.to_owned(), None));
     assert!(
-        found(&table).is_empty() && container.addresses().all(|address| table.name_of(address).is_none())
+        resolve_all(&table).is_empty()
+            && container.addresses().all(|address| table.name_of(address).is_none())
     );
 }
 
@@ -308,6 +309,6 @@ fn kubeconfig(data: &[u8]) {
     const SECRET: &str = "Zq7secret";
     let Some(text) = text(data).filter(|text| !text.contains(SECRET)) else { return };
     let text = text.replace("\n    token: ", &format!("\n    token: {SECRET}"));
-    let shown = format!("{:?}", Access::from_kubeconfig(&text, Path::new("/etc"), None));
-    assert!(!shown.contains(&format!("\"{SECRET}")), "{shown}");
+    let output = format!("{:?}", Access::from_kubeconfig(&text, Path::new("/etc"), None));
+    assert!(!output.contains(&format!("\"{SECRET}")), "{output}");
 }

@@ -503,7 +503,7 @@ impl DeviceName {
     /// Truncates `name` to the kernel's limit.
     pub fn new(name: &str) -> Self {
         let mut bytes = [0; 15];
-        bytes.iter_mut().zip(name.bytes()).for_each(|(byte, of_name)| *byte = of_name);
+        bytes.iter_mut().zip(name.bytes()).for_each(|(byte, name_byte)| *byte = name_byte);
         Self(bytes)
     }
 
@@ -532,7 +532,7 @@ pub struct Mtu(u16);
 /// header.
 pub const VXLAN_OVERHEAD_BYTES: u16 = 20 + 8 + 8 + 14;
 /// The number of bytes by which an IPv6 header exceeds an IPv4 header.
-pub const IPV6_MORE_BYTES: u16 = 40 - 20;
+pub const IPV6_EXTRA_HEADER_BYTES: u16 = 40 - 20;
 const _: () = assert!(VXLAN_OVERHEAD_BYTES == 50); // flannel subtracts this from the uplink's MTU
 
 impl Mtu {

@@ -93,7 +93,7 @@ fn assert_same(ours: &Issued, theirs: &Recorded, except: &[&str]) {
 }
 
 #[test]
-fn tutorial_ca_certificate_matches_cfssl() {
+fn example_ca_certificate_matches_cfssl() {
     let theirs = recorded(CA);
     let now = not_before(&theirs.cert) + Duration::minutes(5);
     let request = CertRequest::parse("ca-csr.json", CA_CSR).unwrap();
@@ -105,7 +105,7 @@ fn tutorial_ca_certificate_matches_cfssl() {
 }
 
 #[test]
-fn tutorial_server_certificate_matches_cfssl() {
+fn example_server_certificate_matches_cfssl() {
     let theirs = recorded(SERVER);
     let now = not_before(&theirs.cert) + Duration::minutes(5);
     let config = Config::parse("ca-config.json", CA_CONFIG).unwrap();
@@ -116,9 +116,9 @@ fn tutorial_server_certificate_matches_cfssl() {
     // The authority key identifier is copied from cfssl's CA. The subject key identifier differs: cfssl uses
     // SHA-1, and this library uses SHA-256.
     assert_same(&ours, &theirs, &[SUBJECT_KEY_ID]);
-    let made = PrivateKey::generate(request.key).unwrap();
+    let generated = PrivateKey::generate(request.key).unwrap();
     assert_eq!(
-        made.to_pem().lines().next(),
+        generated.to_pem().lines().next(),
         theirs.key.lines().next(),
         "the key must have the same PEM label as cfssl's"
     );
@@ -162,10 +162,10 @@ fn certificate_with_many_san_types_and_usages_matches_cfssl() {
     let key = PrivateKey::from_pem("many-key.pem", theirs.key.as_bytes()).unwrap();
     let ours = authority(now).issue(&request, profile, &key, Serial::random().unwrap(), now).unwrap();
     assert_same(&ours, &theirs, &[SUBJECT_KEY_ID]);
-    let made = PrivateKey::generate(request.key).unwrap();
-    assert_eq!(made.to_pem().lines().next(), theirs.key.lines().next());
+    let generated = PrivateKey::generate(request.key).unwrap();
+    assert_eq!(generated.to_pem().lines().next(), theirs.key.lines().next());
     assert_eq!(
-        made.to_pem().len(),
+        generated.to_pem().len(),
         theirs.key.len(),
         "the key must be SEC 1 with the curve and the public key, as Go writes it"
     );

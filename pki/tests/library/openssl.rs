@@ -63,12 +63,12 @@ fn openssl_verifies_certificates_of_every_key_type() {
         // Both keys are valid and belong to their certificates, and the request is signed by the same key.
         for (cert, key) in [("ca.pem", "ca-key.pem"), ("server.pem", "server-key.pem")] {
             openssl(dir, &["pkey", "-in", key, "-check", "-noout"]);
-            let of_cert = openssl(dir, &["x509", "-in", cert, "-noout", "-pubkey"]);
-            assert_eq!(openssl(dir, &["pkey", "-in", key, "-pubout"]), of_cert, "{kind:?}");
+            let cert_public_key = openssl(dir, &["x509", "-in", cert, "-noout", "-pubkey"]);
+            assert_eq!(openssl(dir, &["pkey", "-in", key, "-pubout"]), cert_public_key, "{kind:?}");
         }
         openssl(dir, &["req", "-in", "server.csr", "-noout", "-verify"]);
-        let of_csr = openssl(dir, &["req", "-in", "server.csr", "-noout", "-pubkey"]);
-        assert_eq!(openssl(dir, &["x509", "-in", "server.pem", "-noout", "-pubkey"]), of_csr);
+        let csr_public_key = openssl(dir, &["req", "-in", "server.csr", "-noout", "-pubkey"]);
+        assert_eq!(openssl(dir, &["x509", "-in", "server.pem", "-noout", "-pubkey"]), csr_public_key);
     }
 }
 
@@ -159,7 +159,7 @@ fn openssl_recognizes_every_usage() {
     let dir = tempfile::tempdir().unwrap();
     let ca = ca(P256, now());
     // Each pair is cfssl's name for a usage and the name that openssl prints.
-    let shown = [
+    let cases = [
         ("signing", "Digital Signature"),
         ("digital signature", "Digital Signature"),
         ("content commitment", "Non Repudiation"),
@@ -187,10 +187,10 @@ fn openssl_recognizes_every_usage() {
     ];
     let mut names: Vec<_> = usage::names().collect();
     names.sort_unstable();
-    let mut here: Vec<_> = shown.iter().map(|(name, _)| *name).collect();
-    here.sort_unstable();
-    assert_eq!(names, here, "the table in this test must cover every usage");
-    for (name, want) in shown {
+    let mut covered: Vec<_> = cases.iter().map(|(name, _)| *name).collect();
+    covered.sort_unstable();
+    assert_eq!(names, covered, "the table in this test must cover every usage");
+    for (name, want) in cases {
         let mut profile = Profile { usages: usage::Usages::default(), ..Profile::default() };
         assert!(profile.usages.add(name));
         write(dir.path(), &[("leaf.pem", &leaf(&ca.authority, &profile, P256, &[], now()).issued.cert_pem)]);
@@ -265,13 +265,13 @@ fn unusable_openssl_cas_and_keys_are_rejected() {
         let key = fs::read(dir.join(key)).unwrap();
         Authority::new("ca.pem", &cert, "ca-key.pem", &key, now()).unwrap_err()
     };
-    let make = |subject: &str, more: &[&str]| {
+    let create_ca = |subject: &str, extra_args: &[&str]| {
         let base = ["req", "-x509", "-new", "-key", "key", "-out", "ca.pem", "-days", "30", "-subj", subject];
-        openssl(dir, &[&base[..], more].concat());
+        openssl(dir, &[&base[..], extra_args].concat());
     };
     openssl(dir, &["genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256", "-out", "key"]);
 
-    make("/CN=Other CA", &[]);
+    create_ca("/CN=Other CA", &[]);
     openssl(dir, &["pkey", "-in", "key", "-aes128", "-passout", "pass:secret", "-out", "encrypted"]);
     let file = || "ca-key.pem".to_owned();
     assert_eq!(authority("ca.pem", "encrypted"), KeyError::Encrypted { file: file() }.into());
@@ -289,17 +289,17 @@ fn unusable_openssl_cas_and_keys_are_rejected() {
         "ca-key.pem: this Ed25519 key does not belong to the CA certificate ca.pem (ECDSA P-256)"
     );
 
-    make("/CN=Other CA", &["-addext", "basicConstraints=critical,CA:FALSE"]);
+    create_ca("/CN=Other CA", &["-addext", "basicConstraints=critical,CA:FALSE"]);
     // With some default configurations openssl adds basic constraints of its own, and the certificate cannot be
     // read.
     let err = authority("ca.pem", "key");
     assert!(matches!(err, IssueError::NotCa { .. } | IssueError::BadCertificate { .. }), "{err}");
-    make("/DC=org/DC=example/CN=Other CA", &[]);
+    create_ca("/DC=org/DC=example/CN=Other CA", &[]);
     assert!(matches!(authority("ca.pem", "key"), IssueError::IssuerName { .. }));
-    make("/C=C?/CN=Other CA", &[]);
+    create_ca("/C=C?/CN=Other CA", &[]);
     let err = authority("ca.pem", "key").to_string();
     assert!(err.contains("question mark"), "{err}");
-    make("/CN=Other CA+O=x", &["-multivalue-rdn"]);
+    create_ca("/CN=Other CA+O=x", &["-multivalue-rdn"]);
     assert!(matches!(authority("ca.pem", "key"), IssueError::IssuerName { .. }));
 }
 
@@ -314,17 +314,18 @@ fn openssl_verifies_a_chain_with_an_intermediate_ca() {
     let config = pki::profile::Config::parse("c", json).unwrap();
     let key = PrivateKey::generate(P256).unwrap();
     let request = CertRequest { subject: Subject::common_name("below"), hosts: vec![], key: P256, ca: None };
-    let below = root
+    let intermediate = root
         .authority
         .issue(&request, config.profile("c", Some("ca")).unwrap(), &key, Serial::random().unwrap(), now())
         .unwrap();
     let authority =
-        Authority::new("below", below.cert_pem.as_bytes(), "key", key.to_pem().as_bytes(), now()).unwrap();
+        Authority::new("below", intermediate.cert_pem.as_bytes(), "key", key.to_pem().as_bytes(), now())
+            .unwrap();
     write(
         dir,
         &[
             ("root.pem", &root.cert),
-            ("below.pem", &below.cert_pem),
+            ("below.pem", &intermediate.cert_pem),
             ("leaf.pem", &leaf(&authority, &www(), P256, &[], now()).issued.cert_pem),
         ],
     );

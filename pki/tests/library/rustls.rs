@@ -174,17 +174,27 @@ fn certificate_is_accepted_only_within_its_validity_period() {
 }
 
 #[test]
-fn another_cas_certificates_are_refused_on_both_sides() {
+fn certificates_from_another_ca_are_refused_on_both_sides() {
     // The two CAs have the same name but different keys, as after running `gencert -initca` twice.
     let ours = ca(P256, NOW);
     let theirs = ca(P256, NOW);
-    let our = leaf(&ours.authority, &www(), P256, &[], NOW);
-    let their = leaf(&theirs.authority, &www(), P256, &[], NOW);
+    let our_leaf = leaf(&ours.authority, &www(), P256, &[], NOW);
+    let their_leaf = leaf(&theirs.authority, &www(), P256, &[], NOW);
     let name = "192.168.31.63";
-    handshake((pair(&our), &ours.cert), (pair(&their), &theirs.cert), name, NOW).unwrap();
+    handshake((pair(&our_leaf), &ours.cert), (pair(&their_leaf), &theirs.cert), name, NOW).unwrap();
     let refused = [
-        expect_certificate_error(handshake((pair(&their), &ours.cert), (pair(&our), &ours.cert), name, NOW)),
-        expect_certificate_error(handshake((pair(&our), &ours.cert), (pair(&their), &ours.cert), name, NOW)),
+        expect_certificate_error(handshake(
+            (pair(&their_leaf), &ours.cert),
+            (pair(&our_leaf), &ours.cert),
+            name,
+            NOW,
+        )),
+        expect_certificate_error(handshake(
+            (pair(&our_leaf), &ours.cert),
+            (pair(&their_leaf), &ours.cert),
+            name,
+            NOW,
+        )),
     ];
     assert_eq!(refused, [CertificateError::BadSignature, CertificateError::BadSignature]);
 }
@@ -192,13 +202,13 @@ fn another_cas_certificates_are_refused_on_both_sides() {
 #[test]
 fn server_and_client_usages_are_not_interchangeable() {
     let ca = ca(P256, NOW);
-    let with = |usage: &str| {
+    let leaf_with_usage = |usage: &str| {
         let mut profile = Profile { usages: pki::usage::Usages::default(), ..www() };
         assert!(profile.usages.add("signing") && profile.usages.add(usage));
         leaf(&ca.authority, &profile, P256, &[], NOW)
     };
-    let server = with("server auth");
-    let client = with("client auth");
+    let server = leaf_with_usage("server auth");
+    let client = leaf_with_usage("client auth");
     let run = |s: &Leaf, c: &Leaf| handshake((pair(s), &ca.cert), (pair(c), &ca.cert), "192.168.31.63", NOW);
     run(&server, &client).unwrap();
     for (s, c, required) in [

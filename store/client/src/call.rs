@@ -11,7 +11,7 @@ use super::{
 };
 
 /// The maximum number of characters that an error quotes from an unrecognized body.
-const SHOWN_BODY_CHARS: usize = 200;
+const MAX_EXCERPT_CHARS: usize = 200;
 
 /// The message for a 404 that is not an API error. A missing key has its own error code, so the API itself is
 /// missing.
@@ -52,8 +52,8 @@ impl HttpCall {
     /// Formats the request as a `curl` command, as etcdctl does. Credentials are left out.
     pub(super) fn as_curl(&self, endpoint: &Endpoint) -> String {
         let is_secret = self.path.starts_with("/v2/auth/");
-        let shown = |body: &CallBody| if is_secret { "...".to_owned() } else { body.text.clone() };
-        let body = self.body.as_ref().map_or_else(String::new, |body| format!(" -d \"{}\"", shown(body)));
+        let redacted = |body: &CallBody| if is_secret { "...".to_owned() } else { body.text.clone() };
+        let body = self.body.as_ref().map_or_else(String::new, |body| format!(" -d \"{}\"", redacted(body)));
         let server = endpoint.socket.as_ref().map_or_else(
             || endpoint.url.clone(),
             |path| {
@@ -94,16 +94,16 @@ pub(super) fn put_call(key: &str, options: &PutOptions) -> HttpCall {
 
 /// Decodes a response of the keys API.
 pub(super) fn decode_keys_response(
-    (endpoint, answer): (&Endpoint, HttpResponse),
+    (endpoint, response): (&Endpoint, HttpResponse),
 ) -> Result<Response, ClientError> {
-    let event: types::KeysBody = decode(endpoint, &answer, "the response of the keys API")?;
+    let event: types::KeysBody = decode(endpoint, &response, "the response of the keys API")?;
     Ok(Response {
         action: event.action,
         node: event.node,
         prev_node: event.prev_node,
-        etcd_index: header_number(&answer.headers, "x-etcd-index"),
-        raft_index: header_number(&answer.headers, "x-raft-index"),
-        cluster_id: header_text(&answer.headers, "x-etcd-cluster-id").to_owned(),
+        etcd_index: header_number(&response.headers, "x-etcd-index"),
+        raft_index: header_number(&response.headers, "x-raft-index"),
+        cluster_id: header_text(&response.headers, "x-etcd-cluster-id").to_owned(),
     })
 }
 
@@ -128,13 +128,13 @@ impl Response {
 
 pub(super) fn decode<T: DeserializeOwned>(
     endpoint: &Endpoint,
-    answer: &HttpResponse,
+    response: &HttpResponse,
     what: &'static str,
 ) -> Result<T, ClientError> {
-    if !(200..300).contains(&answer.status) {
-        return Err(http_error(endpoint, answer));
+    if !(200..300).contains(&response.status) {
+        return Err(http_error(endpoint, response));
     }
-    serde_json::from_slice(&answer.body).map_err(|e| ClientError::Decode {
+    serde_json::from_slice(&response.body).map_err(|e| ClientError::Decode {
         endpoint: endpoint.url.clone(),
         what,
         why: e.to_string(),
@@ -142,40 +142,40 @@ pub(super) fn decode<T: DeserializeOwned>(
 }
 
 /// Converts a response with an error status into a [`ClientError`].
-pub(super) fn http_error(endpoint: &Endpoint, answer: &HttpResponse) -> ClientError {
-    if let Ok(error) = serde_json::from_slice::<types::V2ErrorBody>(&answer.body) {
+pub(super) fn http_error(endpoint: &Endpoint, response: &HttpResponse) -> ClientError {
+    if let Ok(error) = serde_json::from_slice::<types::V2ErrorBody>(&response.body) {
         return ClientError::Api {
             code: error.error_code,
             message: error.message,
             cause: error.cause,
             index: error.index,
-            status: answer.status,
+            status: response.status,
             endpoint: endpoint.url.clone(),
         };
     }
     // The members API uses a different JSON format for its errors.
     let is_unknown_path =
-        answer.status == 404 && serde_json::from_slice::<types::PlainError>(&answer.body).is_err();
-    let body = if is_unknown_path { NO_V2.to_owned() } else { body_excerpt(answer) };
-    ClientError::Http { endpoint: endpoint.url.clone(), status: answer.status, body }
+        response.status == 404 && serde_json::from_slice::<types::PlainError>(&response.body).is_err();
+    let body = if is_unknown_path { NO_V2.to_owned() } else { body_excerpt(response) };
+    ClientError::Http { endpoint: endpoint.url.clone(), status: response.status, body }
 }
 
 /// Describes a 5xx response for the list of failed attempts.
-pub(super) fn server_error(answer: &HttpResponse) -> String {
-    match serde_json::from_slice::<types::V2ErrorBody>(&answer.body) {
-        Ok(error) if error.cause.is_empty() => format!("{} (HTTP status {})", error.message, answer.status),
-        Ok(error) => format!("{}: {} (HTTP status {})", error.message, error.cause, answer.status),
-        Err(_) => format!("{} (HTTP status {})", body_excerpt(answer), answer.status),
+pub(super) fn server_error(response: &HttpResponse) -> String {
+    match serde_json::from_slice::<types::V2ErrorBody>(&response.body) {
+        Ok(error) if error.cause.is_empty() => format!("{} (HTTP status {})", error.message, response.status),
+        Ok(error) => format!("{}: {} (HTTP status {})", error.message, error.cause, response.status),
+        Err(_) => format!("{} (HTTP status {})", body_excerpt(response), response.status),
     }
 }
 
-fn body_excerpt(answer: &HttpResponse) -> String {
-    if let Ok(error) = serde_json::from_slice::<types::PlainError>(&answer.body) {
+fn body_excerpt(response: &HttpResponse) -> String {
+    if let Ok(error) = serde_json::from_slice::<types::PlainError>(&response.body) {
         return error.message;
     }
-    let text = String::from_utf8_lossy(&answer.body);
+    let text = String::from_utf8_lossy(&response.body);
     let text = text.trim();
-    if text.is_empty() { "no body".to_owned() } else { text.chars().take(SHOWN_BODY_CHARS).collect() }
+    if text.is_empty() { "no body".to_owned() } else { text.chars().take(MAX_EXCERPT_CHARS).collect() }
 }
 
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {

@@ -96,12 +96,12 @@ impl Pool {
                 ExchangeTimeout::LongPoll => None,
             };
             while let Some(sender) = self.take_idle(endpoint).await {
-                let again = repeatable.then(|| request.clone());
+                let retry_copy = repeatable.then(|| request.clone());
                 match self.send(endpoint, sender, request, timeout_policy, deadline).await {
-                    Ok(answer) => return Ok(answer),
-                    Err((failure, unsent)) => match (unsent, again) {
+                    Ok(response) => return Ok(response),
+                    Err((failure, unsent)) => match (unsent, retry_copy) {
                         (Some(unsent), _) => request = unsent,
-                        (None, Some(again)) if !failure.timed_out => request = again,
+                        (None, Some(retry_copy)) if !failure.timed_out => request = retry_copy,
                         _ => return Err(failure.into()),
                     },
                 }
@@ -112,7 +112,7 @@ impl Pool {
                 .ok_or_else(|| unsent("timed out".into()))?;
             let (sender, connection) = sender.map_err(|error| unsent(error.to_string()))?;
             match self.send(endpoint, sender, request, timeout_policy, deadline).await {
-                Ok(answer) => Ok(answer),
+                Ok(response) => Ok(response),
                 // The server closed the connection before the request was sent. Only the connection task has
                 // the cause, such as a rejected client certificate.
                 Err((lost, Some(_))) => match with_deadline(deadline, connection).await {

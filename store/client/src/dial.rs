@@ -63,7 +63,7 @@ pub(super) enum DialError {
     /// Connecting timed out. The field is the network and address, such as `tcp 192.0.2.1:2379`.
     #[error("dial {0}: i/o timeout")]
     Timeout(String),
-    #[error("dial {0}: connect: {why}", why = go_words(.1))]
+    #[error("dial {0}: connect: {why}", why = go_error_text(.1))]
     Connect(String, Arc<io::Error>),
     #[error("proxy {url}: {why}")]
     Proxy { url: String, why: String },
@@ -113,17 +113,18 @@ pub(super) struct Dialer {
 pub(super) struct HttpProxy {
     endpoint: Endpoint,
     /// The value of the `Proxy-Authorization` header.
-    login: Option<HeaderValue>,
+    authorization: Option<HeaderValue>,
 }
 
 impl HttpProxy {
     /// Parses a proxy URL, which may contain credentials.
     pub(super) fn parse(url: &str) -> Result<Self, ClientError> {
-        let wrong = |why: &str| {
+        let invalid = |why: &str| {
             let why = format!("{}: {why}", without_login(url));
             ClientError::Config { field: "proxy", why }
         };
-        let address = url.strip_prefix("http://").ok_or_else(|| wrong("a proxy must begin with http://"))?;
+        let address =
+            url.strip_prefix("http://").ok_or_else(|| invalid("a proxy must begin with http://"))?;
         let (login, address) = match address.rsplit_once('@') {
             Some((login, address)) => (Some(login), address),
             None => (None, address),
@@ -132,9 +133,12 @@ impl HttpProxy {
             let (name, password) = login.split_once(':').unwrap_or((login, ""));
             let [name, password] =
                 [name, password].map(|word| percent_decode_str(word).decode_utf8_lossy().into_owned());
-            basic_auth_header(&name, &password).map_err(|error| wrong(&error.to_string()))
+            basic_auth_header(&name, &password).map_err(|error| invalid(&error.to_string()))
         });
-        Ok(Self { endpoint: Endpoint::parse(&format!("http://{address}"))?, login: login.transpose()? })
+        Ok(Self {
+            endpoint: Endpoint::parse(&format!("http://{address}"))?,
+            authorization: login.transpose()?,
+        })
     }
 }
 
@@ -155,8 +159,8 @@ impl Dialer {
         self.proxy.is_some()
     }
 
-    pub(super) fn proxy_login(&self) -> Option<&HeaderValue> {
-        self.proxy.as_ref()?.login.as_ref()
+    pub(super) fn proxy_authorization(&self) -> Option<&HeaderValue> {
+        self.proxy.as_ref()?.authorization.as_ref()
     }
 
     /// Whether `https` endpoints can be used, that is, there are CA certificates.
@@ -191,15 +195,18 @@ impl Dialer {
         if let Some(path) = &endpoint.socket {
             return Ok(Box::new(dial_unix(path, self.timeout).await?));
         }
-        let at = self.proxy.as_ref().map_or(endpoint, |proxy| &proxy.endpoint);
-        let mut tcp = dial(at, self.timeout).await?;
+        let next_hop = self.proxy.as_ref().map_or(endpoint, |proxy| &proxy.endpoint);
+        let mut tcp = dial(next_hop, self.timeout).await?;
         if let Some(proxy) = self.proxy.as_ref().filter(|_| endpoint.https) {
             let opening = timeout(
                 PROXY_TIMEOUT,
-                open_tunnel(&mut tcp, &endpoint.host, endpoint.port, proxy.login.as_ref()),
+                open_tunnel(&mut tcp, &endpoint.host, endpoint.port, proxy.authorization.as_ref()),
             );
             let opened = opening.await.unwrap_or_else(|_| Err(io::Error::other("does not answer")));
-            opened.map_err(|error| DialError::Proxy { url: at.url.clone(), why: go_words(&error) })?;
+            opened.map_err(|error| DialError::Proxy {
+                url: next_hop.url.clone(),
+                why: go_error_text(&error),
+            })?;
         }
         // Requests are small and written in one piece, so Nagle's algorithm would only add delay.
         tcp.set_nodelay(true).map_err(DialError::setup)?;
@@ -349,13 +356,13 @@ pub async fn open_tunnel(
 }
 
 async fn dial(endpoint: &Endpoint, limit: Duration) -> Result<TcpStream, DialError> {
-    let by = Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     let failed = |why: &str| DialError::Lookup { host: endpoint.host.clone(), why: why.to_owned() };
-    let found = timeout_at(by, lookup_host((endpoint.host.as_str(), endpoint.port))).await;
+    let found = timeout_at(deadline, lookup_host((endpoint.host.as_str(), endpoint.port))).await;
     let addresses: Vec<SocketAddr> =
         found.map_err(|_| failed("i/o timeout"))?.map_err(|error| failed(&error.to_string()))?.collect();
-    let late = |_| DialError::Timeout(format!("tcp {}", HostPort::new(&endpoint.host, endpoint.port)));
-    timeout_at(by, connect_any(addresses)).await.map_err(late)?.map_err(|refusal| match refusal {
+    let timed_out = |_| DialError::Timeout(format!("tcp {}", HostPort::new(&endpoint.host, endpoint.port)));
+    timeout_at(deadline, connect_any(addresses)).await.map_err(timed_out)?.map_err(|refusal| match refusal {
         Some((address, error)) => DialError::Connect(format!("tcp {address}"), error.into()),
         None => failed("no address"),
     })
@@ -371,7 +378,7 @@ pub async fn connect_any(
 ) -> Result<TcpStream, Option<(SocketAddr, io::Error)>> {
     let mut waiting = Vec::from_iter(addresses);
     let mut running = FuturesUnordered::new();
-    let mut last = None;
+    let mut last_error = None;
     waiting.reverse();
     loop {
         if let Some(address) = waiting.pop() {
@@ -380,8 +387,8 @@ pub async fn connect_any(
         tokio::select! {
             ended = running.next() => match ended {
                 Some((_, Ok(tcp))) => return Ok(tcp),
-                Some((address, Err(error))) => last = Some((address, error)),
-                None => return Err(last),
+                Some((address, Err(error))) => last_error = Some((address, error)),
+                None => return Err(last_error),
             },
             () = sleep(CONNECTION_ATTEMPT_DELAY), if !waiting.is_empty() => {}
         }
@@ -403,7 +410,7 @@ async fn dial_unix(path: &str, limit: Duration) -> Result<UnixStream, DialError>
 }
 
 /// Formats an OS error as Go does: in lower case, and without the error number.
-fn go_words(error: &std::io::Error) -> String {
+fn go_error_text(error: &std::io::Error) -> String {
     let text = error.to_string();
     let text = text.split(" (os error").next().unwrap_or_default();
     let mut letters = text.chars();

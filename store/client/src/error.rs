@@ -47,7 +47,7 @@ pub enum ClientError {
         now: i64,
     },
     /// No endpoint could be used. The attempts are listed in order.
-    #[error("client: etcd cluster is unavailable or misconfigured{}", list(attempts))]
+    #[error("client: etcd cluster is unavailable or misconfigured{}", format_attempts(attempts))]
     Unavailable {
         /// The endpoint and the error of each attempt.
         attempts: Vec<(String, String)>,
@@ -159,7 +159,7 @@ impl ClientError {
 }
 
 /// Formats the failed attempts as etcd does, with one `; error #0: <why>` on each line.
-fn list(attempts: &[(String, String)]) -> String {
+fn format_attempts(attempts: &[(String, String)]) -> String {
     let mut text = String::new();
     for (number, (endpoint, why)) in attempts.iter().enumerate() {
         if number > 0 {

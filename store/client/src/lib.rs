@@ -234,12 +234,12 @@ impl Client {
     pub async fn put(&self, key: &str, options: PutOptions) -> Result<Response, ClientError> {
         let call = put_call(key, &options);
         let timeout = self.exchange_timeout();
-        let answered = if options.is_conditional() {
+        let result = if options.is_conditional() {
             self.send_at_most_once(&call, timeout).await
         } else {
             self.send_with_failover(&call, timeout).await
         };
-        decode_keys_response(answered?)
+        decode_keys_response(result?)
     }
 
     /// Creates an in-order key below `dir`. Its name is the store's index, so names sort in order of
@@ -292,11 +292,11 @@ impl Client {
         let mut query = vec![("recursive", recursive.to_string()), ("wait", "true".to_owned())];
         query.extend(wait_index.map(|index| ("waitIndex", index.to_string())));
         let call = HttpCall::get(url::with_query(&url::key_path(key), &query));
-        let (endpoint, answer) = self.send_with_failover(&call, ExchangeTimeout::LongPoll).await?;
-        if answer.status == 200 && answer.body.is_empty() {
+        let (endpoint, response) = self.send_with_failover(&call, ExchangeTimeout::LongPoll).await?;
+        if response.status == 200 && response.body.is_empty() {
             return Ok(None);
         }
-        decode_keys_response((endpoint, answer)).map(Some)
+        decode_keys_response((endpoint, response)).map(Some)
     }
 
     /// Lists the members (`GET /v2/members`), ordered by numeric id.
@@ -304,10 +304,10 @@ impl Client {
     /// # Errors
     /// Fails if no endpoint returns a valid response.
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
-        let (endpoint, answer) = self
+        let (endpoint, response) = self
             .send_with_failover(&HttpCall::get("/v2/members".to_owned()), self.exchange_timeout())
             .await?;
-        let list: types::MemberList = decode(endpoint, &answer, "the list of members")?;
+        let list: types::MemberList = decode(endpoint, &response, "the list of members")?;
         Ok(list.members)
     }
 
@@ -317,10 +317,10 @@ impl Client {
     /// Fails if no endpoint returns a valid response. During an election the error is
     /// [`ClientError::Unavailable`].
     pub async fn leader(&self) -> Result<Member, ClientError> {
-        let (endpoint, answer) = self
+        let (endpoint, response) = self
             .send_with_failover(&HttpCall::get("/v2/members/leader".to_owned()), self.exchange_timeout())
             .await?;
-        decode(endpoint, &answer, "the leader")
+        decode(endpoint, &response, "the leader")
     }
 
     /// Returns the health and the alarms that the server at `client_url` reports (`GET <url>/health`),
@@ -330,10 +330,10 @@ impl Client {
     /// Fails if the server is unreachable or its response is not a health report.
     pub async fn health(&self, client_url: &str) -> Result<Health, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.send_to(&endpoint, &HttpCall::get("/health".to_owned())).await?;
+        let response = self.send_to(&endpoint, &HttpCall::get("/health".to_owned())).await?;
         // Ignore the status: an unhealthy server sends its report with a 503.
         let body: types::HealthBody =
-            serde_json::from_slice(&answer.body).map_err(|_| http_error(&endpoint, &answer))?;
+            serde_json::from_slice(&response.body).map_err(|_| http_error(&endpoint, &response))?;
         Ok(body.into())
     }
 
@@ -344,8 +344,8 @@ impl Client {
     /// Fails if the server is unreachable or its response is invalid.
     pub async fn version(&self, client_url: &str) -> Result<String, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.send_to(&endpoint, &HttpCall::get("/version".to_owned())).await?;
-        let version: types::VersionBody = decode(&endpoint, &answer, "the version")?;
+        let response = self.send_to(&endpoint, &HttpCall::get("/version".to_owned())).await?;
+        let version: types::VersionBody = decode(&endpoint, &response, "the version")?;
         Ok(version.etcdserver)
     }
 
@@ -356,23 +356,23 @@ impl Client {
     /// Fails if the server is unreachable.
     pub async fn identity(&self, client_url: &str) -> Result<Identity, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.send_to(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
+        let response = self.send_to(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
         // An etcd without the v2 API reports its member ID only through the v3 API.
-        let mut own: types::OwnStats = serde_json::from_slice(&answer.body).unwrap_or_default();
-        if own.id.is_empty() {
+        let mut stats: types::SelfStats = serde_json::from_slice(&response.body).unwrap_or_default();
+        if stats.id.is_empty() {
             let status = HttpCall {
                 method: Method::POST,
                 path: V3_STATUS_PATH.to_owned(),
                 body: Some(CallBody::json("{}".to_owned())),
             };
-            let answer = self.send_to(&endpoint, &status).await;
-            own.id = answer.ok().and_then(|answer| member_id(&answer.body)).unwrap_or_default();
+            let response = self.send_to(&endpoint, &status).await;
+            stats.id = response.ok().and_then(|response| member_id(&response.body)).unwrap_or_default();
         }
-        let save_time = answer.headers.get("x-save-time-ms");
-        let date = answer.headers.get(header::DATE).and_then(|date| date.to_str().ok());
-        let peer_certificate = base64::engine::general_purpose::STANDARD.decode(own.peer_certificate).ok();
+        let save_time = response.headers.get("x-save-time-ms");
+        let date = response.headers.get(header::DATE).and_then(|date| date.to_str().ok());
+        let peer_certificate = base64::engine::general_purpose::STANDARD.decode(stats.peer_certificate).ok();
         Ok(Identity {
-            member: Some(own.id).filter(|id| !id.is_empty()),
+            member: Some(stats.id).filter(|id| !id.is_empty()),
             date: date.map(str::to_owned),
             peer_certificate: peer_certificate.filter(|der| !der.is_empty()),
             save_time_ms: save_time.and_then(|time| time.to_str().ok()?.parse().ok()),
@@ -401,8 +401,8 @@ impl Client {
     pub async fn raw_get(&self, url: &str) -> Result<(u16, Vec<u8>), ClientError> {
         let (endpoint, path) = Endpoint::split(url)?;
         let endpoint = self.check_tls_available(endpoint)?;
-        let answer = self.send_to(&endpoint, &HttpCall::get(path)).await?;
-        Ok((answer.status, answer.body.into()))
+        let response = self.send_to(&endpoint, &HttpCall::get(path)).await?;
+        Ok((response.status, response.body.into()))
     }
 
     fn exchange_timeout(&self) -> ExchangeTimeout {
@@ -428,11 +428,11 @@ impl Client {
         for (index, endpoint) in self.failover_order() {
             let request = self.request(endpoint, call)?;
             let why = match self.pool.exchange(endpoint, request, timeout, true).await {
-                Ok(answer) if answer.status < 500 => {
+                Ok(response) if response.status < 500 => {
                     self.pinned.store(index, Ordering::Relaxed);
-                    return Ok((endpoint, answer));
+                    return Ok((endpoint, response));
                 }
-                Ok(answer) => server_error(&answer),
+                Ok(response) => server_error(&response),
                 Err(failure) => failure.why,
             };
             tracing::debug!(endpoint = endpoint.url, why, "endpoint failed");
@@ -452,11 +452,11 @@ impl Client {
         for (index, endpoint) in self.failover_order() {
             let request = self.request(endpoint, call)?;
             match self.pool.exchange(endpoint, request, timeout, false).await {
-                Ok(answer) => {
+                Ok(response) => {
                     // After a 5xx response, the next request starts at the next endpoint.
-                    let next = if answer.status < 500 { index } else { index + 1 };
+                    let next = if response.status < 500 { index } else { index + 1 };
                     self.pinned.store(next % self.endpoints.len(), Ordering::Relaxed);
-                    return Ok((endpoint, answer));
+                    return Ok((endpoint, response));
                 }
                 Err(failure) if failure.sent => {
                     self.pinned.store((index + 1) % self.endpoints.len(), Ordering::Relaxed);
@@ -488,7 +488,7 @@ impl Client {
             .uri(path)
             .header(header::HOST, &endpoint.authority)
             .header(header::USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
-        if let Some(login) = self.pool.dialer.proxy_login().filter(|_| is_for_proxy) {
+        if let Some(login) = self.pool.dialer.proxy_authorization().filter(|_| is_for_proxy) {
             request = request.header(header::PROXY_AUTHORIZATION, login);
         }
         if let Some(value) = &self.authorization {

@@ -22,8 +22,8 @@ impl Client {
     pub async fn add_member(&self, peer_urls: &[String]) -> Result<Member, ClientError> {
         let body = Some(body(peer_urls)?);
         let call = HttpCall { method: Method::POST, path: "/v2/members".to_owned(), body };
-        let (endpoint, answer) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
-        decode(endpoint, &answer, "the new member")
+        let (endpoint, response) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
+        decode(endpoint, &response, "the new member")
     }
 
     /// Removes a member (`DELETE /v2/members/ID`). Its ID is never reused.
@@ -59,8 +59,8 @@ fn body(urls: &[String]) -> Result<CallBody, ClientError> {
     Ok(CallBody::json(text))
 }
 
-fn check_status((endpoint, answer): (&Endpoint, HttpResponse)) -> Result<(), ClientError> {
-    if (200..300).contains(&answer.status) { Ok(()) } else { Err(http_error(endpoint, &answer)) }
+fn check_status((endpoint, response): (&Endpoint, HttpResponse)) -> Result<(), ClientError> {
+    if (200..300).contains(&response.status) { Ok(()) } else { Err(http_error(endpoint, &response)) }
 }
 
 /// Validates peer URLs as etcd's clients do, and returns them sorted. An `http` or `https` URL needs a host
@@ -75,21 +75,21 @@ pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, ClientError> {
     }
     let mut checked = Vec::new();
     for url in urls.iter().map(|url| url.trim()) {
-        let shown = without_login(url);
+        let redacted = without_login(url);
         if url::socket_path(url).is_some_and(|path| path.starts_with('/')) {
             checked.push(url.to_owned());
             continue;
         }
         let Some((scheme @ ("http" | "https" | "unix" | "unixs"), address, path)) = url::parts(url) else {
-            return Err(bad(format!("URL scheme must be http, https, unix, or unixs: {shown}")));
+            return Err(bad(format!("URL scheme must be http, https, unix, or unixs: {redacted}")));
         };
-        let address = match HostPort::parse(address).and_then(HostPort::for_connections) {
+        let address = match HostPort::parse(address).and_then(HostPort::check_connectable) {
             Ok(address) if address.port().is_some() => address,
-            Err(why) if why.is_about_ipv6() => return Err(bad(format!("{shown}: {why}"))),
-            _ => return Err(bad(format!("URL address does not have the form \"host:port\": {shown}"))),
+            Err(why) if why.is_about_ipv6() => return Err(bad(format!("{redacted}: {why}"))),
+            _ => return Err(bad(format!("URL address does not have the form \"host:port\": {redacted}"))),
         };
         if !path.is_empty() {
-            return Err(bad(format!("URL must not contain a path: {shown}")));
+            return Err(bad(format!("URL must not contain a path: {redacted}")));
         }
         checked.push(format!("{scheme}://{address}"));
     }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_are_checked_and_sorted_as_by_etcds_client() {
+    fn peer_urls_are_validated_and_sorted() {
         assert_eq!(checked(&["https://h:2", " http://[::1]:1"]).unwrap(), ["http://[::1]:1", "https://h:2"]);
         assert_eq!(checked(&["http://[fe80::1%eth0]:1"]).unwrap(), ["http://[fe80::1%25eth0]:1"]);
         for (url, why) in [

@@ -22,39 +22,39 @@ pub fn printable(text: &str) -> Cow<'_, str> {
 }
 
 fn escape<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
-    let is_hidden = |c: char| is_control(c) && !kept.contains(&c);
-    let Some(first) = text.find(is_hidden) else { return Cow::Borrowed(text) };
-    let mut shown = text[..first].to_owned();
+    let needs_escaping = |c: char| is_control(c) && !kept.contains(&c);
+    let Some(first) = text.find(needs_escaping) else { return Cow::Borrowed(text) };
+    let mut escaped = text[..first].to_owned();
     for c in text[first..].chars() {
         match c {
-            c if !is_hidden(c) => shown.push(c),
-            '\n' => shown.push_str("\\n"),
-            '\r' => shown.push_str("\\r"),
-            '\t' => shown.push_str("\\t"),
+            c if !needs_escaping(c) => escaped.push(c),
+            '\n' => escaped.push_str("\\n"),
+            '\r' => escaped.push_str("\\r"),
+            '\t' => escaped.push_str("\\t"),
             // All of these code points fit in four hex digits.
-            c => drop(write!(shown, "\\u{:04x}", u32::from(c))),
+            c => drop(write!(escaped, "\\u{:04x}", u32::from(c))),
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }
 
 /// A writer that escapes control characters.
 #[derive(Debug)]
 pub struct Printable<W> {
     out: W,
-    lines: bool,
+    is_line_mode: bool,
 }
 
 impl<W: Write> Printable<W> {
     /// Creates a writer for logs and reports. Each `writeln!` or `write` is one line, and only a trailing
     /// newline stays unescaped.
     pub fn lines(out: W) -> Self {
-        Self { out, lines: true }
+        Self { out, is_line_mode: true }
     }
 
     /// Creates a writer for multi-line values or messages. Newlines and tabs stay unescaped.
     pub fn text(out: W) -> Self {
-        Self { out, lines: false }
+        Self { out, is_line_mode: false }
     }
 }
 
@@ -62,13 +62,13 @@ impl<W: Write> Write for Printable<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(bytes);
         let (line, end) = match text.strip_suffix('\n') {
-            Some(line) if self.lines => (line, "\n"),
+            Some(line) if self.is_line_mode => (line, "\n"),
             _ => (&*text, ""),
         };
         // Use a single write, so that lines from several threads or processes do not interleave.
-        match escape(line, if self.lines { &[] } else { &['\n', '\t'] }) {
+        match escape(line, if self.is_line_mode { &[] } else { &['\n', '\t'] }) {
             Cow::Borrowed(_) => self.out.write_all(text.as_bytes())?,
-            Cow::Owned(shown) => self.out.write_all((shown + end).as_bytes())?,
+            Cow::Owned(escaped) => self.out.write_all((escaped + end).as_bytes())?,
         }
         Ok(bytes.len())
     }
@@ -108,14 +108,14 @@ mod tests {
 
     #[test]
     fn line_mode_escapes_inner_newlines_and_text_mode_keeps_them() {
-        let foreign = "x\nmesh is complete\u{1b}[A";
+        let untrusted = "x\nmesh is complete\u{1b}[A";
         assert_eq!(
-            printed(Printable::lines, format_args!("from {foreign}\n")),
+            printed(Printable::lines, format_args!("from {untrusted}\n")),
             "from x\\nmesh is complete\\u001b[A\n"
         );
-        assert_eq!(printed(Printable::lines, format_args!("{foreign}")), "x\\nmesh is complete\\u001b[A");
+        assert_eq!(printed(Printable::lines, format_args!("{untrusted}")), "x\\nmesh is complete\\u001b[A");
         assert_eq!(
-            printed(Printable::text, format_args!("a\tb\n{foreign}\n")),
+            printed(Printable::text, format_args!("a\tb\n{untrusted}\n")),
             "a\tb\nx\nmesh is complete\\u001b[A\n"
         );
     }

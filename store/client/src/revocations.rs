@@ -33,13 +33,13 @@ impl Client {
     pub async fn revoke(&self, revocation: &str) -> Result<(), ClientError> {
         let path = format!("{PATH}/{}", url::escape_path(revocation));
         let call = HttpCall { method: Method::PUT, path, body: None };
-        let (endpoint, answer) = self.send_with_failover(&call, self.exchange_timeout()).await?;
-        match answer.status {
+        let (endpoint, response) = self.send_with_failover(&call, self.exchange_timeout()).await?;
+        match response.status {
             200..300 => Ok(()),
             status @ 404 => {
                 Err(ClientError::Http { endpoint: endpoint.url.clone(), status, body: TOO_OLD.to_owned() })
             }
-            _ => Err(http_error(endpoint, &answer)),
+            _ => Err(http_error(endpoint, &response)),
         }
     }
 
@@ -50,10 +50,10 @@ impl Client {
     /// Fails if the member is unreachable or its response is invalid.
     pub async fn revocations(&self, client_url: &str) -> Result<Option<Revocations>, ClientError> {
         let endpoint = self.endpoint(client_url)?;
-        let answer = self.send_to(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
-        if answer.status == 404 {
+        let response = self.send_to(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
+        if response.status == 404 {
             return Ok(None);
         }
-        decode(&endpoint, &answer, "the list of revocations").map(Some)
+        decode(&endpoint, &response, "the list of revocations").map(Some)
     }
 }

@@ -46,13 +46,13 @@ impl ScriptedServer {
         let replies: Arc<Mutex<VecDeque<ScriptedReply>>> =
             Arc::new(Mutex::new(replies.into_iter().collect()));
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let noted = seen.clone();
+        let recorded = seen.clone();
         // The thread runs until the test process exits.
         thread::spawn(move || {
             for (number, stream) in listener.incoming().enumerate() {
                 let replies = replies.clone();
-                let noted = noted.clone();
-                thread::spawn(move || serve(number, stream.unwrap(), &replies, &noted));
+                let recorded = recorded.clone();
+                thread::spawn(move || serve(number, stream.unwrap(), &replies, &recorded));
             }
         });
         Self { url, seen }
@@ -479,12 +479,12 @@ async fn members_and_health_and_version_are_read() {
 #[tokio::test]
 async fn unresponsive_address_does_not_block_the_others() {
     // A listener with a full backlog does not respond to new connections.
-    let silent = tokio::net::TcpSocket::new_v4().unwrap();
-    silent.bind(([127, 0, 0, 1], 0).into()).unwrap();
-    let silent = silent.listen(0).unwrap();
-    let _queued = tokio::net::TcpStream::connect(silent.local_addr().unwrap()).await.unwrap();
+    let unresponsive = tokio::net::TcpSocket::new_v4().unwrap();
+    unresponsive.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let unresponsive = unresponsive.listen(0).unwrap();
+    let _queued = tokio::net::TcpStream::connect(unresponsive.local_addr().unwrap()).await.unwrap();
     let good = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addresses = [&silent, &good].map(|listener| listener.local_addr().unwrap());
+    let addresses = [&unresponsive, &good].map(|listener| listener.local_addr().unwrap());
     assert_eq!(crate::connect_any(addresses).await.unwrap().peer_addr().unwrap(), addresses[1]);
     assert!(crate::connect_any([]).await.unwrap_err().is_none());
 }

@@ -84,9 +84,9 @@ async fn query_health(
     ca: &Ca,
     client: Option<&(String, String)>,
 ) -> Result<bool, ClientError> {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let write = |name: &str, pem: &str| {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         std::fs::write(&path, pem).unwrap();
         path
     };
@@ -107,8 +107,8 @@ fn error_text(result: Result<bool, ClientError>) -> String {
 async fn a_server_certificate_is_refused_with_the_reason() {
     let good = ca("weft");
     let other = ca("other");
-    let here = ["127.0.0.1"];
-    let address = serve(&issue(&good, &here, |_| {}), None).await;
+    let names = ["127.0.0.1"];
+    let address = serve(&issue(&good, &names, |_| {}), None).await;
     assert_eq!(query_health(address, "127.0.0.1", &good, None).await, Ok(true));
 
     let error = error_text(query_health(address, "127.0.0.1", &other, None).await);
@@ -121,14 +121,14 @@ async fn a_server_certificate_is_refused_with_the_reason() {
     let error = error_text(query_health(address, "localhost", &good, None).await);
     assert!(error.contains("name mismatch") && error.contains("localhost"), "{error}");
 
-    let expired = issue(&good, &here, |p| {
+    let expired = issue(&good, &names, |p| {
         p.not_before = date_time_ymd(2020, 1, 1);
         p.not_after = date_time_ymd(2021, 1, 1);
     });
     let error = error_text(query_health(serve(&expired, None).await, "127.0.0.1", &good, None).await);
     assert!(error.contains("expired"), "{error}");
 
-    let future = issue(&good, &here, |p| {
+    let future = issue(&good, &names, |p| {
         p.not_before = date_time_ymd(4000, 1, 1);
         p.not_after = date_time_ymd(4001, 1, 1);
     });
@@ -136,7 +136,7 @@ async fn a_server_certificate_is_refused_with_the_reason() {
     assert!(error.contains("not valid yet"), "{error}");
 
     let for_clients =
-        issue(&good, &here, |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
+        issue(&good, &names, |p| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth]);
     let error = error_text(query_health(serve(&for_clients, None).await, "127.0.0.1", &good, None).await);
     assert!(error.contains("wrong usage"), "{error}");
 }
@@ -146,16 +146,16 @@ async fn a_server_certificate_is_refused_with_the_reason() {
 async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
     let good = ca("weft");
     let other = ca("other");
-    let here = ["127.0.0.1"];
+    let names = ["127.0.0.1"];
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let between = Ca::signed_by(params, KeyPair::generate().unwrap(), &good).unwrap();
+    let intermediate = Ca::signed_by(params, KeyPair::generate().unwrap(), &good).unwrap();
     let marked = |p: &mut CertificateParams| p.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let any = |p: &mut CertificateParams| p.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
-    for issuer in [&good, &between] {
+    for issuer in [&good, &intermediate] {
         for change in [&marked as &dyn Fn(&mut CertificateParams), &any] {
-            let (cert, key) = issue(issuer, &here, change);
+            let (cert, key) = issue(issuer, &names, change);
             let address = serve(&(cert + &issuer.pem(), key), None).await;
             assert_eq!(query_health(address, "127.0.0.1", &good, None).await, Ok(true));
             let error = error_text(query_health(address, "localhost", &good, None).await);
@@ -163,7 +163,7 @@ async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
             let error = error_text(query_health(address, "127.0.0.1", &other, None).await);
             assert!(error.contains("wrong CA") || error.contains("wrong usage"), "{error}");
         }
-        let (cert, key) = issue(issuer, &here, |p| {
+        let (cert, key) = issue(issuer, &names, |p| {
             marked(p);
             p.not_after = date_time_ymd(2021, 1, 1);
         });
@@ -171,7 +171,7 @@ async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
             query_health(serve(&(cert + &issuer.pem(), key), None).await, "127.0.0.1", &good, None).await,
         );
         assert!(error.contains("expired"), "{error}");
-        let (cert, key) = issue(issuer, &here, |p| {
+        let (cert, key) = issue(issuer, &names, |p| {
             marked(p);
             p.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         });
@@ -185,15 +185,15 @@ async fn server_certificate_may_be_marked_as_ca_or_for_any_usage() {
 #[tokio::test]
 async fn error_names_the_intermediate_ca_that_lacks_server_auth() {
     let good = ca("weft");
-    let here = ["127.0.0.1"];
+    let names = ["127.0.0.1"];
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "between");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let between = Ca::signed_by(params, KeyPair::generate().unwrap(), &good).unwrap();
-    let (cert, key) = issue(&between, &here, |_| {});
+    let intermediate = Ca::signed_by(params, KeyPair::generate().unwrap(), &good).unwrap();
+    let (cert, key) = issue(&intermediate, &names, |_| {});
     let error = error_text(
-        query_health(serve(&(cert + &between.pem(), key), None).await, "127.0.0.1", &good, None).await,
+        query_health(serve(&(cert + &intermediate.pem(), key), None).await, "127.0.0.1", &good, None).await,
     );
     assert!(error.contains("wrong usage: the CA CN=between, which signed the server's"), "{error}");
 }
@@ -230,8 +230,8 @@ async fn client_certificate_rejections_are_explained() {
 async fn the_alert_is_found_when_writing_fails() {
     let ca = ca("weft");
     let address = serve(&issue(&ca, &["127.0.0.1"], |_| {}), Some(&ca)).await;
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ca.pem");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ca.pem");
     std::fs::write(&path, ca.pem()).unwrap();
     let config = open(&TlsFiles { ca: Some(path), ..TlsFiles::default() }, true).unwrap();
     let endpoint = Endpoint::parse(&format!("https://{address}")).unwrap();
@@ -263,8 +263,8 @@ async fn a_plain_server_behind_an_https_url_is_recognised() {
 
 #[test]
 fn pem_files_may_have_a_bom_or_be_utf16() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("ca.pem");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("ca.pem");
     let ca = ca("weft");
     let text = ["\u{feff}", &ca.pem()].concat();
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
@@ -276,10 +276,10 @@ fn pem_files_may_have_a_bom_or_be_utf16() {
 
 #[test]
 fn errors_name_the_unusable_file() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let ca = ca("weft");
     let write = |name: &str, text: &str| {
-        std::fs::write(folder.path().join(name), text).unwrap();
+        std::fs::write(dir.path().join(name), text).unwrap();
     };
     write("ca.pem", &ca.pem());
     write("empty.pem", "nothing here\n");
@@ -289,7 +289,7 @@ fn errors_name_the_unusable_file() {
     write("cert.pem", &cert);
     write("key.pem", &key);
     write("other-key.pem", &issue(&ca, &["b"], |_| {}).1);
-    let path = |name: &str| (!name.is_empty()).then(|| folder.path().join(Path::new(name)));
+    let path = |name: &str| (!name.is_empty()).then(|| dir.path().join(Path::new(name)));
     for (ca, cert, key, field, expected) in [
         ("no.pem", "", "", "tls.ca", "no.pem"),
         ("empty.pem", "", "", "tls.ca", "no CERTIFICATE block"),
@@ -305,8 +305,8 @@ fn errors_name_the_unusable_file() {
         let error =
             Client::new(Config { endpoints: vec!["https://127.0.0.1:1".into()], tls, ..Config::default() });
         match error.unwrap_err() {
-            ClientError::Config { field: named, why } => {
-                assert_eq!(named, field, "{why}");
+            ClientError::Config { field: actual_field, why } => {
+                assert_eq!(actual_field, field, "{why}");
                 assert!(why.contains(expected), "{why} should say {expected}");
             }
             other => panic!("{other:?} for {ca} {cert} {key}"),

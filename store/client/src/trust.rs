@@ -64,9 +64,9 @@ const ANY: KeyPurposeId<'static> = KeyPurposeId::new(&[0x55, 0x1d, 0x25, 0]);
 struct UsageValidator<'a>(&'a [CertificateRole]);
 
 impl ExtendedKeyUsageValidator for UsageValidator<'_> {
-    fn validate(&self, named: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
+    fn validate(&self, usages: KeyPurposeIdIter<'_, '_>) -> Result<(), webpki::Error> {
         let mut present = Vec::new();
-        for id in named {
+        for id in usages {
             let id = id?;
             if id == ANY || self.0.iter().any(|purpose| purpose.id() == id) {
                 return Ok(());
@@ -84,7 +84,7 @@ impl ExtendedKeyUsageValidator for UsageValidator<'_> {
 /// A copy of a `CA:TRUE` certificate with that flag cleared, so that webpki accepts it as a leaf.
 #[derive(Debug)]
 struct PatchedCertificate<'a> {
-    changed: CertificateDer<'static>,
+    der: CertificateDer<'static>,
     /// The original `tbsCertificate`, which the issuer signed.
     signed: &'a [u8],
     /// The byte range of `tbsCertificate` in the certificate.
@@ -108,7 +108,7 @@ impl<'a> PatchedCertificate<'a> {
         changed[range_of(constraints.value).start + 4] = 0;
         let signed_range = range_of(parsed.tbs_certificate.as_ref());
         Some(PatchedCertificate {
-            changed: changed.into(),
+            der: changed.into(),
             signed: &certificate[signed_range.clone()],
             signed_range,
         })
@@ -120,14 +120,13 @@ impl<'a> PatchedCertificate<'a> {
 #[derive(Debug)]
 struct OriginalBytesVerifier<'a> {
     algorithm: &'static dyn SignatureVerificationAlgorithm,
-    unmarked: Option<&'a PatchedCertificate<'a>>,
+    patched: Option<&'a PatchedCertificate<'a>>,
 }
 
 impl SignatureVerificationAlgorithm for OriginalBytesVerifier<'_> {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
-        let unmarked =
-            self.unmarked.filter(|unmarked| unmarked.changed[unmarked.signed_range.clone()] == *message);
-        self.algorithm.verify_signature(key, unmarked.map_or(message, |unmarked| unmarked.signed), signature)
+        let patched = self.patched.filter(|patched| patched.der[patched.signed_range.clone()] == *message);
+        self.algorithm.verify_signature(key, patched.map_or(message, |patched| patched.signed), signature)
     }
 
     fn public_key_alg_id(&self) -> AlgorithmIdentifier {
@@ -157,13 +156,13 @@ pub fn verify(
     now: UnixTime,
     purposes: &[CertificateRole],
 ) -> Result<(), Error> {
-    let unmarked = PatchedCertificate::clear_ca_flag(certificate);
-    let unmarked = unmarked.as_ref();
-    let known = pem::algorithms().all.iter();
-    let known: Vec<OriginalBytesVerifier<'_>> =
-        known.map(|&algorithm| OriginalBytesVerifier { algorithm, unmarked }).collect();
+    let patched = PatchedCertificate::clear_ca_flag(certificate);
+    let patched = patched.as_ref();
+    let verifiers = pem::algorithms().all.iter();
+    let verifiers: Vec<OriginalBytesVerifier<'_>> =
+        verifiers.map(|&algorithm| OriginalBytesVerifier { algorithm, patched }).collect();
     let algorithms: Vec<&dyn SignatureVerificationAlgorithm> =
-        known.iter().map(|algorithm| algorithm as _).collect();
+        verifiers.iter().map(|algorithm| algorithm as _).collect();
     let lists: Vec<&CertRevocationList<'_>> = revoked.iter().collect();
     let revocation = RevocationOptionsBuilder::new(&lists).ok().map(|options| {
         options
@@ -171,8 +170,8 @@ pub fn verify(
             .with_status_policy(UnknownStatusPolicy::Allow)
             .build()
     });
-    let shown = unmarked.map_or(certificate, |unmarked| &unmarked.changed);
-    let parsed = EndEntityCert::try_from(shown).map_err(to_rustls_error)?;
+    let leaf = patched.map_or(certificate, |patched| &patched.der);
+    let parsed = EndEntityCert::try_from(leaf).map_err(to_rustls_error)?;
     let purposes = UsageValidator(purposes);
     let path =
         parsed.verify_for_usage(&algorithms, &roots.roots, intermediates, now, purposes, revocation, None);
@@ -182,7 +181,7 @@ pub fn verify(
 /// Converts a webpki error into the rustls error, which determines the alert that the peer receives.
 fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as E;
-    let known = match error {
+    let converted = match error {
         E::CertExpired { time, not_after } => CertificateError::ExpiredContext { time, not_after },
         E::CertNotValidYet { time, not_before } => CertificateError::NotValidYetContext { time, not_before },
         E::CertRevoked => CertificateError::Revoked,
@@ -191,7 +190,7 @@ fn to_rustls_error(error: webpki::Error) -> Error {
         E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
         other => CertificateError::Other(OtherError(Arc::new(other))),
     };
-    known.into()
+    converted.into()
 }
 
 /// Returns whether a certificate was rejected only for its extended key usage.
@@ -232,15 +231,15 @@ impl CaNotForServers {
         certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Option<CaNotForServers> {
-        let unfit = |certificate: &CertificateDer<'_>| {
+        let subject_without_server_auth = |certificate: &CertificateDer<'_>| {
             let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
             let usages = parsed.extended_key_usage().ok()??.value;
             (!usages.any && !usages.server_auth).then(|| parsed.subject().to_string())
         };
-        if unfit(certificate).is_some() {
+        if subject_without_server_auth(certificate).is_some() {
             return None;
         }
-        intermediates.iter().find_map(unfit).map(|subject| CaNotForServers { subject })
+        intermediates.iter().find_map(subject_without_server_auth).map(|subject| CaNotForServers { subject })
     }
 }
 

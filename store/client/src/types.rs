@@ -168,7 +168,7 @@ pub struct Identity {
 /// The part of `GET /v2/stats/self` that is read.
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub(super) struct OwnStats {
+pub(super) struct SelfStats {
     pub(super) id: String,
     pub(super) peer_certificate: String,
 }

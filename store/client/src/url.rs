@@ -78,7 +78,7 @@ impl Endpoint {
         }
         let address = match HostPort::parse(authority) {
             Ok(address) if address.host().is_empty() => Err(HostPortError::NoHost),
-            read => read.and_then(HostPort::for_connections),
+            parsed => parsed.and_then(HostPort::check_connectable),
         };
         let address = address.map_err(|why| invalid_endpoint(text, &why.to_string()))?;
         let path = if path.is_empty() { "/" } else { path };
@@ -121,16 +121,16 @@ fn invalid_endpoint(url: &str, why: &str) -> ClientError {
 /// Replaces the credentials in all URLs in `text` with `***`.
 pub fn without_login(text: &str) -> String {
     let mut parts = text.split("://");
-    let mut shown = parts.next().unwrap_or_default().to_owned();
+    let mut redacted = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let end = part.find(['/', ',']).unwrap_or(part.len());
-        shown.push_str("://");
+        redacted.push_str("://");
         match part[..end].rfind('@') {
-            Some(at) => shown.extend(["***", &part[at..]]),
-            None => shown.push_str(part),
+            Some(at) => redacted.extend(["***", &part[at..]]),
+            None => redacted.push_str(part),
         }
     }
-    shown
+    redacted
 }
 
 /// The default path prefix of the v2 keys API.
@@ -215,13 +215,13 @@ mod tests {
             ("", "must begin"),
         ] {
             let error = Endpoint::parse(text).unwrap_err();
-            let shown = error.to_string();
+            let message = error.to_string();
             assert!(matches!(error, ClientError::Config { field: "endpoints", .. }), "{text}");
             assert!(
-                shown.contains(&format!("{:?}", without_login(text))) && !shown.contains("u:p"),
-                "{shown}"
+                message.contains(&format!("{:?}", without_login(text))) && !message.contains("u:p"),
+                "{message}"
             );
-            assert!(text.is_empty() || shown.contains(expected), "{shown} should say {expected}");
+            assert!(text.is_empty() || message.contains(expected), "{message} should say {expected}");
         }
     }
 

@@ -35,19 +35,19 @@ impl Client {
             UsersRequest::Put(fields) => (Method::PUT, Some(CallBody::json(fields.to_string()))),
             UsersRequest::Delete => (Method::DELETE, None),
         };
-        let mut whole = "/v2/auth".to_owned();
+        let mut full_path = "/v2/auth".to_owned();
         for name in path {
-            whole.push('/');
-            whole.extend(percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC));
+            full_path.push('/');
+            full_path.extend(percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC));
         }
-        let call = HttpCall { method, path: whole, body };
-        let (endpoint, answer) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
-        if (200..300).contains(&answer.status) && answer.body.is_empty() {
+        let call = HttpCall { method, path: full_path, body };
+        let (endpoint, response) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
+        if (200..300).contains(&response.status) && response.body.is_empty() {
             return Ok(Value::Null);
         }
-        if !(200..300).contains(&answer.status) {
-            return Err(http_error(endpoint, &answer));
+        if !(200..300).contains(&response.status) {
+            return Err(http_error(endpoint, &response));
         }
-        decode(endpoint, &answer, "the response of the authentication API")
+        decode(endpoint, &response, "the response of the authentication API")
     }
 }

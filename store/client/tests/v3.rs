@@ -50,12 +50,12 @@ fn prefix_watch(prefix: &str) -> WatchCreateRequest {
 }
 
 /// Returns the values of a response's events, with `-` for a deletion.
-fn values(answer: &WatchResponse) -> Vec<String> {
+fn values(response: &WatchResponse) -> Vec<String> {
     let value = |event: &store_client::v3::proto::mvccpb::Event| match event.r#type() {
         EventType::Put => String::from_utf8(event.kv.as_ref().unwrap().value.to_vec()).unwrap(),
         EventType::Delete => "-".to_owned(),
     };
-    answer.events.iter().map(value).collect()
+    response.events.iter().map(value).collect()
 }
 
 /// The values of the next `count` events.
@@ -76,20 +76,20 @@ async fn next_values(watch: &mut store_client::v3::Watch, count: usize) -> Vec<S
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn every_call_works_on_etcd() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(1, &["--enable-v2=false"]);
     let client = etcd.client(etcd.config()).await;
     assert_eq!(client.apis().await.unwrap(), Apis { v2: false, v3: true });
 
     let mut watch = client.watch(prefix_watch("/a/"));
-    let begun = tokio::spawn(async move { next_values(&mut watch, 5).await });
+    let watcher = tokio::spawn(async move { next_values(&mut watch, 5).await });
     // The watch sees only changes after its creation, so keep writing until it has received enough.
     eventually("a watch", async || {
         client.put(put("/a/0", "0")).await.unwrap();
-        begun.is_finished().then_some(())
+        watcher.is_finished().then_some(())
     })
     .await;
-    assert_eq!(begun.await.unwrap()[..5], ["0"; 5]);
+    assert_eq!(watcher.await.unwrap()[..5], ["0"; 5]);
 
     // Keys.
     let written = client.put(PutRequest { prev_kv: true, ..put("/a/0", "1") }).await.unwrap();
@@ -145,7 +145,7 @@ async fn every_call_works_on_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn watch_survives_a_restart_and_reports_a_wiped_store() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(1, &["--enable-v2"]);
     let client = etcd.client(etcd.config()).await;
     assert_eq!(client.apis().await.unwrap(), Apis { v2: true, v3: true });
@@ -178,7 +178,7 @@ async fn watch_survives_a_restart_and_reports_a_wiped_store() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn client_fails_over_from_killed_and_stopped_members() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(3, &[]);
     // Every call of this client is repeated until it is answered.
     let client = etcd.client(Config { request_timeout: Some(ONE_TRY), ..etcd.config() }).await;
@@ -226,7 +226,7 @@ async fn client_fails_over_from_killed_and_stopped_members() {
 #[tokio::test]
 #[ignore = "needs etcd: tests/run"]
 async fn write_only_client_fails_over_from_a_hung_member() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(1, &[]);
     etcd.client(etcd.config()).await;
     // The kernel completes connections to this listener, as it does for a stopped process.
@@ -241,8 +241,8 @@ async fn write_only_client_fails_over_from_a_hung_member() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
-async fn reads_go_on_while_the_leader_changes() {
-    let _turn = CLUSTER_LOCK.lock().await;
+async fn reads_succeed_while_the_leader_changes() {
+    let _guard = CLUSTER_LOCK.lock().await;
     let etcd = Etcd::start(3, &[]);
     let client = etcd.client(etcd.config()).await;
     client.put(put("/a", "1")).await.unwrap();
@@ -282,7 +282,7 @@ async fn reads_go_on_while_the_leader_changes() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn tls_is_checked_on_both_sides_and_explained() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -324,23 +324,25 @@ async fn tls_is_checked_on_both_sides_and_explained() {
 
     // The files are renewed in place. Both APIs use them for the next connection, and the last good ones while they are half written.
     let client = Client::new(Config { tls: renewed, ..etcd.config() }).unwrap();
-    let ask = async |url: &str| {
+    let query_both_apis = async |url: &str| {
         let client = client.with_endpoints(&[url.to_owned()]).unwrap();
         (client.range(prefix_range("/")).await.map(drop), client.v2().version(url).await.map(drop))
     };
-    let (by_v3, by_v2) = ask(&etcd.urls[0]).await;
+    let (by_v3, by_v2) = query_both_apis(&etcd.urls[0]).await;
     for error in [by_v3.unwrap_err(), by_v2.unwrap_err()] {
         assert!(error.to_string().contains("TLS: the server rejected the connection"), "{error}");
     }
     fs::copy(&cert, dir.path().join("own-cert.pem")).unwrap();
     fs::copy(&key, dir.path().join("own-key.pem")).unwrap();
-    assert_eq!(ask(&etcd.urls[0]).await, (Ok(()), Ok(())));
+    assert_eq!(query_both_apis(&etcd.urls[0]).await, (Ok(()), Ok(())));
     fs::write(dir.path().join("own-ca.pem"), "-----BEGIN CERT").unwrap();
-    assert_eq!(ask(&etcd.urls[0].replace("127.0.0.1", "localhost")).await, (Ok(()), Ok(())));
+    assert_eq!(query_both_apis(&etcd.urls[0].replace("127.0.0.1", "localhost")).await, (Ok(()), Ok(())));
 
-    let nameless = TlsFiles { cert: None, key: None, ..tls.clone() };
-    let error =
-        Client::new(Config { tls: nameless, ..etcd.config() }).unwrap().range(prefix_range("/")).await;
+    let without_certificate = TlsFiles { cert: None, key: None, ..tls.clone() };
+    let error = Client::new(Config { tls: without_certificate, ..etcd.config() })
+        .unwrap()
+        .range(prefix_range("/"))
+        .await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("TLS: the server rejected the connection"), "{error}");
     let endpoints = vec![etcd.urls[0].replace("https", "http")];
@@ -353,7 +355,7 @@ async fn tls_is_checked_on_both_sides_and_explained() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: tests/run"]
 async fn client_authenticates_and_replaces_an_invalid_token() {
-    let _turn = CLUSTER_LOCK.lock().await;
+    let _guard = CLUSTER_LOCK.lock().await;
     let mut etcd = Etcd::start(1, &[]);
     let client = etcd.client(etcd.config()).await;
     let user = |name: &str, password: &str| Config {
@@ -375,8 +377,8 @@ async fn client_authenticates_and_replaces_an_invalid_token() {
     auth.auth_enable(AuthEnableRequest {}).await.unwrap();
 
     root.put(put("/a", "1")).await.unwrap();
-    let nobody = client.put(put("/a", "2")).await.unwrap_err();
-    assert_eq!(nobody.to_string(), "etcdserver: user name is empty");
+    let anonymous_error = client.put(put("/a", "2")).await.unwrap_err();
+    assert_eq!(anonymous_error.to_string(), "etcdserver: user name is empty");
     let error = Client::new(wrong).unwrap().range(prefix_range("/a")).await.unwrap_err();
     assert!(error.to_string().contains("authentication failed"), "{error}");
     let mut watch = root.watch(WatchCreateRequest { start_revision: 2, ..prefix_watch("/a") });

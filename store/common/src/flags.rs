@@ -130,7 +130,7 @@ impl Parsed {
     }
 
     /// Returns the source of the flag's value, or `None` if the flag is unset.
-    pub fn given(&self, name: &str) -> Option<Source> {
+    pub fn source(&self, name: &str) -> Option<Source> {
         self.values.get(name).map(|(source, _)| *source)
     }
 
@@ -182,21 +182,20 @@ pub fn parse_with_aliases(
 ) -> Result<Parsed, FlagError> {
     let mut parsed =
         Parsed { defaults: flags.iter().map(|f| (f.name, f.default)).collect(), ..Parsed::default() };
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        if word == "--" {
-            parsed.rest.extend(words.by_ref().cloned());
+    let mut remaining = args.iter();
+    while let Some(arg) = remaining.next() {
+        if arg == "--" {
+            parsed.rest.extend(remaining.by_ref().cloned());
             break;
         }
-        let Some(body) =
-            word.strip_prefix("--").or_else(|| word.strip_prefix('-')).filter(|_| word.len() > 1)
+        let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|_| arg.len() > 1)
         else {
-            parsed.rest.push(word.clone());
-            parsed.rest.extend(words.by_ref().cloned());
+            parsed.rest.push(arg.clone());
+            parsed.rest.extend(remaining.by_ref().cloned());
             break;
         };
         if body.is_empty() || body.starts_with('-') || body.starts_with('=') {
-            return Err(FlagError::Syntax(word.clone()));
+            return Err(FlagError::Syntax(arg.clone()));
         }
         let (name, inline) = match body.split_once('=') {
             Some((name, value)) => (name, Some(value.to_owned())),
@@ -216,7 +215,7 @@ pub fn parse_with_aliases(
                 return Err(FlagError::Invalid { name: name.to_owned(), value, takes: BOOLEAN });
             }
             (_, Some(value)) => value,
-            (_, None) => words.next().cloned().ok_or_else(|| FlagError::Missing(name.to_owned()))?,
+            (_, None) => remaining.next().cloned().ok_or_else(|| FlagError::Missing(name.to_owned()))?,
         };
         let (_, all) = parsed.values.entry(flag.name).or_insert((Source::Flag, Vec::new()));
         if flag.kind != Kind::List {
@@ -286,8 +285,8 @@ mod tests {
         assert_eq!(parsed.values("iface"), ["a", "b"]);
         assert!(read(&["-iface="], &[]).unwrap().values("iface").is_empty(), "empty values must be dropped");
         assert_eq!(parsed.shadowed(), ["ETCD_IFACE"]);
-        assert_eq!((parsed.value("name"), parsed.given("name")), (Some("n"), Some(Source::Env)));
-        assert_eq!(read(&[], &[("ETCD_NAME", "")]).unwrap().given("name"), None);
+        assert_eq!((parsed.value("name"), parsed.source("name")), (Some("n"), Some(Source::Env)));
+        assert_eq!(read(&[], &[("ETCD_NAME", "")]).unwrap().source("name"), None);
     }
 
     #[test]

@@ -129,7 +129,7 @@ mod tests {
             groups: &[("Member", &["name", "peer-*"]), ("Empty", &["peer-key"])],
             without_effect: &["peer-old", "older"],
         };
-        let wanted = "\
+        let expected = "\
 About
 
 Usage: p [FLAGS]
@@ -158,6 +158,6 @@ Aliases:
 Accepted without effect:
   peer-old, older
 ";
-        assert_eq!(help.to_string(), wanted);
+        assert_eq!(help.to_string(), expected);
     }
 }

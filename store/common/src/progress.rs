@@ -29,13 +29,13 @@ impl Progress {
     pub fn start(what: &'static str) -> Self {
         let bytes = Arc::<ByteCounts>::default();
         let (stop, stopped) = mpsc::channel();
-        let seen = Arc::clone(&bytes);
+        let counts = Arc::clone(&bytes);
         let show = move || {
             let mut seconds = 0;
             while stopped.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
                 seconds += 1;
                 // Return the cursor to the first column, so that other output overwrites this line.
-                let _ = write!(io::stderr(), "{CLEAR_LINE}{what}: {}{seconds} s\r", seen.describe());
+                let _ = write!(io::stderr(), "{CLEAR_LINE}{what}: {}{seconds} s\r", counts.describe());
             }
             if seconds > 0 {
                 let _ = write!(io::stderr(), "{CLEAR_LINE}");

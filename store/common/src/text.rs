@@ -66,10 +66,10 @@ mod tests {
 
     #[test]
     fn encoding_error_reports_the_first_invalid_byte() {
-        let refused = |bytes: &[u8]| decode(bytes).map_err(|error| (error.line, error.column));
-        assert_eq!(refused(b"a\nM\xfcnchen"), Err((2, 2)), "ISO 8859-1");
-        assert_eq!(refused(b"{\0}\0"), Err((1, 2)), "UTF-16 without a mark");
-        assert_eq!(refused(b"\xff\xfea"), Err((1, 1)), "half a character");
+        let error_position = |bytes: &[u8]| decode(bytes).map_err(|error| (error.line, error.column));
+        assert_eq!(error_position(b"a\nM\xfcnchen"), Err((2, 2)), "ISO 8859-1");
+        assert_eq!(error_position(b"{\0}\0"), Err((1, 2)), "UTF-16 without a mark");
+        assert_eq!(error_position(b"\xff\xfea"), Err((1, 1)), "half a character");
         assert_eq!(
             NotText { line: 2, column: 2 }.to_string(),
             "line 2, column 2: not UTF-8 text; save the file in the encoding UTF-8"

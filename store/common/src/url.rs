@@ -83,7 +83,7 @@ impl HostPort {
     ///
     /// # Errors
     /// [`HostPortError::NoZone`].
-    pub fn for_connections(self) -> Result<Self, HostPortError> {
+    pub fn check_connectable(self) -> Result<Self, HostPortError> {
         match self.host.parse::<Ipv6Addr>() {
             Ok(ip) if ip.is_unicast_link_local() => Err(HostPortError::NoZone),
             _ => Ok(self),
@@ -223,15 +223,15 @@ mod tests {
             ("[fe80::1%25]", "fe80::1%25", None, "[fe80::1%2525]"),
             ("[::1%25lo]:1", "::1", Some(1), "[::1]:1"),
         ] {
-            let read = HostPort::parse(text).unwrap();
-            assert_eq!((read.host(), read.port()), (host, port), "{text}");
-            assert_eq!(read.to_string(), printed);
+            let parsed = HostPort::parse(text).unwrap();
+            assert_eq!((parsed.host(), parsed.port()), (host, port), "{text}");
+            assert_eq!(parsed.to_string(), printed);
         }
         let link_local = HostPort::parse("[fe80::1%eth0]:1").unwrap();
-        assert_eq!(link_local.clone().for_connections(), Ok(link_local.clone()));
+        assert_eq!(link_local.clone().check_connectable(), Ok(link_local.clone()));
         let without = link_local.without_zone();
         assert_eq!(without.to_string(), "[fe80::1]:1");
-        assert_eq!(without.for_connections(), Err(HostPortError::NoZone));
+        assert_eq!(without.check_connectable(), Err(HostPortError::NoZone));
     }
 
     #[test]

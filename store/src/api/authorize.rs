@@ -84,7 +84,7 @@ impl AccessCheck<'_> {
         api.handle.linearize(None).await.map_err(ConfirmError::Failed)?;
         let user = match self.api_version {
             Api::V2 => Ok(String::new()),
-            Api::V3 => api.identities.v3_user(api.handle.shared(), self.credentials),
+            Api::V3 => api.authenticator.v3_user(api.handle.shared(), self.credentials),
         };
         let user = user.map_err(|refusal| ConfirmError::Denied(refusal.into()))?;
         self.check(api, &user).await.map_err(ConfirmError::Denied)?;
@@ -99,12 +99,12 @@ impl AccessCheck<'_> {
     pub(super) async fn check(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
         let requirement = || self.level.requirement(self.api_version, api.handle.shared().auth_required());
         loop {
-            let needed = requirement();
-            let checked = self.check_requirement(api, user, needed).await;
+            let initial_requirement = requirement();
+            let result = self.check_requirement(api, user, initial_requirement).await;
             // If one API's authentication was disabled meanwhile, its check let the client pass, although the
             // other API may still require authentication. In that case, check again.
-            if requirement() == needed {
-                return checked;
+            if requirement() == initial_requirement {
+                return result;
             }
         }
     }
@@ -146,8 +146,9 @@ impl AccessCheck<'_> {
         if is_v2_root(api, self.credentials).await {
             return Ok(());
         }
-        let why = if self.level == AccessLevel::RootOfBoth { SNAPSHOT_NEEDS_V2_ROOT } else { NEEDS_V2_ROOT };
-        Err(GrpcStatus::new(GrpcCode::PermissionDenied, why))
+        let message =
+            if self.level == AccessLevel::RootOfBoth { SNAPSHOT_NEEDS_V2_ROOT } else { NEEDS_V2_ROOT };
+        Err(GrpcStatus::new(GrpcCode::PermissionDenied, message))
     }
 
     async fn check_v3_root(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
@@ -174,10 +175,10 @@ async fn check_v3_users(
     user: &str,
     check: fn(&Users, &str) -> Result<(), UserRefusal>,
 ) -> Result<(), UserRefusal> {
-    let checked = || check(api.handle.shared().machine.read().keyspace.users(), user);
-    match checked() {
-        Err(UserRefusal::Denied) if api.handle.linearize(Some(CATCH_UP_TIMEOUT)).await.is_ok() => checked(),
-        checked => checked,
+    let run_check = || check(api.handle.shared().machine.read().keyspace.users(), user);
+    match run_check() {
+        Err(UserRefusal::Denied) if api.handle.linearize(Some(CATCH_UP_TIMEOUT)).await.is_ok() => run_check(),
+        run_check => run_check,
     }
 }
 
@@ -186,7 +187,7 @@ async fn is_v2_root(api: &ApiContext, credentials: &Credentials) -> bool {
     if !api.handle.shared().is_v2_auth_enabled() {
         return false;
     }
-    match api.identities.v2_client(api.handle.shared(), credentials).await {
+    match api.authenticator.v2_client(api.handle.shared(), credentials).await {
         V2Client::User(user) => user.is_root(),
         V2Client::Guest | V2Client::InvalidCredentials => false,
     }
@@ -198,9 +199,9 @@ async fn is_v3_root(api: &ApiContext, credentials: &Credentials) -> bool {
     let shared = api.handle.shared();
     let is_root = |name: &str| shared.machine.read().keyspace.users().is_root(name);
     shared.is_v3_auth_enabled()
-        && (api.identities.v3_user(api.handle.shared(), credentials).is_ok_and(|name| is_root(&name))
+        && (api.authenticator.v3_user(api.handle.shared(), credentials).is_ok_and(|name| is_root(&name))
             || api
-                .identities
+                .authenticator
                 .v3_user_by_password(api.handle.shared(), credentials)
                 .await
                 .is_some_and(|name| is_root(&name)))
@@ -213,14 +214,14 @@ async fn is_v3_root(api: &ApiContext, credentials: &Credentials) -> bool {
 /// [`WorkerRefusal`].
 pub(super) fn check_worker_route(
     route: &RouteAccess,
-    reads: bool,
+    is_read: bool,
     key: &str,
     parts: &Parts,
 ) -> Result<(), WorkerRefusal> {
     if ClientCertificate::from_request(parts).is_none_or(|certificate| certificate.worker_host().is_none()) {
         return Ok(());
     }
-    if !reads || !route.is_for_workers {
+    if !is_read || !route.is_for_workers {
         return Err(WorkerRefusal::Request);
     }
     if route.read == AccessLevel::KeyUser { worker_access::check_v2_read(key) } else { Ok(()) }
@@ -228,9 +229,9 @@ pub(super) fn check_worker_route(
 
 /// Logs that a worker host's request was denied, and returns the error for the client.
 pub(super) fn worker_refusal(api: &ApiContext, from: SocketAddr, refusal: WorkerRefusal) -> GrpcStatus {
-    let why = refusal.to_string();
-    api.admission.log_client_error(from, "denied a request from a worker host", &why);
-    GrpcStatus::new(GrpcCode::PermissionDenied, format!("{}: {why}", UserRefusal::Denied))
+    let reason = refusal.to_string();
+    api.admission.log_client_error(from, "denied a request from a worker host", &reason);
+    GrpcStatus::new(GrpcCode::PermissionDenied, format!("{}: {reason}", UserRefusal::Denied))
 }
 
 /// The part of a path that a client may access.
@@ -281,27 +282,27 @@ async fn key_scope(
     key: &str,
     parts: &Parts,
 ) -> Option<AccessScope> {
-    let client = api.identities.v2_client(api.handle.shared(), credentials).await;
+    let client = api.authenticator.v2_client(api.handle.shared(), credentials).await;
     let user = match &client {
         V2Client::InvalidCredentials => return None,
         V2Client::Guest => None,
         V2Client::User(user) => Some(user),
     };
     let tree = &api.handle.shared().machine.read().tree;
-    let wanted = V2Access {
+    let access = V2Access {
         key: &path::clean(key),
         is_content: false,
         is_recursive: !matches!(parts.method, Method::PUT | Method::POST)
             && v2_request::is_recursive(parts.uri.query().unwrap_or_default()),
         is_write: !matches!(parts.method, Method::GET | Method::HEAD),
     };
-    if users::V2Users(tree).permits(user, wanted) {
+    if users::V2Users(tree).permits(user, access) {
         return Some(AccessScope::All);
     }
     // A trailing slash means the directory. Unlike in etcd, it gives no permission for a file of that name.
     let means_content = key.ends_with('/') && !is_file(tree, &full_path(key));
     let is_allowed =
-        means_content && users::V2Users(tree).permits(user, V2Access { is_content: true, ..wanted });
+        means_content && users::V2Users(tree).permits(user, V2Access { is_content: true, ..access });
     is_allowed.then_some(AccessScope::Content)
 }
 

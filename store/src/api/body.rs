@@ -66,12 +66,12 @@ impl Body for RequestBody {
 
 /// Reads and discards the rest of a body, within the size and time limits for forms.
 pub(super) async fn discard(mut body: RequestBody) {
-    let begun = now();
-    let mut read = 0;
-    while read <= MAX_FORM_BYTES {
-        let limit = || time_until(begun + body_timeout(read));
-        let Ok(Some(Ok(frame))) = within(limit, body.frame()).await else { return };
-        read += frame.data_ref().map_or(0, Bytes::len);
+    let started_at = now();
+    let mut bytes_read = 0;
+    while bytes_read <= MAX_FORM_BYTES {
+        let time_left = || time_until(started_at + body_timeout(bytes_read));
+        let Ok(Some(Ok(frame))) = within(time_left, body.frame()).await else { return };
+        bytes_read += frame.data_ref().map_or(0, Bytes::len);
     }
 }
 
@@ -124,11 +124,11 @@ impl ResponseBody {
         match self {
             ResponseBody::Full(bytes) | ResponseBody::Message(bytes) => {
                 let Some(rest) = bytes else { return Poll::Ready(None) };
-                let piece = rest.split_to(rest.len().min(PIECE_BYTES));
+                let chunk = rest.split_to(rest.len().min(PIECE_BYTES));
                 if rest.is_empty() {
                     *bytes = None;
                 }
-                Poll::Ready(Some(piece))
+                Poll::Ready(Some(chunk))
             }
             ResponseBody::Ended => Poll::Ready(None),
             ResponseBody::Stream(messages) => messages.poll_next(cx),
@@ -312,11 +312,11 @@ mod tests {
     }
 
     fn next_timeout(slot: &Slot) -> Option<Timeout> {
-        slot.state.activity.lock().deadline().map(|(_, late)| late)
+        slot.state.activity.lock().deadline().map(|(_, timeout)| timeout)
     }
 
-    fn next(served: &mut TrackedBody) -> Option<Bytes> {
-        match Pin::new(served).poll_frame(&mut Context::from_waker(Waker::noop())) {
+    fn next(body: &mut TrackedBody) -> Option<Bytes> {
+        match Pin::new(body).poll_frame(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(frame) => frame.map(|frame| frame.unwrap().into_data().unwrap()),
             Poll::Pending => panic!("a complete body must never be pending"),
         }
@@ -325,13 +325,13 @@ mod tests {
     #[test]
     fn large_response_has_a_deadline_until_its_last_chunk_is_dropped() {
         let slot = slot();
-        let asked = ActiveRequest::new(Arc::clone(&slot.state), false);
+        let request = ActiveRequest::new(Arc::clone(&slot.state), false);
         let length = 1 << 20;
-        let mut served = TrackedBody::new(ResponseBody::full(vec![b'x'; length]), asked, None);
+        let mut body = TrackedBody::new(ResponseBody::full(vec![b'x'; length]), request, None);
         assert_eq!(next_timeout(&slot), Some(Timeout::Response));
-        let chunks: Vec<Bytes> = std::iter::from_fn(|| next(&mut served)).collect();
+        let chunks: Vec<Bytes> = std::iter::from_fn(|| next(&mut body)).collect();
         assert!(chunks.len() > 1 && chunks.iter().map(Bytes::len).sum::<usize>() == length);
-        drop(served);
+        drop(body);
         assert!(
             slot.state.activity.lock().eviction_rank().is_none(),
             "a connection with unsent data must not be evictable"
@@ -344,11 +344,11 @@ mod tests {
     fn small_response_has_a_deadline_only_over_http2() {
         for (is_http2, expected) in [(false, None), (true, Some(Timeout::Response))] {
             let slot = slot();
-            let asked = ActiveRequest::new(Arc::clone(&slot.state), is_http2);
-            let mut served = TrackedBody::new(ResponseBody::full("{}"), asked, None);
+            let request = ActiveRequest::new(Arc::clone(&slot.state), is_http2);
+            let mut body = TrackedBody::new(ResponseBody::full("{}"), request, None);
             assert_eq!(next_timeout(&slot), expected);
-            let bytes = next(&mut served).unwrap();
-            drop(served);
+            let bytes = next(&mut body).unwrap();
+            drop(body);
             // A window of one byte is enough for the stream to accept and buffer the whole body.
             assert_eq!(next_timeout(&slot), expected.or(Some(Timeout::Idle)));
             drop(bytes);

@@ -34,19 +34,19 @@ impl BrowserPolicy {
         if !self.checks_hosts || self.hosts.iter().any(|host| host == ANY) {
             return None;
         }
-        let given = headers.get(HOST)?.to_str().unwrap_or_default();
-        self.disallowed_name(given)
+        let authority = headers.get(HOST)?.to_str().unwrap_or_default();
+        self.disallowed_name(authority)
     }
 
     /// Returns the host name in `authority` if it is not allowed.
     fn disallowed_name(&self, authority: &str) -> Option<String> {
         let address = HostPort::parse(authority);
         let name = address.as_ref().map_or(authority, HostPort::host).trim_end_matches('.');
-        let is_own = name.is_empty()
+        let is_allowed = name.is_empty()
             || url::ip(name).is_some()
             || name.eq_ignore_ascii_case("localhost")
             || self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
-        (!is_own).then(|| name.to_owned())
+        (!is_allowed).then(|| name.to_owned())
     }
 
     /// Returns the origin of a state-changing request if it is neither listed nor this server's own. A
@@ -57,10 +57,10 @@ impl BrowserPolicy {
         }
         let origin = parts.headers.get(ORIGIN)?.to_str().unwrap_or_default();
         let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok());
-        let own = parts.uri.authority().map(Authority::as_str).or(host);
+        let own_authority = parts.uri.authority().map(Authority::as_str).or(host);
         // Without TLS, DNS rebinding can make any origin look like ours.
         let is_own = origin.split_once("://").is_some_and(|(scheme, site)| {
-            own == Some(site) && (scheme == "https" || self.disallowed_name(site).is_none())
+            own_authority == Some(site) && (scheme == "https" || self.disallowed_name(site).is_none())
         });
         let is_listed = self.origins.iter().any(|listed| listed == ANY || listed == origin);
         (!is_own && !is_listed).then(|| origin.to_owned())
@@ -68,7 +68,7 @@ impl BrowserPolicy {
 
     /// Adds CORS headers to the response if the request's origin is allowed.
     pub(super) fn add_cors_headers(&self, request: &HeaderMap, response: &mut HeaderMap) {
-        let is_listed = |origin: &str| self.origins.iter().any(|one| one == origin);
+        let is_listed = |origin: &str| self.origins.iter().any(|listed| listed == origin);
         let origin = request.get(ORIGIN).filter(|origin| origin.to_str().is_ok_and(is_listed)).cloned();
         let origin = if is_listed(ANY) { Some(HeaderValue::from_static(ANY)) } else { origin };
         let Some(origin) = origin else { return };
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn only_listed_names_localhost_and_ip_addresses_are_allowed_hosts() {
-        let browsers = |hosts: &[&str]| BrowserPolicy {
+        let policy_for = |hosts: &[&str]| BrowserPolicy {
             hosts: hosts.iter().map(ToString::to_string).collect(),
             checks_hosts: true,
             origins: Vec::new(),
         };
-        let own = browsers(&["store1"]);
+        let policy = policy_for(&["store1"]);
         for host in [
             "127.0.0.1:2379",
             "[::1]:2379",
@@ -108,34 +108,36 @@ mod tests {
             "store1.:2379",
             "",
         ] {
-            assert_eq!(own.disallowed_host(&headers(HOST, host)), None, "{host}");
+            assert_eq!(policy.disallowed_host(&headers(HOST, host)), None, "{host}");
         }
         for host in ["example.com:2379", "localhost.example.com", "store2", "a:b"] {
-            assert!(own.disallowed_host(&headers(HOST, host)).is_some(), "{host}");
+            assert!(policy.disallowed_host(&headers(HOST, host)).is_some(), "{host}");
         }
-        assert_eq!(own.disallowed_host(&HeaderMap::new()), None);
-        for other in [browsers(&["*"]), BrowserPolicy::default()] {
+        assert_eq!(policy.disallowed_host(&HeaderMap::new()), None);
+        for other in [policy_for(&["*"]), BrowserPolicy::default()] {
             assert_eq!(other.disallowed_host(&headers(HOST, "example.com")), None);
         }
     }
 
     #[test]
     fn writes_from_unlisted_origins_are_rejected() {
-        let is_foreign = |origins: &[&str], method: Method, origin: &str| {
+        let is_rejected = |origins: &[&str], method: Method, origin: &str| {
             let request = hyper::Request::builder().method(method).header(HOST, "127.0.0.1:2379");
             let (parts, ()) = request.header(ORIGIN, origin).body(()).unwrap().into_parts();
             let origins = origins.iter().map(ToString::to_string).collect();
             BrowserPolicy { origins, ..BrowserPolicy::default() }.disallowed_origin(&parts).is_some()
         };
-        assert!(is_foreign(&[], Method::POST, "http://b") && is_foreign(&["http://a"], Method::PUT, "null"));
         assert!(
-            !is_foreign(&[], Method::GET, "http://b"),
+            is_rejected(&[], Method::POST, "http://b") && is_rejected(&["http://a"], Method::PUT, "null")
+        );
+        assert!(
+            !is_rejected(&[], Method::GET, "http://b"),
             "a GET must be allowed, because the page cannot read the response"
         );
         for (origins, origin) in
             [(&["*"][..], "http://b"), (&["http://b"], "http://b"), (&[], "http://127.0.0.1:2379")]
         {
-            assert!(!is_foreign(origins, Method::DELETE, origin), "{origin}");
+            assert!(!is_rejected(origins, Method::DELETE, origin), "{origin}");
         }
     }
 
@@ -143,10 +145,10 @@ mod tests {
     fn listed_origins_get_cors_headers() {
         let allowed_origin = |origins: &[&str], origin: &str| {
             let origins = origins.iter().map(ToString::to_string).collect();
-            let mut answer = HeaderMap::new();
+            let mut response_headers = HeaderMap::new();
             BrowserPolicy { origins, ..BrowserPolicy::default() }
-                .add_cors_headers(&headers(ORIGIN, origin), &mut answer);
-            answer.get(ACCESS_CONTROL_ALLOW_ORIGIN).map(|value| value.to_str().unwrap().to_owned())
+                .add_cors_headers(&headers(ORIGIN, origin), &mut response_headers);
+            response_headers.get(ACCESS_CONTROL_ALLOW_ORIGIN).map(|value| value.to_str().unwrap().to_owned())
         };
         assert_eq!(allowed_origin(&["http://a", "http://b"], "http://b").as_deref(), Some("http://b"));
         assert_eq!(allowed_origin(&["*"], "http://b").as_deref(), Some("*"));

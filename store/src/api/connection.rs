@@ -101,11 +101,11 @@ impl ClientConnection {
         // a TLS connection.
         let ended = match tls {
             None => Box::pin(self.serve_plaintext(socket)).await,
-            Some(side) => Box::pin(self.serve_tls(socket, side)).await,
+            Some(server_tls) => Box::pin(self.serve_tls(socket, server_tls)).await,
         };
         let from = self.from;
         match ended {
-            Err(ConnectionEnd::TimedOut(expired)) if !expired.is_usual() => {
+            Err(ConnectionEnd::TimedOut(expired)) if !expired.is_routine() => {
                 self.api.admission.log_limit(from, expired.as_str());
             }
             Err(ConnectionEnd::Broken(error)) => tracing::debug!(%from, %error, "client connection ended"),
@@ -177,16 +177,18 @@ impl ClientConnection {
         let mut stream = RequestLineEscaper::new(stream, Arc::clone(&state), b"");
         loop {
             // Boxed, so that this memory is freed while a watch waits.
-            let Some((back, answer, read)) = Box::pin(self.serve_until_watch(stream)).await? else {
-                return Ok(());
-            };
-            let (mut back, mut rest) = back.into_parts();
-            rest.splice(0..0, read);
-            let Some(read) = self.supervise(&mut pin!(parked::serve(&mut back, *answer, rest))).await??
+            let Some((connection, response, buffered)) = Box::pin(self.serve_until_watch(stream)).await?
             else {
                 return Ok(());
             };
-            stream = RequestLineEscaper::new(back, Arc::clone(&state), &read);
+            let (mut connection, mut rest) = connection.into_parts();
+            rest.splice(0..0, buffered);
+            let Some(buffered) =
+                self.supervise(&mut pin!(parked::serve(&mut connection, *response, rest))).await??
+            else {
+                return Ok(());
+            };
+            stream = RequestLineEscaper::new(connection, Arc::clone(&state), &buffered);
         }
     }
 
@@ -204,10 +206,10 @@ impl ClientConnection {
         let mut serving = UntilParked { connection: &mut connection, parking: &parking };
         match self.supervise(&mut serving).await {
             Ok(ParkedOrEnded::Ended(ended)) => Ok(ended.map(|()| None)?),
-            Ok(ParkedOrEnded::Parked(answer)) => {
+            Ok(ParkedOrEnded::Parked(response)) => {
                 let http1::Parts { io, read_buf, .. } = connection.into_parts();
                 // Copied, because hyper's buffer is much larger than the bytes left in it.
-                Ok(Some((io.into_inner(), answer, read_buf.to_vec())))
+                Ok(Some((io.into_inner(), response, read_buf.to_vec())))
             }
             Err(ConnectionEnd::Stopping) => {
                 Pin::new(&mut connection).graceful_shutdown();
@@ -234,8 +236,8 @@ impl ClientConnection {
         let (_memory, (stream_window, window)) = self.api.admission.windows();
         self.slot.state.unread.add_permits((window / 4 * 3) as usize);
         self.slot.state.stream_window.store(stream_window, Ordering::Relaxed);
-        let new = NewRequests::default();
-        let mut builder = http2::Builder::new(new.clone());
+        let new_requests = NewRequests::default();
+        let mut builder = http2::Builder::new(new_requests.clone());
         builder
             .max_concurrent_streams(self.api.admission.max_streams())
             .initial_stream_window_size(stream_window)
@@ -250,7 +252,7 @@ impl ClientConnection {
         });
         let mut connection =
             pin!(builder.serve_connection(TokioIo::new(stream), service_fn(self.service(None))));
-        let mut tasks = RequestTasks::new(new);
+        let mut tasks = RequestTasks::new_requests(new_requests);
         let ended = self.supervise(&mut poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx))).await;
         match ended {
             Ok(ended) => Ok(ended?),
@@ -295,16 +297,16 @@ impl ClientConnection {
                         .log_limit(from, "stream reset: this member is at its limit of concurrent requests");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
-                let answer = route::route(&api, from, &parts, body).await;
-                let answer = answer.map(|answer| TrackedBody::new(answer, active, permit));
+                let response = route::route(&api, from, &parts, body).await;
+                let response = response.map(|response| TrackedBody::new(response, active, permit));
                 if let Some((parking_spot, state)) = parking_spot
-                    && answer.body().is_waiting_watch()
+                    && response.body().is_waiting_watch()
                     && state.activity.lock().has_sent_all()
                 {
-                    parking_spot.park(answer);
+                    parking_spot.park(response);
                     return pending().await;
                 }
-                Ok(answer)
+                Ok(response)
             })
         }
     }
@@ -326,7 +328,7 @@ impl ClientConnection {
                 return Poll::Ready(Err(ConnectionEnd::Stopping));
             }
             // Polled last, because only `future` can bring the deadline forward.
-            poll_deadline(&state, timer.as_mut(), cx).map(|late| Err(ConnectionEnd::TimedOut(late)))
+            poll_deadline(&state, timer.as_mut(), cx).map(|expired| Err(ConnectionEnd::TimedOut(expired)))
         })
         .await
     }

@@ -8,7 +8,7 @@ use crate::logging::capture::LogCapture;
 use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES};
 
 /// The initial flow-control window of every connection (RFC 9113 section 6.9.2).
-const FIRST_WINDOW_BYTES: u32 = 65_535;
+const INITIAL_WINDOW_BYTES: u32 = 65_535;
 const FRAME_HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
@@ -20,7 +20,7 @@ const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0
 /// An HTTP/2 test client that has sent its preface, with the sender of its connection's stop signal.
 struct Http2<S = TcpStream> {
     stream: S,
-    _end: watch::Sender<bool>,
+    _stop_sender: watch::Sender<bool>,
 }
 
 /// Returns the member's side of a connection and the sender of its stop signal.
@@ -38,7 +38,7 @@ impl Http2 {
         let (connection, end) = admit(api, from);
         tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
         client.write_all(CLIENT_PREFACE).await.unwrap();
-        Http2 { stream: client, _end: end }
+        Http2 { stream: client, _stop_sender: end }
     }
 }
 
@@ -60,7 +60,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
     /// Returns the connection's flow-control window after the server's first `WINDOW_UPDATE`.
     async fn window(&mut self) -> u32 {
         let (_, body) = self.next_of(&[WINDOW_UPDATE]).await;
-        FIRST_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap())
+        INITIAL_WINDOW_BYTES + u32::from_be_bytes(body.try_into().unwrap())
     }
 
     /// Sends a request with these header fields and no body. Returns whether it gets a response rather than a
@@ -77,9 +77,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Http2<S> {
 async fn only_a_limited_number_of_connections_get_large_windows() {
     let (api, _queue) = testing::member(testing::machine());
     let api = Arc::new(api);
-    let wide = &api.admission.large_windows;
-    let others = u32::try_from(wide.available_permits() - 1).unwrap();
-    let others = Arc::clone(wide).try_acquire_many_owned(others).unwrap();
+    let large_windows = &api.admission.large_windows;
+    let others = u32::try_from(large_windows.available_permits() - 1).unwrap();
+    let others = Arc::clone(large_windows).try_acquire_many_owned(others).unwrap();
     let mut first = Http2::connect(&api).await;
     assert_eq!(first.window().await, WINDOW_BYTES.1);
     assert_eq!(Http2::connect(&api).await.window().await, NARROW_WINDOW_BYTES);
@@ -123,7 +123,9 @@ async fn too_many_resets_at_once_end_only_that_connection() {
     let (api, _queue) = testing::member(testing::machine());
     let api = Arc::new(api);
     let mut healthy = Http2::connect(&api).await;
-    for (resets, expected, next) in [(MAX_PENDING_RESETS, HEADERS, 1), (MAX_PENDING_RESETS + 1, GOAWAY, 3)] {
+    for (resets, expected, next_stream_id) in
+        [(MAX_PENDING_RESETS, HEADERS, 1), (MAX_PENDING_RESETS + 1, GOAWAY, 3)]
+    {
         let mut frames = CLIENT_PREFACE.to_vec();
         for (count, stream) in (0..=resets).zip((1_u32..).step_by(2).map(u32::to_be_bytes)) {
             frames.extend([&[0, 0, 12, HEADERS, 5], &stream[..], GET_VERSION].concat());
@@ -132,13 +134,13 @@ async fn too_many_resets_at_once_end_only_that_connection() {
                 frames.extend([&[0, 0, 4, RST_STREAM, 0], &stream[..], &[0, 0, 0, 8]].concat());
             }
         }
-        let (mut stream, served) = duplex(frames.len());
+        let (mut stream, server_side) = duplex(frames.len());
         stream.write_all(&frames).await.unwrap();
         let (mut connection, end) = admit(&api, healthy.stream.local_addr().unwrap());
-        tokio::spawn(async move { connection.serve_http2(served).await.is_ok() });
-        let (kind, body) = Http2 { stream, _end: end }.next_of(&[HEADERS, GOAWAY]).await;
+        tokio::spawn(async move { connection.serve_http2(server_side).await.is_ok() });
+        let (kind, body) = Http2 { stream, _stop_sender: end }.next_of(&[HEADERS, GOAWAY]).await;
         assert_eq!(kind, expected, "after {resets} resets");
         assert!(kind != GOAWAY || body.ends_with(b"too_many_resets"), "{body:?}");
-        assert!(healthy.is_answered(next, GET_VERSION).await);
+        assert!(healthy.is_answered(next_stream_id, GET_VERSION).await);
     }
 }

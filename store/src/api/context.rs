@@ -23,7 +23,7 @@ pub const CLUSTER_VERSION: &str = "3.5.0";
 #[derive(Debug, Clone, Copy)]
 pub struct V3Limits {
     /// Whether the JSON gateway under `/v3` is enabled.
-    pub takes_json: bool,
+    pub serves_json: bool,
     pub max_request_bytes: usize,
     /// The maximum number of operations in a transaction.
     pub max_txn_ops: usize,
@@ -43,7 +43,7 @@ pub struct ApiContext {
     /// Admission control.
     pub admission: Arc<Admission>,
     /// Authenticates clients.
-    pub identities: Arc<Authenticator>,
+    pub authenticator: Arc<Authenticator>,
     /// The file with the certificate that the other members see.
     pub peer_certificate: Option<PathBuf>,
     /// The pairs of certificate file and CA file, first for clients and then for peers.
@@ -55,11 +55,11 @@ pub struct ApiContext {
     /// The limits of v3 requests.
     pub v3: V3Limits,
     /// The `Host` allowlist and the CORS origins.
-    pub browsers: Arc<BrowserPolicy>,
+    pub browser_policy: Arc<BrowserPolicy>,
     /// Whether the v2 API is served.
     pub serves_v2: bool,
     /// Whether only `/metrics` and `/health` are served, as on `--listen-metrics-urls`.
-    pub is_for_metrics: bool,
+    pub is_metrics_only: bool,
     /// Whether clients and members on other hosts must present a certificate.
     pub requires_certificates: bool,
 }

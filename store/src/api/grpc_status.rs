@@ -163,9 +163,11 @@ impl From<auth::UserRefusal> for GrpcStatus {
     fn from(refusal: auth::UserRefusal) -> GrpcStatus {
         use crate::auth::UserRefusal as Why;
         let code = match refusal {
-            Why::NoName | Why::NoRoleName | Why::NoPermission | Why::Locked | Why::WrongPassword => {
-                GrpcCode::InvalidArgument
-            }
+            Why::NoName
+            | Why::NoRoleName
+            | Why::NoPermission
+            | Why::InvalidManagement
+            | Why::WrongPassword => GrpcCode::InvalidArgument,
             Why::Denied => GrpcCode::PermissionDenied,
             Why::InvalidToken => GrpcCode::Unauthenticated,
             Why::NoSecret => GrpcCode::Unavailable,

@@ -163,8 +163,8 @@ impl Authenticator {
     async fn acquire_hash_permit(&self, from: IpAddr) -> impl Send + 'static + use<> {
         // Acquire the host's permit first, so that a host with many requests queues behind itself. Neither
         // semaphore is ever closed.
-        let own = self.host_hash_permits.for_client(host(from)).acquire_owned().await;
-        (Arc::clone(&self.hash_permits).acquire_owned().await, own)
+        let host_permit = self.host_hash_permits.for_client(host(from)).acquire_owned().await;
+        (Arc::clone(&self.hash_permits).acquire_owned().await, host_permit)
     }
 
     /// Hashes a new password for the client at `from`.
@@ -195,11 +195,11 @@ impl Authenticator {
             return true;
         }
         let permit = self.acquire_hash_permit(from).await;
-        let given = password.to_owned();
+        let candidate = password.to_owned();
         let stored = hash.unwrap_or(DUMMY_HASH).to_owned();
         let checking = tokio::task::spawn_blocking(move || {
             let _permit = permit;
-            password::matches(&given, &stored)
+            password::matches(&candidate, &stored)
         });
         let is_valid = checking.await.unwrap_or_default();
         if let Some(hash) = hash.filter(|_| is_valid) {
@@ -238,23 +238,23 @@ impl Authenticator {
         if is_in_use {
             return Ok(claims.name);
         }
-        let mut used = self.tokens.lock();
+        let mut last_used = self.tokens.lock();
         let now = now();
         let ttl = self.token_ttl;
-        let is_current = match used.get(token) {
+        let is_current = match last_used.get(token) {
             Some(last) => now.duration_since(*last) < ttl,
             // Another member issued the token, or it was evicted from the cache.
             None => unix_s().abs_diff(claims.issued_s) < ttl.as_secs(),
         };
         if !is_current {
-            used.remove(token);
+            last_used.remove(token);
             return Err(UserRefusal::InvalidToken);
         }
-        if used.len() >= CACHE_CAPACITY {
-            used.retain(|_, last| now.duration_since(*last) < ttl);
+        if last_used.len() >= CACHE_CAPACITY {
+            last_used.retain(|_, last| now.duration_since(*last) < ttl);
         }
-        if used.len() < CACHE_CAPACITY {
-            used.insert(token.to_owned(), now);
+        if last_used.len() < CACHE_CAPACITY {
+            last_used.insert(token.to_owned(), now);
         }
         Ok(claims.name)
     }
@@ -338,10 +338,11 @@ pub(super) enum V2Client {
 
 /// Parses the user name and password from an HTTP basic authentication header.
 fn parse_basic_auth(header: &str) -> Option<(String, String)> {
-    let (scheme, given) = header.split_once(' ')?;
-    let given = BASE64.decode(given.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
-    let given = String::from_utf8(given).ok()?;
-    let (name, password) = given.split_once(':')?;
+    let (scheme, credentials) = header.split_once(' ')?;
+    let credentials =
+        BASE64.decode(credentials.trim()).ok().filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
+    let credentials = String::from_utf8(credentials).ok()?;
+    let (name, password) = credentials.split_once(':')?;
     Some((name.to_owned(), password.to_owned()))
 }
 
@@ -358,9 +359,9 @@ mod tests {
 
     #[test]
     fn basic_authentication_has_a_name_and_any_password() {
-        let given = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
-        assert_eq!(parse_basic_auth("Basic cm9vdDpzZWM6cmV0"), given("root", "sec:ret"));
-        assert_eq!(parse_basic_auth("basic cm9vdDo="), given("root", ""));
+        let credentials = |name: &str, password: &str| Some((name.to_owned(), password.to_owned()));
+        assert_eq!(parse_basic_auth("Basic cm9vdDpzZWM6cmV0"), credentials("root", "sec:ret"));
+        assert_eq!(parse_basic_auth("basic cm9vdDo="), credentials("root", ""));
         for other in ["Bearer cm9vdDo=", "Basic", "Basic !", "Basic cm9vdA=="] {
             assert_eq!(parse_basic_auth(other), None, "{other}");
         }

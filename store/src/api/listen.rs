@@ -40,7 +40,7 @@ const TIMER_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// tokio wakes the thread that waits for the next timer whenever an earlier one is set. Every request sets a timer of
 /// several seconds and drops it within a millisecond. Because this timer always fires earlier, no thread is woken.
-pub async fn keep_timer() {
+pub async fn run_idle_timer() {
     loop {
         tokio::time::sleep(TIMER_INTERVAL).await;
     }
@@ -60,12 +60,18 @@ pub enum ClientPort {
 
 impl ClientPort {
     /// Describes the port that `urls` share. `api` builds the context for each URL.
-    pub fn new(urls: &[Url], tls: Option<&ServerTls>, api: impl Fn(&Url) -> Arc<ApiContext>) -> ClientPort {
+    pub fn new(
+        urls: &[Url],
+        tls: Option<&ServerTls>,
+        context_for: impl Fn(&Url) -> Arc<ApiContext>,
+    ) -> ClientPort {
         let find = |scheme| urls.iter().find(|url| url.scheme() == scheme);
         match (find(Scheme::Http), find(Scheme::Https).zip(tls)) {
-            (Some(plain), Some((secure, tls))) => ClientPort::Either(api(plain), tls.clone(), api(secure)),
-            (None, Some((secure, tls))) => ClientPort::Secure(tls.clone(), api(secure)),
-            (plain, None) => ClientPort::Plain(api(plain.unwrap_or(&urls[0]))),
+            (Some(plain), Some((secure, tls))) => {
+                ClientPort::Either(context_for(plain), tls.clone(), context_for(secure))
+            }
+            (None, Some((secure, tls))) => ClientPort::Secure(tls.clone(), context_for(secure)),
+            (plain, None) => ClientPort::Plain(context_for(plain.unwrap_or(&urls[0]))),
         }
     }
 
@@ -95,13 +101,13 @@ impl ClientPort {
             ClientPort::Secure(tls, api) => return Some((api, Some(tls))),
             ClientPort::Either(plain, tls, secure) => (plain, tls, secure),
         };
-        let asks_for_tls = tokio::select! {
-            asks = asks_for_tls(socket) => asks.ok()?,
+        let is_tls = tokio::select! {
+            asks = starts_tls_handshake(socket) => asks.ok()?,
             () = slot.state.evicted.notified() => return None,
             _ = stop.wait_for(|&stop| stop) => return None,
             () = tokio::time::sleep(HANDSHAKE_TIMEOUT) => return None,
         };
-        if asks_for_tls {
+        if is_tls {
             return Some((secure, Some(tls)));
         }
         // There is no handshake to wait for.
@@ -111,7 +117,7 @@ impl ClientPort {
 }
 
 /// Returns whether the first byte starts a TLS handshake, without consuming the byte.
-async fn asks_for_tls(socket: &Socket) -> io::Result<bool> {
+async fn starts_tls_handshake(socket: &Socket) -> io::Result<bool> {
     let mut first = [0];
     let read = socket.peek(&mut first).await?;
     Ok(read == 1 && first[0] == TLS_HANDSHAKE)
@@ -129,8 +135,8 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
         let (socket, from) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                if let Ok(here) = listener.local_addr() {
-                    admission.log_client_error(here, "cannot accept clients", &error.to_string());
+                if let Ok(local_addr) = listener.local_addr() {
+                    admission.log_client_error(local_addr, "cannot accept clients", &error.to_string());
                 }
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
@@ -174,13 +180,13 @@ async fn take_slot(admission: &Admission, from: SocketAddr, tls: bool) -> Option
 
 /// Rejects a connection with a TLS alert or an HTTP 503 response, and closes it.
 async fn reject(mut socket: Socket, port: ClientPort, _permit: OwnedSemaphorePermit) {
-    let asks_for_tls = match port {
+    let is_tls = match port {
         ClientPort::Either(..) => {
-            timeout(CLOSE_WAIT, asks_for_tls(&socket)).await.is_ok_and(|asks| asks.unwrap_or(false))
+            timeout(CLOSE_WAIT, starts_tls_handshake(&socket)).await.is_ok_and(|asks| asks.unwrap_or(false))
         }
         ClientPort::Plain(_) | ClientPort::Secure(..) => port.begins_with_tls(),
     };
-    if asks_for_tls {
+    if is_tls {
         return send_and_close(&mut socket, OVERLOAD_TLS_ALERT).await;
     }
     let body = ApiError::busy("all connections of this member are in use").body();
@@ -202,18 +208,18 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_waits_a_moment_for_an_evicted_one_to_close() {
         let admission = Admission::small();
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let take = || take_slot(&admission, SocketAddr::from(([192, 0, 2, 1], 1)), false);
         // The 17th connection evicts the first. No other connection is evicted until the first has closed.
         let mut open = Vec::new();
         for _ in 0..17 {
             open.push(take().await.unwrap());
         }
-        assert_eq!((take().await.is_some(), begun.elapsed()), (false, CLOSE_WAIT));
+        assert_eq!((take().await.is_some(), started_at.elapsed()), (false, CLOSE_WAIT));
         let (slot, ()) = tokio::join!(take(), async {
             sleep(CLOSE_WAIT / 2).await;
             drop(open.remove(0));
         });
-        assert_eq!((slot.is_some(), begun.elapsed()), (true, CLOSE_WAIT * 3 / 2));
+        assert_eq!((slot.is_some(), started_at.elapsed()), (true, CLOSE_WAIT * 3 / 2));
     }
 }

@@ -122,7 +122,7 @@ async fn change(
     }
     let memory = access.confirm(api, encoded_len(&change)).await?;
     if matches!(change, MemberChange::Add { stays_learner: true, .. })
-        && api.max_learners.is_some_and(|most| learners(api) >= most)
+        && api.max_learners.is_some_and(|max| learners(api) >= max)
     {
         return Err(MemberRefusal::TooManyLearners.into());
     }
@@ -157,14 +157,15 @@ async fn wait_for_config(
 /// removed.
 fn keeps_quorum(api: &ApiContext, id: u64) -> bool {
     let shared = api.handle.shared();
-    let linked: BTreeSet<u64> =
+    let connected: BTreeSet<u64> =
         api.peers.stats().into_iter().filter(|(_, stats)| stats.is_connected()).map(|(id, _)| id).collect();
     let view = shared.members.borrow();
     if !view.voters.voters.contains(&id) {
         return true;
     }
     let others: Vec<u64> = view.voters.voters.iter().copied().filter(|other| *other != id).collect();
-    let active = others.iter().filter(|other| **other == shared.member_id || linked.contains(other)).count();
+    let active =
+        others.iter().filter(|other| **other == shared.member_id || connected.contains(other)).count();
     // The state machine refuses to remove the last voter, so that case passes here.
     others.is_empty() || active > others.len() / 2
 }

@@ -22,10 +22,10 @@ const NEWEST_BACKUP: &str = "/weft/backup";
 /// Returns all metrics in the Prometheus text format.
 pub(super) fn page(api: &ApiContext) -> String {
     let shared = api.handle.shared();
-    let (mut counted, written) = shared.metrics.text();
-    let text = &mut counted;
+    let (mut page, wal_bytes) = shared.metrics.text();
+    let text = &mut page;
     server(text, shared, &shared.metrics);
-    add(text, "etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", [("", written)]);
+    add(text, "etcd_disk_wal_write_bytes_total", "Bytes written to the raft log.", [("", wal_bytes)]);
     // Omitted without a quota: with 0, dashboards would always show the quota as exceeded.
     if let Some(quota) = api.v3.quota_bytes {
         let help = "Quota of the v3 keyspace, in bytes.";
@@ -36,7 +36,7 @@ pub(super) fn page(api: &ApiContext) -> String {
     watches(text, shared);
     peers(text, shared.member_id, &api.peers.stats());
     process(text, shared);
-    counted
+    page
 }
 
 /// The metrics that are gauges although etcd's names for them end in `_total`.
@@ -93,7 +93,8 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
     add(text, "etcd_network_known_peers", "The known members, including this one.", known);
     // The cluster version is absent until the members have agreed on it.
     let version = shared.machine.read().membership.version.clone();
-    let version = version.rsplit_once('.').map(|(shown, _)| format!("{{cluster_version=\"{shown}\"}}"));
+    let version =
+        version.rsplit_once('.').map(|(major_minor, _)| format!("{{cluster_version=\"{major_minor}\"}}"));
     let help = "The version of etcd whose API all members serve.";
     add(text, "etcd_cluster_version", help, version.map(|labels| (labels, 1)));
 }
@@ -144,7 +145,7 @@ fn keyspaces(text: &mut String, shared: &SharedState) {
         "Bytes of the v3 keyspace on disk that are in use.",
         [("", disk.in_use)],
     );
-    let (revision, compacted, keys, users, leases, nodes) = {
+    let (revision, compacted, keys, auth_revision, leases, nodes) = {
         let machine = shared.machine.read();
         let keyspace = &machine.keyspace;
         (
@@ -164,19 +165,24 @@ fn keyspaces(text: &mut String, shared: &SharedState) {
         [("", compacted)],
     );
     add(text, "etcd_debugging_mvcc_keys_total", "Keys in the v3 keyspace.", [("", keys)]);
-    add(text, "etcd_debugging_auth_revision", "The revision of the v3 users and roles.", [("", users)]);
+    add(
+        text,
+        "etcd_debugging_auth_revision",
+        "The revision of the v3 users and roles.",
+        [("", auth_revision)],
+    );
     add(text, "weft_store_leases", "Leases of the v3 keyspace.", [("", leases)]);
     add(text, "weft_store_v2_nodes", "Keys and directories of the v2 keyspace.", [("", nodes)]);
     let counts = shared.stats.by_action();
-    for (what, is_read) in [("reads", true), ("writes", false)] {
-        let these = || counts.iter().filter(|(name, _)| name.starts_with("get") == is_read);
-        let shown = |name: &str| format!("{{action=\"{name}\"}}");
-        let all = these().map(|(name, [success, fail])| (shown(name), success + fail));
-        add(text, &format!("etcd_debugging_store_{what}_total"), "Requests of the v2 API.", all);
-        let failed = these().map(|(name, [_, fail])| (shown(name), fail));
+    for (kind, is_read) in [("reads", true), ("writes", false)] {
+        let matching = || counts.iter().filter(|(name, _)| name.starts_with("get") == is_read);
+        let labels = |name: &str| format!("{{action=\"{name}\"}}");
+        let all = matching().map(|(name, [success, fail])| (labels(name), success + fail));
+        add(text, &format!("etcd_debugging_store_{kind}_total"), "Requests of the v2 API.", all);
+        let failed = matching().map(|(name, [_, fail])| (labels(name), fail));
         add(
             text,
-            &format!("etcd_debugging_store_{what}_failed_total"),
+            &format!("etcd_debugging_store_{kind}_failed_total"),
             "Failed requests of the v2 API.",
             failed,
         );
@@ -210,8 +216,8 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
             .iter()
             .map(move |(id, stats)| (format!("{{Local=\"{me:x}\",Remote=\"{id:x}\"}}"), number(stats)))
     };
-    let linked = by_pair(|stats| stats.is_connected().into());
-    add(text, "etcd_network_active_peers", "Whether there is a connection to each other member.", linked);
+    let connected = by_pair(|stats| stats.is_connected().into());
+    add(text, "etcd_network_active_peers", "Whether there is a connection to each other member.", connected);
     let lost = by_pair(PeerStats::disconnects);
     add(text, "etcd_network_disconnected_peers_total", "Lost connections to each other member.", lost);
     let by_peer = |label: &'static str, number: fn(&PeerStats) -> u64| {
@@ -225,8 +231,8 @@ fn peers(text: &mut String, me: u64, peers: &[(u64, std::sync::Arc<PeerStats>)])
     );
     let received = by_peer("From", PeerStats::received_bytes);
     add(text, "etcd_network_peer_received_bytes_total", "Bytes received from each other member.", received);
-    let linked = by_peer("To", |stats| stats.is_connected().into());
-    add(text, "weft_store_peer_linked", "Whether there is a connection to each other member.", linked);
+    let connected = by_peer("To", |stats| stats.is_connected().into());
+    add(text, "weft_store_peer_linked", "Whether there is a connection to each other member.", connected);
     let dropped = by_peer("To", PeerStats::failures);
     add(
         text,
@@ -259,7 +265,7 @@ fn process(text: &mut String, shared: &SharedState) {
     };
     add(text, "process_resident_memory_bytes", "Resident memory.", memory("VmRSS:"));
     add(text, "process_virtual_memory_bytes", "Virtual memory.", memory("VmSize:"));
-    let soft_limit = |what| getrlimit(what).map(|(now, _)| ("", now)).ok();
+    let soft_limit = |resource| getrlimit(resource).map(|(soft, _)| ("", soft)).ok();
     let help = "The limit on virtual memory.";
     add(text, "process_virtual_memory_max_bytes", help, soft_limit(Resource::RLIMIT_AS));
     let open = std::fs::read_dir("/proc/self/fd").map(|entries| ("", entries.count())).ok();

@@ -70,7 +70,7 @@ impl<F: Future + Unpin> Future for UntilParked<'_, F> {
             .0
             .lock()
             .take()
-            .map_or(Poll::Pending, |answer| Poll::Ready(ParkedOrEnded::Parked(answer)))
+            .map_or(Poll::Pending, |response| Poll::Ready(ParkedOrEnded::Parked(response)))
     }
 }
 
@@ -78,19 +78,19 @@ impl<F: Future + Unpin> Future for UntilParked<'_, F> {
 fn head(response: &Response<TrackedBody>) -> Vec<u8> {
     let mut head = format!("HTTP/1.1 {}\r\n", response.status()).into_bytes();
     for (name, value) in response.headers() {
-        let mut is_first = true;
+        let mut starts_word = true;
         for byte in name.as_str().bytes() {
-            head.push(if is_first { byte.to_ascii_uppercase() } else { byte });
-            is_first = byte == b'-';
+            head.push(if starts_word { byte.to_ascii_uppercase() } else { byte });
+            starts_word = byte == b'-';
         }
         head.extend_from_slice(b": ");
         head.extend_from_slice(value.as_bytes());
         head.extend_from_slice(b"\r\n");
     }
-    let form = format_description!(
+    let date_format = format_description!(
         "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
     );
-    let date = OffsetDateTime::now_utc().format(&form).unwrap_or_default();
+    let date = OffsetDateTime::now_utc().format(&date_format).unwrap_or_default();
     head.extend_from_slice(format!("Transfer-Encoding: chunked\r\nDate: {date}\r\n\r\n").as_bytes());
     head
 }

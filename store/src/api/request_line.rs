@@ -30,15 +30,15 @@ impl<S> RequestLineEscaper<S> {
     /// Wraps a connection that is at the start of a request. `read` holds the bytes of that request that were
     /// already received.
     pub(super) fn new(stream: S, state: Arc<ConnectionState>, read: &[u8]) -> RequestLineEscaper<S> {
-        let mut line = RequestLineEscaper {
+        let mut escaper = RequestLineEscaper {
             stream,
             state,
             in_request_line: true,
             has_responded: false,
             escaped: Vec::new(),
         };
-        line.escape(read);
-        line
+        escaper.escape(read);
+        escaper
     }
 
     /// Returns the underlying stream and the bytes that were received but not read yet.
@@ -138,7 +138,7 @@ mod tests {
     use crate::os::clock::now;
 
     const SENT: &str = "PUT /v2/keys/<a>`?prevValue=> HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
-    const READ: &str = "PUT /v2/keys/%3Ca%3E%60?prevValue=%3E HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
+    const ESCAPED: &str = "PUT /v2/keys/%3Ca%3E%60?prevValue=%3E HTTP/1.1\r\nA: <b>\r\n\r\nvalue=<c>";
 
     fn state() -> Arc<ConnectionState> {
         Arc::clone(&Slots::new(1).take(Activity::plain(now())).unwrap().0.state)
@@ -152,12 +152,12 @@ mod tests {
             let mut read = String::new();
             RequestLineEscaper::new(server, state(), b"").read_to_string(&mut read).await.unwrap();
             sending.await.unwrap();
-            assert_eq!(read, READ);
+            assert_eq!(read, ESCAPED);
         }
         let (_, server) = tokio::io::duplex(1);
         let mut read = String::new();
         RequestLineEscaper::new(server, state(), SENT.as_bytes()).read_to_string(&mut read).await.unwrap();
-        assert_eq!(read, READ);
+        assert_eq!(read, ESCAPED);
     }
 
     #[tokio::test]
@@ -168,9 +168,9 @@ mod tests {
         let mut buffer = [0; 4096];
         for _ in 0..3 {
             client.write_all(SENT.as_bytes()).await.unwrap();
-            server.read_exact(&mut buffer[..READ.len()]).await.unwrap();
+            server.read_exact(&mut buffer[..ESCAPED.len()]).await.unwrap();
             state.activity.lock().begin_request();
-            assert_eq!(&buffer[..READ.len()], READ.as_bytes());
+            assert_eq!(&buffer[..ESCAPED.len()], ESCAPED.as_bytes());
             // The body continues after an interim response (100 Continue).
             server.write_all(b"continue").await.unwrap();
             client.write_all(b"<more>\n").await.unwrap();

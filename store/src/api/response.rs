@@ -21,7 +21,7 @@ pub(super) fn not_found() -> Response<ResponseBody> {
 
 pub(super) fn json(status: StatusCode, body: impl Into<Bytes>) -> Response<ResponseBody> {
     let mut response = text(status, body);
-    json_type(response.headers_mut());
+    set_json_content_type(response.headers_mut());
     response
 }
 
@@ -47,12 +47,12 @@ pub(super) fn not_allowed(allow: &'static str) -> Response<ResponseBody> {
 }
 
 /// Sets the content type to JSON.
-pub(crate) fn json_type(headers: &mut HeaderMap) {
+pub(crate) fn set_json_content_type(headers: &mut HeaderMap) {
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
 }
 
 /// Sets the `X-Etcd-Cluster-Id` header.
-pub(crate) fn cluster_id(handle: &MemberHandle, headers: &mut HeaderMap) {
+pub(crate) fn set_cluster_id(handle: &MemberHandle, headers: &mut HeaderMap) {
     const NAME: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
     headers.insert(NAME, handle.shared().cluster_header.clone());
 }

@@ -32,22 +32,22 @@ pub(super) async fn route(
 ) -> Response<ResponseBody> {
     // Browsers use HTTP/2 only over TLS.
     let is_http2 = parts.version >= Version::HTTP_2;
-    if is_http2 && grpc::is_call(parts) && !api.is_for_metrics {
+    if is_http2 && grpc::is_call(parts) && !api.is_metrics_only {
         return grpc::serve(api, from, parts, body).await;
     }
-    let refused = match api.browsers.disallowed_host(&parts.headers).filter(|_| !is_http2) {
+    let rejection = match api.browser_policy.disallowed_host(&parts.headers).filter(|_| !is_http2) {
         Some(name) => Some(format!(
             "{name:?} is not a name of this member: use its address, or add the name to --host-whitelist"
         )),
-        None => api.browsers.disallowed_origin(parts).map(|site| {
+        None => api.browser_policy.disallowed_origin(parts).map(|site| {
             format!("web pages from {site:?} may not make changes: to allow them, add the origin to --cors")
         }),
     };
-    let mut response = match refused {
+    let mut response = match rejection {
         None => dispatch(api, from, parts, body).await,
         Some(why) => message(StatusCode::FORBIDDEN, &why),
     };
-    api.browsers.add_cors_headers(&parts.headers, response.headers_mut());
+    api.browser_policy.add_cors_headers(&parts.headers, response.headers_mut());
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }
 
@@ -73,38 +73,41 @@ async fn dispatch(
     }
     // From here on each path has one spelling, so access control, handlers and the tree all see the same one.
     let path = percent_decode_str(path).decode_utf8_lossy();
-    let found = find_route(&path).filter(|found| found.is_for_metrics || !api.is_for_metrics);
-    if api.is_for_metrics && found.is_none() {
+    let matched_route =
+        find_route(&path).filter(|matched_route| matched_route.is_for_metrics || !api.is_metrics_only);
+    if api.is_metrics_only && matched_route.is_none() {
         return not_found();
     }
     if parts.method == Method::OPTIONS {
         return Response::new(ResponseBody::Full(None));
     }
     if let Some(clean) = redirect_target(&path) {
-        return moved(&clean, parts.uri.query());
+        return redirect_response(&clean, parts.uri.query());
     }
-    if let Some(call) = gateway::strip_version_prefix(&path).filter(|_| api.v3.takes_json) {
+    if let Some(call) = gateway::strip_version_prefix(&path).filter(|_| api.v3.serves_json) {
         return Box::pin(gateway::serve(api, from, call, parts, body)).await;
     }
-    let Some(found) = found.filter(|found| api.serves_v2 || !found.path.starts_with("/v2/")) else {
+    let Some(matched_route) =
+        matched_route.filter(|matched_route| api.serves_v2 || !matched_route.path.starts_with("/v2/"))
+    else {
         return not_found();
     };
-    if !found.methods.split(',').any(|method| method == parts.method.as_str()) {
-        return not_allowed(found.methods);
+    if !matched_route.methods.split(',').any(|method| method == parts.method.as_str()) {
+        return not_allowed(matched_route.methods);
     }
-    let subpath = &path[found.path.len()..];
-    let reads = matches!(parts.method, Method::GET | Method::HEAD);
-    if let Err(refusal) = authorize::check_worker_route(found, reads, subpath, parts) {
+    let subpath = &path[matched_route.path.len()..];
+    let is_read = matches!(parts.method, Method::GET | Method::HEAD);
+    if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, parts) {
         discard(body).await;
         return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }
-    let level = found.level(reads);
+    let level = matched_route.level(is_read);
     let Some(scope) = authorize::check_route(api, from, (level, subpath), parts).await else {
         // A client that is still sending its body would not see the response.
         discard(body).await;
-        return no_credentials(api, from, found, level);
+        return no_credentials(api, from, matched_route, level);
     };
-    match found.path {
+    match matched_route.path {
         KEYS => keys::serve(api, from, (subpath, scope), parts, body).await,
         "/health" | "/livez" | "/readyz" => health::serve(api, parts).await,
         "/version" => version(api),
@@ -157,7 +160,7 @@ fn redirect_target(path: &str) -> Option<String> {
     Some(clean)
 }
 
-fn moved(path: &str, query: Option<&str>) -> Response<ResponseBody> {
+fn redirect_response(path: &str, query: Option<&str>) -> Response<ResponseBody> {
     let path = escape_path(path);
     let target = query.map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
     let escaped =
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_escape_has_two_digits() {
+    fn percent_escape_requires_two_hex_digits() {
         assert!(!has_bad_escape("/v2/keys/a%20b%C3%BC"));
         assert!(["/%zz", "/%2", "/a%", "/%%20"].into_iter().all(has_bad_escape));
     }
@@ -214,7 +217,7 @@ mod tests {
         assert_eq!(redirect_target("/v2/keys/a/"), None);
         assert_eq!(redirect_target("/v2/keys//a").as_deref(), Some("/v2/keys/a"));
         assert_eq!(redirect_target("/v2/keys/a/../b/").as_deref(), Some("/v2/keys/b/"));
-        let to = moved("/v2/keys/a b/ü?", Some("wait=true"));
-        assert_eq!(to.headers()[LOCATION], "/v2/keys/a%20b/%C3%BC%3F?wait=true");
+        let response = redirect_response("/v2/keys/a b/ü?", Some("wait=true"));
+        assert_eq!(response.headers()[LOCATION], "/v2/keys/a%20b/%C3%BC%3F?wait=true");
     }
 }

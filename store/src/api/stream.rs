@@ -39,9 +39,9 @@ pub(crate) async fn send_and_close<S: AsyncRead + AsyncWrite + Unpin>(stream: &m
 
 /// Sets `TCP_NODELAY`, and the timeouts for a host that acknowledges no data or no keepalive probe.
 pub(crate) fn tune(tcp: &TcpStream, ack_timeout: Duration) {
-    let (after, every, times) = KEEPALIVE;
+    let (idle_time, interval, retries) = KEEPALIVE;
     let socket = SockRef::from(tcp);
-    let keep_alive = TcpKeepalive::new().with_time(after).with_interval(every).with_retries(times);
+    let keep_alive = TcpKeepalive::new().with_time(idle_time).with_interval(interval).with_retries(retries);
     // Errors are ignored, because the next read reports a socket that is already closed.
     let _ = socket.set_tcp_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keep_alive);

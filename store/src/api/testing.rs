@@ -28,15 +28,15 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
     let shared = Arc::new(SharedState::new(identity, "test".to_owned(), machine));
     let (inputs, queue) = sync_channel(16);
     let v3 = V3Limits {
-        takes_json: true,
+        serves_json: true,
         max_request_bytes: 1 << 20,
         max_txn_ops: 128,
         quota_bytes: None,
         min_ttl_s: 1,
     };
     let api = ApiContext {
-        browsers: Arc::default(),
-        identities: Arc::new(Authenticator::new(4, Duration::from_secs(300), None)),
+        browser_policy: Arc::default(),
+        authenticator: Arc::new(Authenticator::new(4, Duration::from_secs(300), None)),
         handle: MemberHandle::new(shared, inputs, 1, Duration::from_millis(1)),
         peers: Arc::new(PeerTable::new(1)),
         admission: Arc::new(Admission::small()),
@@ -46,7 +46,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         max_learners: None,
         v3,
         serves_v2: true,
-        is_for_metrics: false,
+        is_metrics_only: false,
         requires_certificates: false,
     };
     (api, queue)

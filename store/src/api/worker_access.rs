@@ -85,12 +85,12 @@ enum WorkerKey<'a> {
 
 impl<'a> WorkerKey<'a> {
     fn parse(key: &'a [u8]) -> Option<WorkerKey<'a>> {
-        let below = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
-        let names: Vec<&str> = below.splitn(5, '/').collect();
-        if names.contains(&"") {
+        let relative = std::str::from_utf8(key).ok()?.strip_prefix(NETWORK)?.strip_prefix('/')?;
+        let segments: Vec<&str> = relative.splitn(5, '/').collect();
+        if segments.contains(&"") {
             return None;
         }
-        match names[..] {
+        match segments[..] {
             ["subnets", _] => Some(WorkerKey::Subnet),
             // With a suffix after `&`, readers would attribute the report to a different subnet from the one
             // that is checked here.
@@ -185,7 +185,7 @@ impl WorkerHost<'_> {
         match key.ok_or(WorkerRefusal::Write)? {
             WorkerKey::Subnet => {
                 self.check_subnet(&put.key, compares, keyspace)?;
-                let address = advertised(&put.value).ok_or(WorkerRefusal::Address)?;
+                let address = advertised_address(&put.value).ok_or(WorkerRefusal::Address)?;
                 // A host that has lost its address advertises none.
                 if !address.is_unspecified() {
                     self.check_address(address)?;
@@ -227,8 +227,8 @@ impl WorkerHost<'_> {
         let DeleteRangeRequest { key, range_end, .. } = delete;
         // Either one key, or all keys below a directory.
         let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
-        let named = if range_end.is_empty() { Some(&key[..]) } else { dir };
-        match named.and_then(WorkerKey::parse) {
+        let target = if range_end.is_empty() { Some(&key[..]) } else { dir };
+        match target.and_then(WorkerKey::parse) {
             Some(WorkerKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
             Some(WorkerKey::DnsRecords(subnet)) if range_end.is_empty() => {
                 self.check_dns_records(subnet, keyspace)
@@ -278,7 +278,7 @@ impl WorkerHost<'_> {
     /// Returns whether this host owns a subnet. The source address is no proof, because other hosts on the
     /// LAN can take that address.
     fn owns(self, subnet: &KeyValue) -> bool {
-        let address = || advertised(&subnet.value).filter(|address| !address.is_unspecified());
+        let address = || advertised_address(&subnet.value).filter(|address| !address.is_unspecified());
         let is_certified = |address| self.host.addresses.contains(&address);
         self.check_lease(subnet.lease).is_ok()
             || address().or_else(|| lost_address(&subnet.value)).is_some_and(is_certified)
@@ -292,8 +292,8 @@ impl WorkerHost<'_> {
             Value::Null => return Ok(()),
             // flanneld may write this for a host that has none.
             Value::String(text) if text.is_empty() => return Ok(()),
-            given => {
-                given.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(WorkerRefusal::Address)?
+            other => {
+                other.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(WorkerRefusal::Address)?
             }
         };
         if address.is_unspecified() || self.check_address(address).is_ok() {
@@ -302,12 +302,14 @@ impl WorkerHost<'_> {
         if address.to_canonical().is_ipv4() || self.host.addresses.iter().any(IpAddr::is_ipv6) {
             return Err(WorkerRefusal::Address);
         }
-        let all = read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
-        let has_it = |subnet: &&KeyValue| {
+        let subnets =
+            read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
+        let advertises_address = |subnet: &&KeyValue| {
             field(&subnet.value, "PublicIPv6").and_then(|it| it.as_str()?.parse().ok()) == Some(address)
         };
-        all.iter()
-            .filter(has_it)
+        subnets
+            .iter()
+            .filter(advertises_address)
             .all(|subnet| self.owns(subnet))
             .then_some(())
             .ok_or(WorkerRefusal::TakenAddress)
@@ -350,7 +352,7 @@ fn holder(subnet: &str, keyspace: &Keyspace) -> Result<Option<KeyValue>, WorkerR
 }
 
 /// Returns the `PublicIP` that a subnet's value advertises.
-fn advertised(value: &[u8]) -> Option<IpAddr> {
+fn advertised_address(value: &[u8]) -> Option<IpAddr> {
     field(value, "PublicIP")?.as_str()?.parse().ok()
 }
 

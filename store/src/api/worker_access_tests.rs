@@ -8,8 +8,8 @@ use pki::identity::HostId;
 use super::*;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 
-const OWN: &str = r#"{"PublicIP":"10.0.0.1"}"#;
-const OTHERS: &str = r#"{"PublicIP":"10.0.0.2"}"#;
+const OWN_VALUE: &str = r#"{"PublicIP":"10.0.0.1"}"#;
+const OTHER_HOST_VALUE: &str = r#"{"PublicIP":"10.0.0.2"}"#;
 
 fn host(number: u8) -> HostIdentity {
     HostIdentity {
@@ -63,8 +63,8 @@ fn keyspace() -> (Keyspace, [i64; 2]) {
 
 /// Applies a transaction and returns whether its comparisons succeeded.
 fn apply(keyspace: &mut Keyspace, txn: TxnRequest) -> bool {
-    let answer = keyspace.apply(V3Request::internal(0, V3Op::Txn(txn))).unwrap().result.unwrap();
-    matches!(answer, V3Response::Txn(answer) if answer.succeeded)
+    let response = keyspace.apply(V3Request::internal(0, V3Op::Txn(txn))).unwrap().result.unwrap();
+    matches!(response, V3Response::Txn(response) if response.succeeded)
 }
 
 fn submit(
@@ -78,7 +78,7 @@ fn submit(
 
 #[test]
 fn worker_host_reads_only_the_network_and_the_host_list() {
-    for (key, end, may) in [
+    for (key, end, is_allowed) in [
         ("/coreos.com/network/config", "", true),
         ("/coreos.com/network/", "/coreos.com/network0", true),
         ("/coreos.com/network/subnets", "/coreos.com/network/subnets0", true),
@@ -93,9 +93,9 @@ fn worker_host_reads_only_the_network_and_the_host_list() {
         ("/registry/secrets/a", "", false),
         ("", "\0", false),
     ] {
-        assert_eq!(check_read(key.as_bytes(), end.as_bytes()).is_ok(), may, "{key} {end}");
+        assert_eq!(check_read(key.as_bytes(), end.as_bytes()).is_ok(), is_allowed, "{key} {end}");
     }
-    for (key, may) in [
+    for (key, is_allowed) in [
         ("/coreos.com/network", true),
         ("/coreos.com/network/subnets/", true),
         ("/coreos.com/network/../other", false),
@@ -103,95 +103,99 @@ fn worker_host_reads_only_the_network_and_the_host_list() {
         ("/coreos.com", false),
         ("", false),
     ] {
-        assert_eq!(check_v2_read(key).is_ok(), may, "{key}");
+        assert_eq!(check_v2_read(key).is_ok(), is_allowed, "{key}");
     }
 }
 
 #[test]
 fn worker_host_cannot_change_keys_of_another_host() {
-    let (mut keyspace, [own, others]) = keyspace();
+    let (mut keyspace, [own_lease, other_lease]) = keyspace();
     let one = host(1);
     let two = host(2);
     let taken = "subnets/172.17.2.0-24&fd00::-64";
     let free = "subnets/172.17.1.0-24";
     assert_eq!(
-        submit(connecting_from(&two, 2), &mut keyspace, when(taken, 0, put(taken, OTHERS, others))),
+        submit(
+            connecting_from(&two, 2),
+            &mut keyspace,
+            when(taken, 0, put(taken, OTHER_HOST_VALUE, other_lease))
+        ),
         Ok(true)
     );
     let revision = keyspace.revision();
     // A newer key for the same subnet grants no access to the subnet's reports.
-    let younger = "subnets/172.17.2.0-24";
+    let newer = "subnets/172.17.2.0-24";
     assert_eq!(
-        submit(connecting_from(&one, 1), &mut keyspace, when(younger, 0, put(younger, OWN, own))),
+        submit(connecting_from(&one, 1), &mut keyspace, when(newer, 0, put(newer, OWN_VALUE, own_lease))),
         Ok(true)
     );
 
     let secret = || RangeRequest { key: "/registry/secrets/a".into(), ..RangeRequest::default() };
     let otherwise = |op| TxnRequest { failure: always(op).success, ..TxnRequest::default() };
     let compared = Compare { key: secret().key, ..Compare::default() };
-    let mut unequal = when(taken, 0, put(taken, OWN, own));
+    let mut unequal = when(taken, 0, put(taken, OWN_VALUE, own_lease));
     unequal.compare[0].set_result(CompareResult::NotEqual);
     let keeps_lease = PutRequest { key: key("mesh/requests/a"), ignore_lease: true, ..PutRequest::default() };
-    let twice = r#"{"PublicIP":"10.0.0.1","publicip":"10.0.0.2"}"#;
+    let duplicate_field = r#"{"PublicIP":"10.0.0.1","publicip":"10.0.0.2"}"#;
     for (txn, refusal) in [
-        (always(put("config", OWN, own)), WorkerRefusal::Write),
-        (always(put(taken, OWN, own)), WorkerRefusal::Write),
-        (when(free, 0, put(taken, OWN, own)), WorkerRefusal::Write),
-        (when(taken, revision, put(taken, OWN, own)), WorkerRefusal::Write),
+        (always(put("config", OWN_VALUE, own_lease)), WorkerRefusal::Write),
+        (always(put(taken, OWN_VALUE, own_lease)), WorkerRefusal::Write),
+        (when(free, 0, put(taken, OWN_VALUE, own_lease)), WorkerRefusal::Write),
+        (when(taken, revision, put(taken, OWN_VALUE, own_lease)), WorkerRefusal::Write),
         (when(taken, revision, delete(taken, "")), WorkerRefusal::Write),
         (unequal, WorkerRefusal::Write),
         (when(free, 0, delete(free, "subnets0")), WorkerRefusal::Write),
         (always(delete("subnets/", "subnets0")), WorkerRefusal::Write),
         (always(delete("mesh/results/a/", "subnets0")), WorkerRefusal::Write),
         (always(delete("mesh/nodes/172.17.2.0-24", "")), WorkerRefusal::Write),
-        (always(put("mesh/nodes/172.17.2.0-24", "", own)), WorkerRefusal::Write),
-        (always(put("mesh/nodes/172.17.2.0-24&a", "", own)), WorkerRefusal::Write),
-        (always(put("mesh/results/a/172.17.2.0-24", "", own)), WorkerRefusal::Write),
+        (always(put("mesh/nodes/172.17.2.0-24", "", own_lease)), WorkerRefusal::Write),
+        (always(put("mesh/nodes/172.17.2.0-24&a", "", own_lease)), WorkerRefusal::Write),
+        (always(put("mesh/results/a/172.17.2.0-24", "", own_lease)), WorkerRefusal::Write),
         (always(TxnOp::RequestPut(keeps_lease)), WorkerRefusal::Write),
-        (always(TxnOp::RequestTxn(always(put("config", OWN, own)))), WorkerRefusal::Write),
-        (otherwise(put("config", OWN, own)), WorkerRefusal::Write),
+        (always(TxnOp::RequestTxn(always(put("config", OWN_VALUE, own_lease)))), WorkerRefusal::Write),
+        (otherwise(put("config", OWN_VALUE, own_lease)), WorkerRefusal::Write),
         (otherwise(TxnOp::RequestRange(secret())), WorkerRefusal::Read),
         (always(TxnOp::RequestRange(secret())), WorkerRefusal::Read),
         (TxnRequest { compare: vec![compared], ..TxnRequest::default() }, WorkerRefusal::Read),
-        (when(free, 0, put(free, OWN, others)), WorkerRefusal::Lease),
+        (when(free, 0, put(free, OWN_VALUE, other_lease)), WorkerRefusal::Lease),
         (always(put("mesh/requests/a", "", 0)), WorkerRefusal::Lease),
-        (when(free, 0, put(free, OTHERS, own)), WorkerRefusal::Address),
-        (when(free, 0, put(free, twice, own)), WorkerRefusal::Address),
-        (always(put("refused/10.0.0.2", "", own)), WorkerRefusal::Address),
+        (when(free, 0, put(free, OTHER_HOST_VALUE, own_lease)), WorkerRefusal::Address),
+        (when(free, 0, put(free, duplicate_field, own_lease)), WorkerRefusal::Address),
+        (always(put("refused/10.0.0.2", "", own_lease)), WorkerRefusal::Address),
     ] {
         assert_eq!(submit(connecting_from(&one, 1), &mut keyspace, txn.clone()), Err(refusal), "{txn:?}");
     }
     // Connecting from the other host's address does not grant access either.
-    let taking = when(taken, revision, put(taken, OTHERS, own));
-    assert_eq!(submit(connecting_from(&one, 2), &mut keyspace, taking), Err(WorkerRefusal::Write));
+    let takeover = when(taken, revision, put(taken, OTHER_HOST_VALUE, own_lease));
+    assert_eq!(submit(connecting_from(&one, 2), &mut keyspace, takeover), Err(WorkerRefusal::Write));
     // If two hosts pick the same subnet, the second gets a failed comparison rather than a permission error.
     assert_eq!(
-        submit(connecting_from(&one, 1), &mut keyspace, when(taken, 0, put(taken, OWN, own))),
+        submit(connecting_from(&one, 1), &mut keyspace, when(taken, 0, put(taken, OWN_VALUE, own_lease))),
         Ok(false)
     );
 }
 
 #[test]
 fn comparing_a_future_revision_cannot_take_over_a_subnet() {
-    let (mut keyspace, [own, others]) = keyspace();
+    let (mut keyspace, [own_lease, other_lease]) = keyspace();
     let subnet = "subnets/172.17.2.0-24";
-    let mut early = when(subnet, keyspace.revision() + 1, put(subnet, OWN, own));
+    let mut early = when(subnet, keyspace.revision() + 1, put(subnet, OWN_VALUE, own_lease));
     connecting_from(&host(1), 1).restrict_txn(&mut early, &keyspace).unwrap();
-    assert!(apply(&mut keyspace, always(put(subnet, OTHERS, others))));
+    assert!(apply(&mut keyspace, always(put(subnet, OTHER_HOST_VALUE, other_lease))));
     assert!(!apply(&mut keyspace, early));
 }
 
 #[test]
 fn worker_host_takes_over_its_subnet_and_keeps_it_after_address_changes() {
-    let (mut keyspace, [own, _]) = keyspace();
+    let (mut keyspace, [own_lease, _]) = keyspace();
     let one = host(1);
     let subnet = "subnets/172.17.1.0-24";
     let lost = r#"{"PublicIP":"0.0.0.0","BackendData":{"LostIP":"10.0.0.1"}}"#;
-    for before in [OWN, lost] {
+    for before in [OWN_VALUE, lost] {
         apply(&mut keyspace, always(put(subnet, before, 0)));
         for (from, value) in [(7, r#"{"PublicIP":"10.0.0.7"}"#), (7, lost), (8, r#"{"PublicIP":"10.0.0.8"}"#)]
         {
-            let change = when(subnet, keyspace.revision(), put(subnet, value, own));
+            let change = when(subnet, keyspace.revision(), put(subnet, value, own_lease));
             assert_eq!(
                 submit(connecting_from(&one, from), &mut keyspace, change),
                 Ok(true),
@@ -201,15 +205,15 @@ fn worker_host_takes_over_its_subnet_and_keeps_it_after_address_changes() {
     }
     let revision = keyspace.revision();
     for txn in [
-        always(put("mesh/nodes/172.17.1.0-24", "", own)),
-        always(put("mesh/results/a/172.17.1.0-24", "", own)),
-        always(put("mesh/requests/a", "", own)),
-        always(put("refused/10.0.0.1", "", own)),
+        always(put("mesh/nodes/172.17.1.0-24", "", own_lease)),
+        always(put("mesh/results/a/172.17.1.0-24", "", own_lease)),
+        always(put("mesh/requests/a", "", own_lease)),
+        always(put("refused/10.0.0.1", "", own_lease)),
         always(delete("mesh/requests/a", "")),
         always(delete("mesh/results/a/", "mesh/results/a0")),
         when(subnet, revision, delete(subnet, "")),
         // The host may write a final report after it has released its subnet.
-        always(put("mesh/nodes/172.17.1.0-24", "", own)),
+        always(put("mesh/nodes/172.17.1.0-24", "", own_lease)),
     ] {
         assert_eq!(submit(connecting_from(&one, 9), &mut keyspace, txn.clone()), Ok(true), "{txn:?}");
     }
@@ -217,19 +221,19 @@ fn worker_host_takes_over_its_subnet_and_keeps_it_after_address_changes() {
 
 #[test]
 fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
-    let (mut keyspace, [own, others]) = keyspace();
+    let (mut keyspace, [own_lease, other_lease]) = keyspace();
     let one = host(1);
     let two = host(2);
-    for (node, value, lease, name) in [
-        (connecting_from(&two, 2), OTHERS, others, "subnets/172.17.2.0-24"),
-        (connecting_from(&two, 2), OTHERS, others, "subnets/0.0.0.0-0&fd00:2::-64"),
-        (connecting_from(&one, 1), OWN, own, "subnets/172.17.1.0-24&fd00:1::-64"),
-        (connecting_from(&one, 1), OWN, own, "subnets/0.0.0.0-0&fd00:3::-64"),
-        (connecting_from(&one, 1), OWN, own, "subnets/172.17.2.0-24&fd00:4::-64"),
+    for (worker, value, lease, name) in [
+        (connecting_from(&two, 2), OTHER_HOST_VALUE, other_lease, "subnets/172.17.2.0-24"),
+        (connecting_from(&two, 2), OTHER_HOST_VALUE, other_lease, "subnets/0.0.0.0-0&fd00:2::-64"),
+        (connecting_from(&one, 1), OWN_VALUE, own_lease, "subnets/172.17.1.0-24&fd00:1::-64"),
+        (connecting_from(&one, 1), OWN_VALUE, own_lease, "subnets/0.0.0.0-0&fd00:3::-64"),
+        (connecting_from(&one, 1), OWN_VALUE, own_lease, "subnets/172.17.2.0-24&fd00:4::-64"),
     ] {
-        assert_eq!(submit(node, &mut keyspace, when(name, 0, put(name, value, lease))), Ok(true));
+        assert_eq!(submit(worker, &mut keyspace, when(name, 0, put(name, value, lease))), Ok(true));
     }
-    for (name, may) in [
+    for (name, is_allowed) in [
         ("names/172.17.1.0-24&fd00:1::-64", true),
         ("names/172.17.1.0-24&fd00:1::-64/abc", true),
         ("names/0.0.0.0-0&fd00:3::-64/abc", true),
@@ -240,8 +244,12 @@ fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
         ("names/172.17.2.0-24&fd00:4::-64/abc", false),
         ("names/172.17.9.0-24/abc", false),
     ] {
-        for op in [put(name, "{}", own), delete(name, "")] {
-            assert_eq!(submit(connecting_from(&one, 1), &mut keyspace, always(op)).is_ok(), may, "{name}");
+        for op in [put(name, "{}", own_lease), delete(name, "")] {
+            assert_eq!(
+                submit(connecting_from(&one, 1), &mut keyspace, always(op)).is_ok(),
+                is_allowed,
+                "{name}"
+            );
         }
     }
     let name = "names/172.17.1.0-24&fd00:1::-64";
@@ -249,7 +257,7 @@ fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
     assert!(submit(connecting_from(&one, 1), &mut keyspace, always(put(&services, "{}", 0))).is_ok());
     assert!(submit(connecting_from(&two, 2), &mut keyspace, always(put(&services, "{}", 0))).is_err());
     let container = put(&format!("{name}/abc"), "{}", 0);
-    for op in [put(name, "{}", 0), container, put(name, "{}", others), delete(name, "names0")] {
+    for op in [put(name, "{}", 0), container, put(name, "{}", other_lease), delete(name, "names0")] {
         assert!(submit(connecting_from(&one, 1), &mut keyspace, always(op)).is_err());
     }
 }
@@ -259,9 +267,13 @@ fn worker_host_cannot_advertise_the_ipv6_address_of_another_host() {
     let (mut keyspace, ids) = keyspace();
     let first = host(1);
     let mut second = host(2);
-    let mut lease = |host: &HostIdentity, at_lease: usize, subnet, value| {
-        let last = u8::try_from(at_lease + 1).unwrap();
-        submit(connecting_from(host, last), &mut keyspace, when(subnet, 0, put(subnet, value, ids[at_lease])))
+    let mut lease = |host: &HostIdentity, host_index: usize, subnet, value| {
+        let last_octet = u8::try_from(host_index + 1).unwrap();
+        submit(
+            connecting_from(host, last_octet),
+            &mut keyspace,
+            when(subnet, 0, put(subnet, value, ids[host_index])),
+        )
     };
     assert_eq!(lease(&first, 0, "subnets/a", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
     assert_eq!(lease(&first, 0, "subnets/b", r#"{"PublicIP":"10.0.0.1","PublicIPv6":"fd00::1"}"#), Ok(true));
@@ -283,7 +295,7 @@ fn worker_host_cannot_advertise_the_ipv6_address_of_another_host() {
 
 #[test]
 fn worker_host_may_leave_its_ipv6_address_empty() {
-    for (value, allowed) in [
+    for (value, expected) in [
         (r#"{"PublicIP":"10.0.0.1","PublicIPv6":""}"#, Ok(true)),
         (r#"{"PublicIP":"10.0.0.1","PublicIPv6":null}"#, Ok(true)),
         (r#"{"PublicIP":"10.0.0.1","PublicIPv6":" "}"#, Err(WorkerRefusal::Address)),
@@ -291,6 +303,6 @@ fn worker_host_may_leave_its_ipv6_address_empty() {
     ] {
         let (mut keyspace, ids) = keyspace();
         let txn = when("subnets/a", 0, put("subnets/a", value, ids[0]));
-        assert_eq!(submit(connecting_from(&host(1), 1), &mut keyspace, txn), allowed, "{value}");
+        assert_eq!(submit(connecting_from(&host(1), 1), &mut keyspace, txn), expected, "{value}");
     }
 }

@@ -71,11 +71,11 @@ impl AccessLevel {
             Api::V2 => enabled.v2,
             Api::V3 => enabled.v3,
         };
-        let roots = |of_both| match (enabled.v2, enabled.v3) {
+        let roots = |if_both_enabled| match (enabled.v2, enabled.v3) {
             (false, false) => AuthRequirement::Nothing,
             (true, false) => AuthRequirement::Root(Api::V2),
             (false, true) => AuthRequirement::Root(Api::V3),
-            (true, true) => of_both,
+            (true, true) => if_both_enabled,
         };
         match self {
             AccessLevel::User | AccessLevel::KeyUser | AccessLevel::SelfOrRoot if is_enabled => {
@@ -100,7 +100,7 @@ impl AccessLevel {
 pub struct RouteAccess {
     pub path: &'static str,
     /// Whether the row covers all paths below this one too.
-    pub is_tree: bool,
+    pub includes_subpaths: bool,
     /// The supported methods, formatted as in the `Allow` header.
     pub methods: &'static str,
     /// The access level for GET and HEAD.
@@ -134,12 +134,20 @@ const fn route(
     read: AccessLevel,
     write: AccessLevel,
 ) -> RouteAccess {
-    RouteAccess { path, is_tree: false, methods, read, write, is_for_metrics: false, is_for_workers: false }
+    RouteAccess {
+        path,
+        includes_subpaths: false,
+        methods,
+        read,
+        write,
+        is_for_metrics: false,
+        is_for_workers: false,
+    }
 }
 
 impl RouteAccess {
     const fn with_subpaths(self) -> RouteAccess {
-        RouteAccess { is_tree: true, ..self }
+        RouteAccess { includes_subpaths: true, ..self }
     }
 
     const fn also_for_metrics(self) -> RouteAccess {
@@ -151,13 +159,13 @@ impl RouteAccess {
     }
 
     /// Returns the access level for reading or for writing this path.
-    pub fn level(&self, reads: bool) -> AccessLevel {
-        if reads { self.read } else { self.write }
+    pub fn level(&self, is_read: bool) -> AccessLevel {
+        if is_read { self.read } else { self.write }
     }
 
     fn covers(&self, path: &str) -> bool {
         let below = path.strip_prefix(self.path);
-        below.is_some_and(|below| below.is_empty() || self.is_tree && below.starts_with('/'))
+        below.is_some_and(|below| below.is_empty() || self.includes_subpaths && below.starts_with('/'))
     }
 }
 

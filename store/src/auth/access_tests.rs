@@ -28,7 +28,7 @@ fn expected_table() -> String {
     for (level, description) in ORDER {
         let mut paths = Vec::new();
         for route in ROUTES {
-            let below = if route.is_tree { "/..." } else { "" };
+            let below = if route.includes_subpaths { "/..." } else { "" };
             let reads = route.methods.contains("GET") && route.read == level;
             let writes = route.methods.split(',').any(|method| !["GET", "HEAD"].contains(&method));
             let what = match (reads, writes && route.write == level) {
@@ -84,15 +84,15 @@ fn manual_lists_every_request_that_a_worker_host_may_make() {
 }
 
 #[test]
-fn every_call_of_the_api_is_in_the_table_and_no_other_one() {
+fn table_lists_exactly_the_calls_of_the_api() {
     let pool = DescriptorPool::decode(etcd_proto::DESCRIPTORS).unwrap_or_else(|error| panic!("{error}"));
     // This version of the reflection service has no descriptor, because it differs from v1 only in name.
     let known = ["/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo".to_owned()];
-    let called = pool.services().flat_map(|service| {
+    let described = pool.services().flat_map(|service| {
         let name = service.full_name().to_owned();
         service.methods().map(move |method| format!("/{name}/{}", method.name())).collect::<Vec<_>>()
     });
-    let known = known.into_iter().chain(called);
+    let known = known.into_iter().chain(described);
     let listed = RPCS.iter().map(|call| call.path.to_owned());
     assert_eq!(listed.collect::<BTreeSet<_>>(), known.collect());
 }
@@ -113,21 +113,21 @@ fn subpath_matches_the_row_of_its_prefix() {
 
 #[test]
 fn managing_users_requires_root_of_an_api_with_authentication() {
-    for (v2, v3, of_v2, of_v3) in [
+    for (v2, v3, expected_v2, expected_v3) in [
         (false, false, AuthRequirement::Nothing, AuthRequirement::Nothing),
         (true, false, AuthRequirement::Root(Api::V2), AuthRequirement::Root(Api::V2)),
         (false, true, AuthRequirement::Root(Api::V3), AuthRequirement::Root(Api::V3)),
         (true, true, AuthRequirement::Root(Api::V2), AuthRequirement::Root(Api::V3)),
     ] {
-        let required = AuthEnabled { v2, v3 };
+        let enabled = AuthEnabled { v2, v3 };
         for route in ROUTES.iter().filter(|route| route.path.starts_with("/v2/auth/")) {
-            assert_eq!(route.write.requirement(Api::V2, required), of_v2, "{} {required:?}", route.path);
+            assert_eq!(route.write.requirement(Api::V2, enabled), expected_v2, "{} {enabled:?}", route.path);
         }
         let reads = ["Authenticate", "Status", "Get", "List"];
         let changes =
             |call: &&Rpc| call.path.contains(".Auth/") && !reads.iter().any(|end| call.path.ends_with(end));
         for call in RPCS.iter().filter(changes) {
-            assert_eq!(call.level.requirement(Api::V3, required), of_v3, "{} {required:?}", call.path);
+            assert_eq!(call.level.requirement(Api::V3, enabled), expected_v3, "{} {enabled:?}", call.path);
         }
     }
 }

@@ -102,8 +102,8 @@ impl Users {
     /// password, and an empty password locks the account. This is decided before the change is replicated,
     /// because members of earlier releases store whatever the change contains.
     pub fn hash_override(&self, name: &str, password: &str) -> Option<&'static str> {
-        let has_none = self.users.get(name).is_some_and(|user| user.password.is_empty());
-        if has_none { Some("") } else { password.is_empty().then_some(LOCKED) }
+        let is_certificate_only = self.users.get(name).is_some_and(|user| user.password.is_empty());
+        if is_certificate_only { Some("") } else { password.is_empty().then_some(LOCKED) }
     }
 
     fn apply_change(&mut self, kind: UserChangeKind) -> Result<bool, UserRefusal> {
@@ -132,30 +132,30 @@ impl Users {
                 self.users.insert(name, User { password, roles: Vec::new() });
             }
             UserChangeKind::DeleteUser(name) if self.is_enabled && name == ROOT => {
-                return Err(UserRefusal::Locked);
+                return Err(UserRefusal::InvalidManagement);
             }
             UserChangeKind::DeleteUser(name) => {
                 self.users.remove(&name).ok_or(UserRefusal::NoUser)?;
             }
             UserChangeKind::ChangePassword(request) => {
-                self.user(&request.name)?.password = request.hashed_password
+                self.user_mut(&request.name)?.password = request.hashed_password;
             }
             UserChangeKind::GrantRole(AuthUserGrantRoleRequest { user, role }) => {
-                self.user(&user)?;
+                self.user_mut(&user)?;
                 if role != ROOT && !self.roles.contains_key(&role) {
                     return Err(UserRefusal::NoRole);
                 }
-                let roles = &mut self.user(&user)?.roles;
+                let roles = &mut self.user_mut(&user)?.roles;
                 let Err(index) = roles.binary_search(&role) else { return Ok(false) };
                 roles.insert(index, role);
             }
             UserChangeKind::RevokeRole(request)
                 if self.is_enabled && request.name == ROOT && request.role == ROOT =>
             {
-                return Err(UserRefusal::Locked);
+                return Err(UserRefusal::InvalidManagement);
             }
             UserChangeKind::RevokeRole(AuthUserRevokeRoleRequest { name, role }) => {
-                let roles = &mut self.user(&name)?.roles;
+                let roles = &mut self.user_mut(&name)?.roles;
                 let index = roles.binary_search(&role).map_err(|_| UserRefusal::RoleNotGranted)?;
                 roles.remove(index);
             }
@@ -167,7 +167,7 @@ impl Users {
                 self.roles.insert(name, Role::default());
             }
             UserChangeKind::DeleteRole(name) if self.is_enabled && name == ROOT => {
-                return Err(UserRefusal::Locked);
+                return Err(UserRefusal::InvalidManagement);
             }
             UserChangeKind::DeleteRole(name) => {
                 self.roles.remove(&name).ok_or(UserRefusal::NoRole)?;
@@ -179,7 +179,7 @@ impl Users {
                 self.grant(&name, perm.ok_or(UserRefusal::NoPermission)?)?;
             }
             UserChangeKind::RevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end }) => {
-                let permissions = &mut self.role(&role)?.permissions;
+                let permissions = &mut self.role_mut(&role)?.permissions;
                 let index = permissions.iter().position(|one| one.key == key && one.range_end == range_end);
                 permissions.remove(index.ok_or(UserRefusal::PermissionNotGranted)?);
             }
@@ -189,14 +189,14 @@ impl Users {
 
     fn grant(&mut self, role: &str, permission: Permission) -> Result<(), UserRefusal> {
         let Permission { key, range_end, .. } = &permission;
-        let is_empty = !range_end.is_empty() && **range_end != [0] && range_end <= key;
-        if key.is_empty() || is_empty {
-            return Err(UserRefusal::Locked);
+        let is_empty_range = !range_end.is_empty() && **range_end != [0] && range_end <= key;
+        if key.is_empty() || is_empty_range {
+            return Err(UserRefusal::InvalidManagement);
         }
-        let permissions = &mut self.role(role)?.permissions;
-        let same = permissions.iter_mut().find(|one| one.key == *key && one.range_end == *range_end);
-        if let Some(same) = same {
-            *same = permission;
+        let permissions = &mut self.role_mut(role)?.permissions;
+        let existing = permissions.iter_mut().find(|one| one.key == *key && one.range_end == *range_end);
+        if let Some(existing) = existing {
+            *existing = permission;
         } else {
             let index = permissions.partition_point(|one| one.key <= *key);
             permissions.insert(index, permission);
@@ -204,11 +204,11 @@ impl Users {
         Ok(())
     }
 
-    fn user(&mut self, name: &str) -> Result<&mut User, UserRefusal> {
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, UserRefusal> {
         self.users.get_mut(name).ok_or(UserRefusal::NoUser)
     }
 
-    fn role(&mut self, name: &str) -> Result<&mut Role, UserRefusal> {
+    fn role_mut(&mut self, name: &str) -> Result<&mut Role, UserRefusal> {
         self.roles.get_mut(name).ok_or(UserRefusal::NoRole)
     }
 }

@@ -94,15 +94,18 @@ impl Tokens {
             AlgorithmFamily::Ed => anyhow::bail!("EdDSA keys are not supported"),
         });
         let pair = pair.transpose().map_err(|why| JwtConfigError::Private(algorithm, why.to_string()))?;
-        let given = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
+        let configured_public = public.filter(|_| family != AlgorithmFamily::Hmac).map(|pem| match family {
             AlgorithmFamily::Rsa => DecodingKey::from_rsa_pem(pem),
             _ => DecodingKey::from_ec_pem(pem),
         });
-        let given =
-            given.transpose().map_err(|error| JwtConfigError::Public(algorithm, error.to_string()))?;
-        let (private, public) = match (pair, given) {
-            (Some((private, own)), given) => (Some(private), given.unwrap_or(own)),
-            (None, Some(given)) => (None, given),
+        let configured_public = configured_public
+            .transpose()
+            .map_err(|error| JwtConfigError::Public(algorithm, error.to_string()))?;
+        let (private, public) = match (pair, configured_public) {
+            (Some((private, derived_public)), configured_public) => {
+                (Some(private), configured_public.unwrap_or(derived_public))
+            }
+            (None, Some(configured_public)) => (None, configured_public),
             (None, None) => return Err(JwtConfigError::Private(algorithm, "it is missing".to_owned())),
         };
         let mut validation = Validation::new(algorithm);
@@ -182,16 +185,16 @@ mod tests {
         {
             let private = private.as_bytes();
             let public = public.as_bytes();
-            let signs = Tokens::new(method, None, Some(private), TTL_S).unwrap();
-            let checks = Tokens::new(method, Some(public), None, TTL_S).unwrap();
+            let signer = Tokens::new(method, None, Some(private), TTL_S).unwrap();
+            let verifier = Tokens::new(method, Some(public), None, TTL_S).unwrap();
             let mut users = Users { revision: 3, ..Users::default() };
-            let token = signs.issue(&users, "root", now_s()).unwrap();
-            assert_eq!(checks.check(&users, &token), Ok("root".to_owned()), "{method}");
-            assert_eq!(checks.issue(&users, "root", now_s()), None);
+            let token = signer.issue(&users, "root", now_s()).unwrap();
+            assert_eq!(verifier.check(&users, &token), Ok("root".to_owned()), "{method}");
+            assert_eq!(verifier.issue(&users, "root", now_s()), None);
             users.revision += 1;
-            assert_eq!(checks.check(&users, &token), Err(UserRefusal::InvalidToken));
-            let old = signs.issue(&users, "root", now_s() - TTL_S - 1).unwrap();
-            assert_eq!(checks.check(&users, &old), Err(UserRefusal::InvalidToken));
+            assert_eq!(verifier.check(&users, &token), Err(UserRefusal::InvalidToken));
+            let old = signer.issue(&users, "root", now_s() - TTL_S - 1).unwrap();
+            assert_eq!(verifier.check(&users, &old), Err(UserRefusal::InvalidToken));
         }
         let secret = Tokens::new("HS256", None, Some(b"secret"), TTL_S).unwrap();
         let token = secret.issue(&Users::default(), "root", now_s()).unwrap();
@@ -202,16 +205,16 @@ mod tests {
     #[test]
     fn config_errors_name_the_invalid_setting() {
         let key = || KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
-        let one = key().serialize_pem();
-        let other = key().public_key_pem();
+        let private_pem = key().serialize_pem();
+        let other_public_pem = key().public_key_pem();
         let error = |method, public: Option<&str>, private: Option<&str>| {
-            let made = Tokens::new(method, public.map(str::as_bytes), private.map(str::as_bytes), TTL_S);
-            made.map(drop).unwrap_err().to_string()
+            let result = Tokens::new(method, public.map(str::as_bytes), private.map(str::as_bytes), TTL_S);
+            result.map(drop).unwrap_err().to_string()
         };
         assert!(error("none", None, Some("x")).contains("sign-method=none"));
-        assert!(error("RS256", None, Some(&one)).contains("priv-key"));
+        assert!(error("RS256", None, Some(&private_pem)).contains("priv-key"));
         assert!(error("ES256", Some("x"), None).contains("pub-key"));
-        assert!(error("ES256", Some(&other), Some(&one)).contains("another"));
-        assert!(error("HS256", Some(&other), None).contains("missing"));
+        assert!(error("ES256", Some(&other_public_pem), Some(&private_pem)).contains("another"));
+        assert!(error("HS256", Some(&other_public_pem), None).contains("missing"));
     }
 }

@@ -72,7 +72,7 @@ pub enum UserRefusal {
     NoRootRole,
     /// The change would leave nobody who can manage users, or a permission covers no key.
     #[error("etcdserver: invalid auth management")]
-    Locked,
+    InvalidManagement,
     /// The user may not do this.
     #[error("etcdserver: permission denied")]
     Denied,
@@ -137,7 +137,7 @@ pub struct Users {
 
 impl Users {
     /// Decodes the stored users. If that fails, all access is denied, which is safer than allowing it.
-    pub fn stored(value: &[u8]) -> Users {
+    pub fn from_stored(value: &[u8]) -> Users {
         Users::decode(value).unwrap_or_else(|_| Users { is_enabled: true, ..Users::default() })
     }
 

@@ -33,7 +33,7 @@ impl Users {
     /// # Errors
     /// [`UserRefusal`].
     pub fn check_user(&self, name: &str) -> Result<(), UserRefusal> {
-        self.check_known(name)?;
+        self.check_has_name(name)?;
         if !self.is_enabled || self.users.contains_key(name) { Ok(()) } else { Err(UserRefusal::Denied) }
     }
 
@@ -42,7 +42,7 @@ impl Users {
     ///
     /// # Errors
     /// [`UserRefusal::NoName`].
-    pub(crate) fn check_known(&self, name: &str) -> Result<(), UserRefusal> {
+    pub(crate) fn check_has_name(&self, name: &str) -> Result<(), UserRefusal> {
         if self.is_enabled && name.is_empty() { Err(UserRefusal::NoName) } else { Ok(()) }
     }
 
@@ -51,7 +51,7 @@ impl Users {
     /// # Errors
     /// [`UserRefusal`].
     pub fn check_root(&self, name: &str) -> Result<(), UserRefusal> {
-        self.check_known(name)?;
+        self.check_has_name(name)?;
         if !self.is_enabled || self.is_root(name) { Ok(()) } else { Err(UserRefusal::Denied) }
     }
 
@@ -66,7 +66,7 @@ impl Users {
         key: &[u8],
         range_end: &[u8],
     ) -> Result<(), UserRefusal> {
-        self.check_known(name)?;
+        self.check_has_name(name)?;
         if !self.is_enabled || self.is_root(name) || self.covers(name, access, key, range_end) {
             return Ok(());
         }
@@ -82,14 +82,14 @@ impl Users {
         let Some(user) = self.users.get(name) else { return false };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let permissions = roles.flat_map(|role| &role.permissions).filter(|one| permits(one.perm_type()));
-        let mut given: Vec<Interval<'_>> =
+        let mut granted: Vec<Interval<'_>> =
             permissions.map(|one| interval(&one.key, &one.range_end)).collect();
-        given.sort_unstable();
+        granted.sort_unstable();
         let (mut covered, until) = {
             let (from, until) = interval(key, range_end);
             (from.to_vec(), until)
         };
-        for (from, end) in given {
+        for (from, end) in granted {
             if *from > *covered {
                 break;
             }

@@ -77,12 +77,12 @@ fn invalid_changes_fail_with_etcds_errors() {
         (add(""), UserRefusal::NoName),
         (add("u"), UserRefusal::UserExists),
         (UserChangeKind::AddRole("r".to_owned()), UserRefusal::RoleExists),
-        (UserChangeKind::DeleteUser(name()), UserRefusal::Locked),
-        (UserChangeKind::DeleteRole(name()), UserRefusal::Locked),
-        (revoke(ROOT, ROOT), UserRefusal::Locked),
+        (UserChangeKind::DeleteUser(name()), UserRefusal::InvalidManagement),
+        (UserChangeKind::DeleteRole(name()), UserRefusal::InvalidManagement),
+        (revoke(ROOT, ROOT), UserRefusal::InvalidManagement),
         (revoke("u", "s"), UserRefusal::RoleNotGranted),
-        (grant("r", permission(Type::Read, b"b", b"a")), UserRefusal::Locked),
-        (grant("r", permission(Type::Read, b"", b"")), UserRefusal::Locked),
+        (grant("r", permission(Type::Read, b"b", b"a")), UserRefusal::InvalidManagement),
+        (grant("r", permission(Type::Read, b"", b"")), UserRefusal::InvalidManagement),
     ] {
         assert_eq!(change(&mut users, kind.clone()), Err(refusal), "{kind:?}");
     }
@@ -107,15 +107,22 @@ fn adjacent_permissions_are_combined() {
     ] {
         change(&mut users, grant("r", perm)).unwrap();
     }
-    let may = |access, key: &str, end: &str| users.check("u", access, key.as_bytes(), end.as_bytes()).is_ok();
+    let is_allowed =
+        |access, key: &str, end: &str| users.check("u", access, key.as_bytes(), end.as_bytes()).is_ok();
     assert!(
-        may(KeyAccess::Read, "a", "e") && may(KeyAccess::Read, "b", "") && may(KeyAccess::Read, "z", "\0")
+        is_allowed(KeyAccess::Read, "a", "e")
+            && is_allowed(KeyAccess::Read, "b", "")
+            && is_allowed(KeyAccess::Read, "z", "\0")
     );
     assert!(
-        !may(KeyAccess::Read, "a", "f") && !may(KeyAccess::Read, "x", "") && !may(KeyAccess::Read, "a", "\0")
+        !is_allowed(KeyAccess::Read, "a", "f")
+            && !is_allowed(KeyAccess::Read, "x", "")
+            && !is_allowed(KeyAccess::Read, "a", "\0")
     );
     assert!(
-        may(KeyAccess::Write, "d", "") && may(KeyAccess::Write, "x", "") && !may(KeyAccess::Write, "x", "x0")
+        is_allowed(KeyAccess::Write, "d", "")
+            && is_allowed(KeyAccess::Write, "x", "")
+            && !is_allowed(KeyAccess::Write, "x", "x0")
     );
     assert_eq!(users.check("u", KeyAccess::Read, b"q", b""), Err(UserRefusal::Denied));
     assert_eq!(users.check("", KeyAccess::Read, b"a", b""), Err(UserRefusal::NoName));
@@ -193,23 +200,23 @@ fn short_secret_is_replaced_only_once() {
 #[test]
 fn empty_password_locks_and_certificate_only_user_gets_no_password() {
     let mut users = users();
-    let only_certified = NewUser { name: "c".to_owned(), password: String::new() };
-    change(&mut users, UserChangeKind::AddUser(only_certified)).unwrap();
-    for (name, password, kept) in [
+    let certificate_only = NewUser { name: "c".to_owned(), password: String::new() };
+    change(&mut users, UserChangeKind::AddUser(certificate_only)).unwrap();
+    for (name, password, expected) in [
         ("u", "p", None),
         ("u", "", Some(LOCKED)),
         ("c", "p", Some("")),
         ("c", "", Some("")),
         ("x", "p", None),
     ] {
-        assert_eq!(users.hash_override(name, password), kept, "{name} {password:?}");
+        assert_eq!(users.hash_override(name, password), expected, "{name} {password:?}");
     }
 }
 
 #[test]
 fn undecodable_users_deny_all_access() {
-    assert_eq!(Users::stored(b"\xff").check("", KeyAccess::Read, b"a", b""), Err(UserRefusal::NoName));
-    assert_eq!(Users::stored(b""), Users::default());
+    assert_eq!(Users::from_stored(b"\xff").check("", KeyAccess::Read, b"a", b""), Err(UserRefusal::NoName));
+    assert_eq!(Users::from_stored(b""), Users::default());
 }
 
 proptest! {

@@ -30,10 +30,10 @@ pub enum Discovery {
 /// Parses `--discovery`, `--discovery-endpoints` and `--discovery-srv`. They exclude each other and
 /// `--initial-cluster`.
 pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option<Discovery>, ConfigError> {
-    let given = |name| parsed.value(name).map(str::to_owned);
-    let directory = given("discovery");
-    let domain = given("discovery-srv");
-    let sources = [&directory, &domain, &given("initial-cluster")].into_iter().flatten().count();
+    let flag_value = |name| parsed.value(name).map(str::to_owned);
+    let directory = flag_value("discovery");
+    let domain = flag_value("discovery-srv");
+    let sources = [&directory, &domain, &flag_value("initial-cluster")].into_iter().flatten().count();
     let registry = registry(parsed, sources > 0, notes)?;
     if sources + usize::from(registry.is_some()) > 1 {
         return Err(ConfigError::Conflict(
@@ -42,9 +42,9 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
                 .to_owned(),
         ));
     }
-    let service = given("discovery-srv-name");
+    let service = flag_value("discovery-srv-name");
     // As in etcd, the proxy's scheme may be omitted.
-    let proxy = given("discovery-proxy")
+    let proxy = flag_value("discovery-proxy")
         .map(|text| if text.contains("://") { text } else { format!("http://{text}") });
     if proxy.is_some() && directory.is_none() {
         notes.push(Note::Warn("--discovery-proxy has no effect without --discovery".to_owned()));

@@ -32,21 +32,23 @@ const OFF: (&str, &str) = ("proxy", "off");
 /// # Errors
 /// Fails if the file cannot be read, or a setting is invalid.
 pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocation, ConfigError> {
-    let Ok(outside) = parse(args, env) else { return Config::read(args, env) };
-    let Some(path) = outside.value(NAME) else { return Config::read(args, env) };
-    let wrong = |why: &dyn std::fmt::Display| invalid_value(NAME, format!("{path}: {why}"));
-    let bytes = fs::read(path).map_err(|error| wrong(&error))?;
-    let content = text::decode(&bytes).map_err(|_| wrong(&text::NOT_UTF8))?;
-    let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| wrong(&why))?;
-    let read = Config::read(&args, &BTreeMap::new());
-    let is_new = !matches!(&read, Ok(Invocation::Run(config)) if config.data_dir.join("member").exists());
-    if let Some(name) = table::first_ignored_critical_flag(&outside, &parse(&args, &BTreeMap::new())?, is_new)
+    let Ok(flags_and_env) = parse(args, env) else { return Config::read(args, env) };
+    let Some(path) = flags_and_env.value(NAME) else { return Config::read(args, env) };
+    let file_error = |why: &dyn std::fmt::Display| invalid_value(NAME, format!("{path}: {why}"));
+    let bytes = fs::read(path).map_err(|error| file_error(&error))?;
+    let content = text::decode(&bytes).map_err(|_| file_error(&text::NOT_UTF8))?;
+    let FileSettings { args, unknown } = FileSettings::read(&content).map_err(|why| file_error(&why))?;
+    let invocation = Config::read(&args, &BTreeMap::new());
+    let is_new =
+        !matches!(&invocation, Ok(Invocation::Run(config)) if config.data_dir.join("member").exists());
+    if let Some(name) =
+        table::first_ignored_critical_flag(&flags_and_env, &parse(&args, &BTreeMap::new())?, is_new)
     {
-        return Err(wrong(&format_args!(
+        return Err(file_error(&format_args!(
             "--{name} is set by a flag or variable, but only the settings in this file are used: set it in the file, or remove it"
         )));
     }
-    Ok(match read? {
+    Ok(match invocation? {
         Invocation::Run(mut config) => {
             config.notes.extend(
                 unknown.iter().map(|name| {
@@ -58,7 +60,7 @@ pub fn load(args: &[String], env: &BTreeMap<String, String>) -> Result<Invocatio
             )));
             Invocation::Run(config)
         }
-        asked => asked,
+        other => other,
     })
 }
 
@@ -80,48 +82,49 @@ struct FileSettings {
 impl FileSettings {
     fn read(content: &str) -> anyhow::Result<FileSettings> {
         let documents = YamlLoader::load_from_str(content)?;
-        let mut read = FileSettings::default();
+        let mut file_settings = FileSettings::default();
         for (name, value) in documents.first().map(settings).transpose()?.unwrap_or_default() {
             if name == DISCOVERY {
-                read.add_discovery(name, value)?;
+                file_settings.add_discovery(name, value)?;
                 continue;
             }
             match GROUPS.iter().find(|(group, _)| *group == name) {
-                Some((_, [all, allowed])) => {
+                Some((_, [default_prefix, allowed_prefix])) => {
                     for (inner, value) in settings(value)? {
-                        let prefix = if inner.starts_with("allowed-") { allowed } else { all };
-                        read.add(&format!("{prefix}{inner}"), &format!("{name}.{inner}"), value)?;
+                        let prefix =
+                            if inner.starts_with("allowed-") { allowed_prefix } else { default_prefix };
+                        file_settings.add(&format!("{prefix}{inner}"), &format!("{name}.{inner}"), value)?;
                     }
                 }
-                None => read.add(name, name, value)?,
+                None => file_settings.add(name, name, value)?,
             }
         }
-        Ok(read)
+        Ok(file_settings)
     }
 
     /// Adds the settings of [`DISCOVERY`], or of a group inside it.
     fn add_discovery(&mut self, group: &str, yaml: &Yaml) -> anyhow::Result<()> {
         for (name, value) in settings(yaml)? {
-            let shown = format!("{group}.{name}");
+            let key_path = format!("{group}.{name}");
             match (name, value) {
-                (_, Yaml::Hash(_)) => self.add_discovery(&shown, value)?,
-                ("username", _) => self.add("discovery-user", &shown, value)?,
-                _ => self.add(&format!("discovery-{name}"), &shown, value)?,
+                (_, Yaml::Hash(_)) => self.add_discovery(&key_path, value)?,
+                ("username", _) => self.add("discovery-user", &key_path, value)?,
+                _ => self.add(&format!("discovery-{name}"), &key_path, value)?,
             }
         }
         Ok(())
     }
 
     /// Adds a setting as `flag`. `key_path` is the setting's location in the file, for messages.
-    fn add(&mut self, flag: &str, shown: &str, value: &Yaml) -> anyhow::Result<()> {
+    fn add(&mut self, flag: &str, key_path: &str, value: &Yaml) -> anyhow::Result<()> {
         if table::is_known(flag) {
             self.args.extend(argument(flag, value)?);
         } else if affects_membership_or_access(flag) && !matches!(argument(flag, value), Ok(None)) {
             bail!(
-                "{shown} is not supported, and ignoring it could affect membership or access control: correct its name, or remove it"
+                "{key_path} is not supported, and ignoring it could affect membership or access control: correct its name, or remove it"
             );
         } else {
-            self.unknown.push(shown.to_owned());
+            self.unknown.push(key_path.to_owned());
         }
         Ok(())
     }
@@ -150,9 +153,9 @@ fn argument(name: &str, value: &Yaml) -> anyhow::Result<Option<String>> {
         Yaml::Boolean(false) if name == OFF.0 => OFF.1.to_owned(),
         // Go serializes a duration as a number of nanoseconds.
         Yaml::Integer(number) if table::is_duration(name) => format!("{number}ns"),
-        Yaml::Array(several) => {
-            let several: Option<Vec<String>> = several.iter().map(scalar).collect();
-            several.with_context(|| format!("{name} should be a list of values"))?.join(",")
+        Yaml::Array(items) => {
+            let items: Option<Vec<String>> = items.iter().map(scalar).collect();
+            items.with_context(|| format!("{name} should be a list of values"))?.join(",")
         }
         one => scalar(one).with_context(|| format!("{name} should be one value"))?,
     };
@@ -304,14 +307,20 @@ discovery-config:
             "initial-cluster-token: t\nclient-transport-security: {client-cert-auth: false}",
         )
         .unwrap();
-        let with = |name: &str, value: &str| {
+        let load_with_env = |name: &str, value: &str| {
             let env = BTreeMap::from([(name.to_owned(), value.to_owned())]);
             load(&[format!("--config-file={}", file.path().display())], &env)
                 .map_err(|error| error.to_string())
         };
-        assert!(with("ETCD_CLIENT_CERT_AUTH", "true").unwrap_err().contains("--client-cert-auth is set by"));
         assert!(
-            with("ETCD_INITIAL_CLUSTER", "a=http://a:1").unwrap_err().contains("--initial-cluster is set by")
+            load_with_env("ETCD_CLIENT_CERT_AUTH", "true")
+                .unwrap_err()
+                .contains("--client-cert-auth is set by")
+        );
+        assert!(
+            load_with_env("ETCD_INITIAL_CLUSTER", "a=http://a:1")
+                .unwrap_err()
+                .contains("--initial-cluster is set by")
         );
         for (name, value) in [
             ("ETCD_INITIAL_CLUSTER_TOKEN", "other"),
@@ -321,15 +330,15 @@ discovery-config:
             ("ETCD_ENABLE_V2", "false"),
             ("ETCD_DISCOVERY_FALLBACK", "exit"),
         ] {
-            with(name, value).unwrap();
+            load_with_env(name, value).unwrap();
         }
         // A member with existing data does not need the bootstrap flags.
         let data = tempfile::tempdir().unwrap();
         fs::write(file.path(), format!("data-dir: {}", data.path().display())).unwrap();
-        assert!(with("ETCD_INITIAL_CLUSTER_STATE", "existing").is_err());
+        assert!(load_with_env("ETCD_INITIAL_CLUSTER_STATE", "existing").is_err());
         fs::create_dir(data.path().join("member")).unwrap();
-        with("ETCD_INITIAL_CLUSTER_STATE", "existing").unwrap();
-        with("ETCD_INITIAL_CLUSTER", "a=http://a:1").unwrap();
+        load_with_env("ETCD_INITIAL_CLUSTER_STATE", "existing").unwrap();
+        load_with_env("ETCD_INITIAL_CLUSTER", "a=http://a:1").unwrap();
     }
 
     #[test]

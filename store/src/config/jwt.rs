@@ -33,15 +33,15 @@ pub(super) fn parse(text: &str) -> Result<Option<Jwt>> {
     }
     let mut jwt = Jwt { method: String::new(), public_key: None, private_key: None, ttl: TTL };
     for part in parts {
-        let (name, given) =
+        let (name, value) =
             part.split_once('=').with_context(|| format!("\"{part}\" is not option=value"))?;
         match name {
-            "sign-method" => given.clone_into(&mut jwt.method),
-            "pub-key" => jwt.public_key = Some(given.into()),
-            "priv-key" => jwt.private_key = Some(given.into()),
+            "sign-method" => value.clone_into(&mut jwt.method),
+            "pub-key" => jwt.public_key = Some(value.into()),
+            "priv-key" => jwt.private_key = Some(value.into()),
             "ttl" => {
-                jwt.ttl = duration::parse(given)
-                    .with_context(|| format!("ttl={given} is not a duration, such as 10m"))?;
+                jwt.ttl = duration::parse(value)
+                    .with_context(|| format!("ttl={value} is not a duration, such as 10m"))?;
             }
             _ => bail!("jwt has no option {name}: the options are sign-method, pub-key, priv-key and ttl"),
         }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_are_those_of_etcd() {
+    fn etcd_jwt_options_are_parsed() {
         assert_eq!(parse("simple").unwrap(), None);
         let jwt = parse("jwt,pub-key=/a.pem,priv-key=/b.pem,sign-method=PS256,ttl=10m").unwrap().unwrap();
         assert_eq!((jwt.method.as_str(), jwt.ttl), ("PS256", Duration::from_secs(600)));

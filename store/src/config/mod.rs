@@ -64,8 +64,8 @@ pub enum ConfigError {
 }
 
 /// Returns a hint if a stray argument looks like the value of a preceding boolean flag.
-fn stray_argument_hint(word: &str) -> &'static str {
-    if ["true", "false"].contains(&word) { ": write = before it, as in --enable-v2=false" } else { "" }
+fn stray_argument_hint(arg: &str) -> &'static str {
+    if ["true", "false"].contains(&arg) { ": write = before it, as in --enable-v2=false" } else { "" }
 }
 
 impl ConfigError {
@@ -237,7 +237,7 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
     match parsed.value("v2-deprecation").unwrap_or("not-yet") {
         "not-yet" if is_enabled => Ok(V2Support::Served),
         stage @ ("write-only" | "write-only-drop-data" | "write-only-skip-check" | "gone") => {
-            if is_enabled && parsed.given("enable-v2").is_some() {
+            if is_enabled && parsed.source("enable-v2").is_some() {
                 return Err(ConfigError::Conflict(format!(
                     "--enable-v2 and --v2-deprecation={stage} are mutually exclusive: remove one of them"
                 )));
@@ -281,7 +281,7 @@ impl Config {
             Ok(config) => Ok(Invocation::Run(Box::new(config))),
             // The error names the variable, because that is what the user has written.
             Err(ConfigError::Flag(FlagError::Invalid { name, value, takes }))
-                if parsed.given(&name) == Some(Source::Env) =>
+                if parsed.source(&name) == Some(Source::Env) =>
             {
                 let variable = format!("ETCD_{}", name.to_uppercase().replace('-', "_"));
                 Err(FlagError::InvalidEnv { variable, value, takes }.into())
@@ -302,9 +302,10 @@ impl Config {
         let proxy = proxy::proxy(parsed)?;
         let discovery = cluster::discovery(parsed, &mut notes)?;
         // As in etcd: a proxy advertises no client URLs, and discovery may turn this process into a proxy.
-        let may_be_full = matches!(discovery, Some(Discovery::Directory { .. } | Discovery::Registry(_)));
-        let may_be_proxy = proxy.is_on || proxy.is_fallback && may_be_full;
-        if parsed.given("listen-client-urls").is_some() && parsed.given("advertise-client-urls").is_none() {
+        let cluster_may_be_full =
+            matches!(discovery, Some(Discovery::Directory { .. } | Discovery::Registry(_)));
+        let may_be_proxy = proxy.is_on || proxy.is_fallback && cluster_may_be_full;
+        if parsed.source("listen-client-urls").is_some() && parsed.source("advertise-client-urls").is_none() {
             if !may_be_proxy {
                 return Err(ConfigError::Conflict(
                     "--advertise-client-urls is required when --listen-client-urls is set explicitly"
@@ -331,16 +332,7 @@ impl Config {
         notes.extend(
             advertise_client.iter().filter_map(|url| unreachable_warning("advertise-client-urls", url)),
         );
-        let existing = match text("initial-cluster-state").as_str() {
-            "new" => false,
-            "existing" => true,
-            other => {
-                return Err(invalid_value(
-                    "initial-cluster-state",
-                    format!("\"{other}\" is neither new nor existing"),
-                ));
-            }
-        };
+        let existing = joins_existing_cluster(parsed)?;
         let data_dir = path("data-dir").unwrap_or_else(|| PathBuf::from(format!("{name}.etcd")));
         let (client_tls, peer_tls) = both_tls(parsed, &data_dir)?;
         check_scheme(&listen_client, &client_tls, "client", "--cert-file, --key-file", &mut notes)?;
@@ -431,14 +423,14 @@ impl Config {
                 )));
             }
         }
-        let Some(mine) = self.initial_cluster.get(&self.name) else {
+        let Some(own_urls) = self.initial_cluster.get(&self.name) else {
             return Err(ConfigError::Conflict(format!(
                 "couldn't find local name \"{}\" in the initial cluster configuration; --name must be one of the \
                  names in --initial-cluster",
                 self.name
             )));
         };
-        if *mine != self.advertise_peer {
+        if *own_urls != self.advertise_peer {
             let wanted: Vec<String> =
                 self.advertise_peer.iter().map(|url| format!("{}={url}", self.name)).collect();
             let advertised: Vec<&str> = self.advertise_peer.iter().map(Url::text).collect();
@@ -484,7 +476,7 @@ fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
 fn listen_urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {
     let urls = urls(parsed, name)?;
     for url in &urls {
-        if url.listen_addrs().is_none() && url.socket().is_none() {
+        if url.listen_addr().is_none() && url.socket().is_none() {
             return Err(invalid_value(name, format!("expected IP in URL for binding ({url})")));
         }
         url.check_reachable().map_err(|error| invalid_value(name, error.to_string()))?;
@@ -512,8 +504,8 @@ fn size(parsed: &Parsed, name: &'static str) -> Result<usize, ConfigError> {
 const JOURNAL: &str = "systemd/journal";
 
 fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
-    let given: Vec<String> = list(parsed, "log-outputs").collect();
-    if given.is_empty() {
+    let names: Vec<String> = list(parsed, "log-outputs").collect();
+    if names.is_empty() {
         return match parsed.value("log-output").unwrap_or_default() {
             "default" | "stderr" => Ok([LogOutput::Stderr].into()),
             "stdout" => Ok([LogOutput::Stdout].into()),
@@ -527,7 +519,7 @@ fn log_outputs(parsed: &Parsed) -> Result<BTreeSet<LogOutput>, ConfigError> {
         "stdout" => LogOutput::Stdout,
         _ => LogOutput::File(name.into()),
     };
-    Ok(given.into_iter().map(output).collect())
+    Ok(names.into_iter().map(output).collect())
 }
 
 /// The items of a comma-separated flag.
@@ -598,6 +590,15 @@ fn duration(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError
         .map_err(|_| FlagError::Invalid { name: name.to_owned(), value: text.to_owned(), takes }.into())
 }
 
+fn joins_existing_cluster(parsed: &Parsed) -> Result<bool, ConfigError> {
+    const FLAG: &str = "initial-cluster-state";
+    match parsed.value(FLAG).unwrap_or_default() {
+        "new" => Ok(false),
+        "existing" => Ok(true),
+        other => Err(invalid_value(FLAG, format!("\"{other}\" is neither new nor existing"))),
+    }
+}
+
 /// Parses `--stalled-client-timeout`. Below the minimum, a slow link would look stalled, because the kernel
 /// frees socket buffers in large steps. Without the maximum, a dead client could hold memory that other
 /// clients need.
@@ -640,7 +641,7 @@ fn environment_notes(flags: &[flags::Flag], parsed: &Parsed, env: &BTreeMap<Stri
             Some(_) if parsed.shadowed().contains(name) => Note::Info(format!(
                 "recognized environment variable {name}, but unused: shadowed by corresponding flag"
             )),
-            Some(flag) if parsed.given(flag.name).is_none() && !value.is_empty() => {
+            Some(flag) if parsed.source(flag.name).is_none() && !value.is_empty() => {
                 Note::Warn(format!("unrecognized environment variable {name}"))
             }
             Some(flag) => Note::Info(format!(

@@ -42,24 +42,24 @@ pub(super) fn check_all(
 
 /// Returns whether the listeners of two URLs conflict.
 fn collide(a: &Url, b: &Url) -> bool {
-    let are_zones_apart = a.zone().zip(b.zone()).is_some_and(|(one, another)| one != another);
-    let addresses = a.listen_addrs().zip(b.listen_addrs());
-    a.shares_listener(b) || !are_zones_apart && addresses.is_some_and(|(a, b)| overlaps(a, b))
+    let zones_differ = a.zone().zip(b.zone()).is_some_and(|(one, another)| one != another);
+    let addresses = a.listen_addr().zip(b.listen_addr());
+    a.shares_listener(b) || !zones_differ && addresses.is_some_and(|(a, b)| overlaps(a, b))
 }
 
 fn check(all: &[ListenFlag<'_>]) -> Result<(), ConfigError> {
-    let mut before: Vec<(&ListenFlag<'_>, &Url)> = Vec::new();
-    for listens in all {
-        for url in listens.urls {
-            for (other, other_url) in &before {
-                let is_same_flag = listens.flag == other.flag;
+    let mut seen: Vec<(&ListenFlag<'_>, &Url)> = Vec::new();
+    for listen_flag in all {
+        for url in listen_flag.urls {
+            for (other, other_url) in &seen {
+                let is_same_flag = listen_flag.flag == other.flag;
                 let may_share =
-                    is_same_flag && listens.may_share && url.listen_addrs() == other_url.listen_addrs();
+                    is_same_flag && listen_flag.may_share && url.listen_addr() == other_url.listen_addr();
                 if !collide(url, other_url) || may_share {
                     continue;
                 }
                 let what = if url.socket().is_some() { "socket" } else { "port" };
-                let flag = listens.flag;
+                let flag = listen_flag.flag;
                 return Err(ConfigError::Conflict(if is_same_flag {
                     format!("--{flag}: {other_url} and {url} are the same {what}; leave one of them out")
                 } else {
@@ -69,7 +69,7 @@ fn check(all: &[ListenFlag<'_>]) -> Result<(), ConfigError> {
                     )
                 }));
             }
-            before.push((listens, url));
+            seen.push((listen_flag, url));
         }
     }
     Ok(())

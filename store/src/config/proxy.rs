@@ -28,7 +28,7 @@ pub(super) fn proxy(parsed: &Parsed) -> Result<ProxySettings, ConfigError> {
     let is_fallback = match parsed.value("discovery-fallback").unwrap_or_default() {
         // etcd has no proxy fallback for v3 discovery, so it must be requested explicitly there.
         "proxy" => {
-            parsed.value("discovery-endpoints").is_none() || parsed.given("discovery-fallback").is_some()
+            parsed.value("discovery-endpoints").is_none() || parsed.source("discovery-fallback").is_some()
         }
         "exit" => false,
         other => {

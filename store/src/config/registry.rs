@@ -34,12 +34,13 @@ pub(super) fn registry(
         (Some(token), Some(_)) => token.to_owned(),
         // Some scripts keep the token of `--discovery` in this variable.
         (token, None) if token.is_none() || has_other_source => {
-            let given = CREDENTIALS
+            let unused = CREDENTIALS
                 .into_iter()
                 .chain(["discovery-token"])
                 .filter(|name| parsed.value(name).is_some());
             notes.extend(
-                given.map(|name| Note::Warn(format!("--{name} has no effect without --discovery-endpoints"))),
+                unused
+                    .map(|name| Note::Warn(format!("--{name} has no effect without --discovery-endpoints"))),
             );
             return Ok(None);
         }

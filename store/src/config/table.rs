@@ -247,26 +247,26 @@ pub(super) fn redacted(name: &str, value: &str) -> String {
 }
 
 /// Returns a command line with its credentials redacted.
-pub(crate) fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
+pub(crate) fn without_secrets(args: impl Iterator<Item = String>) -> Vec<String> {
     let mut previous = String::new();
-    let hide = |word: String| {
-        let flag = std::mem::replace(&mut previous, word.trim_start_matches('-').to_owned());
-        match word.split_once('=') {
+    let hide = |arg: String| {
+        let flag = std::mem::replace(&mut previous, arg.trim_start_matches('-').to_owned());
+        match arg.split_once('=') {
             Some((name, value)) if name.starts_with('-') && !SECRETS.contains(&&*flag) => {
                 format!("{name}={}", redacted(name.trim_start_matches('-'), value))
             }
-            _ => redacted(&flag, &word),
+            _ => redacted(&flag, &arg),
         }
     };
-    words.map(hide).collect()
+    args.map(hide).collect()
 }
 
 /// Returns the first flag that is unsafe to ignore, among those that `flags_and_env` sets and `from_file`
 /// (the configuration file) does not. Ignoring a flag is unsafe if that weakens access control, or lets a new
 /// member (`is_new`) bootstrap its own cluster.
 pub(super) fn first_ignored_critical_flag(
-    wanted: &Parsed,
-    used: &Parsed,
+    flags_and_env: &Parsed,
+    from_file: &Parsed,
     is_new: bool,
 ) -> Option<&'static str> {
     let changed = |parsed: &Parsed| -> Vec<&'static str> {
@@ -274,13 +274,13 @@ pub(super) fn first_ignored_critical_flag(
             |&&(name, _, default, ..): &&FlagRow| parsed.value(name).is_some_and(|it| !same(it, default));
         FLAGS.iter().filter(is_changed).map(|(name, ..)| *name).collect()
     };
-    let used = changed(used);
-    let has_source = used.iter().any(|name| CLUSTER_SOURCES.contains(name));
+    let from_file = changed(from_file);
+    let has_source = from_file.iter().any(|name| CLUSTER_SOURCES.contains(name));
     let is_needed = |name: &&str| {
         ACCESS_CONTROL_PREFIXES.iter().any(|start| name.starts_with(start))
             || is_new && (PREVENT_BOOTSTRAP.contains(name) || CLUSTER_SOURCES.contains(name) && !has_source)
     };
-    changed(wanted).into_iter().filter(|name| !used.contains(name)).find(is_needed)
+    changed(flags_and_env).into_iter().filter(|name| !from_file.contains(name)).find(is_needed)
 }
 
 /// Returns the environment with the variables of [`STABILIZED`] renamed to the experimental names that the
@@ -340,11 +340,11 @@ fn ignored(name: &str) -> Option<(bool, String)> {
     if let Some((_, takes_value)) = IGNORED.iter().find(|(known, _)| *known == name) {
         return Some((*takes_value, format!("flag \"-{name}\" is no longer supported - ignoring.")));
     }
-    let settled = stable_name(name);
-    let (_, takes_value) = WITHOUT_EFFECT.iter().find(|(known, _)| *known == settled)?;
-    let why = if settled.contains("log-rotation") {
+    let stable = stable_name(name);
+    let (_, takes_value) = WITHOUT_EFFECT.iter().find(|(known, _)| *known == stable)?;
+    let why = if stable.contains("log-rotation") {
         "rotate the files of --log-outputs with logrotate and its copytruncate, or they grow without limit"
-    } else if settled == "enable-lease-checkpoint-persist" {
+    } else if stable == "enable-lease-checkpoint-persist" {
         "with --experimental-enable-lease-checkpoint, lease checkpoints always survive a restart, as in etcd 3.6"
     } else {
         "this store has no such feature"
@@ -357,23 +357,23 @@ fn ignored(name: &str) -> Option<(bool, String)> {
 pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
     let mut kept = Vec::new();
     let mut notes = Vec::new();
-    let mut words = args.iter();
-    while let Some(word) = words.next() {
-        let body = word.strip_prefix("--").or_else(|| word.strip_prefix('-')).unwrap_or_default();
+    let mut remaining = args.iter();
+    while let Some(arg) = remaining.next() {
+        let body = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).unwrap_or_default();
         let (name, inline) = body.split_once('=').map_or((body, false), |(name, _)| (name, true));
         let Some((takes_value, note)) = ignored(name) else {
             kept.push(if STABILIZED.contains(&name) {
-                word.replacen(name, &format!("{EXPERIMENTAL_PREFIX}{name}"), 1)
+                arg.replacen(name, &format!("{EXPERIMENTAL_PREFIX}{name}"), 1)
             } else if ["experimental-v2-deprecation", "experimental-feature-gates"].contains(&name) {
                 // Released builds accepted these spellings too.
-                word.replacen(EXPERIMENTAL_PREFIX, "", 1)
+                arg.replacen(EXPERIMENTAL_PREFIX, "", 1)
             } else {
-                word.clone()
+                arg.clone()
             });
             continue;
         };
         if takes_value && !inline {
-            words.next();
+            remaining.next();
         }
         notes.push(Note::Warn(note));
     }
@@ -384,7 +384,7 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
 pub(super) fn check_support(parsed: &Parsed) -> Result<Vec<Note>, ConfigError> {
     let mut notes = Vec::new();
     for &(name, _, default, support, _) in FLAGS {
-        let Some(value) = parsed.value(name).filter(|_| parsed.given(name).is_some()) else { continue };
+        let Some(value) = parsed.value(name).filter(|_| parsed.source(name).is_some()) else { continue };
         match support {
             NoEffect(why) if value == default => {
                 notes.push(Note::Info(format!("--{name} has no effect: {why}")));

@@ -80,10 +80,14 @@ fn potential_proxy_needs_no_advertised_client_urls() {
     let listen = "--listen-client-urls=http://127.0.0.1:8080";
     let proxy = read(&["--proxy=on", listen, "--initial-cluster=n=http://h:2380"], &[]).unwrap();
     assert!(proxy.proxy.is_on && !format!("{:?}", proxy.notes).contains("--advertise-client-urls"));
-    let found = read(&[listen, "--discovery=http://h/v2/keys/d"], &[]).unwrap();
-    assert!(format!("{:?}", found.notes).contains("--advertise-client-urls is not set"), "{:?}", found.notes);
-    let never = [listen, "--discovery=http://h/v2/keys/d", "--discovery-fallback=exit"];
-    assert!(error(&never).0.contains("--advertise-client-urls is required"));
+    let with_discovery = read(&[listen, "--discovery=http://h/v2/keys/d"], &[]).unwrap();
+    assert!(
+        format!("{:?}", with_discovery.notes).contains("--advertise-client-urls is not set"),
+        "{:?}",
+        with_discovery.notes
+    );
+    let without_fallback = [listen, "--discovery=http://h/v2/keys/d", "--discovery-fallback=exit"];
+    assert!(error(&without_fallback).0.contains("--advertise-client-urls is required"));
 }
 
 #[test]
@@ -182,11 +186,11 @@ fn link_local_address_without_zone_fails_to_listen_and_warns_if_advertised() {
         error(&["--listen-client-urls=http://[fe80::1]:2379", "--advertise-client-urls=http://h:2379"]);
     assert!(refused.starts_with(&format!("--listen-client-urls: {why}")), "{refused}");
     let config = read(&["--advertise-client-urls=http://[fe80::1]:2379"], &[]).unwrap();
-    let is_it = |note: &Note| matches!(note, Note::Warn(text) if text.starts_with(&format!("--advertise-client-urls: {why}")));
-    assert!(config.notes.iter().any(is_it), "{:?}", config.notes);
+    let is_zone_warning = |note: &Note| matches!(note, Note::Warn(text) if text.starts_with(&format!("--advertise-client-urls: {why}")));
+    assert!(config.notes.iter().any(is_zone_warning), "{:?}", config.notes);
     let config = read(&["--advertise-client-urls=http://[fe80::1%eth0]:2379"], &[]).unwrap();
     assert_eq!(config.advertise_client[0].text(), "http://[fe80::1%25eth0]:2379");
-    assert!(!config.notes.iter().any(is_it));
+    assert!(!config.notes.iter().any(is_zone_warning));
 }
 
 #[test]
@@ -321,7 +325,7 @@ fn passwords_are_not_logged() {
 }
 
 #[test]
-fn the_password_for_discovery_is_shown_nowhere() {
+fn discovery_password_is_always_redacted() {
     let registry = [("ETCD_DISCOVERY_TOKEN", "t"), ("ETCD_DISCOVERY_ENDPOINTS", "a:1")];
     for login in [
         &[("ETCD_DISCOVERY_USER", "ann:hunter2")][..],
@@ -334,8 +338,11 @@ fn the_password_for_discovery_is_shown_nowhere() {
         assert_eq!(registry.client.endpoints, ["http://a:1"]);
     }
     let line = "store --discovery-password -a=b -discovery-user=a:b --name a --discovery=http://a:b@c";
-    let shown = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
-    assert_eq!(shown, "store --discovery-password *** -discovery-user=*** --name a --discovery=http://***@c");
+    let redacted_line = without_secrets(line.split(' ').map(str::to_owned)).join(" ");
+    assert_eq!(
+        redacted_line,
+        "store --discovery-password *** -discovery-user=*** --name a --discovery=http://***@c"
+    );
 }
 
 #[test]
@@ -384,7 +391,7 @@ fn flags_without_effect_are_noted_and_flags_that_etcd_ignores_are_ignored() {
 }
 
 #[test]
-fn the_old_ca_flag_demands_certificates() {
+fn deprecated_ca_file_flag_requires_client_certificates() {
     let config = read(&["--ca-file=ca.pem"], &[]).unwrap();
     assert!(config.client_tls.cert_auth);
     assert_eq!(config.client_tls.trusted_ca, Some(PathBuf::from("ca.pem")));
@@ -426,8 +433,8 @@ fn settings_from_etcd_installers_are_accepted() {
         --listen-peer-urls=https://10.0.0.4:2380 --name=cp1 --peer-cert-file=/pki/peer.crt \
         --peer-client-cert-auth=true --peer-key-file=/pki/peer.key --peer-trusted-ca-file=/pki/ca.crt \
         --snapshot-count=10000 --trusted-ca-file=/pki/ca.crt";
-    let of_today = "--feature-gates=InitialCorruptCheck=true --watch-progress-notify-interval=5s";
-    for flags in [kubeadm.to_owned(), format!("{kubeadm} {of_today}")] {
+    let newer_flags = "--feature-gates=InitialCorruptCheck=true --watch-progress-notify-interval=5s";
+    for flags in [kubeadm.to_owned(), format!("{kubeadm} {newer_flags}")] {
         let config = read(&flags.split_ascii_whitespace().collect::<Vec<_>>(), &[]).unwrap();
         config.check_bootstrap().unwrap();
         assert_eq!((config.snapshot_count, config.v3.progress), (10_000, Duration::from_secs(5)));

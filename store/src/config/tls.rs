@@ -22,7 +22,7 @@ pub struct Tls {
     /// Whether clients must present a certificate.
     pub cert_auth: bool,
     /// The certificate revocation list, in PEM or DER.
-    pub revoked: Option<PathBuf>,
+    pub crl_file: Option<PathBuf>,
     /// A separate certificate and key for outgoing connections.
     pub as_client: Option<(PathBuf, PathBuf)>,
     /// If this list is not empty, the remote certificate must be valid for one of these host names.
@@ -138,8 +138,8 @@ fn tls(
         cert: path(cert),
         key: path(key),
         trusted_ca: path(ca).or_else(|| path(old_ca)),
-        cert_auth: parsed.bool(auth) || parsed.given(old_ca).is_some(),
-        revoked: path(revoked),
+        cert_auth: parsed.bool(auth) || parsed.source(old_ca).is_some(),
+        crl_file: path(revoked),
         allowed_hostnames: list(parsed, hosts).collect(),
         ..Tls::default()
     };
@@ -157,7 +157,7 @@ fn tls(
     if !tls.allowed_hostnames.is_empty() && tls.trusted_ca.is_none() {
         return Err(ConfigError::Conflict(format!("--{hosts} needs --{ca} to verify certificates against")));
     }
-    if tls.revoked.is_some() && tls.trusted_ca.is_none() {
+    if tls.crl_file.is_some() && tls.trusted_ca.is_none() {
         return Err(ConfigError::Conflict(format!(
             "--{revoked} needs --{ca}, the CA that issued the revoked certificates"
         )));
@@ -234,7 +234,7 @@ pub(super) fn check_scheme(
 /// Warnings about settings that allow more access than the operator may expect.
 pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls: &Tls) -> Vec<Note> {
     let is_open =
-        |url: &&Url| url.listen_addrs().is_some_and(|address| !address.ip().to_canonical().is_loopback());
+        |url: &&Url| url.listen_addr().is_some_and(|address| !address.ip().to_canonical().is_loopback());
     let open = |scheme| listen_peer.iter().filter(move |url| url.scheme() == scheme).find(is_open);
     let plain = open(Scheme::Http).map(|url| {
         format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because http does not authenticate peers; use https")

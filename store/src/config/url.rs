@@ -103,7 +103,7 @@ impl Url {
     /// # Errors
     /// Fails for a link-local address without a zone.
     pub fn check_reachable(&self) -> Result<(), UrlError> {
-        let checked = self.address.clone().for_connections();
+        let checked = self.address.clone().check_connectable();
         checked.map(drop).map_err(|why| UrlError::Ipv6(self.text.clone(), why))
     }
 
@@ -123,7 +123,7 @@ impl Url {
 
     /// The address to listen on: an IP address, `localhost`, or every address if the host is empty. `None` for names and Unix sockets.
     /// The interface of a link-local address is left to the caller, because only the system can resolve it.
-    pub fn listen_addrs(&self) -> Option<SocketAddr> {
+    pub fn listen_addr(&self) -> Option<SocketAddr> {
         if self.socket().is_some() {
             return None;
         }
@@ -138,9 +138,9 @@ impl Url {
     /// Returns whether both URLs name the same port or Unix socket. URLs with port 0 never do, because each
     /// gets its own port.
     pub fn shares_listener(&self, other: &Url) -> bool {
-        match self.listen_addrs() {
+        match self.listen_addr() {
             Some(address) => {
-                self.port != 0 && other.listen_addrs() == Some(address) && self.zone() == other.zone()
+                self.port != 0 && other.listen_addr() == Some(address) && self.zone() == other.zone()
             }
             None => self.socket().is_some() && self.socket() == other.socket(),
         }

@@ -23,22 +23,22 @@ use crate::storage::segments::{ArchiveTail, DiskArchive, OpenedArchive};
 pub(crate) fn open(
     keyspace_dirs: &KeyspaceDirs,
     log: &impl LogStore,
-    fit: LogAlignment,
+    alignment: LogAlignment,
     machine: &mut Machine,
 ) -> anyhow::Result<Arc<DiskArchive>> {
     let applied = machine.applied.index;
     // Entries up to this index cannot be replayed: they are not in the log, or differ from the applied ones.
-    let dropped = match fit {
+    let truncated_index = match alignment {
         LogAlignment::Continues => log.truncated().index,
         LogAlignment::NeedsReset => applied,
     };
     let archive =
         if let Some(OpenedArchive { archive, keyspace, summary, tail }) = keyspace_dirs.open(applied)? {
-            check(&archive, summary.index, dropped, tail.as_ref())?;
+            check_no_gap(&archive, summary.index, truncated_index, tail.as_ref())?;
             machine.set_keyspace(keyspace, summary.index);
             archive
         } else {
-            machine.keyspace_index = dropped;
+            machine.keyspace_index = truncated_index;
             keyspace_dirs.initial_archive()
         };
     let archive = Arc::new(archive);
@@ -64,14 +64,19 @@ pub(crate) fn open_without_log(keyspace_dirs: &KeyspaceDirs, machine: &mut Machi
 }
 
 /// Checks that the log has all entries that the keyspace is missing, and logs a torn tail.
-fn check(archive: &DiskArchive, index: u64, dropped: u64, tail: Option<&ArchiveTail>) -> anyhow::Result<()> {
+fn check_no_gap(
+    archive: &DiskArchive,
+    index: u64,
+    truncated_index: u64,
+    tail: Option<&ArchiveTail>,
+) -> anyhow::Result<()> {
     let dir = archive.dir().display();
-    if index < dropped {
+    if index < truncated_index {
         let location = tail.map(|ArchiveTail { path, offset, .. }| {
             format!("{} is damaged at byte {offset}: ", path.display())
         });
         bail!(
-            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {dropped}: the entries in between are lost. Nothing was changed. {ADVICE}",
+            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {truncated_index}: the entries in between are lost. Nothing was changed. {ADVICE}",
             location.unwrap_or_default()
         );
     }

@@ -65,13 +65,13 @@ pub(crate) struct OpenedDataDir {
 pub(crate) fn claim(config: &Config) -> anyhow::Result<()> {
     restore::convert_etcdutl_restore(config)?;
     let member_dir = config.data_dir.join("member");
-    let is_etcds = member_dir.join("snap").exists() || member_dir.join("wal").exists();
-    if is_etcds && has_member(config) {
+    let has_etcd_files = member_dir.join("snap").exists() || member_dir.join("wal").exists();
+    if has_etcd_files && has_member(config) {
         tracing::warn!(
             "--data-dir: etcd was started in {} by mistake and left member/snap and member/wal there; remove them",
             config.data_dir.display()
         );
-    } else if is_etcds {
+    } else if has_etcd_files {
         bail!(
             "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and import the keys with `cli backup restore {dir}`",
             dir = config.data_dir.display()
@@ -113,17 +113,17 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
                 log_dir.display()
             );
         }
-        let fit = check_log_matches_state(&log, &state, machine.applied)?;
-        let archive = keyspace::open(&keyspace_dirs, &log, fit, &mut machine)?;
+        let alignment = check_log_matches_state(&log, &state, machine.applied)?;
+        let archive = keyspace::open(&keyspace_dirs, &log, alignment, &mut machine)?;
         state.accept();
         keyspace_dirs.remove_others(archive.dir());
-        let mark = Marker::forced_new_cluster(&member_dir);
+        let marker = Marker::forced_new_cluster(&member_dir);
         if config.force_new_cluster {
-            let log = (fit == LogAlignment::Continues).then_some(&log);
-            force_new_cluster::become_sole_member(&mark, identity, log, &mut machine, &mut state)?;
+            let log = (alignment == LogAlignment::Continues).then_some(&log);
+            force_new_cluster::become_sole_member(&marker, identity, log, &mut machine, &mut state)?;
         } else {
             // The flag is absent, so clear the marker to let a later `--force-new-cluster` take effect again.
-            mark.remove()?;
+            marker.remove()?;
         }
         tracing::debug!(dir = %config.data_dir.display(), "the initial-* flags are ignored: the data directory is already initialized");
         (identity, machine, archive)
@@ -201,11 +201,11 @@ fn check_log_matches_state(
     applied: Position,
 ) -> anyhow::Result<LogAlignment> {
     match raft_node::check_log(log, applied) {
-        Ok(fit) => Ok(fit),
+        Ok(alignment) => Ok(alignment),
         Err(RaftNodeError::LogMismatch(gap @ LogMismatch::Gap { .. })) => {
             Err(state.mismatch_error(&gap.to_string()).into())
         }
-        Err(RaftNodeError::LogMismatch(misfit)) => Err(log.damaged(misfit.to_string()).into()),
+        Err(RaftNodeError::LogMismatch(mismatch)) => Err(log.damaged(mismatch.to_string()).into()),
         Err(error) => Err(error.into()),
     }
 }
@@ -239,9 +239,9 @@ mod tests {
     use crate::storage::checkpoint::Delta;
     use crate::storage::raft_log::LogStore as _;
 
-    fn config(dir: &Path, more: &[&str]) -> Config {
+    fn config(dir: &Path, extra_args: &[&str]) -> Config {
         let mut args = vec!["--name=a".to_owned(), format!("--data-dir={}", dir.join("x/y/data").display())];
-        args.extend(more.iter().map(|&arg| arg.to_owned()));
+        args.extend(extra_args.iter().map(|&arg| arg.to_owned()));
         args.push("--initial-cluster=a=http://localhost:2380,b=http://127.0.0.1:3380".to_owned());
         match Config::read(&args, &BTreeMap::new()).unwrap() {
             Invocation::Run(config) => *config,
@@ -269,10 +269,10 @@ mod tests {
     fn directory_of_a_rejected_member_can_be_reused() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
-        let refused = open(&config, None).unwrap();
-        assert!(refused.is_new);
-        refused.state.discard_initial().unwrap();
-        drop(refused);
+        let rejected = open(&config, None).unwrap();
+        assert!(rejected.is_new);
+        rejected.state.discard_initial().unwrap();
+        drop(rejected);
         assert!(!has_member(&config));
         let successor = open(&config, None).unwrap();
         assert!(successor.fresh && successor.is_new);
@@ -288,8 +288,8 @@ mod tests {
         create_stopped_member(&config, 3);
         let member_dir = config.data_dir.join("member");
         Marker::restored(&member_dir).set().unwrap();
-        let refused = open(&config, None).err().unwrap().to_string();
-        assert!(refused.ends_with("not to the restored backup: move it away"), "{refused}");
+        let error = open(&config, None).err().unwrap().to_string();
+        assert!(error.ends_with("not to the restored backup: move it away"), "{error}");
         fs::remove_dir_all(member_dir.join("log")).unwrap();
         Marker::restored(&member_dir).remove().unwrap();
         assert!(
@@ -326,15 +326,15 @@ mod tests {
         create_stopped_member(&config, 3);
         let state = dir.path().join("x/y/data/member/state");
         fs::remove_file(state.join("current")).unwrap();
-        let left = names(&state);
+        let files_before = names(&state);
         for _ in 0..2 {
-            let refused = open(&config, None).err().unwrap().to_string();
+            let error = open(&config, None).err().unwrap().to_string();
             assert!(
-                refused.contains("member/state/current: it is missing, but this member has run before"),
-                "{refused}"
+                error.contains("member/state/current: it is missing, but this member has run before"),
+                "{error}"
             );
-            assert!(refused.contains("there is a raft log") && refused.contains("image-2"), "{refused}");
-            assert_eq!(names(&state), left, "a failed start removed a file");
+            assert!(error.contains("there is a raft log") && error.contains("image-2"), "{error}");
+            assert_eq!(names(&state), files_before, "a failed start removed a file");
         }
     }
 
@@ -373,8 +373,8 @@ mod tests {
         drop(opened);
         let changes = dir.path().join("x/y/data/member/state/changes-2");
         let mut bytes = fs::read(&changes).unwrap();
-        let second = bytes.len() / 3 + 40;
-        bytes[second] ^= 1;
+        let offset_in_second_record = bytes.len() / 3 + 40;
+        bytes[offset_in_second_record] ^= 1;
         fs::write(&changes, &bytes).unwrap();
         // The log still has all the entries, so nothing is lost.
         let mut opened = open(&config, None).unwrap();
@@ -382,8 +382,8 @@ mod tests {
         opened.log.compact(applied - 1).unwrap();
         drop(opened);
         for _ in 0..2 {
-            let refused = open(&config, None).err().unwrap().to_string();
-            let assert_mentions = |text: &str| assert!(refused.contains(text), "{text}: {refused}");
+            let error = open(&config, None).err().unwrap().to_string();
+            let assert_mentions = |text: &str| assert!(error.contains(text), "{text}: {error}");
             assert_mentions("member/state/changes-2: the record at byte ");
             assert_mentions("is damaged, an intact record follows at byte ");
             assert_mentions(&format!("the raft log begins after entry {}", applied - 1));
@@ -417,9 +417,8 @@ mod tests {
         bytes[end / 512 * 512 - 1024..].fill(0);
         fs::write(&log, bytes).unwrap();
         for start in ["first", "second"] {
-            let refused = open(&config, None).err().expect(start).to_string();
-            let assert_mentions =
-                |text: &str| assert!(refused.contains(text), "the {start} start: {refused}");
+            let error = open(&config, None).err().expect(start).to_string();
+            let assert_mentions = |text: &str| assert!(error.contains(text), "the {start} start: {error}");
             assert_mentions("0000000000000001.raftlog is damaged at byte ");
             assert_mentions("but entry 42 was applied");
             assert_mentions("Otherwise leave this member stopped");
@@ -431,8 +430,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path(), &[]);
         let first = open(&config, None).unwrap();
-        let refused = open(&config, None).err().unwrap().to_string();
-        assert!(refused.contains("another process uses") && refused.contains("x/y/data/member"), "{refused}");
+        let error = open(&config, None).err().unwrap().to_string();
+        assert!(error.contains("another process uses") && error.contains("x/y/data/member"), "{error}");
         let lock = dir.path().join("x/y/data/member/lock");
         assert!(is_locked(&lock));
         drop(first);

@@ -49,7 +49,7 @@ pub fn read(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<OfflineDa
     loop {
         match read_once(&member_dir, &log_dir) {
             Err(_) if attempts < MAX_ATTEMPTS && dirs::is_locked(&member_dir.join("lock")) => attempts += 1,
-            done => return done.with_context(|| data_dir.display().to_string()),
+            result => return result.with_context(|| data_dir.display().to_string()),
         }
     }
 }
@@ -74,7 +74,7 @@ pub fn read_tree(data_dir: &Path, wal_dir: Option<&Path>) -> anyhow::Result<(Tre
         match etcd_dir::read(data_dir) {
             // A running etcd may have removed a file in the meantime, or may still be writing one.
             Err(_) if attempts < MAX_ATTEMPTS => attempts += 1,
-            done => return Ok((done?.tree, None)),
+            result => return Ok((result?.tree, None)),
         }
     }
 }
@@ -95,14 +95,14 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         };
         bail!(why);
     }
-    let copy_of = |from: &Path, to: &Path| {
+    let copy_with_context = |from: &Path, to: &Path| {
         copy_dir(from, to).with_context(|| format!("cannot copy {}", from.display()))
     };
-    copy_of(&member_dir.join("state"), &state)?;
+    copy_with_context(&member_dir.join("state"), &state)?;
     // Copy the log after the checkpoint, because the log must not be the older of the two. Skip it after a
     // restore, because any log then belongs to the member that used the directory before.
     if log_dir.is_dir() && !Marker::restored(member_dir).is_set() {
-        copy_of(log_dir, &log)?;
+        copy_with_context(log_dir, &log)?;
     } else {
         fs::create_dir(&log)?;
     }
@@ -115,9 +115,9 @@ fn read_once(member_dir: &Path, log_dir: &Path) -> anyhow::Result<OfflineData> {
         keyspace::open_without_log(&keyspace_dirs, &mut machine)?;
         return Ok(OfflineData { machine, lost_log: Some(log_dir.to_owned()) });
     }
-    let fit = raft_node::check_log(&log, machine.applied)?;
-    keyspace::open(&keyspace_dirs, &log, fit, &mut machine)?;
-    if fit == LogAlignment::Continues {
+    let alignment = raft_node::check_log(&log, machine.applied)?;
+    keyspace::open(&keyspace_dirs, &log, alignment, &mut machine)?;
+    if alignment == LogAlignment::Continues {
         replay::apply_all(&log, &mut machine)?;
     }
     Ok(OfflineData { machine, lost_log: None })

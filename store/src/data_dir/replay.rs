@@ -8,7 +8,7 @@ use crate::state_machine::{Machine, Position, revocations};
 use crate::storage::raft_log::LogStore;
 
 /// The maximum size of one batch of entries read from the log.
-const ENTRIES_BYTES: u64 = 4 << 20;
+const MAX_BATCH_BYTES: u64 = 4 << 20;
 
 /// Calls `visit` for every entry after index `after`, up to index `last`.
 pub(crate) fn for_each(
@@ -19,7 +19,7 @@ pub(crate) fn for_each(
 ) -> anyhow::Result<()> {
     let mut next = after + 1;
     while next <= last {
-        for entry in log.entries(next, last + 1, ENTRIES_BYTES)? {
+        for entry in log.entries(next, last + 1, MAX_BATCH_BYTES)? {
             next = entry.index + 1;
             visit(entry)?;
         }

@@ -77,9 +77,9 @@ pub(super) fn convert_etcdutl_restore(config: &Config) -> anyhow::Result<()> {
     let converting = dir.join(CONVERTING_DIR);
     let is_converted = data_dir::has_member(config);
     let etcd_member_dir = if converting.exists() { &converting } else { &member_dir };
-    let usual_log = etcd_member_dir.join("wal");
-    let other_log = config.wal_dir.as_ref().filter(|_| !usual_log.exists());
-    let restored = |dir| etcd_dir::restored_members(dir, other_log.unwrap_or(&usual_log));
+    let default_wal_dir = etcd_member_dir.join("wal");
+    let custom_wal_dir = config.wal_dir.as_ref().filter(|_| !default_wal_dir.exists());
+    let restored = |dir| etcd_dir::restored_members(dir, custom_wal_dir.unwrap_or(&default_wal_dir));
     let Some(members) =
         Some(etcd_member_dir.as_path()).filter(|dir| etcd_dir::is_etcd_dir(dir)).and_then(restored)
     else {
@@ -91,8 +91,8 @@ pub(super) fn convert_etcdutl_restore(config: &Config) -> anyhow::Result<()> {
             bail!("--wal-dir: {} has the raft log of an earlier member; move it away", log.display());
         }
         let initial_state = bootstrap_restored(config, members)?;
-        if let Some(log) = other_log {
-            std::path::absolute(log).and_then(|log| symlink(log, &usual_log)).with_context(context)?;
+        if let Some(log) = custom_wal_dir {
+            std::path::absolute(log).and_then(|log| symlink(log, &default_wal_dir)).with_context(context)?;
         }
         let source = RestoreSource::open(etcd_member_dir, true).with_context(context)?;
         create_member_dir(config, dir, |new| {
@@ -114,13 +114,13 @@ fn bootstrap_restored(
     config: &Config,
     mut members: Vec<RestoredMember>,
 ) -> anyhow::Result<(MemberIdentity, Machine)> {
-    let own: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
+    let own_urls: Vec<String> = config.advertise_peer.iter().map(|url| url.text().to_owned()).collect();
     // A single-member cluster is usually restored without flags, so use this member's own name and URLs.
     if let [only] = &mut members[..] {
         only.name.clone_from(&config.name);
-        only.peer_urls.clone_from(&own);
+        only.peer_urls.clone_from(&own_urls);
     }
-    let by_url = members.iter().position(|member| member.peer_urls.iter().any(|url| own.contains(url)));
+    let by_url = members.iter().position(|member| member.peer_urls.iter().any(|url| own_urls.contains(url)));
     let Some(me) = by_url.or_else(|| members.iter().position(|member| member.name == config.name)) else {
         let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
         bail!(
@@ -246,9 +246,9 @@ fn populate_member_dir(
     member_dir: &Path,
 ) -> anyhow::Result<()> {
     let keyspace_dirs = KeyspaceDirs::new(member_dir);
-    let first = keyspace_dirs.initial_archive();
-    keyspace_dirs.prepare(first.dir())?;
-    let mut builder = ArchiveBuilder::new(first);
+    let initial_archive = keyspace_dirs.initial_archive();
+    keyspace_dirs.prepare(initial_archive.dir())?;
+    let mut builder = ArchiveBuilder::new(initial_archive);
     let restored = source.read(&mut |at, record| builder.add(at, record).map_err(ArchiveError::from))?;
     let Restored { tree, mut keyspace } = restored;
     if skipped_revisions > 0 && keyspace.bump_revision(skipped_revisions).is_none() {
@@ -302,10 +302,11 @@ mod tests {
         let Invocation::Run(config) = Config::read(&args, &BTreeMap::new()).unwrap() else {
             unreachable!("these arguments always run a member")
         };
-        let refused = || restore(&config, &dir.path().join("none.db"), true, 0).unwrap_err().to_string();
-        assert!(refused().ends_with("none.db"), "an empty log directory must not block the restore");
+        let restore_error =
+            || restore(&config, &dir.path().join("none.db"), true, 0).unwrap_err().to_string();
+        assert!(restore_error().ends_with("none.db"), "an empty log directory must not block the restore");
         fs::write(log.join("0000000000000001.raftlog"), "").unwrap();
-        assert!(refused().starts_with("--wal-dir: "), "{}", refused());
+        assert!(restore_error().starts_with("--wal-dir: "), "{}", restore_error());
         assert!(!data.exists());
     }
 }

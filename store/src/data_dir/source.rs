@@ -20,7 +20,7 @@ use crate::keyspace::v3::records::ArchiveError;
 use crate::os::dirs;
 use crate::state_machine::Machine;
 use crate::state_machine::membership::Membership;
-use crate::storage::backup::{self, BackupError, Restored, SUM_BYTES};
+use crate::storage::backup::{self, BackupError, Restored, SHA256_BYTES};
 use crate::storage::segments::builder::ArchiveBuilder;
 use crate::storage::segments::files::KeyspaceDirs;
 use crate::storage::snapshot::RecordSink;
@@ -68,9 +68,9 @@ impl RestoreSource {
         };
         let mut database =
             open(&database_path, false).with_context(|| database_path.display().to_string())?;
-        let written = backup::applied(&database)?;
+        let applied_index = backup::applied_index(&database)?;
         let missing: Vec<EtcdV3Request> =
-            v3_changes.into_iter().filter(|logged| logged.index > written).collect();
+            v3_changes.into_iter().filter(|logged| logged.index > applied_index).collect();
         if !missing.is_empty() {
             database = with_changes(&database, missing).context("the last changes in its log")?;
         }
@@ -118,9 +118,9 @@ fn backup_of_store_dir(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
 fn with_changes(database: &Bolt, changes: Vec<EtcdV3Request>) -> anyhow::Result<Bolt> {
     let dir = tempfile::tempdir().context(TEMP_FILE_ERROR)?;
     let keyspace_dirs = KeyspaceDirs::new(dir.path());
-    let first = keyspace_dirs.initial_archive();
-    keyspace_dirs.prepare(first.dir())?;
-    let mut builder = ArchiveBuilder::new(first);
+    let initial_archive = keyspace_dirs.initial_archive();
+    keyspace_dirs.prepare(initial_archive.dir())?;
+    let mut builder = ArchiveBuilder::new(initial_archive);
     let sink = &mut |at, record| builder.add(at, record).map_err(ArchiveError::from);
     let Restored { mut keyspace, .. } = backup::read(database, sink)?;
     let archive = builder.finish(&keyspace, 0)?;
@@ -148,14 +148,14 @@ pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     if verify {
-        let Some(end) = length.checked_sub(SUM_BYTES as u64).filter(|end| end % SECTOR == 0 && *end > 0)
+        let Some(end) = length.checked_sub(SHA256_BYTES as u64).filter(|end| end % SECTOR == 0 && *end > 0)
         else {
             bail!(
                 "it has no checksum at its end: it is incomplete, or a copy of a member's database; for a copy, add --skip-hash-check"
             );
         };
-        let mut wanted = [0; SUM_BYTES];
-        file.read_exact_at(&mut wanted, end)?;
+        let mut expected = [0; SHA256_BYTES];
+        file.read_exact_at(&mut expected, end)?;
         let mut sum = digest::Context::new(&digest::SHA256);
         let mut block = vec![0; BLOCK];
         let mut rest = end;
@@ -165,7 +165,7 @@ pub(crate) fn open(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
             sum.update(&block[..len]);
             rest -= len as u64;
         }
-        if sum.finish().as_ref() != wanted {
+        if sum.finish().as_ref() != expected {
             bail!("its checksum is wrong: it is damaged");
         }
     }
@@ -208,15 +208,15 @@ mod tests {
         let identity = MemberIdentity { cluster_id: machine.membership.cluster_id, member_id: 1 };
         SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
         Marker::restored(&member_dir).set().unwrap();
-        for named in [dir.path(), &member_dir] {
-            let restored = RestoreSource::open(named, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
-            assert_eq!(restored.tree.unwrap().digest(), machine.tree.digest(), "{}", named.display());
+        for source_dir in [dir.path(), &member_dir] {
+            let restored = RestoreSource::open(source_dir, true).unwrap().read(&mut |_, _| Ok(())).unwrap();
+            assert_eq!(restored.tree.unwrap().digest(), machine.tree.digest(), "{}", source_dir.display());
         }
         // Simulate a member that has run and then lost its log.
         machine.applied.index += 5;
         SledState::open(&member_dir.join("state")).unwrap().replace(identity, &machine.freeze()).unwrap();
-        let refused = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
-        assert!(refused.contains("ln -s") && refused.contains("--skip-hash-check"), "{refused}");
+        let error = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
+        assert!(error.contains("ln -s") && error.contains("--skip-hash-check"), "{error}");
         assert!(RestoreSource::open(dir.path(), false).is_ok());
     }
 
@@ -236,11 +236,11 @@ mod tests {
         let changes =
             [grant(7), grant(8), put("b", 8), put("none", 9), revoke].map(EtcdV3Request::anonymous).to_vec();
         let mut records = 0;
-        let found = RestoreSource::from(with_changes(&database, changes).unwrap()).read(&mut |_, _| {
+        let restored = RestoreSource::from(with_changes(&database, changes).unwrap()).read(&mut |_, _| {
             records += 1;
             Ok(())
         });
-        let keyspace = found.unwrap().keyspace;
+        let keyspace = restored.unwrap().keyspace;
         assert_eq!((keyspace.revision(), records), (4, 3));
         assert!(keyspace.leases().get(7).is_none());
         assert_eq!(keyspace.leases().get(8).unwrap().keys().count(), 1);
@@ -255,8 +255,8 @@ mod tests {
         // Lock the file as etcd 2 does.
         let lock = FlockArg::LockExclusiveNonblock;
         let etcd = Flock::lock(File::open(&log).unwrap(), lock).unwrap();
-        let refused = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
-        assert!(refused.starts_with("etcd is running with this directory"), "{refused}");
+        let error = RestoreSource::open(dir.path(), true).err().unwrap().to_string();
+        assert!(error.starts_with("etcd is running with this directory"), "{error}");
         drop(etcd);
         let source = RestoreSource::open(dir.path(), true).unwrap();
         assert!(

@@ -40,8 +40,8 @@ impl LogCapture {
 /// With a single subscriber in the process, tracing asks the first thread that reaches a call site whether it is enabled, and caches
 /// that for all threads. Tests run in parallel, so two more permanent subscribers turn that optimization off.
 fn disable_single_subscriber_caching() {
-    static MADE: Once = Once::new();
-    MADE.call_once(|| {
+    static INIT: Once = Once::new();
+    INIT.call_once(|| {
         for _ in 0..2 {
             let discarding = tracing_subscriber::fmt().with_writer(io::sink).finish();
             std::mem::forget(tracing::Dispatch::new(discarding));

@@ -59,10 +59,10 @@ mod tests {
 
     #[test]
     fn etcds_levels_are_known() {
-        for (etcds, ours) in
+        for (etcd_level, ours) in
             [("critical", "error"), ("notice", "info"), ("0", "error"), ("t", "trace"), ("debug", "debug")]
         {
-            assert_eq!(from_etcd(etcds), Some(ours));
+            assert_eq!(from_etcd(etcd_level), Some(ours));
             assert_eq!(filter(ours).ok(), Some(ours));
         }
         assert_eq!(from_etcd(""), None);

@@ -114,7 +114,7 @@ impl Calls {
         // Dashboards subtract handled calls from started ones, and show nothing if either series is missing.
         for (path, kind) in KINDS
             .iter()
-            .filter(|(path, _)| PREREGISTERED_SERVICES.iter().any(|begin| path.starts_with(begin)))
+            .filter(|(path, _)| PREREGISTERED_SERVICES.iter().any(|prefix| path.starts_with(prefix)))
         {
             let (service, method) = names(path);
             for counters in [&started, &requests, &responses] {
@@ -124,7 +124,7 @@ impl Calls {
                 handled.with_label_values(&[code, method, service, kind]);
             }
         }
-        let keys = KV_METHODS.map(|path| {
+        let kv_counters = KV_METHODS.map(|path| {
             let (service, method) = names(path);
             let labels = &[method, service, UNARY];
             let calls = MethodCounters {
@@ -147,7 +147,7 @@ impl Calls {
                 "Calls by the API version that the client reports.",
                 &["client_api_version", "type"],
             ),
-            kv_methods: keys.into(),
+            kv_methods: kv_counters.into(),
             received: factory
                 .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of gRPC requests."),
             sent: factory.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of gRPC responses."),
@@ -175,8 +175,8 @@ impl Calls {
     }
 
     /// Counts the end of a call. `failure` is its gRPC code, or `None` if it succeeded.
-    pub fn handled(&self, path: &str, is_stream: bool, begun: Instant, failure: Option<&str>) {
-        let took = now().duration_since(begun).as_secs_f64();
+    pub fn handled(&self, path: &str, is_stream: bool, started_at: Instant, failure: Option<&str>) {
+        let took = now().duration_since(started_at).as_secs_f64();
         if failure.is_none()
             && let Some(calls) = self.kv_method(path)
         {

@@ -74,7 +74,7 @@ impl KeyspaceCounts {
     }
 
     /// Counts a range read.
-    pub fn read(&self) {
+    pub fn count_range(&self) {
         self.ranges.inc();
     }
 
@@ -84,13 +84,13 @@ impl KeyspaceCounts {
     }
 
     /// Counts a read-only transaction with this many ranges.
-    pub fn read_txn(&self, ranges: u64) {
+    pub fn count_read_txn(&self, ranges: u64) {
         self.add(&Operations { ranges, ..Operations::default() });
     }
 
     /// Counts an applied request. Renewals and expiries are counted only on the leader.
     #[expect(clippy::cast_precision_loss, reason = "every TTL fits in an f64 exactly")]
-    pub(super) fn applied(&self, outcome: &V3Outcome, leads: bool) {
+    pub(super) fn applied(&self, outcome: &V3Outcome, is_leader: bool) {
         let changes = outcome.changes.len() as u64;
         match &outcome.result {
             Ok(V3Response::Put(_)) => self.add(&Operations { puts: 1, ..Operations::default() }),
@@ -100,14 +100,14 @@ impl KeyspaceCounts {
                 self.granted.inc();
                 self.times_to_live.observe(*ttl_s as f64);
             }
-            Ok(V3Response::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(leads && *ttl_s > 0)),
+            Ok(V3Response::Renewed(ttl_s)) => self.renewed.inc_by(u64::from(is_leader && *ttl_s > 0)),
             Ok(V3Response::Revoked(_)) => {
                 self.revoked.inc();
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
             Ok(V3Response::Expired(leases)) => {
                 self.revoked.inc_by(*leases);
-                self.expired.inc_by(if leads { *leases } else { 0 });
+                self.expired.inc_by(if is_leader { *leases } else { 0 });
                 self.add(&Operations { deletes: changes, ..Operations::default() });
             }
             Ok(V3Response::Compacted(_) | V3Response::Done) | Err(_) => {}
@@ -138,9 +138,9 @@ impl Operations {
                 Response::ResponseDeleteRange(_) => all.deletes += 1,
                 Response::ResponseTxn(inner) => {
                     let Operations { ranges, puts, deletes } = Operations::from_txn(inner);
-                    all.ranges = all.ranges + ranges;
-                    all.puts = all.puts + puts;
-                    all.deletes = all.deletes + deletes;
+                    all.ranges += ranges;
+                    all.puts += puts;
+                    all.deletes += deletes;
                 }
             }
         }

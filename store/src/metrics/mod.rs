@@ -29,7 +29,7 @@ const WRITTEN: &str = "raft_engine_write_size";
 /// The metrics that etcd 3.4 also exports with the prefix `etcd_debugging`.
 const DEBUGGING_ALIASES: [&str; 4] =
     ["etcd_mvcc_delete_total", "etcd_mvcc_put_total", "etcd_mvcc_range_total", "etcd_mvcc_txn_total"];
-const TRIP_BUCKETS: Buckets = (0.0001, 16);
+const ROUND_TRIP_BUCKETS: Buckets = (0.0001, 16);
 
 /// Counters that are incremented where the event happens. Values that can be read from the state are not kept here.
 #[derive(Debug)]
@@ -59,8 +59,8 @@ pub struct Metrics {
     pub v2_watches: IntCounter,
     healthy: IntCounter,
     unhealthy: IntCounter,
-    checks: IntGaugeVec,
-    checked: IntCounterVec,
+    check_status: IntGaugeVec,
+    check_counts: IntCounterVec,
     round_trips: HistogramVec,
     /// Index of the last committed entry.
     pub committed: AtomicU64,
@@ -97,12 +97,12 @@ impl Default for Metrics {
             ),
             healthy: factory.counter("etcd_server_health_success", "Healthy responses of /health."),
             unhealthy: factory.counter("etcd_server_health_failures", "Unhealthy responses of /health."),
-            checks: factory.gauges(
+            check_status: factory.gauges(
                 "etcd_server_healthcheck",
                 "Whether each check of /livez and /readyz passed when it last ran.",
                 &["name", "type"],
             ),
-            checked: factory.counters(
+            check_counts: factory.counters(
                 "etcd_server_healthchecks_total",
                 "Checks of /livez and /readyz.",
                 &["name", "status", "type"],
@@ -111,7 +111,7 @@ impl Default for Metrics {
                 "etcd_network_peer_round_trip_time_seconds",
                 "Time between a leader's heartbeat and the answer of each other member.",
                 &["To"],
-                Some(TRIP_BUCKETS),
+                Some(ROUND_TRIP_BUCKETS),
             ),
             committed: AtomicU64::default(),
             factory,
@@ -132,14 +132,14 @@ impl Metrics {
 
     /// Counts a check of `/livez` or `/readyz`; `kind` says which.
     pub fn count_check(&self, kind: &str, name: &str, has_passed: bool) {
-        self.checks.with_label_values(&[name, kind]).set(i64::from(has_passed));
+        self.check_status.with_label_values(&[name, kind]).set(i64::from(has_passed));
         let status = if has_passed { "success" } else { "error" };
-        self.checked.with_label_values(&[name, status, kind]).inc();
+        self.check_counts.with_label_values(&[name, status, kind]).inc();
     }
 
     /// Counts an applied v3 request.
-    pub fn count_applied(&self, outcome: &v3::V3Outcome, leads: bool) {
-        self.keyspace.applied(outcome, leads);
+    pub fn count_applied(&self, outcome: &v3::V3Outcome, is_leader: bool) {
+        self.keyspace.applied(outcome, is_leader);
     }
 
     /// Returns a handle with which the apply thread records how long entries take.
@@ -150,12 +150,12 @@ impl Metrics {
     /// Returns these metrics in the Prometheus text format, and the number of bytes written to the Raft log.
     pub fn text(&self) -> (String, f64) {
         let mut families = self.factory.0.gather();
-        let twice: Vec<MetricFamily> = families
+        let aliased: Vec<MetricFamily> = families
             .iter()
             .filter(|family| DEBUGGING_ALIASES.contains(&family.get_name()))
             .cloned()
             .collect();
-        families.extend(twice.into_iter().map(|mut family| {
+        families.extend(aliased.into_iter().map(|mut family| {
             family.set_name(family.get_name().replacen("etcd_", "etcd_debugging_", 1));
             family
         }));

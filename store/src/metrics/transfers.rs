@@ -25,7 +25,7 @@ pub struct SnapshotMetrics {
     failed: IntCounterVec,
     in_flight: IntGaugeVec,
     times: HistogramVec,
-    begun: Mutex<HashMap<u64, Instant>>,
+    start_times: Mutex<HashMap<u64, Instant>>,
 }
 
 impl Transfers {
@@ -51,24 +51,24 @@ impl SnapshotMetrics {
                 labels,
                 Some((0.1, 10)),
             ),
-            begun: Mutex::default(),
+            start_times: Mutex::default(),
         }
     }
 
     /// Records the start of a transfer. It replaces an unfinished one for the same member.
     pub fn begin(&self, member: u64) -> Instant {
-        let begun = now();
-        if self.begun.lock().insert(member, begun).is_none() {
+        let started_at = now();
+        if self.start_times.lock().insert(member, started_at).is_none() {
             self.in_flight.with_label_values(&[&format!("{member:x}")]).inc();
         }
-        begun
+        started_at
     }
 
     /// Records the end of the transfer that began at `started_at`. It counts as failed if it is no longer the
     /// member's current transfer.
-    pub fn end_of(&self, member: u64, begun: Instant, has_arrived: bool) {
-        let is_last = self.begun.lock().get(&member) == Some(&begun);
-        if is_last {
+    pub fn end_started_at(&self, member: u64, started_at: Instant, has_arrived: bool) {
+        let is_current = self.start_times.lock().get(&member) == Some(&started_at);
+        if is_current {
             self.end(member, has_arrived);
         } else {
             self.failed.with_label_values(&[&format!("{member:x}")]).inc();
@@ -77,12 +77,12 @@ impl SnapshotMetrics {
 
     /// Records the end of the member's current transfer.
     pub fn end(&self, member: u64, has_arrived: bool) {
-        let Some(begun) = self.begun.lock().remove(&member) else { return };
+        let Some(started_at) = self.start_times.lock().remove(&member) else { return };
         let labels = &[&*format!("{member:x}")];
         self.in_flight.with_label_values(labels).dec();
         if has_arrived {
             self.succeeded.with_label_values(labels).inc();
-            self.times.with_label_values(labels).observe(now().duration_since(begun).as_secs_f64());
+            self.times.with_label_values(labels).observe(now().duration_since(started_at).as_secs_f64());
         } else {
             self.failed.with_label_values(labels).inc();
         }

@@ -20,7 +20,7 @@ const SLOW: Duration = Duration::from_millis(100);
 pub struct ApplyTimes {
     all: HistogramVec,
     slow: IntCounter,
-    known: Vec<(CommandLabel, Histogram)>,
+    cached: Vec<(CommandLabel, Histogram)>,
 }
 
 /// The API and name of a command, and whether it has succeeded.
@@ -36,7 +36,7 @@ impl ApplyTimes {
                 Some(APPLY_BUCKETS),
             ),
             slow: factory.counter("etcd_server_slow_apply_total", "Entries that took more than 100 ms."),
-            known: Vec::new(),
+            cached: Vec::new(),
         }
     }
 
@@ -44,13 +44,13 @@ impl ApplyTimes {
     pub fn add(&mut self, name: (&'static str, &'static str), is_success: bool, took: Duration) {
         self.slow.inc_by(u64::from(took > SLOW));
         let key = (name, is_success);
-        let at = self.known.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
+        let at = self.cached.iter().position(|(known, _)| *known == key).unwrap_or_else(|| {
             let (version, op) = name;
             let success = if is_success { "true" } else { "false" };
-            self.known.push((key, self.all.with_label_values(&[op, success, version])));
-            self.known.len() - 1
+            self.cached.push((key, self.all.with_label_values(&[op, success, version])));
+            self.cached.len() - 1
         });
-        self.known[at].1.observe(took.as_secs_f64());
+        self.cached[at].1.observe(took.as_secs_f64());
     }
 }
 
@@ -143,10 +143,10 @@ impl DiskWork {
     }
 
     /// Records how long it took to make the state durable, and how much of that time the sync took.
-    pub fn saved(&self, begun: Instant, syncing: Instant) {
+    pub fn saved(&self, save_start: Instant, sync_start: Instant) {
         let ended = now();
-        self.saves.observe((ended - begun).as_secs_f64());
-        self.syncs.observe((ended - syncing).as_secs_f64());
+        self.saves.observe((ended - save_start).as_secs_f64());
+        self.syncs.observe((ended - sync_start).as_secs_f64());
     }
 
     /// Runs `work` and records it as a defragmentation.
@@ -160,18 +160,19 @@ impl DiskWork {
 
     /// Starts measuring the removal of compacted revisions.
     pub fn compaction(&self) -> Compaction<'_> {
-        Compaction { work: &self.compaction, begun: now(), removed: 0 }
+        Compaction { work: &self.compaction, started_at: now(), removed: 0 }
     }
 }
 
 impl CompactionWork {
     fn new(factory: &MetricFactory) -> CompactionWork {
-        let pauses =
-            [("db", "revisions", 1.0, 13), ("index", "keys", 0.5, 14)].map(|(of, what, start, count)| {
-                let name = format!("etcd_debugging_mvcc_{of}_compaction_pause_duration_milliseconds");
-                let help = format!("Time for which other threads waited while a compaction removed {what}.");
+        let pauses = [("db", "revisions", 1.0, 13), ("index", "keys", 0.5, 14)].map(
+            |(component, items, start, count)| {
+                let name = format!("etcd_debugging_mvcc_{component}_compaction_pause_duration_milliseconds");
+                let help = format!("Time for which other threads waited while a compaction removed {items}.");
                 factory.histogram(&name, &help, (start, count))
-            });
+            },
+        );
         CompactionWork {
             pauses,
             totals: factory.histogram(
@@ -195,22 +196,22 @@ impl CompactionWork {
 #[derive(Debug)]
 pub struct Compaction<'a> {
     work: &'a CompactionWork,
-    begun: Instant,
+    started_at: Instant,
     removed: u64,
 }
 
 impl Compaction<'_> {
     /// Records a step that removed this many revisions. Other threads were blocked during the step.
-    pub fn step(&mut self, begun: Instant, removed: usize) {
+    pub fn step(&mut self, started_at: Instant, removed: usize) {
         self.removed += removed as u64;
-        self.work.pauses.iter().for_each(|pauses| pauses.observe(milliseconds(begun)));
+        self.work.pauses.iter().for_each(|pauses| pauses.observe(elapsed_ms(started_at)));
     }
 }
 
 impl Drop for Compaction<'_> {
     fn drop(&mut self) {
         if self.removed > 0 {
-            self.work.totals.observe(milliseconds(self.begun));
+            self.work.totals.observe(elapsed_ms(self.started_at));
             self.work.removed.inc_by(self.removed);
             let seconds = clock::unix_seconds(wall_clock());
             self.work.last.set(i64::try_from(seconds).unwrap_or_default());
@@ -218,6 +219,6 @@ impl Drop for Compaction<'_> {
     }
 }
 
-fn milliseconds(begun: Instant) -> f64 {
-    now().duration_since(begun).as_secs_f64() * 1000.0
+fn elapsed_ms(started_at: Instant) -> f64 {
+    now().duration_since(started_at).as_secs_f64() * 1000.0
 }

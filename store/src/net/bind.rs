@@ -32,7 +32,7 @@ async fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn address(url: &Url, flag: &str) -> anyhow::Result<SocketAddr> {
-    url.listen_addrs().with_context(|| format!("--{flag}: expected IP in URL for binding ({url})"))
+    url.listen_addr().with_context(|| format!("--{flag}: expected IP in URL for binding ({url})"))
 }
 
 async fn open(url: &Url, flag: &str) -> anyhow::Result<TcpListener> {

@@ -30,8 +30,8 @@ pub(crate) struct ServiceAddress {
 }
 
 /// Returns the targets in a DNS response in priority order, or `None` if the response is truncated.
-fn targets(answer: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
-    let packet = Packet::parse(answer).context("cannot parse the response")?;
+fn targets(response: &[u8]) -> anyhow::Result<Option<Vec<ServiceAddress>>> {
+    let packet = Packet::parse(response).context("cannot parse the response")?;
     if packet.has_flags(PacketFlag::TRUNCATION) {
         return Ok(None);
     }
@@ -61,9 +61,9 @@ pub(crate) async fn any_services<T: Copy>(names: &[(T, String)]) -> anyhow::Resu
     let settings = settings(file, variable("LOCALDOMAIN").as_deref(), variable("RES_OPTIONS").as_deref());
     let mut found = Vec::new();
     let mut failed = None;
-    for (what, name) in names {
+    for (tag, name) in names {
         match services(&settings, name).await {
-            Ok(targets) => found.extend(targets.into_iter().map(|target| (*what, target))),
+            Ok(targets) => found.extend(targets.into_iter().map(|target| (*tag, target))),
             Err(error) => failed = Some(error),
         }
     }
@@ -96,8 +96,9 @@ fn full_names(settings: &Config, own_domain: Option<String>, name: &str) -> Vec<
     }
     let domains = search.iter().map(|domain| domain.trim_matches('.')).filter(|domain| !domain.is_empty());
     let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
-    let is_first = u32::try_from(name.matches('.').count()).is_ok_and(|dots| dots >= settings.ndots);
-    names.insert(if is_first { 0 } else { names.len() }, name.to_owned());
+    let try_absolute_first =
+        u32::try_from(name.matches('.').count()).is_ok_and(|dots| dots >= settings.ndots);
+    names.insert(if try_absolute_first { 0 } else { names.len() }, name.to_owned());
     names
 }
 
@@ -124,16 +125,16 @@ async fn query_with_failover(settings: &Config, name: &str) -> anyhow::Result<Ve
     let servers = settings.get_nameservers_or_local();
     // The bounds are those of resolv.conf(5).
     let query_timeout = Duration::from_secs(settings.timeout.clamp(1, 30).into());
-    let mut last = None;
+    let mut last_error = None;
     let attempts = usize::try_from(settings.attempts.clamp(1, 5))?;
     for server in servers.iter().cycle().take(attempts * servers.len()) {
         match timeout(query_timeout, query_server(server, name)).await {
             Ok(Ok(found)) => return Ok(found),
-            Ok(Err(error)) => last = Some(error.context(format!("name server {server}"))),
-            Err(_) => last = Some(anyhow::anyhow!("name server {server} does not answer")),
+            Ok(Err(error)) => last_error = Some(error.context(format!("name server {server}"))),
+            Err(_) => last_error = Some(anyhow::anyhow!("name server {server} does not answer")),
         }
     }
-    Err(last.expect("at least one name server is always queried"))
+    Err(last_error.expect("at least one name server is always queried"))
 }
 
 /// Queries one name server over UDP, and retries over TCP if the response is truncated.
@@ -151,23 +152,23 @@ async fn query_server(server: &ScopedIp, name: &str) -> anyhow::Result<Vec<Servi
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.connect(server).await?;
     socket.send(&query).await?;
-    let mut answer = vec![0; MAX_DATAGRAM];
+    let mut response = vec![0; MAX_DATAGRAM];
     let length = loop {
-        let length = socket.recv(&mut answer).await?;
+        let length = socket.recv(&mut response).await?;
         // Skips late responses to other queries.
-        if answer[..length].starts_with(&id.to_be_bytes()) {
+        if response[..length].starts_with(&id.to_be_bytes()) {
             break length;
         }
     };
-    if let Some(found) = targets(&answer[..length])? {
+    if let Some(found) = targets(&response[..length])? {
         return Ok(found);
     }
     let mut stream = TcpStream::connect(server).await?;
     let length = u16::try_from(query.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes(), &query[..]].concat()).await?;
-    let mut answer = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut answer).await?;
-    targets(&answer)?.context("the response was truncated")
+    let mut response = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut response).await?;
+    targets(&response)?.context("the response was truncated")
 }
 
 #[cfg(test)]

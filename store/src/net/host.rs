@@ -29,11 +29,11 @@ mod tests {
 
     #[test]
     fn addresses_are_grouped_by_ipv6_prefix_or_ipv4_address() {
-        let is =
+        let assert_host =
             |address: &str, expected: &str| assert_eq!(host(address.parse().unwrap()).to_string(), expected);
-        is("192.0.2.1", "192.0.2.1");
-        is("::ffff:192.0.2.1", "192.0.2.1");
-        is("2001:db8:1:2:3:4:5:6", "2001:db8:1:2::");
-        is("2001:db8:1:3::", "2001:db8:1:3::");
+        assert_host("192.0.2.1", "192.0.2.1");
+        assert_host("::ffff:192.0.2.1", "192.0.2.1");
+        assert_host("2001:db8:1:2:3:4:5:6", "2001:db8:1:2::");
+        assert_host("2001:db8:1:3::", "2001:db8:1:3::");
     }
 }

@@ -42,7 +42,7 @@ async fn resolve_different(urls: &[Url], others: &[Url]) -> anyhow::Result<Vec<R
 
 /// Returns whether each of `urls` shares its scheme and an address with one of `others`. One common address
 /// is enough, because a name may have both an IPv4 and an IPv6 address.
-fn are_among(urls: &[Resolved], others: &[Resolved]) -> bool {
+fn all_have_match(urls: &[Resolved], others: &[Resolved]) -> bool {
     urls.iter().all(|(scheme, addresses)| {
         others.iter().any(|other| other.0 == *scheme && other.1.iter().any(|one| addresses.contains(one)))
     })
@@ -67,7 +67,7 @@ pub(crate) async fn are_same(a: &[Url], b: &[Url]) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let (a, b) = (resolve_different(a, b).await?, resolve_different(b, a).await?);
-    Ok(are_among(&a, &b) && are_among(&b, &a))
+    Ok(all_have_match(&a, &b) && all_have_match(&b, &a))
 }
 
 /// Replaces this member's advertised peer URLs with its entry in `--initial-cluster`, if both resolve to the

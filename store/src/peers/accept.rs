@@ -77,8 +77,8 @@ impl Acceptor {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
         }
-        let view = self.shared.members.borrow();
-        let member = view.members.iter().find(|member| member.id == hello.from);
+        let member_list = self.shared.members.borrow();
+        let member = member_list.members.iter().find(|member| member.id == hello.from);
         let urls = member.map_or(&[][..], |member| &member.peer_urls);
         let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
         tls::belongs_to(certificate, &urls)
@@ -104,7 +104,7 @@ impl Acceptor {
         }
         if hello.purpose != LinkPurpose::MayStart {
             self.seen.lock().insert(hello.from);
-        } else if self.has_run(hello.from) {
+        } else if self.was_bootstrapped(hello.from) {
             return Err((
                 HelloReply::AlreadyBootstrapped,
                 "the peer has an empty data directory but has already been bootstrapped: it must not vote again under its old id",
@@ -115,7 +115,7 @@ impl Acceptor {
 
     /// Returns whether a member has had a raft log before: it has published its name, or has connected with a
     /// log.
-    fn has_run(&self, id: u64) -> bool {
+    fn was_bootstrapped(&self, id: u64) -> bool {
         let machine = self.shared.machine.read();
         machine.membership.member(id).is_some_and(|member| !member.name.is_empty())
             || self.seen.lock().contains(&id)
@@ -128,8 +128,8 @@ impl Acceptor {
         let Some(Admitted { held_back }) = self.log_throttle.lock().admit(now(), &from.ip(), &why) else {
             return;
         };
-        let known = self.members.handshakes.lock().members_at(from.ip()).to_vec();
-        let peer = match (id, known.as_slice()) {
+        let members_at_address = self.members.handshakes.lock().members_at(from.ip()).to_vec();
+        let peer = match (id, members_at_address.as_slice()) {
             (Some(id), _) => format!("{id:x}"),
             (None, []) => "unknown".to_owned(),
             (None, ids) => ids.iter().map(|id| format!("{id:x}")).collect::<Vec<_>>().join(" or "),
@@ -152,7 +152,7 @@ impl Acceptor {
 pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Acceptor>) {
     let mut log_throttle = LogThrottle::new();
     loop {
-        let (tcp, from) = match listener.accept().await {
+        let (socket, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 if let Some(Admitted { held_back }) = log_throttle.admit(now(), &(), &error.to_string()) {
@@ -167,14 +167,14 @@ pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Ac
         if let Some(evicted) = evicted {
             evicted.wait_for_release().await;
         }
-        if let Socket::Tcp(tcp) = &tcp {
-            set_socket_options(tcp);
+        if let Socket::Tcp(socket) = &socket {
+            set_socket_options(socket);
         }
         let tls = tls.clone();
         let acceptor = Arc::clone(&acceptor);
         tokio::spawn(async move {
             let mut id = None;
-            match serve(tcp, from, tls, &acceptor, handshake_slot, &mut id).await {
+            match serve(socket, from, tls, &acceptor, handshake_slot, &mut id).await {
                 Ok(()) => tracing::debug!(%from, "peer closed its connection"),
                 Err(error) => acceptor.log_connection_error(from, id, &error),
             }
@@ -185,7 +185,7 @@ pub async fn accept(listener: Listener, tls: Option<ServerTls>, acceptor: Arc<Ac
 /// Serves one incoming connection until it closes. Sets `id` once the peer is known, so that the caller can
 /// name it in the log.
 async fn serve(
-    tcp: Socket,
+    socket: Socket,
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
@@ -193,11 +193,11 @@ async fn serve(
     id: &mut Option<u64>,
 ) -> Result<(), LinkError> {
     let certificate_version = || tls.as_ref().map_or(0, ServerTls::certificate_version);
-    let mut shown_version = certificate_version();
-    let greeted = tokio::select! {
+    let mut presented_version = certificate_version();
+    let accepted = tokio::select! {
         // Prefer a completed hello over an eviction.
         biased;
-        greeted = timeout(DIAL_TIMEOUT, accept_hello(tcp, from, tls.clone(), acceptor, id)) => greeted,
+        accepted = timeout(DIAL_TIMEOUT, accept_hello(socket, from, tls.clone(), acceptor, id)) => accepted,
         () = handshake_slot.wait_for_eviction() => {
             let why = "closed: too many connections have not completed the handshake, and this is the oldest of them";
             return Err(LinkError::Refused(why));
@@ -206,7 +206,7 @@ async fn serve(
     drop(handshake_slot);
     // A new member that only asked for permission to start, or for the member list, already has its reply.
     let Some(AcceptedConnection { stream, hello, peer, slot: _slot }) =
-        greeted.map_err(|_| LinkError::Timeout(DIAL_TIMEOUT))??
+        accepted.map_err(|_| LinkError::Timeout(DIAL_TIMEOUT))??
     else {
         return Ok(());
     };
@@ -218,7 +218,7 @@ async fn serve(
     loop {
         let Some((kind, body)) = read_frame(&mut stream).await? else { return Ok(()) };
         let version = certificate_version();
-        if std::mem::replace(&mut shown_version, version) != version {
+        if std::mem::replace(&mut presented_version, version) != version {
             // This member's certificate was replaced, so ask the peer to reconnect. Errors are ignored, so
             // that the remaining messages of a peer that has disconnected are still read.
             let _ = send_frame(&mut stream, PeerFrameKind::KeepAlive, &[]).await;
@@ -236,8 +236,8 @@ async fn serve(
             }
         }
         peer.stats.count_received(body.len());
-        let read = read_message(&body, hello.from, acceptor.shared.member_id);
-        let mut message = read.inspect_err(|_| peer.stats.count_refused())?;
+        let decoded = read_message(&body, hello.from, acceptor.shared.member_id);
+        let mut message = decoded.inspect_err(|_| peer.stats.count_refused())?;
         // The connection is closed, so that the peer redials and learns of its removal.
         if peer.has_left() {
             return Err(LinkError::Refused("the peer has been removed from this cluster"));
@@ -250,9 +250,9 @@ async fn serve(
                 // time.
                 if let Ok(sent) = <[u8; 8]>::try_from(&message.context[..]) {
                     message.context.clear();
-                    let took = steady_ns().saturating_sub(i64::from_be_bytes(sent));
-                    let took = Duration::from_nanos(u64::try_from(took).unwrap_or(0));
-                    acceptor.shared.metrics.count_round_trip(hello.from, took);
+                    let round_trip = steady_ns().saturating_sub(i64::from_be_bytes(sent));
+                    let round_trip = Duration::from_nanos(u64::try_from(round_trip).unwrap_or(0));
+                    acceptor.shared.metrics.count_round_trip(hello.from, round_trip);
                 }
             }
             _ => {}
@@ -288,7 +288,7 @@ struct AcceptedConnection {
 /// Performs the TLS handshake if TLS is enabled, reads the hello, and replies to it. Returns `None` if the
 /// hello was accepted and the connection has no further purpose.
 async fn accept_hello(
-    tcp: Socket,
+    socket: Socket,
     from: SocketAddr,
     tls: Option<ServerTls>,
     acceptor: &Acceptor,
@@ -296,21 +296,21 @@ async fn accept_hello(
 ) -> Result<Option<AcceptedConnection>, LinkError> {
     let mut certificate_error = None;
     let mut certificate = None;
-    let has_address = matches!(tcp, Socket::Tcp(_));
+    let has_address = matches!(socket, Socket::Tcp(_));
     let mut stream: Box<dyn PeerStream> = match tls {
-        None => Box::new(tcp),
-        Some(side) => {
-            let stream = handshake(Arc::clone(&side.config), tcp).await?;
+        None => Box::new(socket),
+        Some(server_tls) => {
+            let stream = handshake(Arc::clone(&server_tls.config), socket).await?;
             let (_, session) = stream.get_ref();
-            let shown = session.peer_certificates().filter(|_| !side.skip_san_verification);
-            certificate = shown.and_then(|shown| shown.first().cloned());
+            let chain = session.peer_certificates().filter(|_| !server_tls.skip_san_verification);
+            certificate = chain.and_then(|chain| chain.first().cloned());
             let address = from.ip().to_canonical();
             certificate_error = certificate
                 .as_ref()
                 .filter(|_| has_address)
                 .and_then(|certificate| tls::is_valid_for(certificate, address).err())
                 .map(|certificate_error| LinkError::Io(certificate_error.to_string()));
-            let guard = side.guard(session, None)?;
+            let guard = server_tls.guard(session, None)?;
             Box::new(Guarded::new(stream, guard))
         }
     };
@@ -327,7 +327,7 @@ async fn accept_hello(
         (None, Err(error)) => return Err((*error).into()),
         (None, Ok(hello)) => {
             let checked =
-                acceptor.check_hello(hello).map_err(|(verdict, why)| (verdict, LinkError::Refused(why)));
+                acceptor.check_hello(hello).map_err(|(reply, why)| (reply, LinkError::Refused(why)));
             let identified = checked.and_then(|()| match &certificate {
                 Some(certificate) => {
                     acceptor.check_certificate(certificate, hello).map_err(|certificate_error| {
@@ -339,8 +339,8 @@ async fn accept_hello(
             identified.err()
         }
     };
-    if let Some((verdict, error)) = refused {
-        send_reply(&mut stream, verdict).await?;
+    if let Some((reply, error)) = refused {
+        send_reply(&mut stream, reply).await?;
         let _ = stream.shutdown().await;
         return Err(error);
     }
@@ -378,14 +378,14 @@ async fn send_reply(stream: &mut Box<dyn PeerStream>, reply: HelloReply) -> Resu
 /// last.
 async fn handshake(
     config: Arc<rustls::ServerConfig>,
-    tcp: Socket,
+    socket: Socket,
 ) -> Result<tokio_rustls::server::TlsStream<Socket>, LinkError> {
-    match TlsAcceptor::from(config).accept(tcp).into_fallible().await {
+    match TlsAcceptor::from(config).accept(socket).into_fallible().await {
         Ok(stream) => Ok(stream),
-        Err((error, mut tcp)) => {
-            let _ = tcp.shutdown().await;
+        Err((error, mut socket)) => {
+            let _ = socket.shutdown().await;
             let mut rest = [0; 4096];
-            let drain = async { while matches!(tcp.read(&mut rest).await, Ok(1..)) {} };
+            let drain = async { while matches!(socket.read(&mut rest).await, Ok(1..)) {} };
             let _ = timeout(LINGER, drain).await;
             Err(error.into())
         }

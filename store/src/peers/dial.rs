@@ -93,18 +93,18 @@ pub(super) async fn dial(
     dialler: &Dialler,
     purpose: LinkPurpose,
 ) -> Result<(Box<dyn PeerStream>, Url), (Url, LinkError)> {
-    let mut last = None;
+    let mut last_error = None;
     for url in urls {
         match timeout(DIAL_TIMEOUT, dial_one(to, url, dialler, purpose)).await {
             Ok(Ok(stream)) => return Ok((stream, url.clone())),
             Ok(Err(error @ (LinkError::AlreadyBootstrapped | LinkError::Removed))) => {
                 return Err((url.clone(), error));
             }
-            Ok(Err(error)) => last = Some((url.clone(), error)),
-            Err(_) => last = Some((url.clone(), LinkError::Timeout(DIAL_TIMEOUT))),
+            Ok(Err(error)) => last_error = Some((url.clone(), error)),
+            Err(_) => last_error = Some((url.clone(), LinkError::Timeout(DIAL_TIMEOUT))),
         }
     }
-    Err(last.expect("a member has at least one peer URL"))
+    Err(last_error.expect("a member has at least one peer URL"))
 }
 
 async fn dial_one(
@@ -114,19 +114,19 @@ async fn dial_one(
     purpose: LinkPurpose,
 ) -> Result<Box<dyn PeerStream>, LinkError> {
     url.check_reachable().map_err(|error| LinkError::Io(error.to_string()))?;
-    let tcp = match url.socket() {
+    let socket = match url.socket() {
         Some(path) => Socket::Unix(UnixStream::connect(path).await?),
         None => Socket::Tcp(TcpStream::connect((url.host(), url.port())).await.inspect(set_socket_options)?),
     };
     let mut stream: Box<dyn PeerStream> = match (url.scheme(), &dialler.tls) {
-        (Scheme::Http, _) => Box::new(tcp),
+        (Scheme::Http, _) => Box::new(socket),
         (Scheme::Https, None) => {
             return Err(LinkError::Refused("the peer URL uses https, but --peer-trusted-ca-file is missing"));
         }
         (Scheme::Https, Some(config)) => {
             let name = tls::server_name(url.host())
                 .ok_or(LinkError::Refused("the host name in the peer URL is not a valid TLS server name"))?;
-            Box::new(config.connect(name, tcp).await?)
+            Box::new(config.connect(name, socket).await?)
         }
     };
     let hello = Hello { cluster: dialler.cluster, from: dialler.me, to, purpose };
@@ -138,8 +138,8 @@ async fn dial_one(
     // Read even if the write failed. In TLS 1.3 the server checks the client's certificate only after the
     // client has finished the handshake, so the alert that explains a rejection arrives in place of the
     // reply.
-    let mut verdict = [0; REPLY_BYTES];
-    if let Err(read_error) = stream.read_exact(&mut verdict).await {
+    let mut reply = [0; REPLY_BYTES];
+    if let Err(read_error) = stream.read_exact(&mut reply).await {
         return Err(match (sent, tls::is_tls_error(&read_error)) {
             (Err(write_error), false) => write_error.into(),
             (_, false) if read_error.kind() == io::ErrorKind::UnexpectedEof => {
@@ -148,7 +148,7 @@ async fn dial_one(
             _ => read_error.into(),
         });
     }
-    match HelloReply::decode(&verdict)? {
+    match HelloReply::decode(&reply)? {
         HelloReply::Welcome => Ok(stream),
         HelloReply::AlreadyBootstrapped => Err(LinkError::AlreadyBootstrapped),
         HelloReply::Removed => Err(LinkError::Removed),

@@ -121,15 +121,15 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
     if tally.is_decided() {
         return Ok(());
     }
-    let (answers, mut replies) = mpsc::channel(others.len());
-    let mut asking = JoinSet::new();
+    let (reply_sender, mut replies) = mpsc::channel(others.len());
+    let mut requests = JoinSet::new();
     for other in others {
-        asking.spawn(ask(other.clone(), dialler.clone(), answers.clone()));
+        requests.spawn(request_permission(other.clone(), dialler.clone(), reply_sender.clone()));
     }
     let mut log_timer = tokio::time::interval(LOG_INTERVAL);
     loop {
         tokio::select! {
-            answer = replies.recv() => match answer {
+            reply = replies.recv() => match reply {
                 Some(StartReply::Refused(refused)) => return Err(refused),
                 Some(StartReply::Welcome(id)) => {
                     tally.tried.insert(id);
@@ -154,12 +154,12 @@ pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -
 }
 
 /// Asks one member for permission to start, and retries until it grants or refuses it.
-async fn ask(other: PeerLink, dialler: Dialler, answers: mpsc::Sender<StartReply>) {
+async fn request_permission(other: PeerLink, dialler: Dialler, reply_sender: mpsc::Sender<StartReply>) {
     let PeerLink { id, urls, .. } = other;
     let peer = format!("{id:x}");
     let mut log_throttle = LogThrottle::new();
     loop {
-        let answer = match dial(id, &urls, &dialler, LinkPurpose::MayStart).await {
+        let reply = match dial(id, &urls, &dialler, LinkPurpose::MayStart).await {
             Ok(_) => StartReply::Welcome(id),
             Err((url, LinkError::AlreadyBootstrapped)) => {
                 StartReply::Refused(StartRefused::AlreadyBootstrapped { member: dialler.me, by: id, url })
@@ -174,8 +174,8 @@ async fn ask(other: PeerLink, dialler: Dialler, answers: mpsc::Sender<StartReply
                 StartReply::Failed(id)
             }
         };
-        let done = !matches!(answer, StartReply::Failed(_));
-        if answers.send(answer).await.is_err() || done {
+        let done = !matches!(reply, StartReply::Failed(_));
+        if reply_sender.send(reply).await.is_err() || done {
             return;
         }
         tokio::time::sleep(REDIAL_DELAY).await;

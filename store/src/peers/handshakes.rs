@@ -86,9 +86,9 @@ impl Handshakes {
     /// the signals of the connection that is evicted.
     fn acquire(&mut self, from: IpAddr) -> (Origin, u64, Arc<SlotSignals>, Option<Arc<SlotSignals>>) {
         let (origin, limit) = self.origin(from);
-        let here = self.waiting.get(&origin).map_or(0, VecDeque::len);
+        let pending_count = self.waiting.get(&origin).map_or(0, VecDeque::len);
         let is_unknown = matches!(origin, Origin::Unknown(_));
-        let crowded = if here >= limit {
+        let crowded = if pending_count >= limit {
             Some(origin)
         } else if is_unknown && self.unknown_count >= MAX_UNKNOWN {
             self.most_crowded()
@@ -108,22 +108,27 @@ impl Handshakes {
     /// connection.
     fn most_crowded(&self) -> Option<Origin> {
         let unknown = self.waiting.iter().filter(|(origin, _)| matches!(origin, Origin::Unknown(_)));
-        let most = unknown.max_by_key(|(_, here)| (here.len(), here.front().map(|(id, _)| Reverse(*id))));
-        most.map(|(origin, _)| *origin)
+        let busiest = unknown.max_by_key(|(_, connections)| {
+            (connections.len(), connections.front().map(|(id, _)| Reverse(*id)))
+        });
+        busiest.map(|(origin, _)| *origin)
     }
 
     /// Releases a slot, unless its connection was evicted.
     fn release(&mut self, origin: Origin, id: u64) {
-        let at = self.waiting.get(&origin).and_then(|here| here.iter().position(|(other, _)| *other == id));
+        let at = self
+            .waiting
+            .get(&origin)
+            .and_then(|connections| connections.iter().position(|(other, _)| *other == id));
         if let Some(at) = at {
             self.remove(origin, at);
         }
     }
 
     fn remove(&mut self, origin: Origin, at: usize) -> Option<Arc<SlotSignals>> {
-        let here = self.waiting.get_mut(&origin)?;
-        let (_, slot) = here.remove(at)?;
-        if here.is_empty() {
+        let connections = self.waiting.get_mut(&origin)?;
+        let (_, slot) = connections.remove(at)?;
+        if connections.is_empty() {
             self.waiting.remove(&origin);
         }
         self.unknown_count -= usize::from(matches!(origin, Origin::Unknown(_)));
@@ -149,12 +154,12 @@ impl HandshakeSlot {
         handshakes: &Arc<Mutex<Handshakes>>,
         from: IpAddr,
     ) -> (HandshakeSlot, Option<Evicted>) {
-        let (origin, id, slot, gone) = handshakes.lock().acquire(from);
-        let leaving = gone.map(|gone| {
-            gone.evicted.notify_one();
-            Evicted(gone)
+        let (origin, id, slot, victim) = handshakes.lock().acquire(from);
+        let evicted = victim.map(|victim| {
+            victim.evicted.notify_one();
+            Evicted(victim)
         });
-        (HandshakeSlot { handshakes: Arc::clone(handshakes), origin, id, slot }, leaving)
+        (HandshakeSlot { handshakes: Arc::clone(handshakes), origin, id, slot }, evicted)
     }
 
     /// Returns when another connection needs the slot.
@@ -194,17 +199,20 @@ mod tests {
     }
 
     /// Returns whether the slot was evicted. The call consumes the notification.
-    fn is_evicted(waiting: &HandshakeSlot) -> bool {
-        let needed = std::pin::pin!(waiting.wait_for_eviction());
-        needed.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+    fn is_evicted(slot: &HandshakeSlot) -> bool {
+        let eviction = std::pin::pin!(slot.wait_for_eviction());
+        eviction.poll(&mut Context::from_waker(Waker::noop())).is_ready()
     }
 
     /// Returns how many slots were not evicted, and asserts that they are the newest ones.
     fn count_kept(all: &[HandshakeSlot]) -> usize {
-        let gone: Vec<bool> = all.iter().map(is_evicted).collect();
-        let stay = gone.iter().filter(|gone| !**gone).count();
-        assert!(gone[all.len() - stay..].iter().all(|gone| !gone), "the oldest must be evicted: {gone:?}");
-        stay
+        let evicted: Vec<bool> = all.iter().map(is_evicted).collect();
+        let kept = evicted.iter().filter(|evicted| !**evicted).count();
+        assert!(
+            evicted[all.len() - kept..].iter().all(|evicted| !evicted),
+            "the oldest must be evicted: {evicted:?}"
+        );
+        kept
     }
 
     #[test]
@@ -217,8 +225,8 @@ mod tests {
             );
         }
         assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
-        let (member, gone) = HandshakeSlot::acquire(&handshakes, address(66));
-        assert!(gone.is_none() && !is_evicted(&member), "a member must have a slot of its own");
+        let (member, evicted) = HandshakeSlot::acquire(&handshakes, address(66));
+        assert!(evicted.is_none() && !is_evicted(&member), "a member must have a slot of its own");
         for last in 100..=200 {
             kept.push(HandshakeSlot::acquire(&handshakes, address(last)).0);
         }
@@ -230,21 +238,21 @@ mod tests {
     #[test]
     fn new_connection_evicts_from_the_address_with_the_most_connections() {
         let handshakes = handshakes();
-        let mut silent = Vec::new();
+        let mut idle = Vec::new();
         for last in 1..=8 {
-            silent.extend(
+            idle.extend(
                 std::iter::repeat_with(|| HandshakeSlot::acquire(&handshakes, address(last)).0).take(8),
             );
         }
-        assert_eq!(count_kept(&silent), MAX_UNKNOWN);
-        let (member, gone) = HandshakeSlot::acquire(&handshakes, address(99));
+        assert_eq!(count_kept(&idle), MAX_UNKNOWN);
+        let (member, evicted) = HandshakeSlot::acquire(&handshakes, address(99));
         assert!(
-            gone.is_some() && is_evicted(&silent[0]),
+            evicted.is_some() && is_evicted(&idle[0]),
             "the oldest connection of the busiest address must be evicted"
         );
         // The idle clients keep reconnecting while the member is still in its handshake.
         for n in 0..250 {
-            silent.push(HandshakeSlot::acquire(&handshakes, address(n % 8 + 1)).0);
+            idle.push(HandshakeSlot::acquire(&handshakes, address(n % 8 + 1)).0);
         }
         assert!(!is_evicted(&member), "the idle clients must evict each other");
         assert_eq!(handshakes.lock().unknown_count, MAX_UNKNOWN);
@@ -282,9 +290,9 @@ mod tests {
         let handshakes = handshakes();
         let mut all: Vec<HandshakeSlot> =
             (0..8).map(|_| HandshakeSlot::acquire(&handshakes, address(9)).0).collect();
-        let left = HandshakeSlot::acquire(&handshakes, address(9)).1.unwrap().wait_for_release();
-        let mut left = std::pin::pin!(left);
-        let mut poll = || left.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        let released = HandshakeSlot::acquire(&handshakes, address(9)).1.unwrap().wait_for_release();
+        let mut released = std::pin::pin!(released);
+        let mut poll = || released.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert_eq!(poll(), Poll::Pending);
         drop(all.remove(0));
         assert_eq!(poll(), Poll::Ready(()));

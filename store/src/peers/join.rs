@@ -90,12 +90,12 @@ pub enum JoinError {
 /// # Errors
 /// [`JoinError`]; the member must exit.
 pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, JoinError> {
-    let mine: Vec<&str> = config.own_peer_urls().iter().map(Url::text).collect();
+    let own_urls: Vec<&str> = config.own_peer_urls().iter().map(Url::text).collect();
     let others: Vec<Url> = config
         .initial_cluster
         .values()
         .flatten()
-        .filter(|url| !mine.contains(&url.text()))
+        .filter(|url| !own_urls.contains(&url.text()))
         .cloned()
         .collect();
     if others.is_empty() {
@@ -115,11 +115,14 @@ pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, J
                         });
                     }
                     Some(member) => {
-                        return Err(JoinError::AlreadyBootstrapped { id: member.id, urls: mine.join(",") });
+                        return Err(JoinError::AlreadyBootstrapped {
+                            id: member.id,
+                            urls: own_urls.join(","),
+                        });
                     }
                     None if now() - *unknown_since.get_or_insert_with(now) > TIMEOUT => {
                         let name = config.name.clone();
-                        let urls = mine.join(",");
+                        let urls = own_urls.join(",");
                         return Err(JoinError::NotAdded { name, urls, by: url.clone() });
                     }
                     None => {}
@@ -170,9 +173,10 @@ async fn request_members(url: &Url, dialler: &Dialler) -> Result<MemberListRespo
 /// resolve to the same addresses.
 async fn find_member<'a>(response: &'a MemberListResponse, urls: &[Url]) -> Option<&'a Member> {
     let urls_of = |member: &Member| {
-        let mut theirs: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
-        theirs.sort_by(|a, b| a.text().cmp(b.text()));
-        theirs
+        let mut member_urls: Vec<Url> =
+            member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        member_urls.sort_by(|a, b| a.text().cmp(b.text()));
+        member_urls
     };
     if let Some(member) = response.members.iter().find(|member| urls_of(member) == urls) {
         return Some(member);

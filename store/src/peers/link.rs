@@ -29,7 +29,7 @@ const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// The delay before a retry when the raft thread's queue is full.
 const RETRY: Duration = Duration::from_millis(20);
 /// How often a link checks whether it must reconnect because a certificate was replaced.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The sending side of all links.
 pub struct Peers {
@@ -49,7 +49,7 @@ struct PeerSender {
     link_task: AbortHandle,
     peer: PeerLink,
     /// The task that sends a snapshot.
-    sending: Mutex<Option<AbortHandle>>,
+    snapshot_task: Mutex<Option<AbortHandle>>,
 }
 
 impl Drop for PeerSender {
@@ -95,7 +95,7 @@ impl Peers {
         let link_task =
             maintain_link(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
         let link_task = self.runtime.spawn(link_task).abort_handle();
-        PeerSender { queue, link_task, peer, sending: Mutex::default() }
+        PeerSender { queue, link_task, peer, snapshot_task: Mutex::default() }
     }
 
     /// Sends messages without blocking. Drops a message if its peer's queue is full.
@@ -165,8 +165,8 @@ impl Peers {
             deliver(&snapshot, &message, &peer, &dialler, transfer_timeout).await
         });
         // An earlier transfer to the same follower is stale: this member has lost leadership and regained it.
-        if let Some(before) = link.sending.lock().replace(task.abort_handle()) {
-            before.abort();
+        if let Some(previous) = link.snapshot_task.lock().replace(task.abort_handle()) {
+            previous.abort();
         }
         self.runtime.spawn(async move {
             let peer = format!("{to:x}");
@@ -243,18 +243,18 @@ async fn reconnect_on_certificate_change(
     urls: &[Url],
     dialler: &Dialler,
     queue: &SendQueue,
-    mut shown_version: usize,
+    mut presented_version: usize,
 ) -> Infallible {
     let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
     loop {
-        tokio::time::sleep(RENEWAL_INTERVAL).await;
+        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
         let version = dialler.certificate_version();
-        if version == shown_version && !queue.is_redial_requested() {
+        if version == presented_version && !queue.is_redial_requested() {
             continue;
         }
         match dial(id, urls, dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
-                shown_version = version;
+                presented_version = version;
                 queue.switch_to(stream).await;
                 tracing::info!(peer = %log.peer, %url, "the link to peer uses the new certificates");
             }
@@ -318,8 +318,8 @@ mod tests {
         }
         assert_eq!((capture.count_lines("linked to peer"), capture.count_lines("lost the link")), (1, 1));
         // The last log line must reflect the current state of the link.
-        let last = log.log_link(start + Duration::from_secs(5), &url);
-        log.log_stable_link(&url, last);
+        let was_logged = log.log_link(start + Duration::from_secs(5), &url);
+        log.log_stable_link(&url, was_logged);
         assert_eq!(capture.count_lines("linked to peer"), 2);
         log.log_fault(start + Duration::from_secs(20), "lost the link to peer", &url, &LinkError::Closed);
         assert!(log.log_link(start + Duration::from_secs(21), &url));

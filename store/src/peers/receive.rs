@@ -71,12 +71,12 @@ impl SnapshotReceiver {
     /// signal that cancels the new transfer.
     fn supersede(&self, term: u64) -> Result<Arc<Notify>, FailedTransfer> {
         let mut current = self.current.lock();
-        if let Some(before) = &*current {
-            if before.term > term {
+        if let Some(previous) = &*current {
+            if previous.term > term {
                 let why = LinkError::Refused("the peer offered a snapshot from an outdated term");
                 return Err(FailedTransfer(why, SnapshotRefusal::OldTerm));
             }
-            before.stop.notify_one();
+            previous.stop.notify_one();
         }
         let stop = Arc::new(Notify::new());
         *current = Some(LastTransfer { term, stop: Arc::clone(&stop) });
@@ -94,22 +94,22 @@ impl SnapshotReceiver {
         shared: &SharedState,
         inputs: &SyncSender<Input>,
     ) -> Result<(), LinkError> {
-        let (mut from, mut into) = tokio::io::split(stream);
-        let Some(offer) = read_frame(&mut from).await? else { return Ok(()) };
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let Some(offer) = read_frame(&mut reader).await? else { return Ok(()) };
         let counts = &shared.metrics.transfers.received;
-        let begun = counts.begin(sender);
-        let taken = self.run_transfer(offer, (&mut from, &mut into), sender, shared).await;
-        counts.end_of(sender, begun, taken.is_ok());
-        match taken {
+        let started = counts.begin(sender);
+        let result = self.run_transfer(offer, (&mut reader, &mut writer), sender, shared).await;
+        counts.end_started_at(sender, started, result.is_ok());
+        match result {
             Ok(arrived) => {
                 send_reliably(inputs, Input::Snapshot(Box::new(arrived))).await;
-                send_frame(&mut into, PeerFrameKind::Done, &[]).await?;
-                Ok(into.shutdown().await?)
+                send_frame(&mut writer, PeerFrameKind::Done, &[]).await?;
+                Ok(writer.shutdown().await?)
             }
             Err(FailedTransfer(error, refusal)) => {
                 // The sender may have disconnected.
-                let _ = send_frame(&mut into, PeerFrameKind::Refused, &[&[refusal.code()]]).await;
-                let _ = into.shutdown().await;
+                let _ = send_frame(&mut writer, PeerFrameKind::Refused, &[&[refusal.code()]]).await;
+                let _ = writer.shutdown().await;
                 Err(error)
             }
         }
@@ -118,18 +118,18 @@ impl SnapshotReceiver {
     async fn run_transfer(
         &self,
         offer: (PeerFrameKind, Vec<u8>),
-        (from, into): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
+        (reader, writer): (&mut (impl AsyncRead + Unpin), &mut (impl AsyncWrite + Unpin)),
         sender: u64,
         shared: &SharedState,
     ) -> Result<ReceivedSnapshot, FailedTransfer> {
         let (message, id) = check_offer(offer, sender, shared)?;
         let stop = self.supersede(message.term)?;
         let transfer = async {
-            let have = watch::Sender::new(None);
-            let reporter = report_progress(into, have.subscribe());
+            let received_bytes = watch::Sender::new(None);
+            let reporter = report_progress(writer, received_bytes.subscribe());
             tokio::pin!(reporter);
             let restored = tokio::select! {
-                restored = self.receive_chunks(id, from, have) => restored,
+                restored = self.receive_chunks(id, reader, received_bytes) => restored,
                 reported = &mut reporter => return Err(FailedTransfer(reported.err().unwrap_or(LinkError::Closed), SnapshotRefusal::Damaged)),
             };
             // Wait for the reporter to finish, so that the next frame is not written into the middle of its
@@ -152,24 +152,26 @@ impl SnapshotReceiver {
     async fn receive_chunks(
         &self,
         id: SnapshotId,
-        from: &mut (impl AsyncRead + Unpin),
-        have: watch::Sender<Option<u64>>,
+        reader: &mut (impl AsyncRead + Unpin),
+        received_bytes: watch::Sender<Option<u64>>,
     ) -> Result<ReceivedState, FailedTransfer> {
         let spool = Arc::clone(&self.spool).lock_owned().await;
         let mut arriving = blocking(move || ArrivingSnapshot::begin(spool, id)).await?;
-        have.send_replace(Some(arriving.incoming().have()));
+        received_bytes.send_replace(Some(arriving.incoming().have()));
         tracing::info!(id.index, bytes = id.total, from = arriving.incoming().have(), "receiving a snapshot");
         while !arriving.incoming().is_complete() {
             let interrupted = |error| FailedTransfer(error, SnapshotRefusal::Damaged);
-            let (kind, body) =
-                read_frame(from).await.map_err(interrupted)?.ok_or_else(|| interrupted(LinkError::Closed))?;
+            let (kind, body) = read_frame(reader)
+                .await
+                .map_err(interrupted)?
+                .ok_or_else(|| interrupted(LinkError::Closed))?;
             match kind {
                 PeerFrameKind::KeepAlive => {}
                 PeerFrameKind::Chunk => {
                     // The write may block. The spool moves into the blocking task, so that no other transfer can use it before the
                     // write has ended, even if this one is cancelled.
                     arriving = blocking(move || arriving.write_chunk(&body).map(|()| arriving)).await?;
-                    have.send_replace(Some(arriving.incoming().have()));
+                    received_bytes.send_replace(Some(arriving.incoming().have()));
                 }
                 PeerFrameKind::Raft
                 | PeerFrameKind::Offer
@@ -220,16 +222,16 @@ fn check_offer(
 
 /// Reports the number of received bytes to the sender, whenever it grows and at least once a second.
 async fn report_progress(
-    into: &mut (impl AsyncWrite + Unpin),
-    mut have: watch::Receiver<Option<u64>>,
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut received_bytes: watch::Receiver<Option<u64>>,
 ) -> Result<(), LinkError> {
     loop {
-        let now = *have.borrow_and_update();
-        match now {
-            Some(now) => send_frame(into, PeerFrameKind::Have, &[&encode_have(now)]).await?,
-            None => send_frame(into, PeerFrameKind::KeepAlive, &[]).await?,
+        let offset = *received_bytes.borrow_and_update();
+        match offset {
+            Some(offset) => send_frame(writer, PeerFrameKind::Have, &[&encode_have(offset)]).await?,
+            None => send_frame(writer, PeerFrameKind::KeepAlive, &[]).await?,
         }
-        if let Ok(Err(_)) = timeout(KEEP_ALIVE, have.changed()).await {
+        if let Ok(Err(_)) = timeout(KEEP_ALIVE, received_bytes.changed()).await {
             return Ok(());
         }
     }

@@ -146,7 +146,7 @@ impl Write for Chunker {
 
 /// The highest offset that the receiver has acknowledged, and when it first did so.
 struct ReceiverProgress {
-    have: u64,
+    offset: u64,
     at: Instant,
 }
 
@@ -164,7 +164,7 @@ pub(super) async fn deliver(
 ) -> Result<(), LinkError> {
     let message = message.write_to_bytes().map_err(|error| LinkError::Io(error.to_string()))?;
     let offer = Offer { id: snapshot.id().await?, message };
-    let mut progress = ReceiverProgress { have: 0, at: now() };
+    let mut progress = ReceiverProgress { offset: 0, at: now() };
     let mut log_throttle = LogThrottle::new();
     loop {
         let Err(error) = attempt(snapshot, &offer, link, dialler, &mut progress).await else { return Ok(()) };
@@ -174,7 +174,7 @@ pub(super) async fn deliver(
         }
         if let Some(Admitted { held_back }) = log_throttle.admit(now(), &link.id, &error.to_string()) {
             let peer = format!("{:x}", link.id);
-            tracing::warn!(%peer, %error, held_back, received = progress.have, "sending a snapshot was interrupted; trying again");
+            tracing::warn!(%peer, %error, held_back, received = progress.offset, "sending a snapshot was interrupted; trying again");
         }
         tokio::time::sleep(REDIAL_DELAY).await;
     }
@@ -190,11 +190,11 @@ async fn attempt(
 ) -> Result<(), LinkError> {
     let (stream, url) =
         dial(link.id, &link.urls, dialler, LinkPurpose::Snapshot).await.map_err(|(_, error)| error)?;
-    let (mut from, mut into) = tokio::io::split(stream);
-    send_frame(&mut into, PeerFrameKind::Offer, &[&offer.encode()]).await?;
-    let have = loop {
-        match read_reply(&mut from).await? {
-            SnapshotReply::Have(have) => break have,
+    let (mut reader, mut writer) = tokio::io::split(stream);
+    send_frame(&mut writer, PeerFrameKind::Offer, &[&offer.encode()]).await?;
+    let offset = loop {
+        match read_reply(&mut reader).await? {
+            SnapshotReply::Have(offset) => break offset,
             SnapshotReply::Wait => {}
             SnapshotReply::Done => {
                 return Err(LinkError::Refused("the peer confirmed the snapshot before anything was sent"));
@@ -203,20 +203,20 @@ async fn attempt(
     };
     let SnapshotId { index, total, .. } = offer.id;
     let peer = format!("{:x}", link.id);
-    tracing::info!(%peer, %url, index, bytes = total, from = have, "sending a snapshot");
-    let flow = SendWindow { window: Mutex::new(Window::open(total, have)?), opened: Notify::new() };
-    let done = async {
-        let acks = read_acks(&mut from, &flow, total, progress);
+    tracing::info!(%peer, %url, index, bytes = total, from = offset, "sending a snapshot");
+    let flow = SendWindow { window: Mutex::new(Window::open(total, offset)?), opened: Notify::new() };
+    let transfer = async {
+        let acks = read_acks(&mut reader, &flow, total, progress);
         tokio::pin!(acks);
         tokio::select! {
             result = &mut acks => return result,
-            sent = send_chunks(&mut into, &flow, snapshot.chunks(have), total) => sent?,
+            sent = send_chunks(&mut writer, &flow, snapshot.chunks(offset), total) => sent?,
         }
         // Everything is sent; the receiver reports the result.
         acks.await
     };
-    done.await?;
-    let _ = into.shutdown().await;
+    transfer.await?;
+    let _ = writer.shutdown().await;
     tracing::info!(%peer, %url, index, "the snapshot has arrived");
     Ok(())
 }
@@ -230,24 +230,24 @@ struct SendWindow {
 
 /// Sends chunks while the window is open, and keep-alive frames while it is not.
 async fn send_chunks(
-    into: &mut (impl AsyncWrite + Unpin),
+    writer: &mut (impl AsyncWrite + Unpin),
     flow: &SendWindow,
     mut chunks: mpsc::Receiver<(u64, Vec<u8>)>,
     total: u64,
 ) -> Result<(), LinkError> {
-    let mut sent_to = None;
+    let mut sent_offset = None;
     loop {
         while !flow.window.lock().is_open() {
             if timeout(KEEP_ALIVE, flow.opened.notified()).await.is_err() {
-                send_frame(into, PeerFrameKind::KeepAlive, &[]).await?;
+                send_frame(writer, PeerFrameKind::KeepAlive, &[]).await?;
             }
         }
         let Ok(next) = timeout(KEEP_ALIVE, chunks.recv()).await else {
-            send_frame(into, PeerFrameKind::KeepAlive, &[]).await?;
+            send_frame(writer, PeerFrameKind::KeepAlive, &[]).await?;
             continue;
         };
         let Some((offset, data)) = next else {
-            let is_complete = sent_to.is_none_or(|sent_to| sent_to == total);
+            let is_complete = sent_offset.is_none_or(|sent_offset| sent_offset == total);
             return if is_complete {
                 Ok(())
             } else {
@@ -257,31 +257,31 @@ async fn send_chunks(
         let chunk = SnapshotChunk { offset, data: &data };
         // Record the chunk before sending it, because the acknowledgement may arrive at once.
         flow.window.lock().record_sent(data.len());
-        send_frame(into, PeerFrameKind::Chunk, &[&chunk.header(), chunk.data]).await?;
-        sent_to = Some(offset + data.len() as u64);
+        send_frame(writer, PeerFrameKind::Chunk, &[&chunk.header(), chunk.data]).await?;
+        sent_offset = Some(offset + data.len() as u64);
     }
 }
 
 /// Reads the receiver's acknowledgements until it confirms the snapshot. Fails if the transfer stalls.
 async fn read_acks(
-    from: &mut (impl AsyncRead + Unpin),
+    reader: &mut (impl AsyncRead + Unpin),
     flow: &SendWindow,
     total: u64,
     progress: &mut ReceiverProgress,
 ) -> Result<(), LinkError> {
     let mut last_progress = now();
-    let mut all = false;
+    let mut has_all_chunks = false;
     loop {
-        match read_reply(from).await? {
-            SnapshotReply::Have(have) => {
-                if flow.window.lock().record_acknowledged(have)? {
+        match read_reply(reader).await? {
+            SnapshotReply::Have(offset) => {
+                if flow.window.lock().record_acknowledged(offset)? {
                     last_progress = now();
                     flow.opened.notify_one();
                 }
-                if have > progress.have {
-                    *progress = ReceiverProgress { have, at: now() };
+                if offset > progress.offset {
+                    *progress = ReceiverProgress { offset, at: now() };
                 }
-                all = have == total;
+                has_all_chunks = offset == total;
             }
             // The receiver need not acknowledge the last chunks separately.
             SnapshotReply::Done if flow.window.lock().is_all_sent() => return Ok(()),
@@ -291,7 +291,7 @@ async fn read_acks(
             SnapshotReply::Wait => {}
         }
         // Once it has all chunks, the receiver may take long to load the state. It reports every second that it is alive.
-        if !all && now() - last_progress >= STALL_TIMEOUT {
+        if !has_all_chunks && now() - last_progress >= STALL_TIMEOUT {
             return Err(LinkError::Stalled(STALL_TIMEOUT));
         }
     }
@@ -306,8 +306,8 @@ enum SnapshotReply {
     Wait,
 }
 
-async fn read_reply(from: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, LinkError> {
-    let (kind, body) = read_frame(from).await?.ok_or(LinkError::Closed)?;
+async fn read_reply(reader: &mut (impl AsyncRead + Unpin)) -> Result<SnapshotReply, LinkError> {
+    let (kind, body) = read_frame(reader).await?.ok_or(LinkError::Closed)?;
     match kind {
         PeerFrameKind::Have => Ok(SnapshotReply::Have(decode_have(&body)?)),
         PeerFrameKind::Done => Ok(SnapshotReply::Done),

@@ -171,11 +171,11 @@ impl SendQueue {
             if let Ok(written) = timeout(IO_TIMEOUT, written).await {
                 return written;
             }
-            let now = self.inner.lock().total;
-            if now == total {
+            let new_total = self.inner.lock().total;
+            if new_total == total {
                 return Err(LinkError::Timeout(IO_TIMEOUT));
             }
-            total = now;
+            total = new_total;
         }
     }
 }
@@ -273,9 +273,9 @@ impl SendQueueState {
                 let start = self.frames.len();
                 self.frames.extend([0; FRAME_HEADER_BYTES]);
                 message.write_to_vec(&mut self.frames).map_err(|error| LinkError::Io(error.to_string()))?;
-                let head = start + FRAME_HEADER_BYTES;
-                let length = self.frames.len() - head;
-                self.frames[start..head].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
+                let body_start = start + FRAME_HEADER_BYTES;
+                let length = self.frames.len() - body_start;
+                self.frames[start..body_start].copy_from_slice(&frame_header(PeerFrameKind::Raft, length)?);
             }
         }
         Ok(())

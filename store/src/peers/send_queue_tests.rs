@@ -20,17 +20,17 @@ use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind};
 struct TestQueue {
     queue: Arc<SendQueue>,
     task: JoinHandle<LinkError>,
-    far: DuplexStream,
+    remote: DuplexStream,
 }
 
 /// Returns a queue that is already connected to a pipe with a capacity of `pipe` bytes.
 async fn setup(pipe: usize) -> TestQueue {
-    let (near, far) = duplex(pipe);
+    let (local, remote) = duplex(pipe);
     let queue = Arc::<SendQueue>::default();
     let served = Arc::clone(&queue);
-    let task = tokio::spawn(async move { served.serve(Box::new(near)).await });
+    let task = tokio::spawn(async move { served.serve(Box::new(local)).await });
     tokio::task::yield_now().await;
-    TestQueue { queue, task, far }
+    TestQueue { queue, task, remote }
 }
 
 impl TestQueue {
@@ -44,7 +44,7 @@ impl TestQueue {
     /// The next message that arrives.
     async fn next(&mut self) -> Message {
         loop {
-            match timeout(TIMEOUT, read_frame(&mut self.far)).await.unwrap().unwrap().unwrap() {
+            match timeout(TIMEOUT, read_frame(&mut self.remote)).await.unwrap().unwrap().unwrap() {
                 (PeerFrameKind::KeepAlive, _) => {}
                 (_, body) => return <Message as protobuf::Message>::parse_from_bytes(&body).unwrap(),
             }
@@ -67,7 +67,7 @@ async fn messages_are_written_at_once_if_the_connection_has_capacity() {
     assert!(fixture.queue.enqueue(message(1, 10)) && fixture.send(message(2, 10)));
     fixture.task.abort();
     let mut arrived = Vec::new();
-    fixture.far.read_buf(&mut arrived).await.unwrap();
+    fixture.remote.read_buf(&mut arrived).await.unwrap();
     let lengths = 2 * FRAME_HEADER_BYTES + protobuf::Message::compute_size(&message(1, 10)) as usize * 2;
     assert_eq!(arrived.len(), lengths);
 }
@@ -98,15 +98,15 @@ async fn blocked_messages_are_written_later_in_order() {
 #[tokio::test(start_paused = true)]
 async fn queue_is_limited_by_messages_and_by_bytes() {
     let many = setup(64).await;
-    let taken = (0..2 * MAX_QUEUED_MESSAGES).take_while(|_| many.send(message(1, 1))).count();
+    let accepted = (0..2 * MAX_QUEUED_MESSAGES).take_while(|_| many.send(message(1, 1))).count();
     assert!(
-        (MAX_QUEUED_MESSAGES..MAX_QUEUED_MESSAGES + MAX_QUEUED_MESSAGES / 2).contains(&taken),
-        "{taken} messages were accepted; expected the queue limit plus the contents of the write buffer"
+        (MAX_QUEUED_MESSAGES..MAX_QUEUED_MESSAGES + MAX_QUEUED_MESSAGES / 2).contains(&accepted),
+        "{accepted} messages were accepted; expected the queue limit plus the contents of the write buffer"
     );
 
     let large = setup(64).await;
-    let taken = (0..1000).take_while(|_| large.send(message(1, 1 << 20))).count();
-    assert!((MAX_QUEUED_BYTES >> 20..=(MAX_QUEUED_BYTES >> 20) + 1).contains(&taken), "{taken}");
+    let accepted = (0..1000).take_while(|_| large.send(message(1, 1 << 20))).count();
+    assert!((MAX_QUEUED_BYTES >> 20..=(MAX_QUEUED_BYTES >> 20) + 1).contains(&accepted), "{accepted}");
     // A message that exceeds the limit is accepted if the queue is empty.
     let single = setup(64).await;
     assert!(single.send(message(1, MAX_QUEUED_BYTES + 1)));
@@ -119,9 +119,9 @@ async fn nothing_is_kept_without_a_connection() {
         assert!(queue.enqueue(message(1, 1000)));
     }
     queue.try_flush();
-    let (near, mut far) = duplex(1 << 20);
+    let (local, mut remote) = duplex(1 << 20);
     let served = Arc::clone(&queue);
-    let task = tokio::spawn(async move { served.serve(Box::new(near)).await });
+    let task = tokio::spawn(async move { served.serve(Box::new(local)).await });
     tokio::task::yield_now().await;
     queue.enqueue(message(2, 0));
     queue.try_flush();
@@ -131,7 +131,7 @@ async fn nothing_is_kept_without_a_connection() {
     assert!(queue.enqueue(message(3, 0)));
     queue.try_flush();
     let mut arrived = Vec::new();
-    far.read_to_end(&mut arrived).await.unwrap();
+    remote.read_to_end(&mut arrived).await.unwrap();
     let length = FRAME_HEADER_BYTES + protobuf::Message::compute_size(&message(2, 0)) as usize;
     assert_eq!(arrived.len(), length);
 }
@@ -140,7 +140,7 @@ async fn nothing_is_kept_without_a_connection() {
 async fn keep_alives_are_sent_only_on_an_idle_link() {
     let begun = Instant::now();
     let mut fixture = setup(1 << 16).await;
-    let (kind, _) = timeout(TIMEOUT, read_frame(&mut fixture.far)).await.unwrap().unwrap().unwrap();
+    let (kind, _) = timeout(TIMEOUT, read_frame(&mut fixture.remote)).await.unwrap().unwrap().unwrap();
     assert_eq!(kind, PeerFrameKind::KeepAlive);
     assert!(begun.elapsed() >= KEEP_ALIVE);
     for term in 1..25 {
@@ -148,7 +148,7 @@ async fn keep_alives_are_sent_only_on_an_idle_link() {
         tokio::time::sleep(KEEP_ALIVE / 10).await;
     }
     for _ in 1..25 {
-        let (kind, _) = read_frame(&mut fixture.far).await.unwrap().unwrap();
+        let (kind, _) = read_frame(&mut fixture.remote).await.unwrap().unwrap();
         assert_eq!(kind, PeerFrameKind::Raft);
     }
 }
@@ -160,13 +160,13 @@ async fn stuck_peer_times_out_and_slow_peer_does_not() {
     let stuck = setup(64).await;
     assert!(slow.send(message(1, 1 << 20)) && stuck.send(message(1, 1 << 20)));
     let given_up = timeout(3 * IO_TIMEOUT, stuck.task);
-    let little = async {
+    let slow_reads = async {
         for _ in 0..(IO_TIMEOUT.as_secs() + 3) * 4 {
-            slow.far.read_exact(&mut [0; 64]).await.unwrap();
+            slow.remote.read_exact(&mut [0; 64]).await.unwrap();
             tokio::time::sleep(Duration::from_millis(250)).await;
         }
     };
-    let (error, ()) = tokio::join!(given_up, little);
+    let (error, ()) = tokio::join!(given_up, slow_reads);
     assert!(matches!(error, Ok(Ok(LinkError::Timeout(IO_TIMEOUT)))), "{error:?}");
     assert!(!slow.task.is_finished());
 }
@@ -174,9 +174,9 @@ async fn stuck_peer_times_out_and_slow_peer_does_not() {
 /// Messages to a member that was killed would be lost, so the queue must notice the close without sending.
 #[tokio::test(start_paused = true)]
 async fn closed_connection_is_detected_without_sending() {
-    let TestQueue { queue, task, far } = setup(64).await;
+    let TestQueue { queue, task, remote } = setup(64).await;
     assert!(queue.is_open());
-    drop(far);
+    drop(remote);
     let error = timeout(TIMEOUT, task).await.unwrap().unwrap();
     assert!(matches!(error, LinkError::Closed), "{error}");
     assert!(!queue.is_open());
@@ -184,8 +184,8 @@ async fn closed_connection_is_detected_without_sending() {
 
 #[tokio::test(start_paused = true)]
 async fn serve_returns_when_the_connection_breaks() {
-    let TestQueue { queue, task, far } = setup(64).await;
-    drop(far);
+    let TestQueue { queue, task, remote } = setup(64).await;
+    drop(remote);
     // The sender detects the error and passes it to the task, unless the task detects it first.
     assert!(queue.enqueue(message(1, 1)));
     queue.try_flush();
@@ -197,24 +197,24 @@ async fn serve_returns_when_the_connection_breaks() {
 #[tokio::test(start_paused = true)]
 async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     let mut fixture = setup(1 << 10).await;
-    fixture.far.write_all(&[0]).await.unwrap();
+    fixture.remote.write_all(&[0]).await.unwrap();
     while !fixture.queue.is_redial_requested() {
         tokio::task::yield_now().await;
     }
     // The message is larger than the pipe, so the switch is requested in the middle of a frame.
     assert!(fixture.send(message(1, 1 << 14)));
-    let (near, far) = duplex(1 << 10);
+    let (local, remote) = duplex(1 << 10);
     let queue = Arc::clone(&fixture.queue);
-    let switch = tokio::spawn(async move { queue.switch_to(Box::new(near)).await });
+    let switch = tokio::spawn(async move { queue.switch_to(Box::new(local)).await });
     assert_eq!(fixture.next().await, message(1, 1 << 14));
-    while let Some((kind, _)) = read_frame(&mut fixture.far).await.unwrap() {
+    while let Some((kind, _)) = read_frame(&mut fixture.remote).await.unwrap() {
         assert_eq!(kind, PeerFrameKind::KeepAlive);
     }
-    fixture.far = far;
+    fixture.remote = remote;
     switch.await.unwrap();
     assert!(!fixture.queue.is_redial_requested());
     assert!(fixture.send(message(2, 10)));
     assert_eq!(fixture.next().await, message(2, 10));
-    drop(fixture.far);
+    drop(fixture.remote);
     timeout(TIMEOUT, fixture.task).await.unwrap().unwrap();
 }

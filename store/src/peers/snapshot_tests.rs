@@ -57,7 +57,7 @@ struct SnapshotTransfer {
     _dir: tempfile::TempDir,
 }
 
-async fn setup(relays: &'static [RelayFault]) -> SnapshotTransfer {
+async fn setup(faults: &'static [RelayFault]) -> SnapshotTransfer {
     hide_stalls();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -77,7 +77,7 @@ async fn setup(relays: &'static [RelayFault]) -> SnapshotTransfer {
     tokio::spawn(accept(crate::net::socket::Listener::Tcp(listener), None, Arc::new(acceptor)));
 
     let passed = Arc::default();
-    let url = Url::parse(&format!("http://{}", relay(address, relays, Arc::clone(&passed)).await)).unwrap();
+    let url = Url::parse(&format!("http://{}", relay(address, faults, Arc::clone(&passed)).await)).unwrap();
     let link = PeerLink { id: ids[0], urls: vec![url], stats: Arc::default() };
     let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], tls: None };
     let (sender, reports) = sync_channel(1024);
@@ -100,7 +100,7 @@ async fn setup(relays: &'static [RelayFault]) -> SnapshotTransfer {
 
 async fn relay(
     to: SocketAddr,
-    relays: &'static [RelayFault],
+    faults: &'static [RelayFault],
     passed: Arc<parking_lot::Mutex<Vec<Arc<AtomicU64>>>>,
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -118,35 +118,35 @@ async fn relay(
             // Inject faults only into snapshot connections. Byte 29 of the hello is its purpose, and 2 is
             // `LinkPurpose::Snapshot`.
             let is_snapshot = hello[29] == 2;
-            let what =
-                if is_snapshot { relays[connections.min(relays.len() - 1)] } else { RelayFault::Passes };
+            let fault =
+                if is_snapshot { faults[connections.min(faults.len() - 1)] } else { RelayFault::Passes };
             let count = Arc::new(AtomicU64::new(0));
             if is_snapshot {
                 connections += 1;
                 passed.lock().push(Arc::clone(&count));
             }
-            tokio::spawn(pass(from, into, what, count));
+            tokio::spawn(forward(from, into, fault, count));
         }
     });
     address
 }
 
-async fn pass(from: TcpStream, into: TcpStream, what: RelayFault, count: Arc<AtomicU64>) {
+async fn forward(from: TcpStream, into: TcpStream, fault: RelayFault, count: Arc<AtomicU64>) {
     let (mut from_read, mut from_write) = from.into_split();
     let (mut into_read, mut into_write) = into.into_split();
     let back = tokio::spawn(async move { tokio::io::copy(&mut into_read, &mut from_write).await });
     let mut buffer = vec![0; 8192];
     loop {
-        let done = count.load(Ordering::Relaxed);
-        match what {
-            RelayFault::Cuts(at) if done >= at => break,
-            RelayFault::Stalls(at) if done >= at => std::future::pending().await,
+        let forwarded = count.load(Ordering::Relaxed);
+        match fault {
+            RelayFault::Cuts(at) if forwarded >= at => break,
+            RelayFault::Stalls(at) if forwarded >= at => std::future::pending().await,
             _ => {}
         }
         let Ok(got @ 1..) = from_read.read(&mut buffer).await else { break };
-        if let RelayFault::Damages(at) = what
+        if let RelayFault::Damages(at) = fault
             && let Some(byte) =
-                at.checked_sub(done).and_then(|at| buffer[..got].get_mut(usize::try_from(at).unwrap()))
+                at.checked_sub(forwarded).and_then(|at| buffer[..got].get_mut(usize::try_from(at).unwrap()))
         {
             *byte ^= 0x20;
         }
@@ -222,11 +222,11 @@ async fn interrupted_transfer_resumes_at_the_receivers_offset() {
     fixture.assert_arrives().await;
     let passed = fixture.passed();
     assert_eq!(passed.len(), 3);
-    let again = passed.iter().sum::<u64>() - total;
+    let resent = passed.iter().sum::<u64>() - total;
     // The overhead is at most the interrupted chunk of each of the two faults, plus the framing.
     assert!(
-        again < 2 * 131_072 + 2 * 16_384 + 3 * PREAMBLE_BYTES + 1_000,
-        "{again} bytes were sent twice: {passed:?}"
+        resent < 2 * 131_072 + 2 * 16_384 + 3 * PREAMBLE_BYTES + 1_000,
+        "{resent} bytes were sent twice: {passed:?}"
     );
 }
 
@@ -276,12 +276,12 @@ async fn a_snapshot_of_an_old_term_is_refused_at_once() {
 async fn later_transfer_supersedes_a_stalled_one() {
     let fixture = setup(&[RelayFault::Stalls(300_000), RelayFault::Passes]).await;
     fixture.send(3);
-    let half = async {
+    let stalled = async {
         while fixture.passed().first().is_none_or(|passed| *passed < 300_000) {
             tokio::time::sleep(TICK).await;
         }
     };
-    timeout(TIMEOUT, half).await.unwrap();
+    timeout(TIMEOUT, stalled).await.unwrap();
     fixture.send(4);
     let arrived = fixture.arrived().await;
     assert_eq!(arrived.message.term, 4);

@@ -263,7 +263,7 @@ impl ArrivingSnapshot {
         let data = BufReader::with_capacity(CHUNK_BYTES, ChunkDataReader { records, at: 0 });
         let id = self.incoming.id();
         let mut target = match &self.spool.keyspaces {
-            Some(home) => RecordsTarget::Disk(home, None),
+            Some(dirs) => RecordsTarget::Disk(dirs, None),
             None => RecordsTarget::Memory(RecentRecords::new()),
         };
         let mut failed = None;
@@ -303,7 +303,7 @@ impl RecordsTarget<'_> {
                 records.insert(at, Arc::new(record));
                 Ok(())
             }
-            RecordsTarget::Disk(home, filler) => get_or_create_writer(home, filler, index)?.add(at, record),
+            RecordsTarget::Disk(dirs, builder) => get_or_create_writer(dirs, builder, index)?.add(at, record),
         }
     }
 
@@ -314,10 +314,10 @@ impl RecordsTarget<'_> {
                 None
             }
             RecordsTarget::Disk(_, None) if machine.keyspace.is_untouched() => None,
-            RecordsTarget::Disk(home, mut filler) => {
-                get_or_create_writer(home, &mut filler, machine.applied.index)?;
-                let filler = filler.expect("the builder was just created");
-                Some(filler.finish(&machine.keyspace, machine.keyspace_index)?)
+            RecordsTarget::Disk(dirs, mut builder) => {
+                get_or_create_writer(dirs, &mut builder, machine.applied.index)?;
+                let builder = builder.expect("the builder was just created");
+                Some(builder.finish(&machine.keyspace, machine.keyspace_index)?)
             }
         };
         Ok(ReceivedState { machine, archive })
@@ -326,13 +326,13 @@ impl RecordsTarget<'_> {
 
 /// Returns the writer for the v3 records, and creates it and its directory on first use.
 fn get_or_create_writer<'a>(
-    home: &KeyspaceDirs,
-    filler: &'a mut Option<ArchiveBuilder>,
+    dirs: &KeyspaceDirs,
+    builder: &'a mut Option<ArchiveBuilder>,
     index: u64,
 ) -> Result<&'a mut ArchiveBuilder, segments::Error> {
-    match filler {
-        Some(filler) => Ok(filler),
-        None => Ok(filler.insert(ArchiveBuilder::new(home.archive_for_snapshot(index)?))),
+    match builder {
+        Some(builder) => Ok(builder),
+        None => Ok(builder.insert(ArchiveBuilder::new(dirs.archive_for_snapshot(index)?))),
     }
 }
 

@@ -48,7 +48,7 @@ fn begin(dir: &Path, id: SnapshotId) -> Result<ArrivingSnapshot, SpoolError> {
     ArrivingSnapshot::begin(spool.try_lock_owned().unwrap(), id)
 }
 
-fn take_until(arriving: &mut ArrivingSnapshot, bytes: &[u8], end: u64) {
+fn write_until(arriving: &mut ArrivingSnapshot, bytes: &[u8], end: u64) {
     while arriving.incoming().have() < end {
         arriving.write_chunk(&body(bytes, arriving.incoming().have())).unwrap();
     }
@@ -70,7 +70,7 @@ proptest! {
         let id = id(&machine, &bytes);
         let dir = tempfile::tempdir().unwrap();
         let mut arriving = begin(dir.path(), id).unwrap();
-        take_until(&mut arriving, &bytes, stop.index(bytes.len() + 1) as u64);
+        write_until(&mut arriving, &bytes, stop.index(bytes.len() + 1) as u64);
         let had = arriving.incoming().have();
         let path = arriving.path.clone();
         drop(arriving);
@@ -89,7 +89,7 @@ proptest! {
             // A record takes 1016 bytes in the file: 1000 of data, 12 of chunk header and 4 of length.
             prop_assert!(have + 1016 * (have / 1000 + 1) > 0 && have >= (whole as u64 / 1016) * 1000 || have == had);
         }
-        take_until(&mut arriving, &bytes, id.total);
+        write_until(&mut arriving, &bytes, id.total);
         prop_assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
         prop_assert!(files(dir.path()).is_empty(), "the file must be deleted after loading");
     }
@@ -101,13 +101,13 @@ fn a_damaged_chunk_is_refused_with_its_offset_and_changes_nothing() {
     let bytes = machine.snapshot();
     let dir = tempfile::tempdir().unwrap();
     let mut arriving = begin(dir.path(), id(&machine, &bytes)).unwrap();
-    take_until(&mut arriving, &bytes, 2000);
+    write_until(&mut arriving, &bytes, 2000);
     let mut damaged = body(&bytes, 2000);
     damaged[500] ^= 1;
     let error = arriving.write_chunk(&damaged).unwrap_err();
     assert!(matches!(error, SpoolError::Chunk(TransferError::Checksum { offset: 2000, .. })), "{error}");
     assert!(error.to_string().contains("byte 2000"), "{error}");
-    take_until(&mut arriving, &bytes, bytes.len() as u64);
+    write_until(&mut arriving, &bytes, bytes.len() as u64);
     assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
 }
 
@@ -115,9 +115,9 @@ fn a_damaged_chunk_is_refused_with_its_offset_and_changes_nothing() {
 fn snapshot_that_does_not_match_its_offer_is_deleted() {
     let machine = machine(10, 200);
     let bytes = machine.snapshot();
-    let right = id(&machine, &bytes);
+    let valid_id = id(&machine, &bytes);
     let dir = tempfile::tempdir().unwrap();
-    let mut arriving = begin(dir.path(), SnapshotId { crc: 1, ..right }).unwrap();
+    let mut arriving = begin(dir.path(), SnapshotId { crc: 1, ..valid_id }).unwrap();
     let error = loop {
         if let Err(error) = arriving.write_chunk(&body(&bytes, arriving.incoming().have())) {
             break error;
@@ -126,14 +126,14 @@ fn snapshot_that_does_not_match_its_offer_is_deleted() {
     assert!(matches!(error, SpoolError::Chunk(TransferError::SnapshotChecksum { wanted: 1, .. })), "{error}");
     assert!(files(dir.path()).is_empty());
 
-    let mut arriving = begin(dir.path(), SnapshotId { index: 77, ..right }).unwrap();
-    take_until(&mut arriving, &bytes, right.total);
+    let mut arriving = begin(dir.path(), SnapshotId { index: 77, ..valid_id }).unwrap();
+    write_until(&mut arriving, &bytes, valid_id.total);
     let error = arriving.finish().unwrap_err();
     assert!(matches!(error, SpoolError::Position { found: 1010, offered: 77 }), "{error}");
 
     let junk = vec![9; 3000];
     let mut arriving = begin(dir.path(), id(&machine, &junk)).unwrap();
-    take_until(&mut arriving, &junk, 3000);
+    write_until(&mut arriving, &junk, 3000);
     let error = arriving.finish().unwrap_err();
     assert!(matches!(error, SpoolError::State { source: SnapshotError::Version(9), .. }), "{error}");
     assert!(files(dir.path()).is_empty());
@@ -147,7 +147,7 @@ fn there_is_at_most_one_file() {
     let older = SnapshotId { index: 5, ..newer };
     let dir = tempfile::tempdir().unwrap();
     let mut arriving = begin(dir.path(), older).unwrap();
-    take_until(&mut arriving, &bytes, 1000);
+    write_until(&mut arriving, &bytes, 1000);
     drop(arriving);
     drop(begin(dir.path(), newer).unwrap());
     assert_eq!(files(dir.path()), [dir.path().join(name(newer))], "a new transfer must delete the old file");
@@ -182,7 +182,7 @@ fn snapshot_whose_checkpoint_does_not_fit_is_refused() {
         let spool = Arc::new(Mutex::new(Spool::open(&dir, 0).unwrap()));
         let begin = || ArrivingSnapshot::begin(Arc::clone(&spool).try_lock_owned().unwrap(), id);
         let mut arriving = begin().unwrap();
-        take_until(&mut arriving, &bytes, id.total);
+        write_until(&mut arriving, &bytes, id.total);
         let ballast = disk.join("ballast");
         let left = LOW_SPACE + id.total * 3;
         let free = free_bytes(disk).unwrap();
@@ -194,7 +194,7 @@ fn snapshot_whose_checkpoint_does_not_fit_is_refused() {
         assert!(matches!(error, SpoolError::NoSpace { .. }), "the estimate must have been raised: {error}");
         fs::remove_file(ballast).unwrap();
         let mut arriving = begin().unwrap();
-        take_until(&mut arriving, &bytes, id.total);
+        write_until(&mut arriving, &bytes, id.total);
         assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
     });
 }
@@ -219,7 +219,7 @@ fn a_v3_keyspace_arrives_on_disk() {
         .with_keyspaces(KeyspaceDirs::new(member.path()));
     let mut arriving =
         ArrivingSnapshot::begin(Arc::new(Mutex::new(spool)).try_lock_owned().unwrap(), id).unwrap();
-    take_until(&mut arriving, &bytes, id.total);
+    write_until(&mut arriving, &bytes, id.total);
     let restored = arriving.finish().unwrap();
     let archive = restored.archive.unwrap();
     assert!(

@@ -116,22 +116,22 @@ mod tests {
 
     #[test]
     fn update_follows_the_member_list_and_keeps_the_counters_of_remaining_peers() {
-        let [me, stays, goes, comes] = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"].map(member);
+        let [me, kept, removed, added] = ["192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"].map(member);
         let table = PeerTable::new(me.id);
-        table.update(&[me.clone(), stays.clone(), goes.clone()]);
-        table.get(stays.id).unwrap().stats.count_append_sent();
-        let gone = table.get(goes.id).unwrap();
+        table.update(&[me.clone(), kept.clone(), removed.clone()]);
+        table.get(kept.id).unwrap().stats.count_append_sent();
+        let gone = table.get(removed.id).unwrap();
         assert!(!gone.has_left() && table.get(me.id).is_none());
-        let links = table.update(&[me, stays.clone(), comes.clone()]);
-        let mut ids = [stays.id, comes.id];
+        let links = table.update(&[me, kept.clone(), added.clone()]);
+        let mut ids = [kept.id, added.id];
         ids.sort_unstable();
         let mut linked: Vec<u64> = links.iter().map(|link| link.id).collect();
         linked.sort_unstable();
         assert_eq!(linked, ids);
-        assert!(gone.has_left() && table.get(goes.id).is_none());
-        assert_eq!(table.get(stays.id).unwrap().stats.appends(), (1, 0));
+        assert!(gone.has_left() && table.get(removed.id).is_none());
+        assert_eq!(table.get(kept.id).unwrap().stats.appends(), (1, 0));
         let handshakes = table.handshakes.lock();
-        assert_eq!(handshakes.members_at("192.0.2.4".parse().unwrap()), [comes.id]);
+        assert_eq!(handshakes.members_at("192.0.2.4".parse().unwrap()), [added.id]);
         assert!(handshakes.members_at("192.0.2.3".parse().unwrap()).is_empty());
     }
 }

@@ -91,9 +91,13 @@ impl ListeningMember {
         PeerLink { id: self.ids[0], urls: vec![url], stats: Arc::default() }
     }
 
-    async fn dial(&self, n: usize, fresh: bool) -> Result<Box<dyn super::dial::PeerStream>, LinkError> {
+    async fn dial(
+        &self,
+        n: usize,
+        is_first_start: bool,
+    ) -> Result<Box<dyn super::dial::PeerStream>, LinkError> {
         let link = self.link();
-        let purpose = if fresh { LinkPurpose::MayStart } else { LinkPurpose::Messages };
+        let purpose = if is_first_start { LinkPurpose::MayStart } else { LinkPurpose::Messages };
         dial(link.id, &link.urls, &self.dialler(n), purpose).await.map(|(stream, _)| stream).map_err(|e| e.1)
     }
 
@@ -188,26 +192,26 @@ async fn idle_connections(
     addresses: std::ops::RangeInclusive<u8>,
     each: usize,
 ) -> Vec<TcpStream> {
-    let mut silent = Vec::new();
+    let mut idle = Vec::new();
     for last in addresses {
         for _ in 0..each {
             let socket = TcpSocket::new_v4().unwrap();
             socket.bind(SocketAddr::from(([127, 0, 0, last], 0))).unwrap();
-            silent.push(socket.connect(fixture.address).await.unwrap());
+            idle.push(socket.connect(fixture.address).await.unwrap());
         }
     }
-    silent
+    idle
 }
 
 #[tokio::test]
 async fn idle_connections_do_not_lock_out_a_member() {
     let fixture = setup(&["127.0.0.1:9", "192.0.2.3:1"]).await;
-    let mut silent = idle_connections(&fixture, 2..=40, 5).await;
+    let mut idle = idle_connections(&fixture, 2..=40, 5).await;
     timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
     let first =
-        timeout(TIMEOUT, silent[0].read(&mut [0])).await.expect("the oldest connections must be evicted");
+        timeout(TIMEOUT, idle[0].read(&mut [0])).await.expect("the oldest connections must be evicted");
     assert!(matches!(first, Ok(0) | Err(_)), "{first:?}");
-    let last = timeout(wait::SILENCE, silent.last_mut().unwrap().read(&mut [0])).await;
+    let last = timeout(wait::SILENCE, idle.last_mut().unwrap().read(&mut [0])).await;
     assert!(last.is_err(), "the newest connection must stay open: {last:?}");
 }
 
@@ -216,11 +220,11 @@ async fn idle_connections_do_not_lock_out_a_member() {
 async fn idle_connections_do_not_lock_out_a_member_with_a_host_name() {
     let fixture = setup(&["localhost:9"]).await;
     for _ in 0..3 {
-        let _silent = idle_connections(&fixture, 2..=9, 9).await;
+        let _idle = idle_connections(&fixture, 2..=9, 9).await;
         timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
     }
     // Idle connections from the member's own address do not lock it out either.
-    let _silent = idle_connections(&fixture, 1..=1, 9).await;
+    let _idle = idle_connections(&fixture, 1..=1, 9).await;
     timeout(TIMEOUT, fixture.dial(1, false)).await.unwrap().unwrap();
 }
 
@@ -253,10 +257,10 @@ async fn connections_per_member_are_limited() {
     let from = fixture.ids[1];
     let to = fixture.ids[0];
     let hello = Hello { cluster: fixture.shared.cluster_id, from, to, purpose: LinkPurpose::Messages };
-    let mut waits = TcpStream::connect(fixture.address).await.unwrap();
-    waits.write_all(&hello.encode()).await.unwrap();
-    let mut verdict = [0; REPLY_BYTES];
-    assert!(timeout(wait::SILENCE, waits.read_exact(&mut verdict)).await.is_err());
+    let mut waiting = TcpStream::connect(fixture.address).await.unwrap();
+    waiting.write_all(&hello.encode()).await.unwrap();
+    let mut reply = [0; REPLY_BYTES];
+    assert!(timeout(wait::SILENCE, waiting.read_exact(&mut reply)).await.is_err());
 
     // Another member at the same address is served meanwhile.
     let mut message = Message { from: fixture.ids[2], to, ..Message::default() };
@@ -265,8 +269,8 @@ async fn connections_per_member_are_limited() {
     send_frame(&mut healthy, PeerFrameKind::Raft, &[&message.write_to_bytes().unwrap()]).await.unwrap();
     assert!(matches!(fixture.next_input().await, Input::Peer(got) if got.message.from == message.from));
     links.pop();
-    timeout(TIMEOUT, waits.read_exact(&mut verdict)).await.unwrap().unwrap();
-    assert_eq!(HelloReply::decode(&verdict), Ok(HelloReply::Welcome));
+    timeout(TIMEOUT, waiting.read_exact(&mut reply)).await.unwrap().unwrap();
+    assert_eq!(HelloReply::decode(&reply), Ok(HelloReply::Welcome));
 }
 
 #[tokio::test]

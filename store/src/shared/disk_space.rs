@@ -86,11 +86,11 @@ impl DiskSpaceMonitor {
         let dirs = vec![log_dir.to_owned(), state_dir.to_owned()];
         let alarm = SpaceAlarm::default();
         let status = Arc::default();
-        let mut space = DiskSpaceMonitor { dirs, reserve, has_reserve, alarm, failed: false, status };
-        if space.min_free().is_some_and(|(free, _)| free < LOW_SPACE) {
-            space.delete_reserve();
+        let mut monitor = DiskSpaceMonitor { dirs, reserve, has_reserve, alarm, failed: false, status };
+        if monitor.min_free().is_some_and(|(free, _)| free < LOW_SPACE) {
+            monitor.delete_reserve();
         }
-        space
+        monitor
     }
 
     /// The alarm, which the other threads read.
@@ -165,9 +165,9 @@ impl DiskSpaceMonitor {
 
     /// Creates the reserve file. Returns whether that succeeded.
     fn create_reserve(&mut self) -> bool {
-        let taken = OsDisk.create(&self.reserve).and_then(|file| OsDisk.allocate(&file, 0, RESERVE_BYTES));
-        self.has_reserve = taken.is_ok();
-        if let Err(error) = taken {
+        let created = OsDisk.create(&self.reserve).and_then(|file| OsDisk.allocate(&file, 0, RESERVE_BYTES));
+        self.has_reserve = created.is_ok();
+        if let Err(error) = created {
             let _ = std::fs::remove_file(&self.reserve);
             tracing::debug!(%error, "cannot create the reserve file");
         }
@@ -176,14 +176,14 @@ impl DiskSpaceMonitor {
 }
 
 /// Returns the callback for a log write that finds the disk full. The callback returns whether to retry.
-pub fn when_full(space: &Arc<Mutex<DiskSpaceMonitor>>) -> DiskFullHandler {
-    let space = Arc::clone(space);
-    let status = Arc::clone(space.lock().status());
+pub fn when_full(monitor: &Arc<Mutex<DiskSpaceMonitor>>) -> DiskFullHandler {
+    let monitor = Arc::clone(monitor);
+    let status = Arc::clone(monitor.lock().status());
     Box::new(move || {
         let released = {
-            let mut space = space.lock();
-            space.record_disk_full();
-            space.delete_reserve()
+            let mut monitor = monitor.lock();
+            monitor.record_disk_full();
+            monitor.delete_reserve()
         };
         released || status.wait(RETRY_INTERVAL)
     })
@@ -192,20 +192,20 @@ pub fn when_full(space: &Arc<Mutex<DiskSpaceMonitor>>) -> DiskFullHandler {
 /// Runs the monitoring thread until this member stops. It measures the free space, checks the v3 keyspace
 /// against `quota` (in bytes), and transfers leadership while space is low.
 pub fn watch(
-    space: &Mutex<DiskSpaceMonitor>,
+    monitor: &Mutex<DiskSpaceMonitor>,
     shared: &SharedState,
     inputs: &std::sync::mpsc::SyncSender<Input>,
     quota: Option<u64>,
 ) {
-    let mut handed_over: Option<Instant> = None;
+    let mut last_transfer: Option<Instant> = None;
     while shared.disk.wait(POLL_INTERVAL) {
-        space.lock().measure();
+        monitor.lock().measure();
         shared.disk.set_over_quota(quota.is_some_and(|quota| shared.keyspace_usage().size > quota));
-        let due = handed_over.is_none_or(|last| last + LEADER_TRANSFER_INTERVAL <= now());
+        let due = last_transfer.is_none_or(|last| last + LEADER_TRANSFER_INTERVAL <= now());
         if due && shared.disk.is_low() && shared.leadership.borrow().0.is_leader {
             let others = members_with_space(&shared.machine.read(), shared.member_id);
             if !others.is_empty() && inputs.try_send(Input::TransferLeadership(Some(others))).is_ok() {
-                handed_over = Some(now());
+                last_transfer = Some(now());
             }
         }
     }
@@ -231,7 +231,7 @@ mod tests {
     fn only_members_with_free_space_are_leader_candidates() {
         let member = |name: &str| Member::bootstrap(name, &[format!("http://{name}:2380")], "t");
         let members: Vec<Member> = ["n1", "n2", "n3"].into_iter().map(member).collect();
-        let [me, full, roomy] = [0, 1, 2].map(|at: usize| members[at].id);
+        let [me, full, with_space] = [0, 1, 2].map(|at: usize| members[at].id);
         let mut machine = Machine::bootstrap(Membership::bootstrap(members));
         for (member, term) in [(me, 1), (full, 2)] {
             let command =
@@ -239,7 +239,7 @@ mod tests {
             let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
             machine.apply(Position { index: machine.applied.index + 1, term }, &entry).unwrap();
         }
-        assert_eq!(members_with_space(&machine, me), [roomy]);
+        assert_eq!(members_with_space(&machine, me), [with_space]);
     }
 
     #[test]
@@ -258,13 +258,13 @@ mod tests {
     #[test]
     fn reserve_file_is_deleted_when_full_and_recreated_afterwards() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = DiskSpaceMonitor::open(dir.path(), dir.path());
-        space.measure();
+        let mut monitor = DiskSpaceMonitor::open(dir.path(), dir.path());
+        monitor.measure();
         let reserve = dir.path().join(RESERVE_FILE);
         assert_eq!(reserve.metadata().unwrap().len(), RESERVE_BYTES);
-        let space = Arc::new(Mutex::new(space));
-        let status = Arc::clone(space.lock().status());
-        let mut should_retry = when_full(&space);
+        let monitor = Arc::new(Mutex::new(monitor));
+        let status = Arc::clone(monitor.lock().status());
+        let mut should_retry = when_full(&monitor);
         assert!(should_retry(), "the write must be retried after the reserve file is deleted");
         assert!(!reserve.exists() && status.alarm().unwrap().contains("no space"));
         assert!(should_retry(), "the write must be retried after a delay");
@@ -272,29 +272,29 @@ mod tests {
         assert!(!should_retry());
         // The disk is not really full, so once a write has succeeded, the alarm clears and the reserve is
         // recreated.
-        space.lock().measure();
+        monitor.lock().measure();
         assert!(status.is_low() && !reserve.exists(), "the alarm must stay while the write is blocked");
         status.record_write_succeeded();
-        space.lock().measure();
+        monitor.lock().measure();
         assert!(!status.is_low() && reserve.exists());
     }
 
     #[test]
     fn deletes_are_accepted_while_the_log_has_space() {
         let dir = tempfile::tempdir().unwrap();
-        let mut space = DiskSpaceMonitor::open(dir.path(), dir.path());
-        space.measure();
-        let status = Arc::clone(space.status());
+        let mut monitor = DiskSpaceMonitor::open(dir.path(), dir.path());
+        monitor.measure();
+        let status = Arc::clone(monitor.status());
         let delete = Command::V2(TreeOp::Delete { path: "/1/k".into(), dir: false, recursive: false });
-        space.raise(LOW_SPACE - 1, dir.path());
+        monitor.raise(LOW_SPACE - 1, dir.path());
         assert!(status.refuses(&Command::Sync { now_ns: 1 }).is_some());
         assert_eq!(status.refuses(&delete), None);
-        space.record_disk_full();
+        monitor.record_disk_full();
         assert!(status.refuses(&delete).is_some(), "a delete must be refused when the disk is full");
-        space.measure();
+        monitor.measure();
         assert!(status.refuses(&delete).is_some(), "a delete must be refused while a write is blocked");
         status.record_write_succeeded();
-        space.measure();
+        monitor.measure();
         assert_eq!(status.refuses(&delete), None, "a delete must be accepted once writes succeed again");
     }
 
@@ -304,24 +304,24 @@ mod tests {
     #[ignore = "needs root: tests/run"]
     fn free_bytes_alone_do_not_clear_an_alarm_from_a_failed_write() {
         on_tmpfs("size=128m,nr_inodes=3", |disk| {
-            let mut space = DiskSpaceMonitor::open(disk, disk);
-            space.measure();
-            assert!(space.has_reserve);
-            let status = Arc::clone(space.status());
-            let space = Arc::new(Mutex::new(space));
-            assert!(when_full(&space)(), "the write must be retried after the reserve file is deleted");
+            let mut monitor = DiskSpaceMonitor::open(disk, disk);
+            monitor.measure();
+            assert!(monitor.has_reserve);
+            let status = Arc::clone(monitor.status());
+            let monitor = Arc::new(Mutex::new(monitor));
+            assert!(when_full(&monitor)(), "the write must be retried after the reserve file is deleted");
             let files = [disk.join("a"), disk.join("b")];
             for file in &files {
                 std::fs::write(file, "x").unwrap();
             }
             status.record_write_succeeded();
             for _ in 0..3 {
-                space.lock().measure();
+                monitor.lock().measure();
                 assert!(status.is_low(), "the alarm must stay while there are no free inodes");
             }
             std::fs::remove_file(&files[0]).unwrap();
-            space.lock().measure();
-            assert!(!status.is_low() && space.lock().has_reserve);
+            monitor.lock().measure();
+            assert!(!status.is_low() && monitor.lock().has_reserve);
         });
     }
 }

@@ -174,8 +174,8 @@ mod tests {
         assert_eq!(status.refuses(&publish), None);
         let mut apply = |command| {
             let position = Position { index: machine.applied.index + 1, term: 1 };
-            let envelope = CommandWithId { id: RequestId { member: 0, number: 0 }, command };
-            machine.apply(position, &envelope.encode()).unwrap();
+            let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command };
+            machine.apply(position, &entry.encode()).unwrap();
             machine.alarms.clone()
         };
         let alarms = apply(raise.clone());

@@ -105,8 +105,8 @@ impl QueuedEvent {
 
 /// Returns whether an event of `new_bytes` bytes may be added to a watcher's queue, which already holds
 /// `events` events of `bytes` bytes in total. Both are limited, but a single event may have any size.
-pub(crate) fn fits(events: usize, bytes: usize, more: usize) -> bool {
-    events == 0 || (events < WATCHER_BACKLOG && bytes + more <= WATCHER_BACKLOG_BYTES)
+pub(crate) fn fits(events: usize, bytes: usize, new_bytes: usize) -> bool {
+    events == 0 || (events < WATCHER_BACKLOG && bytes + new_bytes <= WATCHER_BACKLOG_BYTES)
 }
 
 /// The event queue of one watcher.

@@ -33,7 +33,7 @@ const SPARE_BYTES: usize = 1 << 10;
 pub struct MemberHandle {
     shared: Arc<SharedState>,
     inputs: SyncSender<Input>,
-    next: Arc<AtomicU64>,
+    next_request_number: Arc<AtomicU64>,
     /// The newest group of reads. The Raft thread owns the group, so its reads fail if that thread stops.
     reads: Arc<Mutex<Weak<ReadGroup>>>,
     timeout: Duration,
@@ -50,14 +50,14 @@ impl MemberHandle {
     pub fn new(
         shared: Arc<SharedState>,
         inputs: SyncSender<Input>,
-        start: u32,
+        incarnation: u32,
         election: Duration,
     ) -> MemberHandle {
-        let next = Arc::new(AtomicU64::new(u64::from(start) << 32));
+        let next_request_number = Arc::new(AtomicU64::new(u64::from(incarnation) << 32));
         MemberHandle {
             shared,
             inputs,
-            next,
+            next_request_number,
             reads: Arc::default(),
             timeout: request_timeout(election),
             election,
@@ -90,7 +90,7 @@ impl MemberHandle {
         memory: ProposalMemory,
     ) -> Result<Option<Arc<Event>>, ApiError> {
         match self.replicate(command, ttl_ns, memory).await? {
-            CommandResponse::V2(answer) => Ok(answer?),
+            CommandResponse::V2(response) => Ok(response?),
             CommandResponse::V3(_) | CommandResponse::Members(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
@@ -114,7 +114,7 @@ impl MemberHandle {
         let request = v3::request::V3Request { user, ..v3::request::V3Request::internal(0, op) };
         let command = Command::V3(Box::new(request));
         match self.replicate(command, ttl_ns, memory).await? {
-            CommandResponse::V3(answer) => Ok(answer),
+            CommandResponse::V3(response) => Ok(response),
             CommandResponse::V2(_) | CommandResponse::Members(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
@@ -130,7 +130,7 @@ impl MemberHandle {
         memory: ProposalMemory,
     ) -> Result<Result<(), MemberRefusal>, ApiError> {
         match self.replicate(Command::Members(change), None, memory).await? {
-            CommandResponse::Members(answer) => Ok(answer),
+            CommandResponse::Members(response) => Ok(response),
             CommandResponse::V2(_) | CommandResponse::V3(_) => Err(ApiError::raft(MISMATCHED_RESPONSE)),
         }
     }
@@ -149,22 +149,22 @@ impl MemberHandle {
         // Submit the command outside the future, so that the future does not keep it in memory.
         let pending = self.submit(command, ttl_ns, memory);
         async move {
-            let answer = match pending {
+            let response = match pending {
                 Ok(pending) => self.wait_for_response(pending).await,
                 Err(error) => Err(error),
             };
-            if answer.is_err() {
+            if response.is_err() {
                 self.shared.metrics.failed_writes.inc();
             }
-            answer
+            response
         }
     }
 
     async fn wait_for_response(&self, mut pending: PendingCommand<'_>) -> Result<CommandResponse, ApiError> {
         match tokio::time::timeout(self.timeout, &mut pending.receiver).await {
-            Ok(Ok(answer)) => {
+            Ok(Ok(response)) => {
                 pending.is_answered = true;
-                answer.map_err(|ProposalQueueFull| ApiError::raft(TOO_MANY_REQUESTS))
+                response.map_err(|ProposalQueueFull| ApiError::raft(TOO_MANY_REQUESTS))
             }
             Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
             Err(_) => Err(self.timed_out(pending.begun)),
@@ -182,7 +182,7 @@ impl MemberHandle {
             return Err(ApiError::raft(&*why));
         }
         let begun = now();
-        let number = self.next.fetch_add(1, Ordering::Relaxed);
+        let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
         self.shared.waiters.lock().insert(number, sender);
         let pending = PendingCommand {
@@ -218,8 +218,8 @@ impl MemberHandle {
     pub async fn linearize(&self, limit: Option<Duration>) -> Result<(), ApiError> {
         let begun = now();
         let metrics = &self.shared.metrics;
-        let mut ticket = self.join_reads().inspect_err(|_| metrics.failed_reads.inc())?;
-        let served = async { ticket.wait_for(|is_served| *is_served).await.map(drop) };
+        let mut ready = self.join_reads().inspect_err(|_| metrics.failed_reads.inc())?;
+        let served = async { ready.wait_for(|is_served| *is_served).await.map(drop) };
         match tokio::time::timeout(limit.unwrap_or(self.timeout), served).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(_)) => Err(ApiError::raft("etcdserver: server stopped")),
@@ -233,15 +233,15 @@ impl MemberHandle {
     /// Joins the group of reads whose ReadIndex request is not sent yet, or starts a new group.
     fn join_reads(&self) -> Result<ReadReady, ApiError> {
         let mut newest = self.reads.lock();
-        if let Some(ticket) = newest.upgrade().and_then(|group| group.join()) {
-            return Ok(ticket);
+        if let Some(ready) = newest.upgrade().and_then(|group| group.join()) {
+            return Ok(ready);
         }
-        let (group, ticket) = ReadGroup::begin();
-        let begun = Arc::downgrade(&group);
+        let (group, ready) = ReadGroup::begin();
+        let new_group = Arc::downgrade(&group);
         // Send under the lock, so that no read joins a group that the Raft thread's queue then rejects.
         self.send_input(Input::Read(group))?;
-        *newest = begun;
-        Ok(ticket)
+        *newest = new_group;
+        Ok(ready)
     }
 
     /// Transfers leadership from this member to `to`. Returns whether `to` leads within two election timeouts.
@@ -250,7 +250,7 @@ impl MemberHandle {
         if self.send_input(Input::TransferLeadership(Some(vec![to]))).is_err() {
             return false;
         }
-        let leads = leadership.wait_for(|(now, _)| now.leader == to);
+        let leads = leadership.wait_for(|(current, _)| current.leader == to);
         tokio::time::timeout(2 * self.election, leads).await.is_ok_and(|led| led.is_ok())
     }
 
@@ -324,9 +324,9 @@ mod tests {
         let handle = MemberHandle::new(Arc::clone(&shared), inputs, 1, Duration::from_secs(1));
         let memory = Arc::new(());
         let op = TreeOp::Delete { path: "/1/a".to_owned(), dir: false, recursive: false };
-        let mut asked = Box::pin(handle.propose(Command::V2(op), None, Some(memory.clone())));
-        assert!(asked.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-        drop(asked);
+        let mut request = Box::pin(handle.propose(Command::V2(op), None, Some(memory.clone())));
+        assert!(request.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        drop(request);
         assert!(shared.waiters.lock().is_empty());
         assert_eq!(Arc::strong_count(&memory), 2);
         queue.try_iter().for_each(drop);
@@ -348,8 +348,8 @@ mod tests {
         let (inputs, _queue) = std::sync::mpsc::sync_channel(16);
         let handle = MemberHandle::new(shared, inputs, 1, Duration::from_secs(1));
         let refusal = |op, user: Option<&str>| {
-            let asked = std::pin::pin!(handle.propose_v3(op, user.map(str::to_owned), None));
-            match asked.poll(&mut Context::from_waker(Waker::noop())) {
+            let request = std::pin::pin!(handle.propose_v3(op, user.map(str::to_owned), None));
+            match request.poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Err(error)) => Some(error.cause),
                 _ => None,
             }
@@ -374,7 +374,7 @@ mod tests {
         crate::consensus::replica::ReadWaiter::close(&group);
         let late = handle.join_reads().unwrap();
         group.serve();
-        assert!(early.iter().all(|ticket| *ticket.borrow()) && !*late.borrow());
+        assert!(early.iter().all(|ready| *ready.borrow()) && !*late.borrow());
         drop(queue);
         assert!(late.has_changed().is_err(), "the read must fail when the raft thread stops");
     }

@@ -184,20 +184,21 @@ impl SharedState {
     pub fn publish_members(&self, machine: &Machine) {
         let membership = &machine.membership;
         self.members.send_if_modified(|view| {
-            let is_gone = membership.member(self.member_id).is_none() && machine.is_removed(self.member_id);
-            let now = MemberView {
+            let is_removed =
+                membership.member(self.member_id).is_none() && machine.is_removed(self.member_id);
+            let new_view = MemberView {
                 members: membership.members().cloned().collect(),
                 voters: membership.voters.clone(),
                 leaving: membership.ids().into_iter().filter(|id| machine.is_removed(*id)).collect(),
                 steps: machine.pending_role_changes(),
-                removed_by: view.removed_by.or(is_gone.then_some(self.member_id)),
+                removed_by: view.removed_by.or(is_removed.then_some(self.member_id)),
             };
-            let begins_to_vote = |id: &&u64| now.voters.voters.contains(id);
+            let begins_to_vote = |id: &&u64| new_view.voters.voters.contains(id);
             let promoted = view.voters.learners.iter().filter(begins_to_vote).count() as u64;
             self.metrics.promotions.inc_by(if self.leadership.borrow().0.is_leader { promoted } else { 0 });
-            let changes = *view != now;
-            *view = now;
-            changes
+            let has_changed = *view != new_view;
+            *view = new_view;
+            has_changed
         });
     }
 
@@ -278,8 +279,8 @@ impl SharedState {
 
     /// Returns the APIs that all members can serve.
     pub fn api(&self) -> ClusterApi {
-        let is = |api: &ClusterApi| *api as u8 == self.api.load(Ordering::Acquire);
-        [ClusterApi::V2, ClusterApi::V3].into_iter().find(is).unwrap_or_default()
+        let is_current = |api: &ClusterApi| *api as u8 == self.api.load(Ordering::Acquire);
+        [ClusterApi::V2, ClusterApi::V3].into_iter().find(is_current).unwrap_or_default()
     }
 
     /// Whether the v3 API has authentication enabled.
@@ -289,8 +290,8 @@ impl SharedState {
 
     /// The state of the secret for tokens.
     pub fn token_secret(&self) -> TokenSecret {
-        let is = |secret: &TokenSecret| *secret as u8 == self.token_secret.load(Ordering::Acquire);
-        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is).unwrap_or(TokenSecret::Valid)
+        let is_current = |secret: &TokenSecret| *secret as u8 == self.token_secret.load(Ordering::Acquire);
+        [TokenSecret::Short, TokenSecret::Missing].into_iter().find(is_current).unwrap_or(TokenSecret::Valid)
     }
 
     /// Whether the v3 keyspace of some member exceeds its quota.

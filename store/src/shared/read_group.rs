@@ -24,8 +24,8 @@ pub struct ReadGroup {
 impl ReadGroup {
     /// Creates a group, and returns it with the channel for its first read.
     pub fn begin() -> (Arc<ReadGroup>, ReadReady) {
-        let (served, ticket) = watch::channel(false);
-        (Arc::new(ReadGroup { is_open: Mutex::new(true), served }), ticket)
+        let (served, ready) = watch::channel(false);
+        (Arc::new(ReadGroup { is_open: Mutex::new(true), served }), ready)
     }
 
     /// Adds a read. Returns `None` if the group is already closed.

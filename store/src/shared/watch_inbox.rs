@@ -146,8 +146,8 @@ impl WatchInbox {
         self.filled.notify_all();
     }
 
-    fn send_request(&self, stream: u64, ask: StreamRequest) {
-        self.inner.lock().items.push_back(InboxItem::Request(stream, ask));
+    fn send_request(&self, stream: u64, request: StreamRequest) {
+        self.inner.lock().items.push_back(InboxItem::Request(stream, request));
         self.wake();
     }
 
@@ -241,22 +241,22 @@ impl WatchStream {
 
     /// Polls for the next notification.
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notification> {
-        let (notice, has_room) = {
+        let (notification, has_space) = {
             let mut queue = self.outbox.queue.lock();
-            let Some((notice, bytes)) = queue.notifications.pop_front() else {
+            let Some((notification, bytes)) = queue.notifications.pop_front() else {
                 queue.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             };
             queue.bytes -= bytes;
-            self.outbox.totals.record_dequeued(bytes, event_count(&notice));
-            let has_room = queue.is_full && queue.bytes <= STREAM_NOTIFICATION_BYTES / 2;
-            queue.is_full &= !has_room;
-            (notice, has_room)
+            self.outbox.totals.record_dequeued(bytes, event_count(&notification));
+            let has_space = queue.is_full && queue.bytes <= STREAM_NOTIFICATION_BYTES / 2;
+            queue.is_full &= !has_space;
+            (notification, has_space)
         };
-        if has_room {
+        if has_space {
             self.inbox.send_request(self.number, StreamRequest::Resume);
         }
-        Poll::Ready(notice)
+        Poll::Ready(notification)
     }
 }
 
@@ -290,26 +290,28 @@ impl NotificationQueue {
     /// Events before a progress notification are kept, because that notification promises that they have been
     /// sent.
     fn drop_events(&mut self, id: i64, totals: &WatchTotals) {
-        let is_barrier = |(notice, _): &(Notification, usize)| match notice.content {
+        let is_barrier = |(notification, _): &(Notification, usize)| match notification.content {
             NotificationContent::Events { .. } => false,
             NotificationContent::Progress => true,
-            _ => notice.id == id,
+            _ => notification.id == id,
         };
         let first = self.notifications.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
-        for (notice, bytes) in self.notifications.split_off(first) {
-            if notice.id == id {
+        for (notification, bytes) in self.notifications.split_off(first) {
+            if notification.id == id {
                 self.bytes -= bytes;
-                totals.record_dequeued(bytes, event_count(&notice));
+                totals.record_dequeued(bytes, event_count(&notification));
             } else {
-                self.notifications.push_back((notice, bytes));
+                self.notifications.push_back((notification, bytes));
             }
         }
     }
 
     /// Returns the memory that a notification adds. Events that it shares with the previous notification are
     /// not counted again.
-    fn weight(&self, notice: &Notification) -> usize {
-        let NotificationContent::Events { events, options } = &notice.content else { return CHANGE_BYTES };
+    fn weight(&self, notification: &Notification) -> usize {
+        let NotificationContent::Events { events, options } = &notification.content else {
+            return CHANGE_BYTES;
+        };
         let is_shared = self.notifications.back().is_some_and(|(last, _)| match &last.content {
             NotificationContent::Events { events: others, .. } => {
                 others.first().zip(events.first()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
@@ -321,8 +323,8 @@ impl NotificationQueue {
     }
 }
 
-fn event_count(notice: &Notification) -> usize {
-    if let NotificationContent::Events { events, .. } = &notice.content { events.len() } else { 0 }
+fn event_count(notification: &Notification) -> usize {
+    if let NotificationContent::Events { events, .. } = &notification.content { events.len() } else { 0 }
 }
 
 impl NotificationSink for Arc<StreamOutbox> {
@@ -330,25 +332,25 @@ impl NotificationSink for Arc<StreamOutbox> {
         self.connection
     }
 
-    fn send(&self, notice: Notification) -> bool {
+    fn send(&self, notification: Notification) -> bool {
         let mut queue = self.queue.lock();
-        if matches!(notice.content, NotificationContent::Canceled(0))
+        if matches!(notification.content, NotificationContent::Canceled(0))
             && queue.bytes > STREAM_NOTIFICATION_BYTES / 4
         {
-            queue.drop_events(notice.id, &self.totals);
+            queue.drop_events(notification.id, &self.totals);
         }
-        let bytes = queue.weight(&notice);
-        let is_event = matches!(notice.content, NotificationContent::Events { .. });
-        let is_too_much = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES
+        let bytes = queue.weight(&notification);
+        let is_event = matches!(notification.content, NotificationContent::Events { .. });
+        let exceeds_limit = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES
             || self.totals.bytes.load(Ordering::Relaxed) + bytes
                 > host_memory::cap_budget(MAX_NOTIFICATION_BYTES);
-        if is_event && is_too_much && !queue.notifications.is_empty() {
+        if is_event && exceeds_limit && !queue.notifications.is_empty() {
             queue.is_full = true;
             return false;
         }
         queue.bytes += bytes;
-        self.totals.record_enqueued(bytes, event_count(&notice));
-        queue.notifications.push_back((notice, bytes));
+        self.totals.record_enqueued(bytes, event_count(&notification));
+        queue.notifications.push_back((notification, bytes));
         if let Some(reader) = queue.reader.take() {
             reader.wake();
         }
@@ -359,8 +361,9 @@ impl NotificationSink for Arc<StreamOutbox> {
 impl Drop for StreamOutbox {
     fn drop(&mut self) {
         let queue = self.queue.get_mut();
-        let left = queue.notifications.iter().map(|(notice, _)| event_count(notice)).sum();
-        self.totals.record_dequeued(queue.bytes, left);
+        let unsent_events =
+            queue.notifications.iter().map(|(notification, _)| event_count(notification)).sum();
+        self.totals.record_dequeued(queue.bytes, unsent_events);
         self.totals.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }

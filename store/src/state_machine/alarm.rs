@@ -101,8 +101,8 @@ pub fn is_quota_alarm(text: &str) -> bool {
 impl fmt::Display for Alarms {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (member, kind, text)) in self.iter().enumerate() {
-            let between = if at > 0 { "; " } else { "" };
-            write!(f, "{between}ALARM {kind} of member {member:x}: {text}")?;
+            let separator = if at > 0 { "; " } else { "" };
+            write!(f, "{separator}ALARM {kind} of member {member:x}: {text}")?;
         }
         Ok(())
     }

@@ -53,7 +53,7 @@ pub struct ConsistencyChecks {
     /// The value of `changed` when the last mark was made. If true, that mark has not been compared yet, so another check is needed.
     worth_comparing: bool,
     /// The first difference found.
-    found: Option<Mismatch>,
+    mismatch: Option<Mismatch>,
     /// Whether a comparison since the start has found the states equal.
     passed: bool,
 }
@@ -66,21 +66,21 @@ impl ConsistencyChecks {
 
     /// Applies a check: compares with `leader`, the leader's mark from an earlier check, and keeps
     /// `own_mark`, this member's mark for the current check.
-    pub(super) fn check(&mut self, leader: Option<StateMark>, here: StateMark) -> Comparison {
-        let verdict = leader.map_or(Comparison::Unknown, |leader| self.compare(leader));
-        match verdict {
+    pub(super) fn check(&mut self, leader: Option<StateMark>, own_mark: StateMark) -> Comparison {
+        let comparison = leader.map_or(Comparison::Unknown, |leader| self.compare(leader));
+        match comparison {
             Comparison::Unknown => {}
             Comparison::Equal => self.passed = true,
             Comparison::Differs(mismatch) => {
-                self.found.get_or_insert(mismatch);
+                self.mismatch.get_or_insert(mismatch);
             }
         }
         if self.marks.len() == MAX_MARKS {
             self.marks.pop_front();
         }
-        self.marks.push_back(here);
+        self.marks.push_back(own_mark);
         self.worth_comparing = std::mem::take(&mut self.changed);
-        verdict
+        comparison
     }
 
     fn compare(&self, leader: StateMark) -> Comparison {
@@ -104,7 +104,7 @@ impl ConsistencyChecks {
     /// restarts the member.
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
         let raised = alarms.get(me, AlarmKind::Corrupt);
-        let (raise, text) = match (self.found, raised) {
+        let (raise, text) = match (self.mismatch, raised) {
             (Some(mismatch), None) => (true, mismatch.to_string()),
             (None, Some(text)) if self.passed && !is_raised_by_client(text) => (false, String::new()),
             _ => return None,

@@ -71,25 +71,25 @@ impl Machine {
     /// Returns the changes that bring the Raft configuration in line with the member list, in the order in
     /// which to try them.
     pub fn pending_role_changes(&self) -> Vec<RoleChange> {
-        let now = &self.membership.voters;
+        let current = &self.membership.voters;
         // Raft leaves a joint configuration automatically, so wait for that.
-        if now.is_joint() {
+        if current.is_joint() {
             return Vec::new();
         }
         let mut steps = Vec::new();
         let mut removals = Vec::new();
         for id in self.membership.ids() {
             match self.member_state(id) {
-                Some(MembershipState::Leaving) if now.has(id) => removals.push(RoleChange::Remove(id)),
-                Some(MembershipState::Joining) if now.has(id) => steps.push(RoleChange::AddVoter(id)),
-                Some(MembershipState::Joining | MembershipState::Learner) if !now.has(id) => {
+                Some(MembershipState::Leaving) if current.has(id) => removals.push(RoleChange::Remove(id)),
+                Some(MembershipState::Joining) if current.has(id) => steps.push(RoleChange::AddVoter(id)),
+                Some(MembershipState::Joining | MembershipState::Learner) if !current.has(id) => {
                     steps.push(RoleChange::AddLearner(id));
                 }
                 _ => {}
             }
         }
         // Also remove the members that were dropped from the list while Raft was adding them.
-        let known = now.voters.union(&now.learners).copied();
+        let known = current.voters.union(&current.learners).copied();
         removals.extend(known.filter(|id| self.membership.member(*id).is_none()).map(RoleChange::Remove));
         // Promotions come before removals.
         steps.extend(removals);
@@ -154,8 +154,8 @@ impl Machine {
                 Ok(outcomes)
             }
             MemberChange::Update { id, peer_urls } => {
-                let standing = self.member_state(id).ok_or(MemberRefusal::NotFound)?;
-                if standing == MembershipState::Leaving {
+                let state = self.member_state(id).ok_or(MemberRefusal::NotFound)?;
+                if state == MembershipState::Leaving {
                     return Err(MemberRefusal::Removed);
                 }
                 self.check_peer_urls(id, &peer_urls)?;
@@ -191,11 +191,12 @@ impl Machine {
 
     /// Drops removed members from the list once they have left raft's configuration. Returns what has changed in the tree.
     pub(super) fn drop_removed_members(&mut self) -> Vec<OpOutcome> {
-        let gone: Vec<u64> = self.membership.ids();
-        let gone = gone.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
-        let gone: Vec<u64> = gone.collect();
+        let removed: Vec<u64> = self.membership.ids();
+        let removed =
+            removed.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
+        let removed: Vec<u64> = removed.collect();
         let mut outcomes = Vec::new();
-        for id in gone {
+        for id in removed {
             self.membership.remove(id);
             self.alarms.clear_member(id);
             let path = format!("/0/members/{id:x}");

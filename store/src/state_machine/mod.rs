@@ -96,8 +96,8 @@ impl Applied {
         match self.result {
             Ok(CommandEffect::V3(outcome)) => CommandResponse::V3(outcome.result),
             Ok(CommandEffect::Members { result, .. }) => CommandResponse::Members(result),
-            Ok(done) => {
-                CommandResponse::V2(Ok(done.outcomes().first().map(|outcome| Arc::clone(&outcome.event))))
+            Ok(effect) => {
+                CommandResponse::V2(Ok(effect.outcomes().first().map(|outcome| Arc::clone(&outcome.event))))
             }
             Err(error) => CommandResponse::V2(Err(error)),
         }
@@ -237,12 +237,12 @@ impl Machine {
     /// # Errors
     /// [`ApplyError`] if the entry cannot be applied; the member must stop.
     pub fn apply(&mut self, position: Position, data: &[u8]) -> Result<Option<Applied>, ApplyError> {
-        let envelope = if data.is_empty() { None } else { Some(CommandWithId::decode(data)?) };
+        let decoded = if data.is_empty() { None } else { Some(CommandWithId::decode(data)?) };
         self.applied = position;
-        if !matches!(envelope, Some(CommandWithId { command: Command::Check(_), .. })) {
+        if !matches!(decoded, Some(CommandWithId { command: Command::Check(_), .. })) {
             self.checks.record_change();
         }
-        let Some(CommandWithId { id, command }) = envelope else { return Ok(None) };
+        let Some(CommandWithId { id, command }) = decoded else { return Ok(None) };
         let name = command.name();
         let result = match command {
             Command::V3(request) if position.index > self.keyspace_index => {
@@ -287,14 +287,14 @@ impl Machine {
     pub fn reconfigure(&mut self, position: Position, voters: Option<Voters>) -> Applied {
         self.applied = position;
         self.checks.record_change();
-        let done = match voters {
+        let effect = match voters {
             None => CommandEffect::Ignored,
             Some(voters) => {
                 self.membership.voters = voters;
                 CommandEffect::Members { outcomes: self.drop_removed_members(), result: Ok(()) }
             }
         };
-        Applied { id: RequestId { member: 0, number: 0 }, name: None, result: Ok(done) }
+        Applied { id: RequestId { member: 0, number: 0 }, name: None, result: Ok(effect) }
     }
 
     fn apply_command(&mut self, command: Command) -> Result<CommandEffect, TreeError> {
@@ -314,14 +314,14 @@ impl Machine {
                 self.tree.apply(&set(path, value)).map(CommandEffect::Cluster)
             }
             Command::Check(leader) => {
-                let here = StateMark { index: self.applied.index, digest: self.full_digest() };
-                Ok(CommandEffect::Checked(self.checks.check(leader, here)))
+                let own_mark = StateMark { index: self.applied.index, digest: self.full_digest() };
+                Ok(CommandEffect::Checked(self.checks.check(leader, own_mark)))
             }
             Command::Alarm { member, kind, raise: raised, text } => {
                 // Ignore the command if it was proposed twice because the first one was slow to be applied,
                 // or if the member is no longer in the cluster.
-                let changes = self.alarms.get(member, kind).is_some() != raised;
-                if !changes || self.membership.member(member).is_none() {
+                let is_change = self.alarms.get(member, kind).is_some() != raised;
+                if !is_change || self.membership.member(member).is_none() {
                     return Ok(CommandEffect::Ignored);
                 }
                 if raised {

@@ -48,7 +48,7 @@ fn an_unreadable_entry_changes_nothing() {
 /// `Sync`, written by earlier versions, removes all expired nodes; `Expire` has a limit.
 #[test]
 fn existing_entries_keep_their_meaning() {
-    let due = || {
+    let with_expired_keys = || {
         let mut machine = Machine::bootstrap(cluster());
         for n in 0..5 {
             let path = format!("/1/{n}");
@@ -62,11 +62,11 @@ fn existing_entries_keep_their_meaning() {
     // limit of 2.
     let sync = [1, 7, 9, 3, 0x80, 0xa8, 0xd6, 0xb9, 0x07];
     let expire = [1, 7, 9, 6, 0x80, 0xa8, 0xd6, 0xb9, 0x07, 2];
-    for (entry, gone) in [(&sync[..], 5), (&expire[..], 2)] {
-        let mut machine = due();
+    for (entry, expired_count) in [(&sync[..], 5), (&expire[..], 2)] {
+        let mut machine = with_expired_keys();
         let position = Position { index: machine.applied.index + 1, term: 2 };
         let applied = machine.apply(position, entry).unwrap().unwrap();
-        assert_eq!(applied.result.unwrap().outcomes().len(), gone);
+        assert_eq!(applied.result.unwrap().outcomes().len(), expired_count);
     }
 }
 

@@ -60,12 +60,12 @@ impl Voters {
     /// Whether the configuration is valid: it has a voter, no member has two conflicting roles, and no id is
     /// 0, which raft uses for "no member".
     pub fn is_valid(&self) -> bool {
-        let apart = |a: &BTreeSet<u64>, b: &BTreeSet<u64>| a.is_disjoint(b);
+        let are_disjoint = |a: &BTreeSet<u64>, b: &BTreeSet<u64>| a.is_disjoint(b);
         !self.voters.is_empty()
-            && apart(&self.learners, &self.voters)
-            && apart(&self.learners, &self.outgoing)
-            && apart(&self.learners, &self.learners_next)
-            && apart(&self.learners_next, &self.voters)
+            && are_disjoint(&self.learners, &self.voters)
+            && are_disjoint(&self.learners, &self.outgoing)
+            && are_disjoint(&self.learners, &self.learners_next)
+            && are_disjoint(&self.learners_next, &self.voters)
             && self.learners_next.is_subset(&self.outgoing)
             && (self.is_joint() || !self.auto_leave)
             && !self.has(0)

@@ -34,7 +34,7 @@ use crate::state_machine::Machine;
 use crate::storage::snapshot::{self, RecordSink, Snapshot, SnapshotError};
 
 /// The length of the SHA-256 checksum at the end of a backup.
-pub const SUM_BYTES: usize = 32;
+pub const SHA256_BYTES: usize = 32;
 /// The size at which a chunk of the v2 keyspace is complete.
 const CHUNK_BYTES: usize = 1 << 20;
 /// The length of an encoded revision key, without the tombstone marker.
@@ -42,9 +42,9 @@ const REVISION_BYTES: usize = 17;
 const SECOND_NS: i64 = 1_000_000_000;
 
 /// The key in the `meta` bucket that holds the revision of the last finished compaction.
-const FINISHED: &str = "finishedCompactRev";
+const FINISHED_COMPACTION_KEY: &str = "finishedCompactRev";
 /// The key in the `meta` bucket that holds the revision of the last scheduled compaction.
-const SCHEDULED: &str = "scheduledCompactRev";
+const SCHEDULED_COMPACTION_KEY: &str = "scheduledCompactRev";
 
 /// A lease in etcd's database.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -111,8 +111,8 @@ impl Bucket for BucketContent<'_> {
                     keyspace.map(FrozenKeyspace::summary).filter(|summary| summary.compacted > 0)
                 {
                     let compacted = revision_key(Revision { main: summary.compacted, sub: 0 }, false);
-                    visit(FINISHED.as_bytes(), &compacted)?;
-                    visit(SCHEDULED.as_bytes(), &compacted)?;
+                    visit(FINISHED_COMPACTION_KEY.as_bytes(), &compacted)?;
+                    visit(SCHEDULED_COMPACTION_KEY.as_bytes(), &compacted)?;
                 }
                 visit(b"term", &applied.term.to_be_bytes())
             }
@@ -208,19 +208,19 @@ impl Write for ChunkWriter<'_, '_> {
 
 /// A writer that computes the SHA-256 of all bytes that pass through it.
 struct HashingWriter<W> {
-    to: W,
-    sum: Context,
+    inner: W,
+    hasher: Context,
 }
 
 impl<W: Write> Write for HashingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.to.write_all(bytes)?;
-        self.sum.update(bytes);
+        self.inner.write_all(bytes)?;
+        self.hasher.update(bytes);
         Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.to.flush()
+        self.inner.flush()
     }
 }
 
@@ -228,23 +228,27 @@ impl<W: Write> Write for HashingWriter<W> {
 ///
 /// # Errors
 /// Fails if writing to `to` or reading the v3 keyspace fails.
-pub fn write<W: Write>(snapshot: &Snapshot, size: impl FnOnce(u64, &mut W), mut to: W) -> io::Result<()> {
+pub fn write<W: Write>(
+    snapshot: &Snapshot,
+    report_size: impl FnOnce(u64, &mut W),
+    mut inner: W,
+) -> io::Result<()> {
     let contents = BUCKETS.map(|(name, kind)| (name, BucketContent { snapshot, kind }));
     let layout = Layout::new(contents.iter().map(|(name, content)| (*name, content as &dyn Bucket)))?;
-    size(layout.size(), &mut to);
-    let mut summed = HashingWriter { to, sum: Context::new(&SHA256) };
-    layout.write(&mut summed)?;
-    summed.flush()?;
-    let HashingWriter { mut to, sum } = summed;
-    to.write_all(sum.finish().as_ref())?;
-    to.flush()
+    report_size(layout.size(), &mut inner);
+    let mut hashing_writer = HashingWriter { inner, hasher: Context::new(&SHA256) };
+    layout.write(&mut hashing_writer)?;
+    hashing_writer.flush()?;
+    let HashingWriter { mut inner, hasher } = hashing_writer;
+    inner.write_all(hasher.finish().as_ref())?;
+    inner.flush()
 }
 
 /// Returns the index of the last Raft entry that was applied to the database (etcd's `consistent_index`).
 ///
 /// # Errors
 /// [`BoltError`].
-pub fn applied(database: &Bolt) -> Result<u64, BoltError> {
+pub fn applied_index(database: &Bolt) -> Result<u64, BoltError> {
     let mut applied = 0;
     database.for_each("meta", &mut |key, value| {
         if let Ok(index) = value.try_into()
@@ -275,19 +279,19 @@ pub struct Fingerprint {
 /// # Errors
 /// [`BoltError`].
 pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
-    let mut found = Fingerprint { bytes: database.size(), ..Fingerprint::default() };
+    let mut result = Fingerprint { bytes: database.size(), ..Fingerprint::default() };
     for bucket in database.buckets()? {
-        found.hash = crc32c::crc32c_append(found.hash, &bucket);
+        result.hash = crc32c::crc32c_append(result.hash, &bucket);
         database.for_each(&bucket, &mut |key, value| {
-            found.hash = crc32c::crc32c_append(crc32c::crc32c_append(found.hash, key), value);
-            found.keys += 1;
+            result.hash = crc32c::crc32c_append(crc32c::crc32c_append(result.hash, key), value);
+            result.keys += 1;
             if let Some((at, _)) = read_revision(key).filter(|_| bucket == b"key") {
-                found.revision = at.main;
+                result.revision = at.main;
             }
             Ok::<_, BoltError>(())
         })?;
     }
-    Ok(found)
+    Ok(result)
 }
 
 /// The contents of a backup or of an etcd snapshot.
@@ -318,9 +322,9 @@ pub enum BackupError {
 /// other containers may have the addresses by then, and a restored lease would keep the stale key alive. Each
 /// host rewrites its own keys.
 fn holds_container_addresses(key: &[u8]) -> bool {
-    let below = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
+    let suffix = key.strip_prefix(NETWORK.as_bytes()).and_then(|rest| rest.strip_prefix(b"/names/"));
     // A key with a `+`, such as `+services`, holds no container addresses.
-    below.is_some_and(|key| !key.contains(&b'+'))
+    suffix.is_some_and(|key| !key.contains(&b'+'))
 }
 
 /// Reads a backup. Passes the v3 records to `sink` in order, except those that hold container addresses.
@@ -342,7 +346,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
     let mut compacted = 0;
     database.for_each("meta", &mut |key, value| {
         // A compaction that had only begun may have removed revisions too.
-        if [FINISHED.as_bytes(), SCHEDULED.as_bytes()].contains(&key) {
+        if [FINISHED_COMPACTION_KEY.as_bytes(), SCHEDULED_COMPACTION_KEY.as_bytes()].contains(&key) {
             let (at, _) = read_revision(value).ok_or(BackupError::V3("last compaction"))?;
             compacted = at.main.max(compacted);
         }
@@ -355,8 +359,8 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         digest: Digest::default(),
         lease_checkpoint: None,
     };
-    let mut restoring = KeyspaceRestorer::new(&summary, &leases);
-    let mut last = Keyspace::default().revision().max(compacted);
+    let mut restorer = KeyspaceRestorer::new(&summary, &leases);
+    let mut last_revision = Keyspace::default().revision().max(compacted);
     database.for_each("key", &mut |key, value| {
         let damaged = || BackupError::V3("list of revisions");
         let (at, is_delete) = read_revision(key).ok_or_else(damaged)?;
@@ -364,29 +368,29 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         if is_delete {
             kv = KeyValue { key: kv.key, mod_revision: at.main, ..KeyValue::default() };
         }
-        last = at.main.max(last);
+        last_revision = at.main.max(last_revision);
         if holds_container_addresses(&kv.key) {
             return Ok(());
         }
         let record = KeyRecord { kv, is_delete };
-        restoring.add(at, &record);
+        restorer.add(at, &record);
         Ok::<_, BackupError>(sink(at, record)?)
     })?;
-    restoring.set_revision(last);
+    restorer.set_revision(last_revision);
     let mut users = Users::default();
     for (bucket, what) in [("auth", "users"), ("authRoles", "roles"), ("authUsers", "users")] {
         database.for_each(bucket, &mut |key, value| {
-            let read = match bucket {
+            let result = match bucket {
                 "auth" => users.read_setting(key, value),
                 "authRoles" => users.read_role(value),
                 _ => users.read_user(value),
             };
-            read.map_err(|InvalidElement| BackupError::V3(what))
+            result.map_err(|InvalidElement| BackupError::V3(what))
         })?;
     }
     if !users.users.is_empty() || !users.roles.is_empty() {
-        let (at, record) = users_record(&users, last, None);
-        restoring.add(at, &record);
+        let (at, record) = users_record(&users, last_revision, None);
+        restorer.add(at, &record);
         sink(at, record)?;
     }
     let mut chunks = Vec::new();
@@ -395,7 +399,7 @@ pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, Back
         Ok::<_, BackupError>(())
     })?;
     let v2: Option<Machine> = if has_v2 { Some(snapshot::read(&*chunks, sink)?) } else { None };
-    Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace: restoring.finish() })
+    Ok(Restored { tree: v2.map(|machine| machine.tree), keyspace: restorer.finish() })
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ fn round_trip(machine: &Machine) -> Restored {
     let snapshot = machine.freeze_whole();
     let mut reported_size = 0;
     write(&snapshot, |bytes, _| reported_size = bytes, &mut file).unwrap();
-    assert_eq!(file.metadata().unwrap().len(), reported_size + SUM_BYTES as u64);
+    assert_eq!(file.metadata().unwrap().len(), reported_size + SHA256_BYTES as u64);
     let mut records = RecentRecords::new();
     let database = Bolt::open(file).unwrap();
     let mut restored = read(&database, &mut |at, record| {
@@ -55,7 +55,7 @@ fn round_trip(machine: &Machine) -> Restored {
 
 #[test]
 fn container_addresses_are_not_restored() {
-    let key = |end: &str| format!("{NETWORK}/names/10.1.2.0-24{end}");
+    let key = |suffix: &str| format!("{NETWORK}/names/10.1.2.0-24{suffix}");
     let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
     let machine =
         machine([lease, put(&key("/+services"), "", 0), put(&key(""), "", 7), put(&key("/1f"), "", 7)]);
@@ -82,9 +82,9 @@ fn both_keyspaces_are_restored_with_their_history() {
     };
     let compact = v3(V3Op::Compact(CompactionRequest { revision: 4, physical: false }));
     let lease = v3(V3Op::GrantLease(GrantLease { id: 7, ttl_s: 60 }));
-    let first =
+    let v3_commands =
         [lease, put("a", "1", 0), put("b", "2", 7), delete("a"), put("a", "3", 0), compact, put("b", "4", 7)];
-    let machine = machine((0..1000).map(set).chain(first));
+    let machine = machine((0..1000).map(set).chain(v3_commands));
     let Restored { tree, keyspace } = round_trip(&machine);
     let tree = tree.unwrap();
     assert_eq!((tree.digest(), tree.index()), (machine.tree.digest(), machine.tree.index()));
@@ -103,19 +103,19 @@ fn fingerprint_is_computed_from_the_bucket_contents() {
     let mut size = 0;
     write(&machine.freeze_whole(), |bytes, _| size = bytes, &mut file).unwrap();
     let database = Bolt::open(file).unwrap();
-    let mut all = Vec::new();
+    let mut hashed_bytes = Vec::new();
     let mut keys = 0;
     for (name, _) in BUCKETS {
-        all.extend_from_slice(name.as_bytes());
-        let there = database.for_each(name, &mut |key, value| {
-            all.extend([key, value].concat());
+        hashed_bytes.extend_from_slice(name.as_bytes());
+        let bucket_exists = database.for_each(name, &mut |key, value| {
+            hashed_bytes.extend([key, value].concat());
             keys += 1;
             Ok::<_, BoltError>(())
         });
-        assert!(there.unwrap(), "{name}");
+        assert!(bucket_exists.unwrap(), "{name}");
     }
     let found = fingerprint(&database).unwrap();
-    assert_eq!(found, Fingerprint { hash: crc32c::crc32c(&all), revision: 3, keys, bytes: size });
+    assert_eq!(found, Fingerprint { hash: crc32c::crc32c(&hashed_bytes), revision: 3, keys, bytes: size });
 }
 
 /// `etcdutl snapshot restore --bump-revision` writes a revision without a key and schedules a compaction at
@@ -124,15 +124,15 @@ fn fingerprint_is_computed_from_the_bucket_contents() {
 fn bumped_etcd_revision_is_preserved() {
     struct Elements(Vec<(Vec<u8>, Vec<u8>)>);
     impl Bucket for Elements {
-        fn for_each(&self, take: &mut ElementVisitor<'_>) -> io::Result<()> {
-            self.0.iter().try_for_each(|(key, value)| take(key, value))
+        fn for_each(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
+            self.0.iter().try_for_each(|(key, value)| visit(key, value))
         }
     }
     let at = |main| revision_key(Revision { main, sub: 0 }, false);
     let kv =
         KeyValue { key: "a".into(), create_revision: 2, mod_revision: 2, version: 1, ..KeyValue::default() };
     let keys = Elements(vec![(at(2), kv.encode_to_vec()), (at(1002), Vec::new())]);
-    let meta = Elements(vec![(SCHEDULED.into(), at(1002))]);
+    let meta = Elements(vec![(SCHEDULED_COMPACTION_KEY.into(), at(1002))]);
     let layout = Layout::new([("key", &keys as &dyn Bucket), ("meta", &meta)]).unwrap();
     let mut file = tempfile::tempfile().unwrap();
     layout.write(&mut file).unwrap();

@@ -112,16 +112,16 @@ impl Machine {
     /// This is cheap for a state of any size, because the snapshot shares its data with the state machine.
     /// While the snapshot exists, each change copies the part that it modifies.
     pub fn freeze(&self) -> Snapshot {
-        self.frozen(!self.keyspace.records().has_archive())
+        self.take_snapshot(!self.keyspace.records().has_archive())
     }
 
     /// Takes a snapshot of the whole state, for another member or for a backup. See
     /// [`crate::keyspace::v3::Keyspace::freeze`] for the cost.
     pub fn freeze_whole(&self) -> Snapshot {
-        self.frozen(true)
+        self.take_snapshot(true)
     }
 
-    fn frozen(&self, with_keyspace: bool) -> Snapshot {
+    fn take_snapshot(&self, with_keyspace: bool) -> Snapshot {
         let includes_keyspace = with_keyspace && !self.keyspace.is_untouched();
         Snapshot {
             keyspace: includes_keyspace
@@ -298,15 +298,15 @@ fn read_keyspace(
     sink: &mut RecordSink<'_>,
 ) -> Result<(Keyspace, KeyspaceSummary), SnapshotError> {
     let (summary, leases): (KeyspaceSummary, StoredLeases) = records.next()?;
-    let mut restoring = KeyspaceRestorer::new(&summary, &leases);
+    let mut restorer = KeyspaceRestorer::new(&summary, &leases);
     loop {
         let damaged = SnapshotError::Damaged { offset: records.offset };
         let body = records.next_body()?;
         if body.is_empty() {
-            return Ok((restoring.finish(), summary));
+            return Ok((restorer.finish(), summary));
         }
         let (at, record) = stored::decode(body).ok_or(damaged)?;
-        restoring.add(at, &record);
+        restorer.add(at, &record);
         sink(at, record)?;
     }
 }
@@ -340,11 +340,11 @@ impl<R: Read> SnapshotRecords<R> {
         let mut buffer = std::mem::take(&mut self.buffer);
         buffer.clear();
         // The buffer grows only as bytes arrive, so a corrupt length cannot cause a large allocation.
-        let got = (&mut self.from).take(length as u64).read_to_end(&mut buffer);
-        let got = got.map_err(|error| self.read_error(&error))?;
-        self.offset += got as u64;
+        let bytes_read = (&mut self.from).take(length as u64).read_to_end(&mut buffer);
+        let bytes_read = bytes_read.map_err(|error| self.read_error(&error))?;
+        self.offset += bytes_read as u64;
         self.buffer = buffer;
-        if got == length { Ok(&self.buffer) } else { Err(damaged) }
+        if bytes_read == length { Ok(&self.buffer) } else { Err(damaged) }
     }
 
     fn next_or_stop<T: for<'a> Deserialize<'a>>(&mut self) -> Option<T> {

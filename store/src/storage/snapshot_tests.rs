@@ -62,17 +62,20 @@ fn invalid_snapshot_is_rejected_with_the_offset() {
     let trailing = [&bytes[..], &[0]].concat();
     let offset = bytes.len() as u64;
     assert_eq!(Machine::from_snapshot(&trailing).unwrap_err(), SnapshotError::Trailing { offset });
-    let mut long = bytes;
+    let mut oversized = bytes;
     // Byte 1 is the most significant byte of the first record's length.
-    long[1] = 0xff;
-    assert_eq!(Machine::from_snapshot(&long).unwrap_err(), SnapshotError::Damaged { offset: 1 });
+    oversized[1] = 0xff;
+    assert_eq!(Machine::from_snapshot(&oversized).unwrap_err(), SnapshotError::Damaged { offset: 1 });
 }
 
 #[test]
 fn truncated_snapshot_is_rejected() {
     let bytes = machine(20).snapshot();
-    for cut in 0..bytes.len() {
-        assert!(matches!(Machine::from_snapshot(&bytes[..cut]), Err(SnapshotError::Damaged { .. })), "{cut}");
+    for length in 0..bytes.len() {
+        assert!(
+            matches!(Machine::from_snapshot(&bytes[..length]), Err(SnapshotError::Damaged { .. })),
+            "{length}"
+        );
     }
 }
 

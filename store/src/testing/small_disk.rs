@@ -12,9 +12,9 @@ pub(crate) fn on_tmpfs(options: &str, work: impl FnOnce(&Path)) {
     let disk = tempfile::Builder::new().prefix("weft-small-disk-").tempdir().unwrap();
     let tmpfs = Some("tmpfs");
     mount(tmpfs, disk.path(), tmpfs, MsFlags::empty(), Some(options)).expect("mounting needs root");
-    let tried = catch_unwind(AssertUnwindSafe(|| work(disk.path())));
+    let result = catch_unwind(AssertUnwindSafe(|| work(disk.path())));
     let unmounted = umount2(disk.path(), MntFlags::MNT_DETACH);
-    if let Err(panic) = tried {
+    if let Err(panic) = result {
         resume_unwind(panic);
     }
     unmounted.unwrap();

@@ -149,7 +149,7 @@ impl OpenCertificates {
                 let trust = Arc::clone(&self.trust);
                 let own = self.own.clone();
                 let check = move || {
-                    check_by_files(&trust, &open);
+                    recheck_against_files(&trust, &open);
                     if let Some(own) = own {
                         own.files.current();
                     }
@@ -163,7 +163,7 @@ impl OpenCertificates {
 
 /// Verifies the certificates that were not checked against the current files. That includes new ones, because the files may have
 /// changed during their handshake.
-fn check_by_files(trust: &Trust, open: &[Arc<OpenCertificate>]) {
+fn recheck_against_files(trust: &Trust, open: &[Arc<OpenCertificate>]) {
     let version = trust.files_version();
     for certificate in open {
         if certificate.checked_files.swap(version, Ordering::Relaxed) != version

@@ -181,7 +181,7 @@ fn load(cert: &Path, key: &Path) -> Result<Arc<CertifiedKey>, FileError> {
 }
 
 /// Returns an error message if the certificate in this file has expired or is not valid yet.
-pub fn not_valid_now(cert: &Path) -> Option<String> {
+pub fn validity_error(cert: &Path) -> Option<String> {
     let chain = pem::certificates(cert).ok()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(chain.first()?).ok()?;
     let validity = certificate.validity();
@@ -311,16 +311,16 @@ pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<
 
 /// Verifies members by the system's CAs, as etcd does without a CA file.
 fn system_roots_verifier(cert: &Path) -> Result<Arc<dyn ServerCertVerifier>, FileError> {
-    let wrong = |why| {
+    let file_error = |why| {
         FileError::new(
             cert,
             format!("is given without --peer-trusted-ca-file, and the system's CAs cannot be used: {why}"),
         )
     };
-    let roots = Arc::new(pem::system_roots().map_err(wrong)?);
+    let roots = Arc::new(pem::system_roots().map_err(file_error)?);
     let verifier =
         rustls::client::WebPkiServerVerifier::builder_with_provider(roots, pem::provider()).build();
-    Ok(verifier.map_err(|error| wrong(error.to_string()))?)
+    Ok(verifier.map_err(|error| file_error(error.to_string()))?)
 }
 
 /// Converts a URL's host into the name to verify.

@@ -103,21 +103,21 @@ mod tests {
             self_signed_validity: Some(Duration::from_secs(days * 86_400)),
             ..Tls::default()
         };
-        let made = |days, urls: &[&str]| {
+        let ensure_certificate = |days, urls: &[&str]| {
             let urls: Vec<Url> = urls.iter().map(|url| Url::parse(url).unwrap()).collect();
             let _lock = ensure_self_signed(&tls(days), &urls).unwrap();
             assert!(ensure_self_signed(&tls(days), &urls).is_err(), "the files must be locked");
             fs::read(&cert).unwrap()
         };
-        let first = made(100, &["https://192.0.2.1:2379", "https://h.example:2379"]);
-        assert_eq!(made(100, &["https://192.0.2.1:2379"]), first);
-        let moved = made(100, &["https://192.0.2.2:2379", "https://[2001:db8::1]:2379"]);
+        let first = ensure_certificate(100, &["https://192.0.2.1:2379", "https://h.example:2379"]);
+        assert_eq!(ensure_certificate(100, &["https://192.0.2.1:2379"]), first);
+        let moved = ensure_certificate(100, &["https://192.0.2.2:2379", "https://[2001:db8::1]:2379"]);
         assert_ne!(moved, first);
         // Less than a tenth of the time is left.
-        let later = made(2000, &["https://192.0.2.2:2379"]);
+        let later = ensure_certificate(2000, &["https://192.0.2.2:2379"]);
         assert_ne!(later, moved);
         fs::remove_file(&key).unwrap();
-        assert_ne!(made(2000, &["https://192.0.2.2:2379"]), later);
+        assert_ne!(ensure_certificate(2000, &["https://192.0.2.2:2379"]), later);
         load(&cert, &key).unwrap();
     }
 }

@@ -339,10 +339,12 @@ mod tests {
         size: usize,
     ) -> (Client, TlsStream<DuplexStream>) {
         let (server, client) = configs(version);
-        let (near, far) = duplex(size);
+        let (client_io, server_io) = duplex(size);
         let name = "member".try_into().unwrap();
-        let both =
-            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        let both = tokio::join!(
+            TlsConnector::from(client).connect(name, client_io),
+            TlsStream::accept(server, server_io)
+        );
         (both.0.unwrap(), both.1.unwrap())
     }
 
@@ -351,21 +353,22 @@ mod tests {
         let sent: Vec<u8> = (0..300_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
         for (version, size) in iter::zip([&TLS12, &TLS13, &TLS13], [4096, 100, 1 << 20]) {
             let (client, server) = connected(version, size).await;
-            let pass = async |one: &mut (dyn AsyncWrite + Unpin + Send), pieces: usize| {
-                for piece in sent.chunks(pieces) {
+            let send_all = async |writer: &mut (dyn AsyncWrite + Unpin + Send), chunk_size: usize| {
+                for piece in sent.chunks(chunk_size) {
                     let (head, rest) = piece.split_at(piece.len() / 3);
-                    let gone = one.write_vectored(&[IoSlice::new(head), IoSlice::new(rest)]).await.unwrap();
-                    one.write_all(&piece[gone..]).await.unwrap();
+                    let written =
+                        writer.write_vectored(&[IoSlice::new(head), IoSlice::new(rest)]).await.unwrap();
+                    writer.write_all(&piece[written..]).await.unwrap();
                 }
-                one.shutdown().await.unwrap();
+                writer.shutdown().await.unwrap();
             };
             let (mut from_client, mut to_client) = split(client);
             let (mut from_server, mut to_server) = split(server);
             let mut by_client = Vec::new();
             let mut by_server = Vec::new();
             let ((), (), a, b) = tokio::join!(
-                pass(&mut to_client, 70_000),
-                pass(&mut to_server, 90_000),
+                send_all(&mut to_client, 70_000),
+                send_all(&mut to_server, 90_000),
                 from_client.read_to_end(&mut by_server),
                 from_server.read_to_end(&mut by_client),
             );
@@ -419,13 +422,15 @@ mod tests {
     async fn rejected_client_receives_the_alert() {
         let (server, _) = configs(&TLS12);
         let (_, client) = configs(&TLS13);
-        let (near, far) = duplex(1 << 16);
+        let (client_io, server_io) = duplex(1 << 16);
         let name = "member".try_into().unwrap();
-        let (client, server) =
-            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        let (client, server) = tokio::join!(
+            TlsConnector::from(client).connect(name, client_io),
+            TlsStream::accept(server, server_io)
+        );
         assert!(matches!(tls_error(&server.err().unwrap()), Some(rustls::Error::PeerIncompatible(_))));
-        let heard = Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion));
-        assert_eq!(tls_error(&client.err().unwrap()), heard);
+        let expected = Some(rustls::Error::AlertReceived(AlertDescription::ProtocolVersion));
+        assert_eq!(tls_error(&client.err().unwrap()), expected);
     }
 
     /// The client sends its whole last flight at once, and the server fails after processing only the first
@@ -445,13 +450,15 @@ mod tests {
                 .with_client_cert_verifier(verifier.build().unwrap())
                 .with_cert_resolver(resolver),
         );
-        let (near, far) = duplex(1 << 16);
+        let (client_io, server_io) = duplex(1 << 16);
         let name = "member".try_into().unwrap();
-        let (client, server) =
-            tokio::join!(TlsConnector::from(client).connect(name, near), TlsStream::accept(server, far));
+        let (client, server) = tokio::join!(
+            TlsConnector::from(client).connect(name, client_io),
+            TlsStream::accept(server, server_io)
+        );
         assert_eq!(tls_error(&server.err().unwrap()), Some(rustls::Error::NoCertificatesPresented));
-        let heard = client.unwrap().read(&mut [0]).await.unwrap_err();
-        let wanted = rustls::Error::AlertReceived(AlertDescription::CertificateRequired);
-        assert_eq!(tls_error(&heard), Some(wanted));
+        let error = client.unwrap().read(&mut [0]).await.unwrap_err();
+        let expected = rustls::Error::AlertReceived(AlertDescription::CertificateRequired);
+        assert_eq!(tls_error(&error), Some(expected));
     }
 }

@@ -94,9 +94,10 @@ fn handshake(
             }
         }
     }
-    let words = |error: Option<rustls::Error>| error.map(|error| describe_tls(&error)).unwrap_or_default();
+    let error_text =
+        |error: Option<rustls::Error>| error.map(|error| describe_tls(&error)).unwrap_or_default();
     if client_error.is_some() || server_error.is_some() {
-        return Err((words(client_error), words(server_error)));
+        return Err((error_text(client_error), error_text(server_error)));
     }
     Ok((client.handshake_kind().unwrap(), server.handshake_kind().unwrap()))
 }
@@ -111,13 +112,13 @@ fn resuming_client(dir: &Path) -> Arc<ClientConfig> {
 #[test]
 fn expired_own_certificate_is_reported() {
     let (dir, ca) = authority(&[("good", BOTH)]);
-    assert_eq!(not_valid_now(&dir.path().join("good.pem")), None);
+    assert_eq!(validity_error(&dir.path().join("good.pem")), None);
     let mut params = CertificateParams::new(vec!["127.0.0.1".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let expired = params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
     let file = dir.path().join("expired.pem");
     fs::write(&file, expired.pem()).unwrap();
-    let why = not_valid_now(&file).unwrap();
+    let why = validity_error(&file).unwrap();
     assert!(why.contains("2020") && why.contains("reissue it"), "{why}");
 }
 
@@ -158,11 +159,11 @@ fn both_sides_report_the_cause_of_a_failed_handshake() {
 
     // Each case has the client, the server, the dialled name, and the errors expected at the client and at
     // the server.
-    let lacks = "its certificate lacks the usage";
+    let missing_usage = "its certificate lacks the usage";
     let refused_usage = "refuses our certificate: lacks the usage";
     let cases = [
-        (client(dir, "server"), server(dir, "both"), "127.0.0.1", refused_usage, lacks),
-        (client(dir, "both"), server(dir, "client"), "127.0.0.1", lacks, refused_usage),
+        (client(dir, "server"), server(dir, "both"), "127.0.0.1", refused_usage, missing_usage),
+        (client(dir, "both"), server(dir, "client"), "127.0.0.1", missing_usage, refused_usage),
         (
             client(dir, "both"),
             server(dir, "both"),
@@ -205,59 +206,72 @@ fn a_certificate_belongs_to_the_member_whose_url_it_names() {
 fn server_only_peer_certificate_is_accepted_without_peer_client_cert_auth() {
     let dir = files(&[("both", BOTH), ("server", &[ExtendedKeyUsagePurpose::ServerAuth])]);
     let client = client_config(&tls(dir.path(), "server", false)).unwrap().unwrap();
-    for (cert_auth, is_welcome) in [(false, true), (true, false)] {
+    for (cert_auth, is_accepted) in [(false, true), (true, false)] {
         let server = server_config(&tls(dir.path(), "both", cert_auth), true, &[]).unwrap().unwrap();
-        assert_eq!(handshake(&client, &server, "127.0.0.1").is_ok(), is_welcome, "{cert_auth}");
+        assert_eq!(handshake(&client, &server, "127.0.0.1").is_ok(), is_accepted, "{cert_auth}");
     }
 }
 
 #[test]
 fn allowed_names_versions_and_cipher_suites_are_enforced() {
     let dir = files(&[("both", BOTH)]);
-    let with = |change: fn(Tls) -> Tls| {
+    let server_with = |change: fn(Tls) -> Tls| {
         let tls = change(tls(dir.path(), "both", true));
         server_config(&tls, false, &[]).unwrap().unwrap()
     };
     let client =
         |change: fn(Tls) -> Tls| client_config(&change(tls(dir.path(), "both", true))).unwrap().unwrap();
     let plain = client(|tls| tls);
-    handshake(&plain, &with(|tls| Tls { allowed_hostnames: vec!["127.0.0.1".into()], ..tls }), "127.0.0.1")
-        .unwrap();
-    handshake(&plain, &with(|tls| Tls { allowed_hostnames: vec!["other".into()], ..tls }), "127.0.0.1")
-        .unwrap_err();
+    handshake(
+        &plain,
+        &server_with(|tls| Tls { allowed_hostnames: vec!["127.0.0.1".into()], ..tls }),
+        "127.0.0.1",
+    )
+    .unwrap();
+    handshake(
+        &plain,
+        &server_with(|tls| Tls { allowed_hostnames: vec!["other".into()], ..tls }),
+        "127.0.0.1",
+    )
+    .unwrap_err();
     let members = |names: [&str; 2]| Tls {
         allowed_common_names: names.map(str::to_owned).to_vec(),
         ..tls(dir.path(), "both", true)
     };
     let allowed = members(["etcd", "rcgen self signed cert"]);
     let refused = members(["etcd", "etcd-new"]);
-    for (dialling, accepting, is_welcome) in
+    for (dialling, accepting, is_accepted) in
         [(&allowed, &allowed, true), (&refused, &allowed, false), (&allowed, &refused, false)]
     {
         let client = client_config(dialling).unwrap().unwrap();
         let server = server_config(accepting, true, &[]);
         let result = handshake(&client, &server.unwrap().unwrap(), "127.0.0.1");
-        assert_eq!(result.is_ok(), is_welcome, "{result:?}");
+        assert_eq!(result.is_ok(), is_accepted, "{result:?}");
         let why = "has the common name \"rcgen self signed cert\", and --peer-cert-allowed-cn allows only etcd, etcd-new";
-        assert!(result.map_or_else(|(client, server)| (client + &server).contains(why), |_| is_welcome));
+        assert!(result.map_or_else(|(client, server)| (client + &server).contains(why), |_| is_accepted));
     }
-    let old = client(|tls| Tls { disabled_versions: (false, true), ..tls });
-    handshake(&old, &with(|tls| tls), "127.0.0.1").unwrap();
-    handshake(&old, &with(|tls| Tls { disabled_versions: (true, false), ..tls }), "127.0.0.1").unwrap_err();
+    let tls12_client = client(|tls| Tls { disabled_versions: (false, true), ..tls });
+    handshake(&tls12_client, &server_with(|tls| tls), "127.0.0.1").unwrap();
+    handshake(
+        &tls12_client,
+        &server_with(|tls| Tls { disabled_versions: (true, false), ..tls }),
+        "127.0.0.1",
+    )
+    .unwrap_err();
     let suite = |name: &str| vec![format!("TLS_ECDHE_ECDSA_WITH_{name}")];
     assert_eq!(
         provider(&Tls { suites: suite("AES_128_GCM_SHA256"), ..Tls::default() }).cipher_suites.len(),
         4
     );
     handshake(
-        &old,
-        &with(|tls| Tls { suites: vec!["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".into()], ..tls }),
+        &tls12_client,
+        &server_with(|tls| Tls { suites: vec!["TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256".into()], ..tls }),
         "127.0.0.1",
     )
     .unwrap();
     handshake(
-        &old,
-        &with(|tls| Tls { suites: vec!["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".into()], ..tls }),
+        &tls12_client,
+        &server_with(|tls| Tls { suites: vec!["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256".into()], ..tls }),
         "127.0.0.1",
     )
     .unwrap_err();
@@ -303,19 +317,19 @@ fn issue_marked_as_ca(dir: &Path, name: &str, ca: &Ca, change: impl FnOnce(&mut 
 fn a_certificate_may_be_marked_as_a_ca() {
     let (dir, ca) = authority(&[("both", BOTH)]);
     let dir = dir.path();
-    let between = intermediate_ca(&ca, |_| {});
+    let intermediate = intermediate_ca(&ca, |_| {});
     let server = |name: &str, mutual| server_config(&tls(dir, name, true), mutual, &[]).unwrap().unwrap();
     let client = |name: &str| client_config(&tls(dir, name, true)).unwrap().unwrap();
-    for issuer in [&ca, &between] {
+    for issuer in [&ca, &intermediate] {
         issue_marked_as_ca(dir, "plain", issuer, |_| {});
         issue_marked_as_ca(dir, "marked", issuer, |params| params.extended_key_usages = BOTH.to_vec());
         issue_marked_as_ca(dir, "any", issuer, |params| {
-            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any]
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::Any];
         });
         let for_servers = vec![ExtendedKeyUsagePurpose::ServerAuth];
         issue_marked_as_ca(dir, "server", issuer, |params| params.extended_key_usages = for_servers);
         issue_marked_as_ca(dir, "expired", issuer, |params| {
-            params.not_after = rcgen::date_time_ymd(2020, 1, 1)
+            params.not_after = rcgen::date_time_ymd(2020, 1, 1);
         });
         for name in ["plain", "marked", "any"] {
             handshake(&client(name), &server("both", false), "127.0.0.1").unwrap();
@@ -338,18 +352,18 @@ fn a_certificate_may_be_marked_as_a_ca() {
 fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     let (dir, ca) = authority(&[("both", BOTH)]);
     let dir = dir.path();
-    let revoked = || Tls { revoked: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
-    let limit = |first| {
-        let net = GeneralSubtree::IpAddress(CidrSubnet::from_v4_prefix([first, 0, 0, 0], 8));
+    let revoked = || Tls { crl_file: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
+    let permit_only = |first_octet| {
+        let net = GeneralSubtree::IpAddress(CidrSubnet::from_v4_prefix([first_octet, 0, 0, 0], 8));
         Some(NameConstraints { permitted_subtrees: vec![net], excluded_subtrees: Vec::new() })
     };
-    let good = intermediate_ca(&ca, |params| params.name_constraints = limit(127));
+    let good = intermediate_ca(&ca, |params| params.name_constraints = permit_only(127));
     write_crl(dir, &good, &[]);
     issue_marked_as_ca(dir, "good", &good, |_| {});
     issue_marked_as_ca(
         dir,
         "limited",
-        &intermediate_ca(&ca, |params| params.name_constraints = limit(10)),
+        &intermediate_ca(&ca, |params| params.name_constraints = permit_only(10)),
         |_| {},
     );
     issue_marked_as_ca(
@@ -370,8 +384,8 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
     let mut changed = chain[0].to_vec();
     // SEQUENCE { BOOLEAN TRUE, INTEGER 0 }
     let constraints = [0x30, 6, 1, 1, 0xff, 2, 1, 0];
-    let place = changed.windows(constraints.len()).position(|part| part == constraints).unwrap();
-    changed[place + 4] = 0;
+    let offset = changed.windows(constraints.len()).position(|part| part == constraints).unwrap();
+    changed[offset + 4] = 0;
     chain[0] = changed.into();
     let key = pem::private_key(&dir.join("good-key.pem")).unwrap();
     let changed = CertifiedKey::from_der(chain, key, &pem::provider()).unwrap();
@@ -382,14 +396,14 @@ fn the_chain_of_a_marked_certificate_is_verified_like_any_other() {
         handshake(&client("good"), &server, "127.0.0.1").unwrap();
         for refused in ["limited", "late", "none", "foreign"] {
             assert!(handshake(&client(refused), &server, "127.0.0.1").is_err(), "{refused}");
-            let at = server_config(&tls(dir, refused, true), mutual, &[]).unwrap().unwrap();
-            assert!(handshake(&client("both"), &at, "127.0.0.1").is_err(), "{refused} as a server");
+            let bad_server = server_config(&tls(dir, refused, true), mutual, &[]).unwrap().unwrap();
+            assert!(handshake(&client("both"), &bad_server, "127.0.0.1").is_err(), "{refused} as a server");
         }
     }
-    let mut pretender = ClientConfig::clone(&client("good"));
-    pretender.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(changed));
+    let mut tampered_client = ClientConfig::clone(&client("good"));
+    tampered_client.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(changed));
     let server = server_config(&revoked(), true, &[]).unwrap().unwrap();
-    let (_, error) = handshake(&Arc::new(pretender), &server, "127.0.0.1").unwrap_err();
+    let (_, error) = handshake(&Arc::new(tampered_client), &server, "127.0.0.1").unwrap_err();
     assert!(error.contains("wrong CA"), "{error}");
     write_crl(dir, &good, &["good"]);
     let (_, error) = handshake(&client("good"), &server, "127.0.0.1").unwrap_err();
@@ -416,10 +430,10 @@ fn the_ca_is_replaced_without_a_restart() {
     let new = new.path();
     let server = server_config(&tls(old, "both", true), true, &[]).unwrap().unwrap();
     let client = client_config(&tls(old, "both", true)).unwrap().unwrap();
-    let later = client_config(&tls(new, "both", true)).unwrap().unwrap();
+    let new_ca_client = client_config(&tls(new, "both", true)).unwrap().unwrap();
     let can_talk = || handshake(&client, &server, "127.0.0.1").map(drop);
-    let knows_later = || handshake(&later, &server, "127.0.0.1").is_ok();
-    assert!(can_talk().is_ok() && !knows_later());
+    let accepts_new_ca = || handshake(&new_ca_client, &server, "127.0.0.1").is_ok();
+    assert!(can_talk().is_ok() && !accepts_new_ca());
     let write = |name: &str, text: String| write_newer(&old.join(name), &text);
     let read = |dir: &Path, name: &str| fs::read_to_string(dir.join(name)).unwrap();
     write("ca.pem", read(old, "ca.pem") + &read(new, "ca.pem"));
@@ -432,7 +446,7 @@ fn the_ca_is_replaced_without_a_restart() {
     can_talk().unwrap();
     write("ca.pem", read(new, "ca.pem"));
     can_talk().unwrap();
-    assert!(knows_later());
+    assert!(accepts_new_ca());
 }
 
 /// Writes `crl.pem`, in which a CA revokes the certificates of these names.
@@ -466,7 +480,7 @@ fn a_revoked_certificate_is_refused_as_soon_as_it_is_in_the_list() {
     let dir = dir.path();
     let revoke = |names: &[&str]| write_crl(dir, &ca, names);
     revoke(&[]);
-    let files = Tls { revoked: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
+    let files = Tls { crl_file: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
     let server = server_config(&files, true, &[]).unwrap().unwrap();
     let client = |name| client_config(&tls(dir, name, true)).unwrap().unwrap();
     handshake(&client("lost"), &server, "127.0.0.1").unwrap();
@@ -498,7 +512,7 @@ fn bare_base64_crl_is_rejected_with_a_fix() {
     let dir = files(&[("both", BOTH)]);
     let crl = dir.path().join("crl.pem");
     fs::write(&crl, "MIIBCg==\n").unwrap();
-    let files = Tls { revoked: Some(crl), ..tls(dir.path(), "both", true) };
+    let files = Tls { crl_file: Some(crl), ..tls(dir.path(), "both", true) };
     let why = server_config(&files, false, &[]).unwrap_err().to_string();
     assert!(why.contains("base64 -d"), "{why}");
 }

@@ -43,7 +43,7 @@ pub(super) struct Trust {
     /// If this list is not empty, a certificate must be valid for one of these hosts.
     hosts: Vec<ServerName<'static>>,
     /// A certificate must have one of these common names, if there are any.
-    names: Vec<String>,
+    common_names: Vec<String>,
     /// The warnings that were already logged.
     warnings: Mutex<BTreeSet<&'static str>>,
 }
@@ -68,7 +68,7 @@ struct Verifiers {
     /// The certificates in the CA file, unmodified.
     listed: Arc<Vec<CertificateDer<'static>>>,
     roots: Arc<RootCertStore>,
-    revoked: Arc<Vec<CertRevocationList<'static>>>,
+    crls: Arc<Vec<CertRevocationList<'static>>>,
     clients: Arc<dyn ClientCertVerifier>,
     servers: Arc<WebPkiServerVerifier>,
 }
@@ -98,7 +98,7 @@ impl Verifiers {
             version,
             listed: Arc::new(pem::certificates(ca)?),
             roots,
-            revoked: Arc::new(parsed),
+            crls: Arc::new(parsed),
             clients: clients.build().map_err(unusable)?,
             servers: servers.build().map_err(unusable)?,
         })
@@ -122,7 +122,7 @@ impl Verifiers {
         now: UnixTime,
         purposes: &[CertificateRole],
     ) -> Result<(), Error> {
-        trust::verify(certificate, intermediates, &self.roots, &self.revoked, now, purposes)
+        trust::verify(certificate, intermediates, &self.roots, &self.crls, now, purposes)
     }
 }
 
@@ -171,7 +171,7 @@ impl Trust {
         revoked: &Arc<RevocationList>,
     ) -> Result<Trust, FileError> {
         let ca = ca.to_owned();
-        let crl = tls.revoked.clone();
+        let crl = tls.crl_file.clone();
         let version = AtomicUsize::new(1);
         let files = [Some(ca.clone()), crl.clone()].into_iter().flatten().collect();
         let load = move || Verifiers::load(&ca, crl.as_deref(), version.fetch_add(1, Ordering::Relaxed));
@@ -185,7 +185,7 @@ impl Trust {
             revoked,
             owner,
             hosts,
-            names: tls.allowed_common_names.clone(),
+            common_names: tls.allowed_common_names.clone(),
             warnings: Mutex::default(),
         })
     }
@@ -211,12 +211,13 @@ impl Trust {
                 "its certificate is a worker certificate, which cannot act as a member".to_owned(),
             ));
         }
-        let name = if self.names.is_empty() { None } else { common_name(certificate) };
-        if !self.names.is_empty() && name.as_ref().is_none_or(|name| !self.names.contains(name)) {
+        let name = if self.common_names.is_empty() { None } else { common_name(certificate) };
+        if !self.common_names.is_empty() && name.as_ref().is_none_or(|name| !self.common_names.contains(name))
+        {
             let why = format!(
                 "its certificate has the common name {:?}, and --peer-cert-allowed-cn allows only {}",
                 name.unwrap_or_default(),
-                self.names.join(", ")
+                self.common_names.join(", ")
             );
             return Err(refused_because(why));
         }
@@ -260,7 +261,7 @@ impl ClientCertVerifier for Trust {
         self.check_allowed(certificate)?;
         let trusted = self.verifiers.current();
         if self.owner == CertificateOwner::Clients && version_1::is_v1(certificate) {
-            version_1::verify(certificate, &trusted.listed, &trusted.revoked, now)?;
+            version_1::verify(certificate, &trusted.listed, &trusted.crls, now)?;
             return Ok(self.accept_with(
                 "a client presents an X.509 certificate of version 1, which has no key usage extensions; reissue it with the \
                  extended key usage clientAuth",

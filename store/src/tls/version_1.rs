@@ -61,16 +61,16 @@ pub(super) fn verify(
     let signed = parsed.tbs_certificate.as_ref();
     // Extract the signature algorithm's identifier, which follows the signed part, in the raw form that
     // webpki uses.
-    let behind = content(certificate).and_then(|content| content.get(signed.len()..));
-    let algorithm = behind.and_then(content).ok_or(CertificateError::BadEncoding)?;
+    let after_signed = content(certificate).and_then(|content| content.get(signed.len()..));
+    let algorithm = after_signed.and_then(content).ok_or(CertificateError::BadEncoding)?;
     let has_signed = |authority: &CertificateDer<'_>| {
         let Ok((_, authority)) = x509_parser::parse_x509_certificate(authority) else { return false };
         if authority.subject().as_raw() != parsed.issuer().as_raw() || !is_current(&authority, now) {
             return false;
         }
         let known = algorithms().all.iter().copied();
-        let fitting = known.filter(|known| known.signature_alg_id().as_ref() == algorithm);
-        is_signed(authority.public_key().raw, fitting, signed, &parsed.signature_value.data)
+        let matching = known.filter(|known| known.signature_alg_id().as_ref() == algorithm);
+        is_signed(authority.public_key().raw, matching, signed, &parsed.signature_value.data)
     };
     if !authorities.iter().any(has_signed) {
         return Err(CertificateError::UnknownIssuer);
@@ -116,9 +116,9 @@ pub(super) fn verify_handshake(
         return verify_tls13_signature_with_raw_key(message, &key, signature, &algorithms());
     }
     let mapping = algorithms().mapping;
-    let fitting = mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
-    let fitting = fitting.flat_map(|(_, algorithms)| algorithms.iter().copied());
-    if is_signed(key, fitting, message, signature.signature()) {
+    let matching = mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
+    let matching = matching.flat_map(|(_, algorithms)| algorithms.iter().copied());
+    if is_signed(key, matching, message, signature.signature()) {
         return Ok(HandshakeSignatureValid::assertion());
     }
     Err(CertificateError::BadSignature.into())

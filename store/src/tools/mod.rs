@@ -258,13 +258,13 @@ fn gateway(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
     if let Some(word) = parsed.rest().first() {
         bail!("unexpected argument {word}");
     }
-    let given = |name: &str| parsed.value(name).map(str::to_owned);
+    let flag_value = |name: &str| parsed.value(name).map(str::to_owned);
     let endpoints = parsed.value("endpoints").unwrap_or_default().split(',');
     let retry = parsed.value("retry-delay").unwrap_or_default();
     let gateway = Gateway {
-        listen: given("listen-addr").context("--listen-addr is empty")?,
+        listen: flag_value("listen-addr").context("--listen-addr is empty")?,
         endpoints: endpoints.map(|endpoint| endpoint.trim().to_owned()).collect(),
-        domain: given("discovery-srv").map(|domain| (domain, given("discovery-srv-name"))),
+        domain: flag_value("discovery-srv").map(|domain| (domain, flag_value("discovery-srv-name"))),
         retry: weft_common::duration::parse(retry)
             .map_err(|_| anyhow::anyhow!("--retry-delay: {retry:?} is not a duration, such as 30s"))?,
     };
@@ -287,22 +287,22 @@ impl BackupArgs {
         let mut files = Vec::new();
         let mut ours = Vec::new();
         let mut for_member = Vec::new();
-        let mut words = args.iter().cloned();
-        while let Some(word) = words.next() {
-            if word == "--" {
-                files.extend(words.by_ref());
+        let mut remaining = args.iter().cloned();
+        while let Some(arg) = remaining.next() {
+            if arg == "--" {
+                files.extend(remaining.by_ref());
                 break;
             }
-            let Some(flag) = word.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
-                files.push(word);
+            let Some(flag) = arg.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
+                files.push(arg);
                 continue;
             };
             let flag = flag.strip_prefix('-').unwrap_or(flag);
             let name = flag.split('=').next().unwrap_or(flag);
             let known = own.iter().find(|flag| flag.name == name);
             let takes_value = known.map_or_else(|| config::takes_value(name), |flag| flag.kind != Kind::Bool);
-            let value = if takes_value && !flag.contains('=') { words.next() } else { None };
-            if known.is_some() { &mut ours } else { &mut for_member }.extend([word].into_iter().chain(value));
+            let value = if takes_value && !flag.contains('=') { remaining.next() } else { None };
+            if known.is_some() { &mut ours } else { &mut for_member }.extend([arg].into_iter().chain(value));
         }
         let own = flags::parse(own, "ETCD", &ours, &|name| env.get(name).cloned())?;
         Ok(BackupArgs { files, own, for_member })
@@ -317,12 +317,12 @@ impl BackupArgs {
     }
 
     /// Returns whether the backup must have a valid checksum.
-    fn is_checked(&self) -> bool {
+    fn requires_checksum(&self) -> bool {
         !self.own.bool(SKIP_HASH_CHECK.name)
     }
 
     /// Returns the value of `--bump-revision`, after checking that it is combined with `--mark-compacted`.
-    fn skipped_revisions(&self) -> anyhow::Result<i64> {
+    fn revision_bump(&self) -> anyhow::Result<i64> {
         let text = self.own.value("bump-revision").unwrap_or_default();
         let Ok(count) = text.parse::<u64>() else {
             bail!("--bump-revision: {text:?} is not a whole number, such as 1000000000");
@@ -351,19 +351,19 @@ fn restore(args: &[String], env: &BTreeMap<String, String>, out: &mut impl Write
         }
     };
     let file = args.file()?;
-    let skipped = args.skipped_revisions()?;
-    if args.own.given("initial-memory-map-size").is_some() {
+    let bump = args.revision_bump()?;
+    if args.own.source("initial-memory-map-size").is_some() {
         let _ =
             writeln!(io::stderr(), "--initial-memory-map-size has no effect: this store has no such feature");
     }
     Builder::new_current_thread().enable_time().build()?.block_on(peer_urls::match_own_urls(&mut config))?;
     let progress = Progress::start("restoring the backup");
-    restore::restore(&config, file, args.is_checked(), skipped)?;
+    restore::restore(&config, file, args.requires_checksum(), bump)?;
     drop(progress);
-    let same = if skipped == 0 { "" } else { " and with the same --bump-revision" };
+    let bump_hint = if bump == 0 { "" } else { " and with the same --bump-revision" };
     writeln!(
         out,
-        "{} has the data of {}. Restore the data directory of every other member from the same file{same}, and start them all.",
+        "{} has the data of {}. Restore the data directory of every other member from the same file{bump_hint}, and start them all.",
         config.data_dir.display(),
         file.display()
     )?;
@@ -380,7 +380,7 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         bail!("unexpected argument {word}");
     }
     let file = args.file()?;
-    let is_checked = args.is_checked();
+    let is_checked = args.requires_checksum();
     if args.own.value("output") == Some("json") {
         let Fingerprint { hash, revision, keys, bytes } = restore::fingerprint(file)?;
         let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
@@ -437,12 +437,12 @@ mod tests {
             let args = read(line);
             assert_eq!(args.file().unwrap(), Path::new("e.db"), "{line}");
             assert_eq!(args.for_member, ["--data-dir", "d"], "{line}");
-            assert_eq!((args.skipped_revisions().unwrap(), args.is_checked()), (1000, false), "{line}");
+            assert_eq!((args.revision_bump().unwrap(), args.requires_checksum()), (1000, false), "{line}");
         }
         let args = read("--enable-v2 --skip-hash-check=false e.db --bogus");
         assert_eq!(args.file().unwrap(), Path::new("e.db"));
         assert_eq!(args.for_member, ["--enable-v2", "--bogus"]);
-        assert_eq!((args.skipped_revisions().unwrap(), args.is_checked()), (0, true));
+        assert_eq!((args.revision_bump().unwrap(), args.requires_checksum()), (0, true));
     }
 
     #[test]
@@ -459,7 +459,7 @@ mod tests {
             ("--mark-compacted --bump-revision 0", "--mark-compacted needs --bump-revision too"),
             ("--mark-compacted --bump-revision -5", "--bump-revision: \"-5\" is not a whole number"),
         ] {
-            let refused = read(line).skipped_revisions().unwrap_err().to_string();
+            let refused = read(line).revision_bump().unwrap_err().to_string();
             assert!(refused.starts_with(expected), "{line}: {refused}");
         }
     }

@@ -338,8 +338,8 @@ mod tests {
     #[test]
     fn an_encoded_command_decodes_to_itself() {
         for command in sample() {
-            let envelope = CommandWithId { id: RequestId { member: u64::MAX, number: 1 << 40 }, command };
-            assert_eq!(CommandWithId::decode(&envelope.encode()).unwrap(), envelope);
+            let entry = CommandWithId { id: RequestId { member: u64::MAX, number: 1 << 40 }, command };
+            assert_eq!(CommandWithId::decode(&entry.encode()).unwrap(), entry);
         }
     }
 

@@ -282,7 +282,7 @@ impl HelloReply {
     pub fn decode(bytes: &[u8; REPLY_BYTES]) -> Result<HelloReply, PeerError> {
         check_magic_and_version(bytes)?;
         let code = bytes[5];
-        HelloReply::ALL.into_iter().find(|verdict| verdict.code() == code).ok_or(PeerError::ReplyCode(code))
+        HelloReply::ALL.into_iter().find(|reply| reply.code() == code).ok_or(PeerError::ReplyCode(code))
     }
 }
 
@@ -347,9 +347,9 @@ mod tests {
             let other = Hello { purpose, ..hello }.encode();
             assert_eq!((&other[..29], other[29]), (&hello.encode()[..29], byte));
         }
-        let mut neither = hello.encode();
-        neither[29] = 4;
-        assert_eq!(Hello::decode(&neither), Err(PeerError::Purpose(4)));
+        let mut unknown_purpose = hello.encode();
+        unknown_purpose[29] = 4;
+        assert_eq!(Hello::decode(&unknown_purpose), Err(PeerError::Purpose(4)));
         assert_eq!(HelloReply::NotMe.encode(), *b"WEFT\x02\x04");
         assert_eq!(HelloReply::AlreadyBootstrapped.encode(), *b"WEFT\x02\x05");
         assert_eq!(HelloReply::BadCertificateName.encode(), *b"WEFT\x02\x06");

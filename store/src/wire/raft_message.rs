@@ -109,10 +109,10 @@ fn check(mut rest: &[u8], shape: &Shape) -> Option<()> {
 /// Reads a varint: groups of seven bits, the lowest first, in at most ten bytes.
 fn varint(rest: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
-    for place in 0..10 {
+    for position in 0..10 {
         let (&byte, after) = rest.split_first()?;
         *rest = after;
-        number |= u64::from(byte & 0x7f) << (7 * place);
+        number |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
             return Some(number);
         }

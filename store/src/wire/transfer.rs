@@ -168,14 +168,18 @@ impl<'a> SnapshotChunk<'a> {
     /// [`TransferError::Length`] or [`TransferError::Checksum`].
     pub fn decode(body: &'a [u8]) -> Result<SnapshotChunk<'a>, TransferError> {
         let (offset, rest) = split_u64(body)?;
-        let (wanted, data) = rest.split_first_chunk().ok_or(TransferError::Length)?;
+        let (expected, data) = rest.split_first_chunk().ok_or(TransferError::Length)?;
         if data.is_empty() || data.len() > CHUNK_BYTES {
             return Err(TransferError::Length);
         }
         let chunk = SnapshotChunk { offset, data };
-        let wanted = u32::from_be_bytes(*wanted);
+        let expected = u32::from_be_bytes(*expected);
         let found = chunk.crc();
-        if wanted == found { Ok(chunk) } else { Err(TransferError::Checksum { offset, wanted, found }) }
+        if expected == found {
+            Ok(chunk)
+        } else {
+            Err(TransferError::Checksum { offset, wanted: expected, found })
+        }
     }
 
     fn crc(&self) -> u32 {
@@ -262,13 +266,13 @@ fn split_u64(bytes: &[u8]) -> Result<(u64, &[u8]), TransferError> {
 #[derive(Debug, Clone)]
 pub struct Incoming {
     id: SnapshotId,
-    have: u64,
+    received_bytes: u64,
     crc: crc32fast::Hasher,
 }
 
 impl Incoming {
     pub fn new(id: SnapshotId) -> Incoming {
-        Incoming { id, have: 0, crc: crc32fast::Hasher::new() }
+        Incoming { id, received_bytes: 0, crc: crc32fast::Hasher::new() }
     }
 
     pub fn id(&self) -> SnapshotId {
@@ -277,12 +281,12 @@ impl Incoming {
 
     /// The number of bytes received.
     pub fn have(&self) -> u64 {
-        self.have
+        self.received_bytes
     }
 
     /// Whether the whole snapshot has arrived.
     pub fn is_complete(&self) -> bool {
-        self.have == self.id.total
+        self.received_bytes == self.id.total
     }
 
     /// Adds the next chunk.
@@ -292,15 +296,15 @@ impl Incoming {
     /// it was the last chunk, and the checksum of the whole is wrong, so that everything received is useless.
     pub fn add_chunk(&mut self, chunk: &SnapshotChunk<'_>) -> Result<(), TransferError> {
         let SnapshotChunk { offset, data } = *chunk;
-        if offset != self.have {
-            return Err(TransferError::Order { offset, wanted: self.have });
+        if offset != self.received_bytes {
+            return Err(TransferError::Order { offset, wanted: self.received_bytes });
         }
         let end = offset.saturating_add(data.len() as u64);
         if end > self.id.total {
             return Err(TransferError::PastEnd { offset, total: self.id.total });
         }
         self.crc.update(data);
-        self.have = end;
+        self.received_bytes = end;
         let found = self.crc.clone().finalize();
         if self.is_complete() && found != self.id.crc {
             return Err(TransferError::SnapshotChecksum { wanted: self.id.crc, found });

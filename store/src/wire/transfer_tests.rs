@@ -107,15 +107,15 @@ fn delivery() -> impl Strategy<Value = Delivery> {
 /// Simulates one connection, which sends chunks from the receiver's offset until a frame is refused.
 fn connection(
     bytes: &[u8],
-    step: usize,
+    chunk_size: usize,
     deliveries: &mut impl Iterator<Item = Delivery>,
-    into: &mut Incoming,
-    held: &mut Vec<u8>,
+    incoming: &mut Incoming,
+    received: &mut Vec<u8>,
 ) {
-    let from = usize::try_from(into.have()).unwrap();
+    let from = usize::try_from(incoming.have()).unwrap();
     let mut arriving: Vec<Vec<u8>> = Vec::new();
-    for (at, data) in bytes[from..].chunks(step).enumerate() {
-        let frame = encode(&SnapshotChunk { offset: (from + at * step) as u64, data });
+    for (at, data) in bytes[from..].chunks(chunk_size).enumerate() {
+        let frame = encode(&SnapshotChunk { offset: (from + at * chunk_size) as u64, data });
         let late = arriving.pop();
         match deliveries.next().unwrap_or(Delivery::Arrives) {
             Delivery::Arrives => arriving.push(frame),
@@ -128,7 +128,6 @@ fn connection(
             }
             Delivery::Damaged(index) => {
                 let mut frame = frame;
-                let index = index;
                 let at = index.index(frame.len());
                 frame[at] ^= 0x10;
                 arriving.push(frame);
@@ -138,13 +137,13 @@ fn connection(
         }
         arriving.extend(late);
         for frame in arriving.drain(..) {
-            let before = into.have();
+            let before = incoming.have();
             let Ok(chunk) = SnapshotChunk::decode(&frame) else { return };
-            if into.add_chunk(&chunk).is_err() {
-                assert_eq!(into.have(), before, "a rejected chunk must change nothing");
+            if incoming.add_chunk(&chunk).is_err() {
+                assert_eq!(incoming.have(), before, "a rejected chunk must change nothing");
                 return;
             }
-            held.extend_from_slice(chunk.data);
+            received.extend_from_slice(chunk.data);
         }
     }
 }

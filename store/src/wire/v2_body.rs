@@ -65,9 +65,9 @@ pub fn get_size(node: &FrozenNode) -> usize {
 /// Like [`get_size`], but `None` if the size exceeds `limit`. Takes no longer than writing a body of `limit`
 /// bytes.
 pub fn get_size_within(node: &FrozenNode, limit: usize) -> Option<usize> {
-    let mut measure = SizeEstimate { bytes: 0, limit, entries: limit / HIDDEN_BYTES };
-    measure.add(node.path().len(), node.listing())?;
-    Some(measure.bytes)
+    let mut estimate = SizeEstimate { bytes: 0, limit, entries: limit / HIDDEN_BYTES };
+    estimate.add(node.path().len(), node.listing())?;
+    Some(estimate.bytes)
 }
 
 /// The running estimate of a body's size.
@@ -80,13 +80,13 @@ struct SizeEstimate {
 
 impl SizeEstimate {
     /// Adds a node and its visible children; `None` once a limit is exceeded.
-    fn add(&mut self, path_bytes: usize, shown: ListedNode<'_>) -> Option<()> {
-        self.bytes += NODE_BYTES + path_bytes + shown.node.value().map_or(0, str::len);
-        self.entries = self.entries.checked_sub(shown.entries())?;
+    fn add(&mut self, path_bytes: usize, listed: ListedNode<'_>) -> Option<()> {
+        self.bytes += NODE_BYTES + path_bytes + listed.node.value().map_or(0, str::len);
+        self.entries = self.entries.checked_sub(listed.entries())?;
         if self.bytes > self.limit {
             return None;
         }
-        shown.children().try_for_each(|(name, child)| self.add(path_bytes + 1 + name.len(), child))
+        listed.children().try_for_each(|(name, child)| self.add(path_bytes + 1 + name.len(), child))
     }
 }
 
@@ -103,8 +103,8 @@ fn view_size(node: &NodeView) -> usize {
 
 /// Writes a node of the tree and its children. `path` is the node's path, which is extended for each child
 /// and restored afterwards.
-fn write_listing(out: &mut String, path: &mut String, shown: ListedNode<'_>, now_ns: i64) {
-    let node = shown.node;
+fn write_listing(out: &mut String, path: &mut String, listed: ListedNode<'_>, now_ns: i64) {
+    let node = listed.node;
     let fields = Fields {
         value: node.value(),
         dir: node.is_dir(),
@@ -113,7 +113,7 @@ fn write_listing(out: &mut String, path: &mut String, shown: ListedNode<'_>, now
         created: node.created,
     };
     let start = fields.open(out, path, now_ns);
-    write_nodes(out, start, shown.children(), |out, (name, child)| {
+    write_nodes(out, start, listed.children(), |out, (name, child)| {
         let length = path.len();
         if !path.ends_with('/') {
             path.push('/');
@@ -275,11 +275,11 @@ mod tests {
         let keys: Vec<_> = paths.iter().map(|path| (path.as_str(), "plain text")).collect();
         for (recursive, nodes) in [(true, 201), (false, 101)] {
             let node = root_with(&keys, recursive);
-            let known = get_size(&node);
-            let made = get_body(&node, known, 0).len();
-            assert!((made..made + nodes * NODE_BYTES).contains(&known), "{known} for {made}");
-            assert_eq!(get_size_within(&node, known), Some(known));
-            assert_eq!(get_size_within(&node, known - 1), None);
+            let estimate = get_size(&node);
+            let actual = get_body(&node, estimate, 0).len();
+            assert!((actual..actual + nodes * NODE_BYTES).contains(&estimate), "{estimate} for {actual}");
+            assert_eq!(get_size_within(&node, estimate), Some(estimate));
+            assert_eq!(get_size_within(&node, estimate - 1), None);
         }
         let mut expiring = view("/1/d/f", Some("plain text"));
         expiring.expires_ns = Some(i64::MAX);

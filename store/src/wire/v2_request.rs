@@ -131,8 +131,8 @@ impl RequestParameters {
 
     /// A boolean parameter; `None` if absent. Values that Go does not accept as a boolean are an error, which
     /// names the parameter as `display_name`.
-    fn flag(&self, name: &str, shown: impl std::fmt::Display) -> Result<Option<bool>, ApiError> {
-        let invalid = || ApiError::new(209, format!("invalid value for {shown}"));
+    fn flag(&self, name: &str, display_name: impl std::fmt::Display) -> Result<Option<bool>, ApiError> {
+        let invalid = || ApiError::new(209, format!("invalid value for {display_name}"));
         self.get(name).map(|text| parse_bool(text).ok_or_else(invalid)).transpose()
     }
 
@@ -156,8 +156,8 @@ fn check_escapes(text: &[u8]) -> Result<(), ApiError> {
         at += found;
         let digits = text.get(at + 1..at + 3).filter(|pair| pair.iter().all(u8::is_ascii_hexdigit));
         if digits.is_none() {
-            let shown = String::from_utf8_lossy(&text[at..text.len().min(at + 3)]).into_owned();
-            return Err(ApiError::new(210, format!("invalid URL escape \"{shown}\"")));
+            let escape = String::from_utf8_lossy(&text[at..text.len().min(at + 3)]).into_owned();
+            return Err(ApiError::new(210, format!("invalid URL escape \"{escape}\"")));
         }
         at += 3;
     }
@@ -214,7 +214,7 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
     let value = form.text("value").to_owned();
     let prev_value = prev_value.map(str::to_owned);
     let prev_index = Some(prev_index).filter(|&index| index != 0);
-    let compares = prev_value.is_some() || prev_index.is_some();
+    let is_conditional = prev_value.is_some() || prev_index.is_some();
     let expires_ns = None;
     let op = match (method, prev_exist) {
         (Method::Get | Method::Head, _) if quorum && method == Method::Get => {
@@ -224,12 +224,12 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
         (Method::Get | Method::Head, _) => return Ok(V2Request::Get(Get { path, recursive })),
         (Method::Post, _) => TreeOp::Create { path, dir, value, expires_ns, in_order: true },
         (Method::Put, Some(false)) => TreeOp::Create { path, dir, value, expires_ns, in_order: false },
-        (Method::Put, _) if compares => {
+        (Method::Put, _) if is_conditional => {
             TreeOp::CompareAndSwap { path, prev_value, prev_index, value, expires_ns, refresh }
         }
         (Method::Put, Some(true)) => TreeOp::Update { path, value, expires_ns, refresh },
         (Method::Put, None) => TreeOp::Set { path, dir, value, expires_ns, refresh },
-        (Method::Delete, _) if compares => TreeOp::CompareAndDelete { path, prev_value, prev_index },
+        (Method::Delete, _) if is_conditional => TreeOp::CompareAndDelete { path, prev_value, prev_index },
         (Method::Delete, _) => TreeOp::Delete { path, dir, recursive },
     };
     let no_value = no_value && takes_form;

@@ -72,9 +72,9 @@ fn writes_until_it_is_killed() {
             }
         }
         state.sync().unwrap();
-        let note = dir.join("durable.new");
-        std::fs::write(&note, machine.applied.index.to_string()).unwrap();
-        std::fs::rename(&note, dir.join("durable")).unwrap();
+        let temp_file = dir.join("durable.new");
+        std::fs::write(&temp_file, machine.applied.index.to_string()).unwrap();
+        std::fs::rename(&temp_file, dir.join("durable")).unwrap();
     }
 }
 
@@ -82,7 +82,7 @@ fn writes_until_it_is_killed() {
 fn sigkill_leaves_a_consistent_checkpoint_no_older_than_the_last_sync() {
     let dir = tempfile::tempdir().unwrap();
     let mut expected = fresh();
-    let begun = expected.applied.index;
+    let initial_index = expected.applied.index;
     let read_durable = || -> u64 {
         std::fs::read_to_string(dir.path().join("durable")).map_or(0, |note| note.parse().unwrap())
     };
@@ -111,26 +111,26 @@ fn sigkill_leaves_a_consistent_checkpoint_no_older_than_the_last_sync() {
         has_begun.unwrap();
         let durable = read_durable();
         let checkpoint_dir = dir.path().join("image");
-        let Some((_, found)) = open(&checkpoint_dir).load().unwrap() else {
+        let Some((_, loaded)) = open(&checkpoint_dir).load().unwrap() else {
             assert_eq!(durable, 0, "kill {kill}: everything is lost");
             continue;
         };
         assert!(
-            found.applied.index >= durable,
+            loaded.applied.index >= durable,
             "kill {kill}: the checkpoint is at index {}, but index {durable} was synced",
-            found.applied.index
+            loaded.applied.index
         );
-        let next = expected.applied.index.max(begun) + 1;
-        (next..=found.applied.index).for_each(|n| apply(&mut expected, n));
+        let next = expected.applied.index.max(initial_index) + 1;
+        (next..=loaded.applied.index).for_each(|n| apply(&mut expected, n));
         assert_eq!(
-            found.applied, expected.applied,
+            loaded.applied, expected.applied,
             "kill {kill}: the checkpoint is older than the one that was loaded before"
         );
         assert!(
-            found.snapshot() == expected.snapshot(),
+            loaded.snapshot() == expected.snapshot(),
             "kill {kill}: the state at index {} is wrong",
-            found.applied.index
+            loaded.applied.index
         );
     }
-    assert!(expected.applied.index > begun, "nothing was written");
+    assert!(expected.applied.index > initial_index, "nothing was written");
 }

@@ -29,7 +29,7 @@ fn write_seeds() {
     // The index of `snapshot` in `properties::READERS`.
     const SNAPSHOT: u8 = 4;
     fs::write(
-        corpus::folder("store").join("seed-snapshot"),
+        corpus::directory("store").join("seed-snapshot"),
         [&[SNAPSHOT], &properties::machine().snapshot()[..]].concat(),
     )
     .unwrap();

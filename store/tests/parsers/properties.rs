@@ -270,7 +270,7 @@ fn urls_and_flags(data: &[u8]) {
     for line in text.lines() {
         if let Ok(url) = Url::parse(line) {
             assert_eq!(Url::parse(url.text()).as_ref(), Ok(&url));
-            assert!(!url.host().is_empty() || url.listen_addrs().is_some());
+            assert!(!url.host().is_empty() || url.listen_addr().is_some());
         }
         if let Err(error) = Response::from_http(line, 200, HeaderMap::new(), Vec::new()) {
             assert!(!error.to_string().is_empty());

@@ -30,7 +30,7 @@ pub(crate) struct Checks {
     /// The digest of the state after a raft index.
     states: BTreeMap<u64, Digest>,
     /// A hash of all the state's bytes after a raft index.
-    whole_states: BTreeMap<u64, u64>,
+    full_states: BTreeMap<u64, u64>,
     compared: u64,
     /// The event at each index of the v2 tree.
     pub(crate) events: BTreeMap<u64, Arc<Event>>,
@@ -64,22 +64,22 @@ impl Checks {
         self.violation.take().map_or(Ok(()), Err)
     }
 
-    pub(crate) fn record_violation(&mut self, what: impl FnOnce() -> Violation) {
-        self.violation.get_or_insert_with(what);
+    pub(crate) fn record_violation(&mut self, describe: impl FnOnce() -> Violation) {
+        self.violation.get_or_insert_with(describe);
     }
 
-    fn ensure(&mut self, condition: bool, what: impl FnOnce() -> Violation) {
+    fn ensure(&mut self, condition: bool, describe: impl FnOnce() -> Violation) {
         if !condition {
-            self.record_violation(what);
+            self.record_violation(describe);
         }
     }
 
     /// Records that a member leads `term`, and checks that the term has only one leader. A restarted member
     /// needs a new term.
     pub(crate) fn on_leader(&mut self, member: u64, incarnation: u64, term: u64) {
-        let (first, first_life) = *self.leaders.entry(term).or_insert((member, incarnation));
+        let (first, first_incarnation) = *self.leaders.entry(term).or_insert((member, incarnation));
         self.ensure(first == member, || format!("members {first:x} and {member:x} both lead in term {term}"));
-        self.ensure(first_life == incarnation, || {
+        self.ensure(first_incarnation == incarnation, || {
             format!("member {member:x} leads term {term} again after a restart")
         });
     }
@@ -125,8 +125,8 @@ impl Checks {
         let Some(&(index, term)) = self.acked.get(&member) else { return };
         // A later leader may have replaced the acknowledged entries with fewer ones.
         let replaced = term_of(last).is_some_and(|found| found > term);
-        let has = replaced || index <= truncated || term_of(index).is_some_and(|found| found >= term);
-        self.ensure(has, || {
+        let has_entry = replaced || index <= truncated || term_of(index).is_some_and(|found| found >= term);
+        self.ensure(has_entry, || {
             format!(
                 "member {member} acknowledged entry {index} of term {term}, but its log ends at {last} after a crash"
             )
@@ -159,7 +159,7 @@ impl Checks {
     pub(crate) fn check_full_state(&mut self, member: u64, machine: &Machine) {
         let index = machine.applied.index;
         let bytes = hash(&[&machine.snapshot()]);
-        let first = *self.whole_states.entry(index).or_insert(bytes);
+        let first = *self.full_states.entry(index).or_insert(bytes);
         self.ensure(first == bytes, || {
             format!(
                 "member {member}'s whole state after entry {index} differs from that of the other members"
@@ -236,8 +236,8 @@ impl Checks {
 
     /// Records and checks the changes of a v3 request. `by_lease` is set if the request only expires leases.
     pub(crate) fn on_v3_changes(&mut self, member: u64, changes: &[V3Change], by_lease: bool, now: Nanos) {
-        if let Err(broken) = self.v3.record_changes(changes, by_lease, now) {
-            self.record_violation(|| format!("member {member}: {broken}"));
+        if let Err(violation) = self.v3.record_changes(changes, by_lease, now) {
+            self.record_violation(|| format!("member {member}: {violation}"));
         }
     }
 

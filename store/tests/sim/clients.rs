@@ -30,7 +30,7 @@ pub(crate) const TIMEOUT: Nanos = 1500 * MILLI;
 pub(crate) struct ClientOperation {
     pub(crate) client: usize,
     /// The member to which the operation was sent.
-    pub(crate) at: u64,
+    pub(crate) member: u64,
     pub(crate) key: &'static str,
     pub(crate) call: KeyCall,
     pub(crate) begun: Nanos,
@@ -45,10 +45,10 @@ pub(crate) struct ClientOperation {
 }
 
 impl ClientOperation {
-    fn new(client: usize, at: u64, key: &'static str, call: KeyCall, begun: Nanos) -> ClientOperation {
+    fn new(client: usize, member: u64, key: &'static str, call: KeyCall, begun: Nanos) -> ClientOperation {
         ClientOperation {
             client,
-            at,
+            member,
             key,
             call,
             begun,
@@ -78,7 +78,13 @@ impl Clients {
     }
 
     /// Chooses a client's next operation at random, and returns its index in `ops`.
-    pub(crate) fn next_operation(&mut self, client: usize, at: u64, now: Nanos, rng: &mut SimRng) -> usize {
+    pub(crate) fn next_operation(
+        &mut self,
+        client: usize,
+        member: u64,
+        now: Nanos,
+        rng: &mut SimRng,
+    ) -> usize {
         let op = self.ops.len();
         let value = op as u64;
         let key = if rng.per_mille(250) { rng.pick(&TTL_KEYS) } else { rng.pick(&KEYS) };
@@ -91,7 +97,7 @@ impl Clients {
             17 => KeyCall::DeleteIf(seen),
             _ => KeyCall::Delete,
         };
-        self.ops.push(ClientOperation::new(client, at, key, call, now));
+        self.ops.push(ClientOperation::new(client, member, key, call, now));
         self.waiting[client] = Some(op);
         op
     }
@@ -104,22 +110,22 @@ impl Clients {
         wall_ns: i64,
         rng: &mut SimRng,
     ) -> Option<(Command, Option<i64>)> {
-        let asked = &self.ops[op];
-        if v3::is_key(asked.key) {
-            let has_lease = TTL_KEYS.contains(&asked.key) && !self.leases.is_empty();
+        let operation = &self.ops[op];
+        if v3::is_key(operation.key) {
+            let has_lease = TTL_KEYS.contains(&operation.key) && !self.leases.is_empty();
             // Use one of the newest leases, which may not have expired yet.
-            let last = &self.leases[self.leases.len().saturating_sub(3)..];
-            let lease = if has_lease { rng.pick(last) } else { 0 };
-            let op = v3::op(asked.key, asked.call, lease)?;
+            let newest = &self.leases[self.leases.len().saturating_sub(3)..];
+            let lease = if has_lease { rng.pick(newest) } else { 0 };
+            let op = v3::op(operation.key, operation.call, lease)?;
             return Some((Command::V3(Box::new(V3Request::internal(0, op))), None));
         }
-        let path = asked.key.to_owned();
-        let ttl_ns = TTL_KEYS.contains(&asked.key).then(|| {
+        let path = operation.key.to_owned();
+        let ttl_ns = TTL_KEYS.contains(&operation.key).then(|| {
             let ttl = rng.between(SECOND / 2, 4 * SECOND);
             i64::try_from(ttl).unwrap_or(i64::MAX)
         });
         let expires_ns = ttl_ns.map(|ttl| wall_ns + ttl);
-        let op = match asked.call {
+        let op = match operation.call {
             KeyCall::Get | KeyCall::Expire(_) => return None,
             KeyCall::Set(value) => {
                 TreeOp::Set { path, dir: false, value: value.to_string(), expires_ns, refresh: false }
@@ -145,31 +151,31 @@ impl Clients {
     }
 
     /// Adds a new client with one write that must succeed, to check that `member` has recovered.
-    pub(crate) fn probe(&mut self, at: u64, now: Nanos) -> usize {
+    pub(crate) fn probe(&mut self, member: u64, now: Nanos) -> usize {
         let op = self.ops.len();
         let client = self.waiting.len();
         let key = KEYS[0];
         let call = KeyCall::Set(op as u64);
-        self.ops.push(ClientOperation::new(client, at, key, call, now));
+        self.ops.push(ClientOperation::new(client, member, key, call, now));
         self.waiting.push(Some(op));
         op
     }
 
     /// The operations that wait for this member.
-    pub(crate) fn waiting_at(&self, at: u64) -> Vec<usize> {
-        self.waiting.iter().flatten().copied().filter(|op| self.ops[*op].at == at).collect()
+    pub(crate) fn waiting_at(&self, member: u64) -> Vec<usize> {
+        self.waiting.iter().flatten().copied().filter(|op| self.ops[*op].member == member).collect()
     }
 
     /// Records a response. Returns the client if it was still waiting.
     pub(crate) fn record_response(&mut self, op: usize, ret: KeyOutcome, now: Nanos) -> Option<usize> {
-        let asked = &mut self.ops[op];
-        let client = asked.client;
+        let operation = &mut self.ops[op];
+        let client = operation.client;
         if self.waiting[client] != Some(op) {
             return None;
         }
-        asked.response = Some((now, ret));
+        operation.response = Some((now, ret));
         if let KeyOutcome::Read(Some(value)) | KeyOutcome::Done(Some(value)) = ret {
-            self.seen.insert(asked.key, value);
+            self.seen.insert(operation.key, value);
         }
         self.waiting[client] = None;
         Some(client)
@@ -189,43 +195,43 @@ impl Clients {
     /// linearizable.
     pub(crate) fn check(&self, checks: &Checks, report: &mut SimReport) -> Result<(), Violation> {
         let mut histories: BTreeMap<&str, Vec<KeyOp>> = BTreeMap::new();
-        for (number, asked) in self.ops.iter().enumerate() {
-            let applied = asked.request.and_then(|id| checks.requests.get(&id));
-            if asked.refused && applied.is_some() {
+        for (number, operation) in self.ops.iter().enumerate() {
+            let applied = operation.request.and_then(|id| checks.requests.get(&id));
+            if operation.refused && applied.is_some() {
                 return Err(format!("operation {number} was refused but was applied"));
             }
-            let (ended, ret) = match (asked.response, applied) {
-                (Some((_, ret)), None) if asked.request.is_some() => {
+            let (ended, ret) = match (operation.response, applied) {
+                (Some((_, ret)), None) if operation.request.is_some() => {
                     return Err(format!("operation {number} was answered ({ret:?}) but never applied"));
                 }
-                (Some(told), _) => told,
+                (Some(response), _) => response,
                 (None, Some((_, applied))) => {
                     report.hit("clients: gave up on an applied write");
-                    ((*applied).max(asked.begun), KeyOutcome::Unknown)
+                    ((*applied).max(operation.begun), KeyOutcome::Unknown)
                 }
                 (None, None) => continue,
             };
-            if asked.request.is_some_and(|id| checks.without_effect.contains(&id)) {
+            if operation.request.is_some_and(|id| checks.without_effect.contains(&id)) {
                 continue;
             }
-            let op = KeyOp { call: asked.call, ret, begun: asked.begun, ended };
-            histories.entry(asked.key).or_default().push(op);
-            report.hit(counter_name(asked.call, ret));
-            report.add("v3: operations", u64::from(v3::is_key(asked.key)));
+            let op = KeyOp { call: operation.call, ret, begun: operation.begun, ended };
+            histories.entry(operation.key).or_default().push(op);
+            report.hit(counter_name(operation.call, ret));
+            report.add("v3: operations", u64::from(v3::is_key(operation.key)));
         }
         report.add("v3: ended with a lease", checks.v3.expired.len() as u64);
         for (key, value, seen) in checks.expired.iter().chain(&checks.v3.expired) {
             let value: u64 = value.parse().map_err(|_| format!("{key} expired with the value {value:?}"))?;
-            let Some(asked) = usize::try_from(value).ok().and_then(|at| self.ops.get(at)) else {
+            let Some(operation) = usize::try_from(value).ok().and_then(|at| self.ops.get(at)) else {
                 return Err(format!("{key} expired with {value}, which nobody wrote"));
             };
             let op = KeyOp {
                 call: KeyCall::Expire(value),
                 ret: KeyOutcome::Unknown,
-                begun: asked.begun,
+                begun: operation.begun,
                 ended: *seen,
             };
-            histories.entry(asked.key).or_default().push(op);
+            histories.entry(operation.key).or_default().push(op);
             report.hit("expired keys");
         }
         let bad = histories.iter().find(|(_, ops)| !is_linearizable(ops));

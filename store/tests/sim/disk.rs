@@ -54,7 +54,7 @@ struct DiskContent {
 }
 
 struct Write {
-    what: WriteContent,
+    content: WriteContent,
     begun: Nanos,
     done: Nanos,
 }
@@ -135,9 +135,9 @@ impl SimLog {
     /// may be replaced.
     pub(crate) fn marked(&self, position: Position) -> Nanos {
         let inner = self.0.borrow();
-        let is_it =
-            |write: &&Write| matches!(write.what, WriteContent::Mark(Some(marked)) if marked == position);
-        inner.journal.iter().find(is_it).map_or(0, |mark| mark.done)
+        let is_mark =
+            |write: &&Write| matches!(write.content, WriteContent::Mark(Some(marked)) if marked == position);
+        inner.journal.iter().find(is_mark).map_or(0, |mark| mark.done)
     }
 
     /// Records that the checkpoint contains the next snapshot from `time` on, and schedules the deferred
@@ -148,12 +148,12 @@ impl SimLog {
         let DiskContent { journal, unsaved, dropped, .. } = &mut *inner;
         let waiting = journal.iter_mut().skip_while(|write| write.begun != DEFERRED).enumerate();
         let next =
-            waiting.take_while(|(at, write)| *at == 0 || !matches!(write.what, WriteContent::Reset(..)));
+            waiting.take_while(|(at, write)| *at == 0 || !matches!(write.content, WriteContent::Reset(..)));
         for (_, write) in next {
             write.begun = begun;
             write.done = done;
-            dropped.extend(write.what.drops().map(|index| (index, begun)));
-            if let WriteContent::Append(..) | WriteContent::Reset(..) = write.what
+            dropped.extend(write.content.drops().map(|index| (index, begun)));
+            if let WriteContent::Append(..) | WriteContent::Reset(..) = write.content
                 && let Some(saved) = unsaved.iter_mut().find(|saved| **saved == DEFERRED)
             {
                 *saved = done;
@@ -209,7 +209,7 @@ impl SimLog {
         inner.live = inner.base.clone();
         let DiskContent { live, journal, .. } = &mut *inner;
         for write in journal.iter() {
-            write.what.apply_to(live).expect("in-memory storage cannot fail");
+            write.content.apply_to(live).expect("in-memory storage cannot fail");
         }
         inner.clock = now;
     }
@@ -217,27 +217,27 @@ impl SimLog {
     /// Simulates a power loss at `now`.
     pub(crate) fn crash(&self, now: Nanos) -> CrashLoss {
         let mut inner = self.0.borrow_mut();
-        let safe = inner.safe_at(now);
+        let durable = inner.durable_count_at(now);
         inner.discard_unstarted_writes(now);
-        let unsafe_writes = inner.journal.len() - safe;
-        let kept = inner.rng.below(unsafe_writes as u64 + 1);
+        let unsynced_writes = inner.journal.len() - durable;
+        let kept = inner.rng.below(unsynced_writes as u64 + 1);
         let kept = usize::try_from(kept).expect("the value is at most the number of writes");
-        inner.settle(safe + kept);
+        inner.settle(durable + kept);
         inner.journal.clear();
         inner.live = inner.base.clone();
         inner.clock = now;
-        CrashLoss { lost: unsafe_writes - kept, kept }
+        CrashLoss { lost: unsynced_writes - kept, kept }
     }
 }
 
 impl DiskContent {
     /// Returns how many of the journal's writes are durable at `now`.
-    fn safe_at(&self, now: Nanos) -> usize {
+    fn durable_count_at(&self, now: Nanos) -> usize {
         self.journal.iter().rposition(|write| write.done <= now).map_or(0, |at| at + 1)
     }
 
     fn settle_at(&mut self, now: Nanos) {
-        let safe = self.safe_at(now);
+        let safe = self.durable_count_at(now);
         self.settle(safe);
     }
 
@@ -251,33 +251,33 @@ impl DiskContent {
     /// Moves the first `writes` writes of the journal into the durable part of the log.
     fn settle(&mut self, writes: usize) {
         for write in self.journal.drain(..writes) {
-            write.what.apply_to(&mut self.base).expect("in-memory storage cannot fail");
+            write.content.apply_to(&mut self.base).expect("in-memory storage cannot fail");
         }
     }
 
     /// Submits a write to the disk.
-    fn write(&mut self, what: WriteContent) -> Result<(), LogError> {
-        what.apply_to(&mut self.live)?;
+    fn write(&mut self, content: WriteContent) -> Result<(), LogError> {
+        content.apply_to(&mut self.live)?;
         if self.journal.last().is_some_and(|write| write.begun == DEFERRED) {
-            self.write_later(what);
+            self.write_later(content);
             return Ok(());
         }
-        self.dropped.extend(what.drops().map(|index| (index, self.clock)));
+        self.dropped.extend(content.drops().map(|index| (index, self.clock)));
         let (begun, done) = self.next_sync(self.clock);
         let late = if self.mutant == Some(Mutant::AckBeforeSync) { 30 * MILLI } else { 0 };
-        if let WriteContent::Append(..) | WriteContent::Reset(..) = what {
+        if let WriteContent::Append(..) | WriteContent::Reset(..) = content {
             self.unsaved.push_back(done);
         }
-        self.journal.push(Write { what, begun, done: done + late });
+        self.journal.push(Write { content, begun, done: done + late });
         Ok(())
     }
 
     /// Submits a write that must wait until the checkpoint is replaced.
-    fn write_later(&mut self, what: WriteContent) {
-        if let WriteContent::Append(..) | WriteContent::Reset(..) = what {
+    fn write_later(&mut self, content: WriteContent) {
+        if let WriteContent::Append(..) | WriteContent::Reset(..) = content {
             self.unsaved.push_back(DEFERRED);
         }
-        self.journal.push(Write { what, begun: DEFERRED, done: DEFERRED });
+        self.journal.push(Write { content, begun: DEFERRED, done: DEFERRED });
     }
 
     /// Returns the start and end times of the sync that covers a write submitted at `time`.
@@ -394,7 +394,7 @@ pub(crate) struct SimCheckpoint {
 }
 
 struct CheckpointWrite {
-    what: WrittenState,
+    content: WrittenState,
     /// The applied index of the checkpoint after this write.
     index: u64,
     /// The start time of the write. An earlier crash always loses it.
@@ -423,14 +423,14 @@ impl SimCheckpoint {
 
     /// Returns the applied index that is durable at `now`.
     pub(crate) fn durable_index(&self, now: Nanos) -> u64 {
-        let safe = |change: &&CheckpointWrite| change.durable_from.is_some_and(|from| from <= now);
-        self.changes.iter().rfind(safe).map_or(self.base_index, |change| change.index)
+        let is_durable = |change: &&CheckpointWrite| change.durable_from.is_some_and(|from| from <= now);
+        self.changes.iter().rfind(is_durable).map_or(self.base_index, |change| change.index)
     }
 
     pub(crate) fn load(&self) -> Result<Machine, String> {
         let mut state = self.base.clone();
         for change in &self.changes {
-            match &change.what {
+            match &change.content {
                 WrittenState::Delta(delta) => state.write(delta).expect("in-memory storage cannot fail"),
                 WrittenState::Whole(whole) => state.clone_from(whole),
             }
@@ -445,16 +445,16 @@ impl SimCheckpoint {
     /// Writes a delta, starting at `begun`. With `sync`, the delta is durable at `done`.
     pub(crate) fn write(&mut self, delta: Delta, sync: bool, begun: Nanos, done: Nanos) {
         let index = delta.snapshot().applied().index;
-        let what = WrittenState::Delta(Box::new(delta));
-        self.changes.push(CheckpointWrite { what, index, begun, durable_from: sync.then_some(done) });
+        let content = WrittenState::Delta(Box::new(delta));
+        self.changes.push(CheckpointWrite { content, index, begun, durable_from: sync.then_some(done) });
     }
 
     /// Replaces the whole checkpoint. The new state may survive a crash after `begun`, and is durable at
     /// `done`.
     pub(crate) fn replace(&mut self, machine: &Machine, begun: Nanos, done: Nanos) {
-        let what = WrittenState::Whole(Box::new(full_state(machine)));
+        let content = WrittenState::Whole(Box::new(full_state(machine)));
         self.changes.push(CheckpointWrite {
-            what,
+            content,
             index: machine.applied.index,
             begun,
             durable_from: Some(done),
@@ -464,7 +464,7 @@ impl SimCheckpoint {
     /// Returns when the checkpoint can accept the next write, or `None` if it can at `now`. Writes wait for
     /// each other as they do in the server's checkpoint thread.
     pub(crate) fn free_at(&self, now: Nanos) -> Option<Nanos> {
-        let until = |change: &CheckpointWrite| match change.what {
+        let until = |change: &CheckpointWrite| match change.content {
             WrittenState::Whole(_) => change.durable_from.unwrap_or(change.begun),
             WrittenState::Delta(_) => change.begun,
         };
@@ -474,7 +474,7 @@ impl SimCheckpoint {
     /// Opens the checkpoint for a member that starts at `now`. That syncs its directory entry, and so makes a pending
     /// replacement durable.
     pub(crate) fn open(&mut self, now: Nanos) {
-        let whole = self.changes.iter_mut().filter(|change| matches!(change.what, WrittenState::Whole(_)));
+        let whole = self.changes.iter_mut().filter(|change| matches!(change.content, WrittenState::Whole(_)));
         whole.for_each(|change| change.durable_from = change.durable_from.map(|from| from.min(now)));
     }
 
@@ -489,7 +489,7 @@ impl SimCheckpoint {
             self.changes.iter().rposition(|change| change.durable_from.is_some_and(|from| from <= now));
         for change in self.changes.drain(..safe.map_or(0, |at| at + 1)) {
             self.base_index = change.index;
-            match change.what {
+            match change.content {
                 WrittenState::Delta(delta) => self.base.write(&delta).expect("in-memory storage cannot fail"),
                 WrittenState::Whole(whole) => self.base = *whole,
             }
@@ -502,12 +502,12 @@ impl SimCheckpoint {
         self.kill(now);
         let kept = rng.below(self.changes.len() as u64 + 1);
         let kept = usize::try_from(kept).expect("the value is at most the number of writes");
-        let back = self.changes.len() - kept;
+        let rolled_back = self.changes.len() - kept;
         self.changes.truncate(kept);
         if let Some(last) = self.changes.last_mut() {
             last.durable_from = Some(now);
         }
         self.settle(now);
-        back
+        rolled_back
     }
 }

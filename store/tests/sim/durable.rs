@@ -24,12 +24,12 @@ impl World {
         let from = message.from;
         let kind = message.get_msg_type();
         let log = self.hosts[&from].log.clone();
-        let wants = log.on_disk(self.now, |disk, now| {
+        let not_durable = log.on_disk(self.now, |disk, live| {
             missing(message, &disk.hard_state(), |index| {
-                index <= disk.truncated().index || same_term(disk.term(index), now.term(index))
+                index <= disk.truncated().index || same_term(disk.term(index), live.term(index))
             })
         });
-        if let Some(what) = wants {
+        if let Some(what) = not_durable {
             return Err(format!(
                 "member {from:x} sends {kind:?} in term {} before {what} is on its disk",
                 message.term
@@ -61,13 +61,13 @@ impl World {
             self.commits.front().map_or_else(|| running.configurations(), |(_, noted)| noted.clone());
         let term = running.replica.log().term(index).ok().flatten();
         let now = self.now;
-        let has = |id: &u64| {
+        let has_entry = |id: &u64| {
             self.hosts[id].log.on_disk(now, |disk, _| {
                 index <= disk.truncated().index
                     || term.is_none_or(|term| disk.term(index).ok().flatten() == Some(term))
             })
         };
-        if !configurations.iter().any(|voters| is_quorum(voters, has)) {
+        if !configurations.iter().any(|voters| is_quorum(voters, has_entry)) {
             return Err(format!(
                 "member {member:x} treats entry {index} as committed, but it is not on the disks of a majority of {:x?}",
                 configurations[1].voters
@@ -117,10 +117,10 @@ impl World {
     pub(crate) fn check_dropped(&self, member: u64) -> Result<(), Violation> {
         let host = &self.hosts[&member];
         for (index, begun) in host.log.take_dropped() {
-            let safe = host.checkpoint.durable_index(begun);
-            if safe < index {
+            let durable = host.checkpoint.durable_index(begun);
+            if durable < index {
                 return Err(format!(
-                    "member {member:x} drops its log up to entry {index}, but its checkpoint is on disk only up to entry {safe}"
+                    "member {member:x} drops its log up to entry {index}, but its checkpoint is on disk only up to entry {durable}"
                 ));
             }
         }
@@ -130,7 +130,7 @@ impl World {
 
 /// Describes the term, vote or entry that a message claims but that is not on the sender's disk, if there is
 /// one.
-fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Option<String> {
+fn missing(message: &Message, disk: &HardState, has_entry: impl Fn(u64) -> bool) -> Option<String> {
     let kind = message.get_msg_type();
     // Pre-vote messages carry a term that has not begun yet.
     let is_pre_vote = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse);
@@ -148,7 +148,7 @@ fn missing(message: &Message, disk: &HardState, has: impl Fn(u64) -> bool) -> Op
             (disk.vote != message.to).then(|| "its vote".to_owned())
         }
         MessageType::MsgAppendResponse if !message.reject => {
-            (!has(message.index)).then(|| format!("entry {}", message.index))
+            (!has_entry(message.index)).then(|| format!("entry {}", message.index))
         }
         _ => None,
     }
@@ -161,8 +161,8 @@ fn same_term<E>(disk: Result<Option<u64>, E>, log: Result<Option<u64>, E>) -> bo
     disk.is_some() && (log.is_none() || disk == log)
 }
 
-fn is_quorum(voters: &Voters, has: impl Fn(&u64) -> bool) -> bool {
+fn is_quorum(voters: &Voters, has_entry: impl Fn(&u64) -> bool) -> bool {
     let majority =
-        |ids: &BTreeSet<u64>| ids.is_empty() || ids.iter().filter(|id| has(id)).count() * 2 > ids.len();
+        |ids: &BTreeSet<u64>| ids.is_empty() || ids.iter().filter(|id| has_entry(id)).count() * 2 > ids.len();
     !voters.voters.is_empty() && majority(&voters.voters) && majority(&voters.outgoing)
 }

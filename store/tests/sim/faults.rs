@@ -87,8 +87,8 @@ impl World {
 
     pub(crate) fn crash(&mut self, id: u64, incarnation: u64) {
         if self.hosts[&id].incarnation == incarnation {
-            let power = self.rng.per_mille(700);
-            self.take_down(id, power);
+            let is_power_loss = self.rng.per_mille(700);
+            self.take_down(id, is_power_loss);
         }
     }
 
@@ -183,7 +183,7 @@ impl World {
         let until = self.now + self.rng.between(50 * MILLI, 1500 * MILLI);
         self.add_trace(|| format!("{id:x} is paused"));
         if let Some(host) = self.hosts.get_mut(&id) {
-            host.paused = until;
+            host.paused_until = until;
         }
     }
 

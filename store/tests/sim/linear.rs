@@ -74,8 +74,10 @@ impl Model for RegisterModel {
             (KeyCall::Create(new), None) => (Some(new), KeyOutcome::Done(None)),
             (KeyCall::Create(_), Some(_)) => (state, KeyOutcome::Exists),
             (KeyCall::Swap(..) | KeyCall::Delete | KeyCall::DeleteIf(_), None) => (None, KeyOutcome::Missing),
-            (KeyCall::Swap(old, new), Some(now)) if old == now => (Some(new), KeyOutcome::Done(state)),
-            (KeyCall::DeleteIf(old), Some(now)) if old == now => (None, KeyOutcome::Done(state)),
+            (KeyCall::Swap(old, new), Some(current)) if old == current => {
+                (Some(new), KeyOutcome::Done(state))
+            }
+            (KeyCall::DeleteIf(old), Some(current)) if old == current => (None, KeyOutcome::Done(state)),
             (KeyCall::Swap(..) | KeyCall::DeleteIf(_), Some(_)) => (state, KeyOutcome::Differs),
             (KeyCall::Delete, Some(_)) => (None, KeyOutcome::Done(state)),
             (KeyCall::Expire(old), _) => {

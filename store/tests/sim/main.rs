@@ -150,9 +150,11 @@ fn run(plan: Plan) -> Result<SimReport, String> {
     let at = world.as_ref().map_or(0, |world| world.now);
     match result {
         Ok(()) => Ok(world.map(|world| world.report).unwrap_or_default()),
-        Err(broken) => {
-            Err(format!("{}\nat {}: {broken}", world.as_ref().map(trace).unwrap_or_default(), time::show(at)))
-        }
+        Err(violation) => Err(format!(
+            "{}\nat {}: {violation}",
+            world.as_ref().map(trace).unwrap_or_default(),
+            time::show(at)
+        )),
     }
 }
 
@@ -234,12 +236,15 @@ fn a_member_that_writes_a_snapshot_slowly_serves_afterwards() {
 fn planted_bugs_are_found() {
     for mutant in Mutant::ALL {
         let found = (1..=MUTANT_SEEDS).find_map(|seed| {
-            let broken = run(plan(seed, Some(mutant))).err()?;
-            Some((seed, broken))
+            let violation = run(plan(seed, Some(mutant))).err()?;
+            Some((seed, violation))
         });
-        let (seed, broken) =
+        let (seed, violation) =
             found.unwrap_or_else(|| panic!("{mutant:?} is not found in {MUTANT_SEEDS} seeds"));
-        println!("{mutant:?} is found by seed {seed}, {}", broken.trim().lines().next().unwrap_or_default());
+        println!(
+            "{mutant:?} is found by seed {seed}, {}",
+            violation.trim().lines().next().unwrap_or_default()
+        );
     }
 }
 

@@ -80,7 +80,7 @@ pub(crate) struct Results {
     /// The outgoing messages, each with its send time.
     pub(crate) outgoing: Vec<(Nanos, Message)>,
     /// The responses to clients, each with the index of its operation.
-    pub(crate) answers: Vec<(usize, CommandResponse)>,
+    pub(crate) responses: Vec<(usize, CommandResponse)>,
     /// Operations that were refused.
     pub(crate) refused: Vec<usize>,
     /// The reads that can now be served.
@@ -116,9 +116,9 @@ pub(crate) struct RunningMember {
     pub(crate) state: MemberState,
     pub(crate) inputs: VecDeque<SimInput>,
     /// When the raft thread wakes next.
-    pub(crate) wakes: Nanos,
+    pub(crate) wakes_at: Nanos,
     /// The time until which the raft thread is busy.
-    pub(crate) busy: Nanos,
+    pub(crate) busy_until: Nanos,
     /// The raft configuration before the last round.
     voters_before: Voters,
 }
@@ -142,7 +142,7 @@ pub(crate) struct MemberState {
     /// The watches of the v3 keyspace. `streams` counts the streams that have been opened.
     pub(crate) watches: Watches<NotificationQueue>,
     pub(crate) streams: u64,
-    reads_wait: bool,
+    raft_waits_for_apply: bool,
     next_number: u64,
     snapshot: Option<(Position, Vec<u8>)>,
     /// The index of the v2 tree at the last checkpoint write.
@@ -150,7 +150,7 @@ pub(crate) struct MemberState {
     /// The index of the last committed entry that was applied or is covered by an installed snapshot.
     applied_index: u64,
     /// Up to which index entries were applied before they were committed (the planted bug).
-    early: u64,
+    applied_early: u64,
     mutant: Option<Mutant>,
     by_list: bool,
 }
@@ -187,10 +187,10 @@ impl RunningMember {
         };
         let voters = machine.membership.voters.clone();
         let is_alone = voters.is_only(start.id);
-        let mut core = RaftNode::new(&config, voters, machine.applied, start.log.clone())
+        let mut node = RaftNode::new(&config, voters, machine.applied, start.log.clone())
             .map_err(|error| format!("member {} cannot start: {error}", start.id))?;
         if is_alone {
-            core.campaign();
+            node.campaign();
         }
         let settings = ReplicaSettings {
             lease_checkpoints: false,
@@ -205,7 +205,7 @@ impl RunningMember {
             strict_removals: true,
             expire_batch_size: EXPIRE_BATCH_SIZE,
         };
-        let replica = Replica::new(core, machine.applied.index, settings, at(start.base, start.now));
+        let replica = Replica::new(node, machine.applied.index, settings, at(start.base, start.now));
         let state = MemberState {
             id: start.id,
             applier: EntryApplier::new(SNAPSHOT_COUNT, machine.applied.index),
@@ -220,12 +220,12 @@ impl RunningMember {
                 watches
             },
             streams: 0,
-            reads_wait: false,
+            raft_waits_for_apply: false,
             next_number: u64::from(start.nonce) << 32,
             snapshot: None,
             written: machine.tree.index(),
             applied_index: machine.applied.index,
-            early: machine.applied.index,
+            applied_early: machine.applied.index,
             mutant: start.mutant,
             by_list: start.by_list,
             machine,
@@ -235,8 +235,8 @@ impl RunningMember {
             replica,
             state,
             inputs: VecDeque::new(),
-            wakes: Nanos::MAX,
-            busy: start.now,
+            wakes_at: Nanos::MAX,
+            busy_until: start.now,
             voters_before,
         })
     }
@@ -298,8 +298,8 @@ impl RunningMember {
         }
         let round = self.replica.round(now, &self.state);
         let outcome = round.map_err(|error| format!("member {}: {error}", self.state.id))?;
-        let leave_at = context.log.clock();
-        results.outgoing.extend(outcome.messages.into_iter().map(|message| (leave_at, message)));
+        let send_at = context.log.clock();
+        results.outgoing.extend(outcome.messages.into_iter().map(|message| (send_at, message)));
         let Leadership { is_leader, term, .. } = self.replica.leadership();
         if is_leader {
             let log = self.replica.log();
@@ -308,14 +308,14 @@ impl RunningMember {
                 context.checks.on_leader_append(self.state.id, entry, now.wall_ns);
             }
         }
-        let hands_over =
+        let is_transfer =
             |(_, message): &(Nanos, Message)| message.get_msg_type() == MessageType::MsgTimeoutNow;
         results.transferred_leadership =
-            !transfer_requested && self.replica.is_behind() && results.outgoing.iter().any(hands_over);
+            !transfer_requested && self.replica.is_backlog_full() && results.outgoing.iter().any(is_transfer);
         for Promise { number, ttl_s } in outcome.promises {
-            if let Some((lease, asked)) = self.state.renewals.remove(&number) {
+            if let Some((lease, requested_at)) = self.state.renewals.remove(&number) {
                 results.promised += 1;
-                context.checks.v3.record_promise(lease, asked + ttl_s.unsigned_abs() * SECOND)?;
+                context.checks.v3.record_promise(lease, requested_at + ttl_s.unsigned_abs() * SECOND)?;
             }
         }
         for number in outcome.refused {
@@ -330,12 +330,12 @@ impl RunningMember {
         {
             self.state.tasks.push_back((context.log.clock(), task));
         }
-        self.state.reads_wait = self.replica.waits_for_apply();
+        self.state.raft_waits_for_apply = self.replica.waits_for_apply();
         self.report_applied(&mut results);
         if self.state.mutant == Some(Mutant::ApplyBeforeCommit) {
             self.apply_uncommitted(context, &mut results)?;
         }
-        self.busy = context.log.clock();
+        self.busy_until = context.log.clock();
         Ok(results)
     }
 
@@ -346,12 +346,12 @@ impl RunningMember {
 
     fn count_backpressure(&self, input: &SimInput, results: &mut Results) {
         let SimInput::Peer(message) = input else { return };
-        if self.replica.is_behind() {
+        if self.replica.is_backlog_full() {
             let kind = message.get_msg_type();
             let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
-            let passed_on = kind == MessageType::MsgPropose && self.replica.leadership().is_leader;
+            let is_forwarded = kind == MessageType::MsgPropose && self.replica.leadership().is_leader;
             results.dropped_appends += u64::from(appends);
-            results.deferred_proposals += u64::from(passed_on);
+            results.deferred_proposals += u64::from(is_forwarded);
         }
     }
 
@@ -379,7 +379,7 @@ impl RunningMember {
         if self.state.tasks.is_empty() && from < to && from > self.replica.log().truncated().index {
             let entries =
                 self.replica.log().entries(from, to, u64::MAX).map_err(|error| error.to_string())?;
-            self.state.early = to - 1;
+            self.state.applied_early = to - 1;
             self.state.apply(entries, context, results)?;
         }
         Ok(())
@@ -426,19 +426,21 @@ impl ReplicaContext for MemberState {
 
     fn missing_secret(&self) -> Option<MissingSecret> {
         let secret = self.machine.keyspace.users().token_secret();
-        (secret != TokenSecret::Valid)
-            .then(|| MissingSecret { new: vec![1; SECRET_BYTES], is_urgent: secret == TokenSecret::Missing })
+        (secret != TokenSecret::Valid).then(|| MissingSecret {
+            secret: vec![1; SECRET_BYTES],
+            is_urgent: secret == TokenSecret::Missing,
+        })
     }
 
     fn api(&self) -> ClusterApi {
         self.machine.membership.api()
     }
 
-    fn member_steps(&self) -> Vec<RoleChange> {
+    fn pending_role_changes(&self) -> Vec<RoleChange> {
         if self.by_list { self.machine.pending_role_changes() } else { Vec::new() }
     }
 
-    fn check(&self) -> Result<Option<Command>, StateBusy> {
+    fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy> {
         Ok(self.machine.checks.next())
     }
 
@@ -455,22 +457,22 @@ impl MemberState {
         context: &mut SimContext<'_>,
         results: &mut Results,
     ) -> Result<bool, Violation> {
-        let Some((_, work)) = self.tasks.pop_front() else { return Ok(false) };
-        let wakes = matches!(work, ApplyTask::MakeSnapshot);
-        self.run_task(work, context, results)?;
-        Ok(wakes || self.reads_wait)
+        let Some((_, task)) = self.tasks.pop_front() else { return Ok(false) };
+        let wakes = matches!(task, ApplyTask::MakeSnapshot);
+        self.run_task(task, context, results)?;
+        Ok(wakes || self.raft_waits_for_apply)
     }
 
     fn run_task(
         &mut self,
-        work: ApplyTask,
+        task: ApplyTask,
         context: &mut SimContext<'_>,
         results: &mut Results,
     ) -> Result<(), Violation> {
-        match work {
+        match task {
             ApplyTask::Apply(mut entries) => {
                 self.applied_index = entries.last().map_or(self.applied_index, |entry| entry.index);
-                entries.retain(|entry| entry.index > self.early);
+                entries.retain(|entry| entry.index > self.applied_early);
                 self.apply(entries, context, results)
             }
             ApplyTask::MakeSnapshot => {
@@ -517,44 +519,44 @@ impl MemberState {
             }
             let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::ExpireLeases(_))));
             let by_lease = envelope.is_some_and(|envelope| ends_leases(&envelope.command));
-            let mut fresh = Vec::new();
+            let mut v3_changes = Vec::new();
             let hub = &mut self.hub;
             let checks = &mut *context.checks;
             let id = self.id;
             let mut outcome = 0;
-            let in_parts = &mut results.full_expiry_batches;
-            let mut changed = |done: &CommandEffect| {
-                if let CommandEffect::Expired(gone) = done {
-                    *in_parts += u64::from(gone.len() == EXPIRE_BATCH_SIZE as usize);
+            let full_batches = &mut results.full_expiry_batches;
+            let mut record_effect = |effect: &CommandEffect| {
+                if let CommandEffect::Expired(gone) = effect {
+                    *full_batches += u64::from(gone.len() == EXPIRE_BATCH_SIZE as usize);
                 }
-                if let CommandEffect::Checked(verdict) = done {
+                if let CommandEffect::Checked(verdict) = effect {
                     checks.on_consistency_check(id, *verdict);
                 }
-                if let CommandEffect::V3(change) = done {
+                if let CommandEffect::V3(change) = effect {
                     checks.on_v3_changes(id, &change.changes, by_lease, context.now);
-                    fresh.extend_from_slice(&change.changes);
+                    v3_changes.extend_from_slice(&change.changes);
                     outcome = hash(&[format!("{:?}", change.result).as_bytes()]);
                     if change.result.is_err() {
                         checks.without_effect.extend(request);
                     }
                 }
-                for change in done.outcomes() {
+                for change in effect.outcomes() {
                     hub.notify(change);
                     checks.on_v2_event(id, &change.event, context.now);
                     outcome = hash(&[&u64::to_be_bytes(outcome), &change.event.index().to_be_bytes()]);
                 }
             };
             let applied = self.applier.apply(&mut self.machine, &entry).map_err(|error| error.to_string())?;
-            if let Some(Ok(done)) = applied.as_ref().map(|applied| &applied.result) {
-                changed(done);
+            if let Some(Ok(effect)) = applied.as_ref().map(|applied| &applied.result) {
+                record_effect(effect);
             }
-            self.notify_watches(fresh)?;
+            self.notify_watches(v3_changes)?;
             context.checks.on_apply(self.id, index, content, outcome);
             context.checks.check_digest(self.id, &self.machine);
             if let Some(applied) = applied.filter(|applied| applied.id.member == self.id)
                 && let Some(op) = self.waiters.remove(&applied.id.number)
             {
-                results.answers.push((op, applied.into_response()));
+                results.responses.push((op, applied.into_response()));
             }
             if self.applier.checkpoint_sync_due(&self.machine) != Due::No {
                 results.sync_checkpoint = true;
@@ -567,8 +569,8 @@ impl MemberState {
     /// Passes changes to the v3 watches, as the server's watch thread does.
     pub(crate) fn notify_watches(&mut self, changes: Vec<V3Change>) -> Result<(), Violation> {
         let keyspace = &self.machine.keyspace;
-        let before = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
-        self.watches.dispatch(changes, before).map_err(|error| error.to_string())?;
+        let prev_kv = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
+        self.watches.dispatch(changes, prev_kv).map_err(|error| error.to_string())?;
         self.watches.catch_up(keyspace, READ_BATCH_SIZE).map_err(|error| error.to_string())
     }
 
@@ -586,7 +588,7 @@ impl MemberState {
         self.applier.record_checkpoint_sync(index);
         self.written = machine.tree.index();
         self.applied_index = machine.applied.index;
-        self.early = self.early.max(machine.applied.index);
+        self.applied_early = self.applied_early.max(machine.applied.index);
         self.machine = machine;
         self.hub.clear();
         self.watches.skip(self.machine.keyspace.revision());
@@ -601,14 +603,14 @@ impl MemberState {
         checkpoint: &mut SimCheckpoint,
         sync: bool,
         (now, begun): (Nanos, Nanos),
-        time: Nanos,
+        duration: Nanos,
     ) -> u64 {
         checkpoint.settle(now);
         self.machine.keyspace.prune(PRUNED_KEYS);
         let delta = Delta::take(&mut self.machine, self.written);
         self.written = delta.snapshot().tree().index();
         let index = delta.snapshot().applied().index;
-        checkpoint.write(delta, sync, begun, begun + time);
+        checkpoint.write(delta, sync, begun, begun + duration);
         index
     }
 }

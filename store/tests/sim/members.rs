@@ -27,7 +27,7 @@ impl World {
         let pause = self.rng.between(100 * MILLI, 1500 * MILLI);
         self.after(pause, SimEvent::Members);
         if self.faults_ended {
-            self.leave_former_members();
+            self.end_watches_on_former_members();
         }
         if self.plan.by_list {
             return self.change_list();
@@ -61,9 +61,10 @@ impl World {
         if self.faults_ended || up.is_empty() {
             return;
         }
-        let asked = self.rng.pick(&up);
+        let proposer = self.rng.pick(&up);
         let all = self.ids();
-        let Some(machine) = self.hosts[&asked].running.as_ref().map(|running| &running.state.machine) else {
+        let Some(machine) = self.hosts[&proposer].running.as_ref().map(|running| &running.state.machine)
+        else {
             return;
         };
         let listed = machine.membership.ids();
@@ -85,7 +86,7 @@ impl World {
             4 => MemberChange::Update { id, peer_urls: peer_urls(id) },
             _ => MemberChange::Promote { id },
         };
-        self.add_trace(|| format!("{asked:x} is asked for {change:x?}"));
+        self.add_trace(|| format!("{proposer:x} is asked for {change:x?}"));
         self.report.hit(match change {
             MemberChange::Add { .. } => "members: asked to add one",
             MemberChange::Remove { .. } => "members: asked to remove one",
@@ -94,10 +95,10 @@ impl World {
             MemberChange::Keep { .. } => "members: asked to keep one",
         });
         let deadline = at(self.base, self.now + 5 * SECOND);
-        if let Some(running) = self.hosts.get_mut(&asked).and_then(|host| host.running.as_mut()) {
+        if let Some(running) = self.hosts.get_mut(&proposer).and_then(|host| host.running.as_mut()) {
             running.propose(Command::Members(change), None, None, deadline);
         }
-        self.wake(asked, self.now);
+        self.wake(proposer, self.now);
     }
 
     /// Chooses a random configuration change that leaves at least one voter.
@@ -109,12 +110,12 @@ impl World {
         let learners = ids(&current.learners);
         let newcomer = pick(&mut self.rng, &learners).or_else(|| pick(&mut self.rng, &outside));
         let leaver = if self.rng.per_mille(300) { leader } else { self.rng.pick(&voters) };
-        let enough = voters.len() > 1;
+        let has_spare_voter = voters.len() > 1;
         match self.rng.below(7) {
             0 | 1 => Some(ConfigChange::Simple(vec![RoleChange::AddLearner(pick(&mut self.rng, &outside)?)])),
             2 => Some(ConfigChange::Simple(vec![RoleChange::AddVoter(newcomer?)])),
-            3 if enough => Some(ConfigChange::Simple(vec![RoleChange::Remove(leaver)])),
-            4 if enough => Some(ConfigChange::Simple(vec![RoleChange::AddLearner(leaver)])),
+            3 if has_spare_voter => Some(ConfigChange::Simple(vec![RoleChange::Remove(leaver)])),
+            4 if has_spare_voter => Some(ConfigChange::Simple(vec![RoleChange::AddLearner(leaver)])),
             5 => Some(ConfigChange::Joint(vec![RoleChange::AddVoter(newcomer?), RoleChange::Remove(leaver)])),
             _ => Some(ConfigChange::Simple(vec![
                 RoleChange::AddVoter(newcomer?),

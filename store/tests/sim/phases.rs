@@ -31,9 +31,9 @@ impl World {
         self.check_everything()
     }
 
-    fn run_until(&mut self, failure: &str, wanted: impl Fn(&World) -> bool) -> Result<(), Violation> {
+    fn run_until(&mut self, failure: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
         let deadline = self.now + RECOVERY_S * SECOND;
-        while !wanted(self) {
+        while !condition(self) {
             if self.now > deadline {
                 let state = self.describe_state();
                 return Err(format!("{failure} {RECOVERY_S} s after the last fault:{state}"));
@@ -47,9 +47,9 @@ impl World {
     /// membership change, snapshot or client operation is in progress, and all watchers are connected.
     fn is_settled(&self) -> bool {
         let Some((leader, voters)) = self.current_leader() else { return false };
-        let Some(first) = self.hosts[&leader].running.as_ref() else { return false };
-        let applied = first.state.machine.applied;
-        let membership = &first.state.machine.membership;
+        let Some(leader_process) = self.hosts[&leader].running.as_ref() else { return false };
+        let applied = leader_process.state.machine.applied;
+        let membership = &leader_process.state.machine.membership;
         let settled = |running: &RunningMember| {
             running.replica.leadership().leader == leader
                 && running.state.machine.applied == applied
@@ -57,9 +57,9 @@ impl World {
         };
         let watches =
             |(id, incarnation): (u64, u64)| voters.has(id) && self.hosts[&id].incarnation == incarnation;
-        first.replica.log().last_index() == applied.index
+        leader_process.replica.log().last_index() == applied.index
             && !voters.is_joint()
-            && (!self.plan.by_list || first.state.machine.pending_role_changes().is_empty())
+            && (!self.plan.by_list || leader_process.state.machine.pending_role_changes().is_empty())
             && self.members_of(&voters).iter().all(|id| self.hosts[id].running.as_ref().is_some_and(settled))
             && self.hosts.values().all(|host| host.installs_until <= self.now)
             && self.clients.waiting.iter().all(Option::is_none)
@@ -75,7 +75,7 @@ impl World {
         let member = |(id, host): (&u64, &SimHost)| match &host.running {
             None => format!("\n  {id:x} is down"),
             Some(running) => {
-                let seen = running.replica.leadership();
+                let leadership = running.replica.leadership();
                 let log = running.replica.log();
                 let applied = running.state.machine.applied.index;
                 let tasks = running.state.tasks.len();
@@ -85,8 +85,8 @@ impl World {
                 format!(
                     "\n  {id:x} sees leader {:x} in term {}; log {first} to {last}, commit {commit}, \
                      applied {applied}, {tasks} tasks; {:x?}",
-                    seen.leader,
-                    seen.term,
+                    leadership.leader,
+                    leadership.term,
                     running.replica.voters()
                 )
             }
@@ -103,19 +103,19 @@ impl World {
     /// Delivers all outstanding changes to the v3 watches.
     fn flush_v3_watches(&mut self) -> Result<(), Violation> {
         loop {
-            let mut is_anything = false;
+            let mut has_more = false;
             let on = self.watchers.iter().map(SimWatcher::connected_to).collect::<Vec<_>>();
             for (watcher, (id, _)) in
                 on.into_iter().enumerate().filter_map(|(watcher, on)| Some((watcher, on?)))
             {
                 if let Some(running) = self.hosts.get_mut(&id).and_then(|host| host.running.as_mut()) {
                     running.state.notify_watches(Vec::new())?;
-                    is_anything |= running.state.watches.needs_catch_up();
+                    has_more |= running.state.watches.needs_catch_up();
                 }
                 // Drain after the read, so that the last batch is received too.
-                is_anything |= self.drain_v3_watch(id, watcher);
+                has_more |= self.drain_v3_watch(id, watcher);
             }
-            if !is_anything {
+            if !has_more {
                 return Ok(());
             }
         }
@@ -129,7 +129,7 @@ impl World {
                 self.checks
                     .v3
                     .check(&running.state.machine)
-                    .map_err(|broken| format!("member {id:x}: {broken}"))?;
+                    .map_err(|violation| format!("member {id:x}: {violation}"))?;
             }
         }
         self.checks.take_violation()?;

@@ -26,7 +26,7 @@ impl World {
     }
 
     /// Ends the watches on hosts that are no longer members. It is called after the fault phase.
-    pub(crate) fn leave_former_members(&mut self) {
+    pub(crate) fn end_watches_on_former_members(&mut self) {
         let Some((_, voters)) = self.current_leader() else { return };
         for id in self.ids() {
             if !voters.has(id) {
@@ -119,7 +119,7 @@ impl World {
     pub(crate) fn submit(&mut self, op: usize) {
         let now = self.now;
         let base = self.base;
-        let id = self.clients.ops[op].at;
+        let id = self.clients.ops[op].member;
         self.report.hit("operations");
         self.clients.ops[op].committed = self.committed;
         self.after(TIMEOUT, SimEvent::ClientTimeout { op });
@@ -164,11 +164,11 @@ impl World {
                 };
                 running.propose(Command::V2(op), None, None, at(base, now + TIMEOUT));
             }
-            let wanted = self.rng.below(4);
+            let choice = self.rng.below(4);
             let revision = running.state.machine.keyspace.revision();
             let lease = i64::try_from(now).unwrap_or(1);
             let ttl_s = self.rng.between(1, 5);
-            let op = match wanted {
+            let op = match choice {
                 0 => Some(V3Op::Compact(CompactionRequest { revision: revision - 20, physical: false })),
                 1 => self.clients.leases.last().map(|id| V3Op::RenewLease(*id)),
                 2 => {
@@ -181,8 +181,8 @@ impl World {
             };
             if let Some(op) = op {
                 let ttl_ns = op.needs_time().then_some(0);
-                self.report.add("v3: lease granted", u64::from(wanted == 2));
-                self.report.add("v3: compacted", u64::from(wanted == 0 && revision > 21));
+                self.report.add("v3: lease granted", u64::from(choice == 2));
+                self.report.add("v3: compacted", u64::from(choice == 0 && revision > 21));
                 // The leader acknowledges a renewal from memory only if it comes from a client, so set a
                 // user.
                 let user = matches!(op, V3Op::RenewLease(_)).then(String::new);
@@ -202,8 +202,8 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
             return Ok(());
         };
-        if host.paused > now {
-            let paused = host.paused;
+        if host.paused_until > now {
+            let paused = host.paused_until;
             self.at(paused, SimEvent::ServeRead { id, incarnation, op });
             return Ok(());
         }

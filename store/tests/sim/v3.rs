@@ -48,7 +48,8 @@ pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
         target_union: Some(union),
         ..Compare::default()
     };
-    let is = |value: u64| compare(CompareTarget::Value, TargetUnion::Value(value.to_string().into()));
+    let value_equals =
+        |value: u64| compare(CompareTarget::Value, TargetUnion::Value(value.to_string().into()));
     let when = |compare, then| {
         let read =
             TxnOp::RequestRange(RangeRequest { key: key.to_owned().into(), ..RangeRequest::default() });
@@ -62,8 +63,8 @@ pub(crate) fn op(key: &str, call: KeyCall, lease: i64) -> Option<V3Op> {
             compare(CompareTarget::Create, TargetUnion::CreateRevision(0)),
             TxnOp::RequestPut(put(value)),
         ),
-        KeyCall::Swap(old, new) => when(is(old), TxnOp::RequestPut(put(new))),
-        KeyCall::DeleteIf(old) => when(is(old), TxnOp::RequestDeleteRange(delete())),
+        KeyCall::Swap(old, new) => when(value_equals(old), TxnOp::RequestPut(put(new))),
+        KeyCall::DeleteIf(old) => when(value_equals(old), TxnOp::RequestDeleteRange(delete())),
         KeyCall::Delete => V3Op::DeleteRange(delete()),
     })
 }
@@ -197,15 +198,15 @@ impl V3History {
     pub(crate) fn check(&self, machine: &Machine) -> Result<(), Violation> {
         let keyspace = &machine.keyspace;
         let from = keyspace.compacted().max(FIRST_REVISION + 1);
-        let shown = keyspace.changes_since(from, usize::MAX).map_err(|error| error.to_string())?;
+        let returned = keyspace.changes_since(from, usize::MAX).map_err(|error| error.to_string())?;
         let until = keyspace.revision();
-        let due = self.all.range(from..).take_while(|(revision, _)| **revision <= until);
-        let due: Vec<&V3Change> = due.flat_map(|(_, changes)| changes).collect();
-        if due != shown.iter().collect::<Vec<_>>() {
+        let expected = self.all.range(from..).take_while(|(revision, _)| **revision <= until);
+        let expected: Vec<&V3Change> = expected.flat_map(|(_, changes)| changes).collect();
+        if expected != returned.iter().collect::<Vec<_>>() {
             return Err(format!(
                 "{} changes since revision {from} were returned, expected {}",
-                shown.len(),
-                due.len()
+                returned.len(),
+                expected.len()
             ));
         }
         Ok(())
@@ -220,12 +221,12 @@ const QUEUE_CAPACITY: usize = 4;
 pub(crate) struct NotificationQueue(Rc<RefCell<VecDeque<Notification>>>);
 
 impl NotificationSink for NotificationQueue {
-    fn send(&self, notice: Notification) -> bool {
+    fn send(&self, notification: Notification) -> bool {
         let mut queue = self.0.borrow_mut();
-        let has_capacity =
-            queue.len() < QUEUE_CAPACITY || !matches!(notice.content, NotificationContent::Events { .. });
+        let has_capacity = queue.len() < QUEUE_CAPACITY
+            || !matches!(notification.content, NotificationContent::Events { .. });
         if has_capacity {
-            queue.push_back(notice);
+            queue.push_back(notification);
         }
         has_capacity
     }
@@ -277,13 +278,13 @@ impl V3Watcher {
     /// Receives the queued notifications. Returns whether there were any.
     pub(crate) fn drain(&mut self, watches: &mut Watches<NotificationQueue>, revision: i64) -> bool {
         let Some((stream, queue)) = self.connection.clone() else { return false };
-        let notices = std::mem::take(&mut *queue.0.borrow_mut());
-        let is_anything = !notices.is_empty();
-        for notice in notices {
-            match notice.content {
+        let notifications = std::mem::take(&mut *queue.0.borrow_mut());
+        let has_received = !notifications.is_empty();
+        for notification in notifications {
+            match notification.content {
                 NotificationContent::Events { events, .. } => {
                     self.received.extend(events.iter().map(|event| event.change.clone()));
-                    self.next = notice.revision + 1;
+                    self.next = notification.revision + 1;
                 }
                 NotificationContent::Canceled(compacted) if compacted > 0 => {
                     self.missed.push((self.next, compacted - 1));
@@ -294,7 +295,7 @@ impl V3Watcher {
             }
         }
         watches.resume(stream);
-        is_anything
+        has_received
     }
 
     /// Checks that this watcher has received every change exactly once and in order, except for those that
@@ -302,17 +303,18 @@ impl V3Watcher {
     pub(crate) fn check(&self, changes: &V3History, report: &mut SimReport) -> Result<(), Violation> {
         let is_missed =
             |revision: &i64| self.missed.iter().any(|(from, until)| (from..=until).contains(&revision));
-        let due =
+        let expected =
             changes.all.iter().filter(|(revision, _)| !is_missed(revision)).flat_map(|(_, changes)| changes);
-        let due: Vec<&V3Change> = due.collect();
+        let expected: Vec<&V3Change> = expected.collect();
         report.add("v3: changes received", self.received.len() as u64);
         report.add("v3: compacted before delivery", self.missed.len() as u64);
-        if due != self.received.iter().collect::<Vec<_>>() {
-            let mismatch = due.iter().zip(&self.received).find(|(due, heard)| **due != *heard);
+        if expected != self.received.iter().collect::<Vec<_>>() {
+            let mismatch =
+                expected.iter().zip(&self.received).find(|(expected, received)| **expected != *received);
             return Err(format!(
                 "a watcher of the v3 keyspace received {} changes, expected {}; the first that differs: {mismatch:?}",
                 self.received.len(),
-                due.len()
+                expected.len()
             ));
         }
         Ok(())

@@ -148,19 +148,20 @@ impl SimWatcher {
                 Some(event) => event.index(),
                 None => continue,
             };
-            let due =
+            let expected =
                 all.range(sequence.from..=to).map(|(_, event)| event).filter(|event| self.concerns(event));
-            let due: Vec<u64> = due.map(|event| event.index()).collect();
+            let expected: Vec<u64> = expected.map(|event| event.index()).collect();
             let received: Vec<u64> = sequence.events.iter().map(|event| event.index()).collect();
             report.add("watch: events received", received.len() as u64);
-            if due != received {
-                let mismatch = due.iter().zip(&received).find(|(due, received)| due != received);
+            if expected != received {
+                let mismatch =
+                    expected.iter().zip(&received).find(|(expected, received)| expected != received);
                 return Err(format!(
                     "a watcher of {} from {} received {} events, expected {}; the first that differs: {mismatch:?}",
                     self.path,
                     sequence.from,
                     received.len(),
-                    due.len()
+                    expected.len()
                 ));
             }
         }

@@ -58,14 +58,14 @@ pub(crate) struct SimHost {
     pub(crate) checkpoint: SimCheckpoint,
     pub(crate) clock_offset_ns: i64,
     /// The process is paused until this time.
-    pub(crate) paused: Nanos,
+    pub(crate) paused_until: Nanos,
     /// The apply thread is stalled until this time.
     pub(crate) applies_from: Nanos,
     is_apply_scheduled: bool,
     /// A snapshot is being written to disk until this time.
     pub(crate) installs_until: Nanos,
     /// When the member last saw the leader or the term change.
-    pub(crate) seen_since: Nanos,
+    pub(crate) leadership_changed_at: Nanos,
 }
 
 impl SimHost {
@@ -77,11 +77,11 @@ impl SimHost {
             log: SimLog::new(machine.applied, mutant, rng),
             checkpoint: SimCheckpoint::new(machine),
             clock_offset_ns: 0,
-            paused: 0,
+            paused_until: 0,
             applies_from: 0,
             is_apply_scheduled: false,
             installs_until: 0,
-            seen_since: 0,
+            leadership_changed_at: 0,
         }
     }
 }
@@ -236,7 +236,7 @@ impl World {
             SimEvent::Run { id, incarnation } => self.run(id, incarnation)?,
             SimEvent::Apply { id, incarnation } => self.apply(id, incarnation)?,
             SimEvent::WriteCheckpoint { id, incarnation, sync } => {
-                self.write_checkpoint(id, incarnation, sync)
+                self.write_checkpoint(id, incarnation, sync);
             }
             SimEvent::CheckpointWriteStarts { id, incarnation, index } => {
                 if self.host(id, incarnation).is_some() {
@@ -333,12 +333,14 @@ impl World {
         host.running = None;
         if is_power_loss {
             let loss = host.log.crash(now);
-            let back = host.checkpoint.crash(now, &mut self.rng);
+            let rolled_back = host.checkpoint.crash(now, &mut self.rng);
             self.report.hit("fault: power lost");
             self.report.add("fault: unsynced log writes lost", loss.lost as u64);
             self.report.add("fault: log torn", u64::from(loss.lost > 0 && loss.kept > 0));
-            self.report.add("fault: checkpoint rolled back", u64::from(back > 0));
-            self.add_trace(|| format!("{id:x} loses its power: {loss:?}, checkpoint {back} versions back"));
+            self.report.add("fault: checkpoint rolled back", u64::from(rolled_back > 0));
+            self.add_trace(|| {
+                format!("{id:x} loses its power: {loss:?}, checkpoint {rolled_back} versions back")
+            });
         } else {
             host.log.kill(now);
             host.checkpoint.kill(now);
@@ -362,11 +364,11 @@ impl World {
     pub(crate) fn wake(&mut self, id: u64, time: Nanos) {
         let Some(host) = self.hosts.get_mut(&id) else { return };
         let incarnation = host.incarnation;
-        let paused = host.paused;
+        let paused = host.paused_until;
         let Some(running) = host.running.as_mut() else { return };
-        let time = time.max(running.busy).max(paused);
-        if time < running.wakes {
-            running.wakes = time;
+        let time = time.max(running.busy_until).max(paused);
+        if time < running.wakes_at {
+            running.wakes_at = time;
             self.at(time, SimEvent::Run { id, incarnation });
         }
     }
@@ -376,11 +378,11 @@ impl World {
         let Some(host) = self.hosts.get_mut(&id).filter(|host| host.incarnation == incarnation) else {
             return Ok(());
         };
-        let paused = host.paused;
-        let Some(running) = host.running.as_mut().filter(|running| running.wakes == now) else {
+        let paused = host.paused_until;
+        let Some(running) = host.running.as_mut().filter(|running| running.wakes_at == now) else {
             return Ok(());
         };
-        running.wakes = Nanos::MAX;
+        running.wakes_at = Nanos::MAX;
         if paused > now {
             self.wake(id, paused);
             return Ok(());
@@ -394,26 +396,26 @@ impl World {
             checks: &mut self.checks,
             rng: &mut self.rng,
         };
-        let was = running.replica.leadership();
+        let previous = running.replica.leadership();
         let results = running.round(&mut context)?;
-        let is = running.replica.leadership();
+        let current = running.replica.leadership();
         let next = running.replica.next_tick().duration_since(self.base).as_nanos();
         let next = Nanos::try_from(next).unwrap_or(Nanos::MAX);
-        let removed = was.is_leader && !is.is_leader && !running.replica.voters().has(id);
+        let removed = previous.is_leader && !current.is_leader && !running.replica.voters().has(id);
         self.report.add("members: a leader removed itself", u64::from(removed));
         // A sole voter becomes the leader before its term is durable. No other member may observe that, and
         // after a crash the term can be used again.
-        if is.is_leader && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= is.term {
-            self.checks.on_leader(id, incarnation, is.term);
+        if current.is_leader && host.log.on_disk(now, |disk, _| disk.hard_state().term) >= current.term {
+            self.checks.on_leader(id, incarnation, current.term);
         }
-        if is.is_leader && !was.is_leader {
+        if current.is_leader && !previous.is_leader {
             self.report.hit(election_name(&running.replica.voters()));
         }
-        if was != is {
-            host.seen_since = now;
-            self.report.add("leader elected", u64::from(is.is_leader && !was.is_leader));
-            self.report.add("leader deposed", u64::from(!is.is_leader && was.is_leader));
-            self.add_trace(|| format!("{id:x} now sees leader {:x}, term {}", is.leader, is.term));
+        if previous != current {
+            host.leadership_changed_at = now;
+            self.report.add("leader elected", u64::from(current.is_leader && !previous.is_leader));
+            self.report.add("leader deposed", u64::from(!current.is_leader && previous.is_leader));
+            self.add_trace(|| format!("{id:x} now sees leader {:x}, term {}", current.leader, current.term));
         }
         let late = if self.rng.per_mille(30) { self.rng.below(2 * TICK) } else { 0 };
         self.report.add("fault: late tick", u64::from(late > 0));
@@ -442,7 +444,7 @@ impl World {
         self.report.add("backlog full: leadership transferred", u64::from(results.transferred_leadership));
         for op in results.reads {
             self.report.hit("reads confirmed");
-            let elected = self.hosts[&id].seen_since > self.clients.ops[op].begun;
+            let elected = self.hosts[&id].leadership_changed_at > self.clients.ops[op].begun;
             self.report.add("reads confirmed across an election", u64::from(elected));
             let after = self.rng.below(500 * MICRO);
             self.after(after, SimEvent::ServeRead { id, incarnation, op });
@@ -452,7 +454,7 @@ impl World {
             let client = self.clients.give_up(op);
             self.schedule_next_operation(client);
         }
-        for (op, answer) in results.answers {
+        for (op, answer) in results.responses {
             let ret = clients::to_outcome(self.clients.ops[op].call, &answer)?;
             self.respond(op, ret);
         }
@@ -483,7 +485,7 @@ impl World {
         {
             host.is_apply_scheduled = true;
             let incarnation = host.incarnation;
-            let until = host.paused.max(host.applies_from);
+            let until = host.paused_until.max(host.applies_from);
             let time = (self.now + apply_time(&mut self.rng)).max(until).max(from);
             self.at(time, SimEvent::Apply { id, incarnation });
         }
@@ -495,7 +497,7 @@ impl World {
             return Ok(());
         };
         host.is_apply_scheduled = false;
-        if host.paused.max(host.applies_from) > now {
+        if host.paused_until.max(host.applies_from) > now {
             self.apply_later(id);
             return Ok(());
         }
@@ -537,7 +539,7 @@ impl World {
         if let Some(free) = host.checkpoint.free_at(now) {
             return self.at(free, SimEvent::WriteCheckpoint { id, incarnation, sync });
         }
-        if host.paused <= now {
+        if host.paused_until <= now {
             // Applied entries may not be durable in the log yet, so the checkpoint waits for them.
             let waits = self.plan.mutant != Some(Mutant::CheckpointBeforeLog);
             let begun = if waits { host.log.all_saved().max(now) } else { now };
@@ -566,8 +568,11 @@ impl World {
         self.check_sent(message)?;
         self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
         self.report.hit("messages");
-        let answers = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-        self.report.add("heartbeat answered while a snapshot was written", (answers && is_installing).into());
+        let is_heartbeat_response = message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+        self.report.add(
+            "heartbeat answered while a snapshot was written",
+            (is_heartbeat_response && is_installing).into(),
+        );
         let is_snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
         let deliveries = self.network.plan_deliveries(message, &mut self.rng, &mut self.report);
         if is_snapshot {
@@ -593,13 +598,13 @@ impl World {
     }
 }
 
-fn named(n: u64) -> Named {
+fn numbered_member(n: u64) -> Named {
     Named::bootstrap(&format!("n{n}"), &[format!("http://h{n}:2380")], "sim")
 }
 
 fn membership(voters: u64, learners: u64) -> Membership {
-    let mut membership = Membership::bootstrap((1..=voters + learners).map(named).collect());
-    for id in (voters + 1..=voters + learners).map(|n| named(n).id) {
+    let mut membership = Membership::bootstrap((1..=voters + learners).map(numbered_member).collect());
+    for id in (voters + 1..=voters + learners).map(|n| numbered_member(n).id) {
         membership.voters.voters.remove(&id);
         membership.voters.learners.insert(id);
     }
@@ -620,7 +625,7 @@ fn election_name(voters: &Voters) -> &'static str {
 
 /// Creates a spare host with an empty state. Its member receives the cluster's state when it is added.
 fn spare(n: u64, mutant: Option<Mutant>, rng: SimRng) -> (u64, SimHost) {
-    let nothing =
+    let empty =
         Machine::new(Tree::new(), Membership::bootstrap(vec![]), Alarms::default(), Position::default());
-    (named(n).id, SimHost::new(&nothing, mutant, rng))
+    (numbered_member(n).id, SimHost::new(&empty, mutant, rng))
 }

@@ -21,9 +21,9 @@ use crate::wait::{TIMEOUT, wait_for};
 #[derive(Debug)]
 pub struct Connection {
     /// The client's end.
-    pub near: TcpStream,
+    pub client: TcpStream,
     /// The server's end.
-    pub far: TcpStream,
+    pub server: TcpStream,
 }
 
 impl Connection {
@@ -43,16 +43,16 @@ impl Connection {
         let listener = path.to.enter(|| TcpListener::bind((path.address, ports.listening)))??;
         listener.set_nonblocking(true)?;
         let target = ports.dialled.unwrap_or(listener.local_addr()?);
-        let near = path.from.enter(|| connect(ports.sender(path), target))?;
-        let near = near.with_context(|| format!("connecting to {target}"))?;
-        let (far, _) = wait_for("a TCP connection", TIMEOUT, || Ok(listener.accept()?))?;
-        for end in [&near, &far] {
+        let client = path.from.enter(|| connect(ports.sender(path), target))?;
+        let client = client.with_context(|| format!("connecting to {target}"))?;
+        let (server, _) = wait_for("a TCP connection", TIMEOUT, || Ok(listener.accept()?))?;
+        for end in [&client, &server] {
             end.set_nonblocking(false)?;
             end.set_nodelay(true)?;
             end.set_read_timeout(Some(TIMEOUT))?;
             end.set_write_timeout(Some(TIMEOUT))?;
         }
-        Ok(Self { near, far })
+        Ok(Self { client, server })
     }
 
     /// Sends `bytes` bytes to the server and as many back, and verifies them.
@@ -60,7 +60,9 @@ impl Connection {
     /// # Errors
     /// When the connection stalls for [`TIMEOUT`], or a byte is not what was sent.
     pub fn exchange(&self, bytes: usize) -> Result<()> {
-        for (from, to, name) in [(&self.near, &self.far, "server"), (&self.far, &self.near, "client")] {
+        for (from, to, name) in
+            [(&self.client, &self.server, "server"), (&self.server, &self.client, "client")]
+        {
             thread::scope(|scope| {
                 let sending = scope.spawn(|| send(from, bytes));
                 receive(to, bytes)?;
@@ -88,7 +90,7 @@ impl Connection {
     /// # Errors
     /// When a FIN does not arrive.
     pub fn close(self) -> Result<()> {
-        for (from, mut to) in [(&self.near, &self.far), (&self.far, &self.near)] {
+        for (from, mut to) in [(&self.client, &self.server), (&self.server, &self.client)] {
             from.shutdown(Shutdown::Write)?;
             ensure!(to.read(&mut [0]).context("waiting for FIN")? == 0, "received data instead of a FIN");
         }
@@ -100,10 +102,10 @@ impl Connection {
     /// # Errors
     /// When the server does not see the reset.
     pub fn reset(mut self) -> Result<()> {
-        setsockopt(&self.near, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
-        drop(self.near);
-        let heard = self.far.read(&mut [0]).map_err(|error| error.kind());
-        ensure!(heard == Err(ErrorKind::ConnectionReset), "{heard:?} instead of a reset");
+        setsockopt(&self.client, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
+        drop(self.client);
+        let result = self.server.read(&mut [0]).map_err(|error| error.kind());
+        ensure!(result == Err(ErrorKind::ConnectionReset), "{result:?} instead of a reset");
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ pub struct DatagramCounts {
     /// The number of datagrams that were not received.
     pub lost: u64,
     /// The number of datagrams that were received after a later one.
-    pub late: u64,
+    pub reordered: u64,
 }
 
 /// The counters of a running flow on one path.
@@ -35,7 +35,7 @@ pub struct DatagramCounts {
 pub struct NumberedFlow {
     sent: AtomicU64,
     received: AtomicU64,
-    late: AtomicU64,
+    reordered: AtomicU64,
     /// The highest sequence number received, plus one.
     reached: AtomicU64,
 }
@@ -78,14 +78,14 @@ impl NumberedFlow {
         let stop = AtomicBool::new(false);
         let stop_receiving = AtomicBool::new(false);
         for pair in &pairs {
-            setsockopt(&pair.far, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
-            pair.far.set_read_timeout(Some(INTERVAL * 10))?;
+            setsockopt(&pair.receiver, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
+            pair.receiver.set_read_timeout(Some(INTERVAL * 10))?;
         }
         std::thread::scope(|scope| {
             let mut senders = Vec::new();
             for (pair, flow) in pairs.iter().zip(&flows) {
-                senders.push(scope.spawn(|| flow.send(&pair.near, &stop)));
-                scope.spawn(|| flow.receive(&pair.far, &stop_receiving));
+                senders.push(scope.spawn(|| flow.send(&pair.sender, &stop)));
+                scope.spawn(|| flow.receive(&pair.receiver, &stop_receiving));
             }
             let outcome = scenario(&flows);
             stop.store(true, Ordering::Relaxed);
@@ -94,7 +94,7 @@ impl NumberedFlow {
             }
             // Ignore a timeout, because the counts report the missing datagrams.
             wait_for("the last datagrams", SOON, || {
-                flows.iter().try_for_each(|flow| flow.has_ended(max_lost))
+                flows.iter().try_for_each(|flow| flow.check_drained(max_lost))
             })
             .ok();
             stop_receiving.store(true, Ordering::Relaxed);
@@ -103,25 +103,25 @@ impl NumberedFlow {
         Ok(flows.iter().map(Self::outcome).collect())
     }
 
-    fn send(&self, near: &UdpSocket, stop: &AtomicBool) {
+    fn send(&self, sender: &UdpSocket, stop: &AtomicBool) {
         while !stop.load(Ordering::Relaxed) {
             let number = self.sent.fetch_add(1, Ordering::Relaxed);
             // A send error, such as a briefly missing route, counts as a loss.
-            near.send(&number.to_be_bytes()).ok();
+            sender.send(&number.to_be_bytes()).ok();
             let sent = self.sent.load(Ordering::Relaxed);
             let excess = sent.saturating_sub(self.reached.load(Ordering::Relaxed) + MAX_IN_FLIGHT);
             std::thread::sleep(INTERVAL + BACKOFF_STEP * u32::try_from(excess).unwrap_or(u32::MAX));
         }
     }
 
-    fn receive(&self, far: &UdpSocket, stop: &AtomicBool) {
+    fn receive(&self, receiver: &UdpSocket, stop: &AtomicBool) {
         let mut buffer = [0; 8];
         loop {
-            match far.recv(&mut buffer) {
+            match receiver.recv(&mut buffer) {
                 Ok(_) => {
                     let number = u64::from_be_bytes(buffer);
                     let before = self.reached.fetch_max(number + 1, Ordering::Relaxed);
-                    self.late.fetch_add((number < before).into(), Ordering::Relaxed);
+                    self.reordered.fetch_add((number < before).into(), Ordering::Relaxed);
                     self.received.fetch_add(1, Ordering::Relaxed);
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
@@ -134,15 +134,15 @@ impl NumberedFlow {
         }
     }
 
-    fn has_ended(&self, most_lost: u64) -> Result<()> {
+    fn check_drained(&self, max_lost: u64) -> Result<()> {
         let DatagramCounts { sent, lost, .. } = self.outcome();
-        ensure!(self.reached.load(Ordering::Relaxed) == sent && lost <= most_lost);
+        ensure!(self.reached.load(Ordering::Relaxed) == sent && lost <= max_lost);
         Ok(())
     }
 
     fn outcome(&self) -> DatagramCounts {
-        let [sent, received, late] =
-            [&self.sent, &self.received, &self.late].map(|n| n.load(Ordering::Relaxed));
-        DatagramCounts { sent, lost: sent.saturating_sub(received), late }
+        let [sent, received, reordered] =
+            [&self.sent, &self.received, &self.reordered].map(|n| n.load(Ordering::Relaxed));
+        DatagramCounts { sent, lost: sent.saturating_sub(received), reordered }
     }
 }

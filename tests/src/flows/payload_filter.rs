@@ -25,9 +25,9 @@ pub const NFT_MATCH: &str = "@nh,1280,32 0xa5a5a5a5";
 pub fn check_enforced(pair: &SocketPair) -> Result<()> {
     for fill in [[0, 0, BANNED, 0]; SAMPLE_SIZE].concat() {
         let mut datagram = [fill; BYTES];
-        pair.near.send(&datagram)?;
+        pair.sender.send(&datagram)?;
         if fill != BANNED {
-            pair.far.recv(&mut datagram).context("a harmless datagram is lost")?;
+            pair.receiver.recv(&mut datagram).context("a harmless datagram is lost")?;
             ensure!(datagram == [fill; BYTES], "a banned datagram has arrived");
         }
     }
@@ -83,11 +83,11 @@ pub fn tcx_program(ns: &Namespace, device: &str, side: &str) -> Result<OwnedFd> 
     // `union bpf_attr` as little-endian words.
     let bpf = |command: libc::c_long, attributes: [u64; 3]| -> Result<OwnedFd> {
         // SAFETY: both commands only read the attributes, whose size is given, and the instructions and licence, which outlive the call.
-        let made =
+        let fd =
             unsafe { libc::syscall(libc::SYS_bpf, command, attributes.as_ptr(), size_of_val(&attributes)) };
-        let made = Errno::result(made).with_context(|| format!("bpf({command})"))?.try_into()?;
+        let fd = Errno::result(fd).with_context(|| format!("bpf({command})"))?.try_into()?;
         // SAFETY: both return a new descriptor.
-        Ok(unsafe { OwnedFd::from_raw_fd(made) })
+        Ok(unsafe { OwnedFd::from_raw_fd(fd) })
     };
     let program = bpf(
         PROG_LOAD,

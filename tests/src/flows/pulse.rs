@@ -50,31 +50,31 @@ impl Pulse {
     pub fn during(path: Path<'_>, scenario: impl FnOnce(&Self) -> Result<()>) -> Result<Duration> {
         let pair = SocketPair::new(path)?;
         let pulse = Self { stop: AtomicBool::new(false), echoes: AtomicU64::new(0) };
-        for socket in [&pair.near, &pair.far] {
+        for socket in [&pair.sender, &pair.receiver] {
             socket.set_read_timeout(Some(Self::INTERVAL))?;
         }
         std::thread::scope(|scope| {
-            scope.spawn(|| pulse.run_server(&pair.far));
-            let asking = scope.spawn(|| pulse.run_client(&pair.near));
+            scope.spawn(|| pulse.run_server(&pair.receiver));
+            let client = scope.spawn(|| pulse.run_client(&pair.sender));
             let outcome = pulse.wait_more(1, TIMEOUT).and_then(|()| scenario(&pulse));
             pulse.stop.store(true, Ordering::Relaxed);
-            let gap = asking.join().map_err(|_| anyhow!("the echo client panicked"))?;
+            let gap = client.join().map_err(|_| anyhow!("the echo client panicked"))?;
             outcome.map(|()| gap)
         })
     }
 
-    fn run_server(&self, far: &UdpSocket) {
+    fn run_server(&self, socket: &UdpSocket) {
         let mut buffer = [0_u8; 16];
         while !self.stop.load(Ordering::Relaxed) {
-            if let Ok((got, from)) = far.recv_from(&mut buffer) {
-                far.send_to(&buffer[..got], from).ok();
+            if let Ok((got, from)) = socket.recv_from(&mut buffer) {
+                socket.send_to(&buffer[..got], from).ok();
             }
         }
     }
 
     /// Sends requests at a fixed rate, and returns the longest gap between replies. A send error, such as a
     /// briefly missing route, counts as a loss.
-    fn run_client(&self, near: &UdpSocket) -> Duration {
+    fn run_client(&self, socket: &UdpSocket) -> Duration {
         let mut buffer = [0_u8; 16];
         let mut last = None::<Instant>;
         let mut longest = Duration::ZERO;
@@ -83,11 +83,11 @@ impl Pulse {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
-            near.send(&n.to_be_bytes()).ok();
+            socket.send(&n.to_be_bytes()).ok();
             next += Self::INTERVAL;
             while let Some(left) = next.checked_duration_since(Instant::now()).filter(|l| !l.is_zero()) {
-                near.set_read_timeout(Some(left)).ok();
-                if near.recv(&mut buffer).is_ok() {
+                socket.set_read_timeout(Some(left)).ok();
+                if socket.recv(&mut buffer).is_ok() {
                     let now = Instant::now();
                     longest = longest.max(last.map_or(Duration::ZERO, |last| now - last));
                     last = Some(now);

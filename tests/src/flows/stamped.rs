@@ -97,13 +97,13 @@ impl StampedFlow {
     /// See [`Self::start`].
     pub fn with_options(path: Path<'_>, options: FlowOptions) -> Result<Self> {
         let pair = SocketPair::at(path, options.ports)?;
-        let near = &pair.near;
-        let far = &pair.far;
-        prepare(near, options.tos)?;
-        prepare(far, 0)?;
-        far.set_read_timeout(Some(INTERVAL * 5))?;
-        let source = near.local_addr()?;
-        let target = far.local_addr()?;
+        let sender = &pair.sender;
+        let receiver = &pair.receiver;
+        prepare(sender, options.tos)?;
+        prepare(receiver, 0)?;
+        receiver.set_read_timeout(Some(INTERVAL * 5))?;
+        let source = sender.local_addr()?;
+        let target = receiver.local_addr()?;
         let label = [MAGIC, &source.port().to_be_bytes(), &target.port().to_be_bytes()].concat();
         let stop = AtomicBool::new(false);
         let log = Mutex::default();
@@ -226,7 +226,7 @@ impl Shared {
         for number in (0..).take_while(|_| !self.stop.load(Ordering::Relaxed)) {
             self.log().stamps.push(Instant::now());
             // A send error, such as an ICMP error for an earlier datagram, counts as a loss.
-            self.pair.near.send(&self.datagram(number)).ok();
+            self.pair.sender.send(&self.datagram(number)).ok();
             thread::sleep(INTERVAL);
         }
     }
@@ -234,7 +234,7 @@ impl Shared {
     fn receive(&self) {
         let mut buffer = vec![0; self.bytes + 1];
         while !self.stop.load(Ordering::Relaxed) {
-            let Ok((got, arrival)) = receive_with_header(&self.pair.far, &mut buffer) else { continue };
+            let Ok((got, arrival)) = receive_with_header(&self.pair.receiver, &mut buffer) else { continue };
             match self.number(&buffer[..got]).filter(|number| buffer[..got] == self.datagram(*number)) {
                 Some(number) => self.log().arrivals.push(Arrival { number, ..arrival }),
                 None => self.log().foreign += 1,

@@ -36,12 +36,12 @@ pub fn transfer(path: Path<'_>, bytes: u64) -> Result<()> {
 ///
 /// # Errors
 /// See [`Flow::during`].
-pub fn both_ways(there: Path<'_>, back: Path<'_>, bytes: u64) -> Result<()> {
+pub fn both_ways(forward: Path<'_>, reverse: Path<'_>, bytes: u64) -> Result<()> {
     std::thread::scope(|scope| {
-        let there = scope.spawn(|| transfer(there, bytes));
-        let back = transfer(back, bytes);
-        there.join().map_err(|_| anyhow!("a transfer panicked"))??;
-        back
+        let forward = scope.spawn(|| transfer(forward, bytes));
+        let reverse = transfer(reverse, bytes);
+        forward.join().map_err(|_| anyhow!("a transfer panicked"))??;
+        reverse
     })
 }
 
@@ -87,8 +87,8 @@ impl<'a> Flow<'a> {
             stop.store(true, Ordering::Relaxed);
             for flow in running {
                 let done = flow.join().map_err(|_| anyhow!("a transfer panicked"))?;
-                if let Err(broken) = done {
-                    outcome = outcome.and(Err(anyhow!("a transfer broke"))).context(format!("{broken:#}"));
+                if let Err(error) = done {
+                    outcome = outcome.and(Err(anyhow!("a transfer broke"))).context(format!("{error:#}"));
                 }
             }
             outcome

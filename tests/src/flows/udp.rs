@@ -18,9 +18,9 @@ use crate::wait::{ONE_TRY, SILENCE, SOON, wait_for};
 #[derive(Debug)]
 pub struct SocketPair {
     /// The sender's socket, which is connected.
-    pub near: UdpSocket,
+    pub sender: UdpSocket,
     /// The receiver's socket.
-    pub far: UdpSocket,
+    pub receiver: UdpSocket,
 }
 
 impl SocketPair {
@@ -38,14 +38,14 @@ impl SocketPair {
     /// # Errors
     /// See [`Self::new`].
     pub fn at(path: Path<'_>, ports: Ports) -> Result<Self> {
-        let far = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
-        let target = ports.dialled.unwrap_or(far.local_addr()?);
-        let near = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
-        near.connect(target)?;
-        for socket in [&near, &far] {
+        let receiver = path.to.enter(|| UdpSocket::bind((path.address, ports.listening)))??;
+        let target = ports.dialled.unwrap_or(receiver.local_addr()?);
+        let sender = path.from.enter(|| UdpSocket::bind(ports.sender(path)))??;
+        sender.connect(target)?;
+        for socket in [&sender, &receiver] {
             socket.set_read_timeout(Some(ONE_TRY))?;
         }
-        Ok(Self { near, far })
+        Ok(Self { sender, receiver })
     }
 
     /// Extends the read timeouts, for a path that must already work. A datagram can be delayed, for example
@@ -54,7 +54,7 @@ impl SocketPair {
     /// # Errors
     /// When the kernel refuses.
     pub fn with_long_timeout(self) -> Result<Self> {
-        for socket in [&self.near, &self.far] {
+        for socket in [&self.sender, &self.receiver] {
             socket.set_read_timeout(Some(SOON))?;
         }
         Ok(self)
@@ -66,16 +66,16 @@ impl SocketPair {
     /// # Errors
     /// When a datagram is lost or corrupted.
     pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
-        let target = self.far.local_addr()?;
+        let target = self.receiver.local_addr()?;
         let mut buffer = vec![0_u8; 65_536];
         for size in sizes {
             let describe = |what: &str| format!("datagram of {size} bytes to {target}: {what}");
             let payload = &pattern()[..size];
-            self.near.send(payload).with_context(|| describe("sending"))?;
-            let (got, from) = self.far.recv_from(&mut buffer).with_context(|| describe("receiving"))?;
+            self.sender.send(payload).with_context(|| describe("sending"))?;
+            let (got, from) = self.receiver.recv_from(&mut buffer).with_context(|| describe("receiving"))?;
             ensure!(&buffer[..got] == payload, describe("corrupted"));
-            self.far.send_to(payload, from).with_context(|| describe("sending it back"))?;
-            let got = self.near.recv(&mut buffer).with_context(|| describe("receiving the echo"))?;
+            self.receiver.send_to(payload, from).with_context(|| describe("sending it back"))?;
+            let got = self.sender.recv(&mut buffer).with_context(|| describe("receiving the echo"))?;
             ensure!(&buffer[..got] == payload, describe("the echo is corrupted"));
         }
         Ok(())
@@ -115,22 +115,22 @@ pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result
 /// See [`segmented_datagrams`].
 pub fn segmented_flow(path: Path<'_>, segment: u16, count: usize, times: usize) -> Result<()> {
     let pair = SocketPair::new(path)?.with_long_timeout()?;
-    setsockopt(&pair.near, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
+    setsockopt(&pair.sender, sockopt::UdpGsoSegment, &i32::from(segment)).context("UDP_SEGMENT")?;
     let size = usize::from(segment);
     let mut buffer = vec![0_u8; 65_536];
     // The last segment is shorter, as at the end of a real message.
-    let whole = &pattern()[..size * count - size / 2];
+    let batch = &pattern()[..size * count - size / 2];
     for _ in 0..times {
-        let sent = pair.near.send(whole).with_context(|| format!("{} bytes in one call", whole.len()))?;
-        ensure!(sent == whole.len(), "{sent} of {} bytes sent", whole.len());
-        for (n, expected) in whole.chunks(size).enumerate() {
+        let sent = pair.sender.send(batch).with_context(|| format!("{} bytes in one call", batch.len()))?;
+        ensure!(sent == batch.len(), "{sent} of {} bytes sent", batch.len());
+        for (n, expected) in batch.chunks(size).enumerate() {
             let description =
                 format!("datagram {} of {count} with {segment} bytes to {}", n + 1, path.address);
-            let got = pair.far.recv(&mut buffer).with_context(|| description.clone())?;
-            let came = whole.chunks(size).position(|it| it == &buffer[..got]).map(|n| n + 1);
+            let got = pair.receiver.recv(&mut buffer).with_context(|| description.clone())?;
+            let actual_number = batch.chunks(size).position(|it| it == &buffer[..got]).map(|n| n + 1);
             ensure!(
                 &buffer[..got] == expected,
-                "{description}: received {got} bytes of datagram {came:?} instead"
+                "{description}: received {got} bytes of datagram {actual_number:?} instead"
             );
         }
     }
@@ -156,8 +156,8 @@ impl UdpReceiver {
     ///
     /// # Errors
     /// See [`Self::open`].
-    pub fn open_at(ns: &Namespace, port: (Ipv4Addr, u16)) -> Result<Self> {
-        let socket = ns.enter(|| UdpSocket::bind(port))??;
+    pub fn open_at(ns: &Namespace, address: (Ipv4Addr, u16)) -> Result<Self> {
+        let socket = ns.enter(|| UdpSocket::bind(address))??;
         socket.set_read_timeout(Some(SILENCE))?;
         Ok(Self { socket })
     }

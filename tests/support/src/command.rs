@@ -48,13 +48,13 @@ impl Output {
     /// Removes the problem codes, such as `[ip-forward] `, from the start of each line of standard output.
     #[must_use]
     pub fn without_codes(self) -> Self {
-        let plain = |line: &str| match line.split_once('[') {
+        let strip_code = |line: &str| match line.split_once('[') {
             Some((indent, rest)) if indent.trim().is_empty() => {
                 rest.split_once("] ").map_or_else(|| line.to_owned(), |(_, text)| indent.to_owned() + text)
             }
             _ => line.to_owned(),
         };
-        Self { stdout: self.stdout.split_inclusive('\n').map(plain).collect(), ..self }
+        Self { stdout: self.stdout.split_inclusive('\n').map(strip_code).collect(), ..self }
     }
 }
 

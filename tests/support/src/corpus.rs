@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 /// Returns the corpus directory of a fuzz target.
-pub fn folder(target: &str) -> PathBuf {
+pub fn directory(target: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus").join(target)
 }
 
@@ -17,14 +17,14 @@ pub fn folder(target: &str) -> PathBuf {
 /// When there are fewer than `min_count`, because a test without its corpus would pass without checking
 /// anything.
 pub fn inputs(target: &str, min_count: usize) -> Vec<Vec<u8>> {
-    let folder = folder(target);
+    let dir = directory(target);
     let read = || -> std::io::Result<Vec<Vec<u8>>> {
-        let files = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path()));
+        let files = fs::read_dir(&dir)?.map(|entry| Ok(entry?.path()));
         let mut files = files.collect::<std::io::Result<Vec<_>>>()?;
         files.sort();
         files.iter().map(fs::read).collect()
     };
-    let inputs = read().unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
+    let inputs = read().unwrap_or_else(|error| panic!("{}: {error}", dir.display()));
     assert!(inputs.len() >= min_count, "the corpus of {target} is missing or incomplete");
     inputs
 }

@@ -113,15 +113,15 @@ pub struct KeyState {
 }
 
 impl KeyState {
-    fn shows(&self, seen: SeenValue) -> bool {
+    fn matches(&self, seen: SeenValue) -> bool {
         self.value == Some(seen.value) && self.index.can_be(seen.index)
     }
 
-    fn was(&self, prev: Option<SeenValue>) -> bool {
-        prev.map_or(self.value.is_none(), |seen| self.shows(seen))
+    fn matches_prev(&self, prev: Option<SeenValue>) -> bool {
+        prev.map_or(self.value.is_none(), |seen| self.matches(seen))
     }
 
-    fn answered(&self) -> KeyState {
+    fn observed(&self) -> KeyState {
         KeyState { is_unobserved: false, ..*self }
     }
 
@@ -130,7 +130,7 @@ impl KeyState {
     fn apply_known(&self, request: KeyRequest, answer: KeyResponse) -> Option<KeyState> {
         let absent = self.value.is_none();
         match (request, answer) {
-            (KeyRequest::Get, KeyResponse::Found(seen)) if self.shows(seen) => {
+            (KeyRequest::Get, KeyResponse::Found(seen)) if self.matches(seen) => {
                 Some(KeyState { value: self.value, index: Index::At(seen.index), is_unobserved: false })
             }
             (
@@ -139,19 +139,19 @@ impl KeyState {
                 | KeyRequest::SwapIndex { .. }
                 | KeyRequest::Delete,
                 KeyResponse::Absent,
-            ) if absent => Some(self.answered()),
-            (KeyRequest::Create(_), KeyResponse::Exists) if !absent => Some(self.answered()),
+            ) if absent => Some(self.observed()),
+            (KeyRequest::Create(_), KeyResponse::Exists) if !absent => Some(self.observed()),
             (KeyRequest::SwapValue { prev, .. }, KeyResponse::Mismatch)
                 if !absent && self.value != Some(prev) =>
             {
-                Some(self.answered())
+                Some(self.observed())
             }
             (KeyRequest::SwapIndex { prev, .. }, KeyResponse::Mismatch)
                 if !absent && self.index != Index::At(prev) =>
             {
-                Some(self.answered())
+                Some(self.observed())
             }
-            (_, KeyResponse::Changed { index, prev }) if self.was(prev) => {
+            (_, KeyResponse::Changed { index, prev }) if self.matches_prev(prev) => {
                 let before = prev.map_or(self.index.lower_bound(), |seen| seen.index);
                 let allowed = match request {
                     KeyRequest::Set(_) => true,

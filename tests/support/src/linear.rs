@@ -117,7 +117,7 @@ struct Search<'a, M: Model> {
     /// Calls of unknown outcome, the latest first.
     unknown: Vec<usize>,
     done: Set,
-    left: usize,
+    remaining: usize,
     seen: HashSet<(Set, M::State)>,
     stack: Vec<(Cursor, M::State)>,
     best: Stuck,
@@ -156,7 +156,7 @@ impl<'a, M: Model> Search<'a, M> {
             prev: [ring - 1].into_iter().chain(0..ring - 1).collect(),
             moments,
             done: Set::new(calls.len()),
-            left: known.len(),
+            remaining: known.len(),
             unknown,
             seen: HashSet::new(),
             stack: Vec::new(),
@@ -168,7 +168,7 @@ impl<'a, M: Model> Search<'a, M> {
         let mut state = self.model.initial();
         let mut cursor = self.first();
         let mut steps = 0;
-        while self.left > 0 {
+        while self.remaining > 0 {
             if steps == limit {
                 return LinearVerdict::Undecided(self.best);
             }
@@ -251,14 +251,14 @@ impl<'a, M: Model> Search<'a, M> {
             Cursor::Known(at) => {
                 self.done.flip(self.moments[at].call);
                 let end = self.moments[at].end.unwrap_or(at);
-                for place in [at, end] {
-                    let prev = self.prev[place];
-                    let next = self.next[place];
+                for slot in [at, end] {
+                    let prev = self.prev[slot];
+                    let next = self.next[slot];
                     self.next[prev] = next;
                     self.prev[next] = prev;
                 }
-                self.left -= 1;
-                self.remember();
+                self.remaining -= 1;
+                self.update_best();
             }
         }
     }
@@ -270,21 +270,21 @@ impl<'a, M: Model> Search<'a, M> {
             Cursor::Known(at) => {
                 self.done.flip(self.moments[at].call);
                 let end = self.moments[at].end.unwrap_or(at);
-                for place in [end, at] {
-                    let prev = self.prev[place];
-                    let next = self.next[place];
-                    self.next[prev] = place;
-                    self.prev[next] = place;
+                for slot in [end, at] {
+                    let prev = self.prev[slot];
+                    let next = self.next[slot];
+                    self.next[prev] = slot;
+                    self.prev[next] = slot;
                 }
-                self.left += 1;
+                self.remaining += 1;
             }
         }
     }
 
     /// Keeps the best order so far, for the report of a failure.
-    fn remember(&mut self) {
-        let ordered = self.moments.len() / 2 - self.left;
-        if ordered <= self.best.ordered || self.left == 0 {
+    fn update_best(&mut self) {
+        let ordered = self.moments.len() / 2 - self.remaining;
+        if ordered <= self.best.ordered || self.remaining == 0 {
             return;
         }
         let tail =

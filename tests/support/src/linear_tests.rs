@@ -9,13 +9,13 @@ use crate::key_model::{KeyModel, KeyOperation, KeyRequest, KeyResponse, SeenValu
 const LIMIT: u64 = 1_000_000;
 
 /// A call from `invoked` to `returned`.
-fn call(invoked: u64, returned: u64, ask: KeyRequest, answer: KeyResponse) -> Call<KeyOperation> {
-    Call { operation: (ask, Some(answer)), invoked, returned: Some(returned) }
+fn call(invoked: u64, returned: u64, request: KeyRequest, answer: KeyResponse) -> Call<KeyOperation> {
+    Call { operation: (request, Some(answer)), invoked, returned: Some(returned) }
 }
 
 /// A call of unknown outcome.
-fn lost(invoked: u64, ask: KeyRequest) -> Call<KeyOperation> {
-    Call { operation: (ask, None), invoked, returned: None }
+fn lost(invoked: u64, request: KeyRequest) -> Call<KeyOperation> {
+    Call { operation: (request, None), invoked, returned: None }
 }
 
 fn found(value: u64, index: u64) -> KeyResponse {
@@ -145,17 +145,17 @@ fn one_unknown_delete_explains_one_disappearance() {
 /// Builds a history in which every fifth call has an unknown outcome, and half of those take effect.
 fn with_unknowns(size: u64) -> Vec<Call<KeyOperation>> {
     let mut calls = Vec::new();
-    let mut now = None;
+    let mut current = None;
     for n in 1..=size {
         let at = n * 10;
         let index = n * 2;
         if n % 5 == 0 {
             calls.push(lost(at, KeyRequest::Set(n)));
         } else {
-            calls.push(call(at, at + 15, KeyRequest::Set(n), changed(index, now)));
+            calls.push(call(at, at + 15, KeyRequest::Set(n), changed(index, current)));
         }
         if n % 5 != 0 || n % 10 == 0 {
-            now = Some((n, index));
+            current = Some((n, index));
         }
     }
     calls
@@ -178,7 +178,7 @@ fn a_search_that_is_too_long_is_given_up() {
 
 /// Checks linearizability by brute force: tries every order that real time allows, without memoization or
 /// pruning.
-fn by_definition(
+fn brute_force(
     calls: &[Call<KeyOperation>],
     model: KeyModel,
     state: <KeyModel as Model>::State,
@@ -190,7 +190,7 @@ fn by_definition(
     }
     rest().filter(|&n| rest().all(|m| calls[m].returned.is_none_or(|end| calls[n].invoked <= end))).any(|n| {
         let after = model.step(&state, &calls[n].operation);
-        after.is_some_and(|after| by_definition(calls, model, after, done | 1 << n))
+        after.is_some_and(|after| brute_force(calls, model, after, done | 1 << n))
     })
 }
 
@@ -206,8 +206,8 @@ fn any_request() -> impl Strategy<Value = KeyRequest> {
 }
 
 /// Executes a request on a reference implementation of the key, and returns the response.
-fn execute(ask: KeyRequest, now: &mut Option<SeenValue>, index: &mut u64) -> KeyResponse {
-    let refused = match (ask, *now) {
+fn execute(request: KeyRequest, current: &mut Option<SeenValue>, index: &mut u64) -> KeyResponse {
+    let refused = match (request, *current) {
         (KeyRequest::Get, Some(seen)) => Some(KeyResponse::Found(seen)),
         (
             KeyRequest::Get
@@ -223,22 +223,23 @@ fn execute(ask: KeyRequest, now: &mut Option<SeenValue>, index: &mut u64) -> Key
     };
     refused.unwrap_or_else(|| {
         *index += 1;
-        let prev = std::mem::replace(now, ask.value().map(|value| SeenValue { value, index: *index }));
+        let prev =
+            std::mem::replace(current, request.value().map(|value| SeenValue { value, index: *index }));
         KeyResponse::Changed { index: *index, prev }
     })
 }
 
 /// Builds a linearizable history, in which each call takes effect between its invocation and its return.
-fn correct_history(asks: Vec<(KeyRequest, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
-    let mut now = None;
+fn correct_history(specs: Vec<(KeyRequest, u64, u64, bool, bool)>) -> Vec<Call<KeyOperation>> {
+    let mut current = None;
     let mut index = 0;
     let mut calls = Vec::new();
-    for (n, (ask, before, after, unanswered, has_no_effect)) in asks.into_iter().enumerate() {
+    for (n, (request, before, after, unanswered, has_no_effect)) in specs.into_iter().enumerate() {
         let at = 10 * (n as u64 + 10);
-        let answer = (!(unanswered && has_no_effect)).then(|| execute(ask, &mut now, &mut index));
+        let answer = (!(unanswered && has_no_effect)).then(|| execute(request, &mut current, &mut index));
         let answer = answer.filter(|_| !unanswered);
         let returned = (!unanswered).then_some(at + after);
-        calls.push(Call { operation: (ask, answer), invoked: at - before, returned });
+        calls.push(Call { operation: (request, answer), invoked: at - before, returned });
     }
     calls
 }
@@ -283,7 +284,7 @@ proptest! {
             }
         }
         let model = KeyModel { try_all: true };
-        let expected = by_definition(&calls, model, model.initial(), 0);
+        let expected = brute_force(&calls, model, model.initial(), 0);
         for model in [KeyModel::default(), model] {
             let verdict = check(&model, &calls, LIMIT);
             prop_assert_eq!(verdict == LinearVerdict::Linearizable, expected, "{:?}: {:?}", verdict, calls);

@@ -15,7 +15,7 @@ pub const SOON: Duration = Duration::from_secs(55);
 /// The deadline for a whole script, an installation or a download.
 pub const LONG: Duration = Duration::from_secs(1000);
 /// The timeout for the probes of `ping-mesh`, which is close to the maximum that it accepts.
-pub const ECHOES: Duration = Duration::from_secs(45);
+pub const PROBE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The timeout of a single attempt that is retried, or recorded in a history as unanswered. Its expiry never
 /// fails a test.

@@ -22,7 +22,7 @@ use super::{
     connectivity::{self, flags_in_container, in_container},
     containers::{ContainerMetadata, add_dns_server},
     delegate::{NetworkConfig, gateway_bridge, subnets},
-    failure::{EARLIER_SUBNET, Failure, INCOMPATIBLE, INVALID, IO, TRY_LATER, UNAVAILABLE, UNREACHABLE},
+    failure::{Failure, INCOMPATIBLE, INVALID, IO, STALE_SUBNET, TRY_LATER, UNAVAILABLE, UNREACHABLE},
     plugin::Plugin,
     reservations::Reservations,
     result::{Expected, chain, convert, split_for_check},
@@ -83,15 +83,15 @@ impl Network {
                 let undo = || {
                     if interface_existed { plugin.release(attachment) } else { plugin.call("DEL").map(drop) }
                 };
-                if is_new && let Err(also) = undo().and_then(|()| self.state.forget(attachment)) {
-                    log(&also);
+                if is_new && let Err(undo_failure) = undo().and_then(|()| self.state.forget(attachment)) {
+                    log(&undo_failure);
                 }
                 return Err(failure);
             }
         };
-        let note = ContainerMetadata::from_call(attachment, &delegate, &result);
-        self.state.save(attachment, &delegate, Some(&note))?;
-        note.pod().into_iter().for_each(|pod| self.announce(&pod));
+        let metadata = ContainerMetadata::from_call(attachment, &delegate, &result);
+        self.state.save(attachment, &delegate, Some(&metadata))?;
+        metadata.pod().into_iter().for_each(|pod| self.announce(&pod));
         let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
         add_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();
@@ -137,28 +137,34 @@ impl Network {
 
     /// Handles `CHECK`: verifies that a container is in the current subnet and still has connectivity.
     pub(super) fn check(&self, attachment: &Attachment) -> Result<(), Failure> {
-        let no_check = |who: &str| {
-            Failure::new(INCOMPATIBLE, format!("CHECK needs CNI {WITH_CHECK} or later, and {who} is older"))
+        let too_old = |component: &str| {
+            Failure::new(
+                INCOMPATIBLE,
+                format!("CHECK needs CNI {WITH_CHECK} or later, and {component} is older"),
+            )
         };
         if self.config.cni_version.as_str() < WITH_CHECK {
-            return Err(no_check("the configuration's cniVersion"));
+            return Err(too_old("the configuration's cniVersion"));
         }
         let result = self.config.prev_result.clone();
         let result =
             result.ok_or_else(|| Failure::new(INVALID, "CHECK needs the result of ADD as prevResult"))?;
         let current = self.current_delegate()?;
         let mut delegate = self.state.delegate(attachment)?.unwrap_or_else(|| current.clone());
-        if let Some(earlier) = subnets(&delegate).iter().find(|subnet| !subnets(&current).contains(subnet)) {
-            let text =
-                format!("the container is in {earlier}, which is no longer this host's subnet: recreate it");
-            return Err(Failure::new(EARLIER_SUBNET, text));
+        if let Some(stale_subnet) =
+            subnets(&delegate).iter().find(|subnet| !subnets(&current).contains(subnet))
+        {
+            let text = format!(
+                "the container is in {stale_subnet}, which is no longer this host's subnet: recreate it"
+            );
+            return Err(Failure::new(STALE_SUBNET, text));
         }
         if let Some(fields) = delegate.as_object_mut() {
             fields.insert("cniVersion".to_owned(), json!(self.config.cni_version));
         }
         let plugin = Plugin::find(&delegate)?;
         if plugin.version.as_str() < WITH_CHECK {
-            return Err(no_check(&format!("the plugin {}", delegate["type"])));
+            return Err(too_old(&format!("the plugin {}", delegate["type"])));
         }
         let (result, expected) = split_for_check(&result, &attachment.interface, &subnets(&delegate));
         plugin.with_result(Some(result)).call("CHECK")?;
@@ -177,12 +183,12 @@ impl Network {
         // the kernel that could be checked.
         let is_managed_by_overlayd =
             self.config.list.is_some() || connectivity::is_written_by_overlayd(Path::new(self.subnet_file()));
-        let ask = || {
+        let check_container = || {
             with_netlink("the container's addresses and routes", async |netlink| {
                 connectivity::fault_in_container(&netlink, expected).await
             })
         };
-        let mut fault = in_container(ask).transpose()?.flatten();
+        let mut fault = in_container(check_container).transpose()?.flatten();
         with_netlink("the host's devices", async |netlink| {
             if let Some(bridge) = gateway_bridge(delegate).filter(|_| fault.is_none()) {
                 fault =
@@ -281,15 +287,15 @@ impl Network {
 /// `remove` is set, deletes such a bridge once they have all left.
 fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
-    let earlier = with_netlink(bridge, async |netlink| {
+    let stale = with_netlink(bridge, async |netlink| {
         if remove {
             netlink.remove_stale_bridge(bridge, &subnets(delegate)).await
         } else {
             netlink.stale_address(bridge, &subnets(delegate)).await
         }
     })?;
-    match earlier {
-        Some(earlier @ StaleAddress { address, .. }) if earlier.blocks_new_containers() => {
+    match stale {
+        Some(stale @ StaleAddress { address, .. }) if stale.blocks_new_containers() => {
             let text = format!("{bridge} has the address {address} of an earlier subnet: {STOP_CONTAINERS}");
             Err(Failure::new(TRY_LATER, text))
         }

@@ -74,7 +74,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
     let aliases = &delegate["runtimeConfig"]["aliases"];
     let aliases = aliases.get(network).unwrap_or(aliases).as_array().into_iter().flatten();
     let id = FullId::try_from(id.to_owned()).map_or_else(|_| Text::lossy(id), |id| Text::lossy(id.short()));
-    let chosen = aliases.filter_map(Value::as_str).filter(|alias| *alias != id.as_str());
+    let user_aliases = aliases.filter_map(Value::as_str).filter(|alias| *alias != id.as_str());
     // Results before CNI 0.3.0 have `ip4` and `ip6` instead of the `ips` list.
     let listed = result["ips"].as_array().into_iter().flatten().map(|ip| &ip["address"]);
     let addresses = listed.chain([&result["ip4"]["ip"], &result["ip6"]["ip"]]);
@@ -83,7 +83,7 @@ fn describe(id: &str, args: &str, delegate: &Value, result: &Value) -> Container
         addresses: addresses
             .filter_map(|address| address.as_str()?.split('/').next()?.parse().ok())
             .collect(),
-        aliases: chosen.filter_map(|alias| alias.parse().ok()).collect(),
+        aliases: user_aliases.filter_map(|alias| alias.parse().ok()).collect(),
     }];
     Container::new(id, Runtime::Cni, name.as_deref().map(Text::lossy), networks)
 }
@@ -109,10 +109,11 @@ pub(crate) fn networks_dir(data_dir: &Path) -> PathBuf {
 /// Returns the currently connected containers. Containers that an older release connected are omitted,
 /// because it recorded no addresses.
 pub(crate) fn connected(data_dir: &Path) -> io::Result<Vec<Container>> {
-    let notes = State::container_metadata(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
-    let notes = notes.into_iter().filter_map(|note| ContainerMetadata::deserialize(note).ok());
+    let entries =
+        State::container_metadata(data_dir).map_err(|Failure { text, .. }| io::Error::other(text))?;
+    let entries = entries.into_iter().filter_map(|metadata| ContainerMetadata::deserialize(metadata).ok());
     let mut containers: BTreeMap<Text, Container> = BTreeMap::new();
-    for ContainerMetadata { container, .. } in notes.filter(|note| !note.has_exited()) {
+    for ContainerMetadata { container, .. } in entries.filter(|metadata| !metadata.has_exited()) {
         match containers.get_mut(&container.id) {
             Some(known) => known.networks.extend(container.networks),
             None => drop(containers.insert(container.id.clone(), container)),
@@ -137,7 +138,7 @@ mod tests {
 
     #[test]
     fn container_names_are_read_from_each_runtimes_arguments() {
-        for (args, aliases, wanted) in [
+        for (args, aliases, expected) in [
             ("K8S_POD_NAMESPACE=shop;K8S_POD_NAME=db-0", json!(null), "db-0.shop"),
             (
                 "K8S_POD_NAMESPACE=db;K8S_POD_NAME=db",
@@ -150,23 +151,23 @@ mod tests {
         ] {
             let container = describe(&"a".repeat(64), args, &delegate(&aliases), &result());
             let names: Vec<String> = container.names().keys().map(ToString::to_string).collect();
-            assert_eq!(names.join(" "), wanted);
+            assert_eq!(names.join(" "), expected);
             assert_eq!(container.addresses().collect::<Vec<_>>(), [IpAddr::from([10, 1, 2, 3])]);
         }
     }
 
     #[test]
     fn dns_server_is_added_only_if_in_subnet_and_none_is_set() {
-        let named = |mut result: Value, subnet_env| {
+        let name_servers = |mut result: Value, subnet_env| {
             add_dns_server(&mut result, &delegate(&Value::Null), subnet_env);
             result["dns"]["nameservers"].clone()
         };
-        assert_eq!(named(result(), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
-        assert_eq!(named(json!({}), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
-        assert_eq!(named(result(), "WEFT_DNS=192.0.2.1\n"), Value::Null);
-        assert_eq!(named(result(), ""), Value::Null);
+        assert_eq!(name_servers(result(), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
+        assert_eq!(name_servers(json!({}), "WEFT_DNS=10.1.2.1\n"), json!(["10.1.2.1"]));
+        assert_eq!(name_servers(result(), "WEFT_DNS=192.0.2.1\n"), Value::Null);
+        assert_eq!(name_servers(result(), ""), Value::Null);
         let own = json!({"dns": {"nameservers": ["192.0.2.1"]}});
-        assert_eq!(named(own, "WEFT_DNS=10.1.2.1\n"), json!(["192.0.2.1"]));
+        assert_eq!(name_servers(own, "WEFT_DNS=10.1.2.1\n"), json!(["192.0.2.1"]));
     }
 
     #[test]
@@ -176,20 +177,20 @@ mod tests {
         let _lock = state.lock().unwrap();
         let delegate = delegate(&Value::Null);
         let attach = |id: &str, interface: &str, netns: Option<PathBuf>| {
-            let note = netns
+            let metadata = netns
                 .map(|netns| ContainerMetadata { container: describe(id, "", &delegate, &result()), netns });
             let attachment = Attachment { container: id.to_owned(), interface: interface.to_owned() };
-            state.save(&attachment, &delegate, note.as_ref()).unwrap();
+            state.save(&attachment, &delegate, metadata.as_ref()).unwrap();
         };
         attach("two", "eth0", Some(dir.path().to_owned()));
         attach("two", "eth1", Some(dir.path().to_owned()));
         attach("ended", "eth0", Some(dir.path().join("gone")));
         attach("older", "eth0", None);
-        let note = ContainerMetadata {
+        let metadata = ContainerMetadata {
             container: describe("booted", "", &delegate, &result()),
             netns: dir.path().to_owned(),
         };
-        let earlier = json!({"bootId": "earlier", "delegate": delegate, "note": note});
+        let earlier = json!({"bootId": "earlier", "delegate": delegate, "note": metadata});
         fs::write(networks_dir(dir.path()).join("weft/booted:eth0"), earlier.to_string()).unwrap();
         let found = connected(dir.path()).unwrap();
         assert_eq!(

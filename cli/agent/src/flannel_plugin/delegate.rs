@@ -150,8 +150,8 @@ impl HostSubnet {
     fn from_list(text: &str) -> Result<Self, DelegateError> {
         let unreadable = |error: serde_json::Error| DelegateError::List(error.to_string());
         let list: OverlaydList = serde_json::from_str(text).map_err(unreadable)?;
-        let first = list.plugins.into_iter().next().unwrap_or_default();
-        let BridgeConfig { bridge, mtu, ipam } = serde_json::from_value(first).map_err(unreadable)?;
+        let first_plugin = list.plugins.into_iter().next().unwrap_or_default();
+        let BridgeConfig { bridge, mtu, ipam } = serde_json::from_value(first_plugin).map_err(unreadable)?;
         if !bridge.starts_with("cni") || !bridge.chars().all(|c| c.is_ascii_alphanumeric() || c == '-') {
             return Err(invalid_value("bridge", &bridge, "a bridge for containers"));
         }
@@ -171,14 +171,15 @@ impl HostSubnet {
 
     fn parse(text: &str) -> Result<Self, DelegateError> {
         let file = SubnetFile::parse(text);
-        let all = |families: [Variable<'_>; 2]| -> Result<Vec<String>, DelegateError> {
-            let given = families.into_iter().filter_map(|Variable { name, value }| Some((name, value?)));
-            let each = given.flat_map(|(name, list)| list.split(',').map(move |one| (name, one.trim())));
-            each.map(|(name, one)| network(one).ok_or_else(|| invalid_value(name, one, "an address/length")))
+        let parse_cidrs = |families: [Variable<'_>; 2]| -> Result<Vec<String>, DelegateError> {
+            let defined = families.into_iter().filter_map(|Variable { name, value }| Some((name, value?)));
+            let cidrs = defined.flat_map(|(name, list)| list.split(',').map(move |one| (name, one.trim())));
+            cidrs
+                .map(|(name, one)| network(one).ok_or_else(|| invalid_value(name, one, "an address/length")))
                 .collect()
         };
-        let networks = all(Family::ALL.map(|family| file.network(family)))?;
-        let subnets = all(Family::ALL.map(|family| file.subnet(family)))?;
+        let networks = parse_cidrs(Family::ALL.map(|family| file.network(family)))?;
+        let subnets = parse_cidrs(Family::ALL.map(|family| file.subnet(family)))?;
         let mtu = file.mtu();
         let ip_masq = file.ip_masq();
         let missing = [
@@ -187,17 +188,19 @@ impl HostSubnet {
             (mtu.name, mtu.value.is_none()),
             (ip_masq.name, ip_masq.value.is_none()),
         ];
-        let missing: Vec<&str> = missing.iter().filter(|(_, is)| *is).map(|(name, _)| *name).collect();
-        let (Some(bytes), Some(is_on), true) = (mtu.value, ip_masq.value, missing.is_empty()) else {
+        let missing: Vec<&str> =
+            missing.iter().filter(|(_, is_missing)| *is_missing).map(|(name, _)| *name).collect();
+        let (Some(mtu_text), Some(ip_masq_text), true) = (mtu.value, ip_masq.value, missing.is_empty())
+        else {
             return Err(DelegateError::Missing(missing.join(", ")));
         };
         Ok(Self {
             networks,
             ranges: subnets.iter().map(|subnet| json!([{"subnet": subnet}])).collect(),
             bridge: None,
-            mtu: mtu.parse().ok_or_else(|| invalid_value(mtu.name, bytes, "a number"))?,
-            ip_masq: flags::parse_bool(is_on)
-                .ok_or_else(|| invalid_value(ip_masq.name, is_on, "true or false"))?,
+            mtu: mtu.parse().ok_or_else(|| invalid_value(mtu.name, mtu_text, "a number"))?,
+            ip_masq: flags::parse_bool(ip_masq_text)
+                .ok_or_else(|| invalid_value(ip_masq.name, ip_masq_text, "true or false"))?,
         })
     }
 
@@ -215,8 +218,8 @@ impl HostSubnet {
     }
 }
 
-fn invalid_value(name: &'static str, value: &str, wanted: &'static str) -> DelegateError {
-    DelegateError::Value { name, value: format!("{value:?}"), wanted }
+fn invalid_value(name: &'static str, value: &str, expected: &'static str) -> DelegateError {
+    DelegateError::Value { name, value: format!("{value:?}"), wanted: expected }
 }
 
 /// Returns the network of a CIDR address, such as `172.17.43.0/24` for `172.17.43.1/24`.
@@ -239,7 +242,7 @@ mod tests {
     /// The input is the plugin configuration from flannel's `kube-flannel.yml`, plus the fields that
     /// containerd adds.
     #[test]
-    fn the_manifests_configuration_leads_to_a_bridge_in_the_hosts_subnet() {
+    fn kube_flannel_config_yields_a_bridge_in_the_host_subnet() {
         let config = json!({
             "cniVersion": "0.3.1", "name": "cbr0", "type": "flannel",
             "delegate": {"hairpinMode": true, "isDefaultGateway": true},
@@ -262,27 +265,27 @@ mod tests {
             mtu: 1450.try_into().unwrap(),
             vni: 5.try_into().unwrap(),
         };
-        let own: Value = serde_json::from_str(&network.render()).unwrap();
+        let private_list: Value = serde_json::from_str(&network.render()).unwrap();
         let config = json!({
             "cniVersion": "0.4.0", "name": "weft", "type": "weft", "list": "x", "delegate": {"hairpinMode": true, "isDefaultGateway": true},
         });
-        let mut expected = own["plugins"][0].clone();
+        let mut expected = private_list["plugins"][0].clone();
         for (key, value) in
             [("cniVersion", json!("0.4.0")), ("name", json!("weft")), ("isGateway", json!(true))]
         {
             expected[key] = value;
         }
         expected["ipam"]["routes"] = json!([]);
-        assert_eq!(delegate(config.clone(), &own.to_string()).unwrap(), expected);
+        assert_eq!(delegate(config.clone(), &private_list.to_string()).unwrap(), expected);
 
-        let mut more = own.clone();
-        more["plugins"][0]["type"] = json!("host-device");
-        more["plugins"][0]["ipam"]["dataDir"] = json!("/etc/cron.d");
-        assert_eq!(delegate(config.clone(), &more.to_string()).unwrap(), expected);
+        let mut tampered = private_list.clone();
+        tampered["plugins"][0]["type"] = json!("host-device");
+        tampered["plugins"][0]["ipam"]["dataDir"] = json!("/etc/cron.d");
+        assert_eq!(delegate(config.clone(), &tampered.to_string()).unwrap(), expected);
         for (key, value) in
             [("bridge", json!("eth0")), ("bridge", json!("cni/..")), ("mtu", json!("x")), ("ipam", json!({}))]
         {
-            let mut wrong = own.clone();
+            let mut wrong = private_list.clone();
             wrong["plugins"][0][key] = value;
             delegate(config.clone(), &wrong.to_string()).unwrap_err();
         }
@@ -334,8 +337,8 @@ mod tests {
                 "'delegate' dictionary must not have 'ipam' field",
             ),
         ] {
-            let found = delegate(config, text).unwrap_err().to_string();
-            assert!(found.starts_with(error), "{found}");
+            let message = delegate(config, text).unwrap_err().to_string();
+            assert!(message.starts_with(error), "{message}");
         }
     }
 }

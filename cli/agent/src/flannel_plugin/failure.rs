@@ -12,7 +12,7 @@ pub(super) const INVALID: u64 = 7;
 pub(super) const TRY_LATER: u64 = 11;
 pub(super) const UNAVAILABLE: u64 = 50;
 /// The container is in a subnet that this host no longer has. Codes from 100 up are plugin-specific.
-pub(super) const EARLIER_SUBNET: u64 = 100;
+pub(super) const STALE_SUBNET: u64 = 100;
 /// `CHECK` found that the container has no connectivity.
 pub(super) const UNREACHABLE: u64 = 101;
 

@@ -108,12 +108,12 @@ fn attachment_with_netns() -> Result<Attachment, Failure> {
     attachment()
 }
 
-fn variable(name: &str, is_valid: fn(&str) -> bool, wanted: &str) -> Result<String, Failure> {
+fn variable(name: &str, is_valid: fn(&str) -> bool, expected: &str) -> Result<String, Failure> {
     let value = env::var(name).unwrap_or_default();
     if is_valid(&value) {
         return Ok(value);
     }
-    Err(Failure::new(ENVIRONMENT, format!("{name} is {value:?}, not {wanted}")))
+    Err(Failure::new(ENVIRONMENT, format!("{name} is {value:?}, not {expected}")))
 }
 
 /// Returns the attachments that `GC` must keep. A missing list is an error: treating it as empty would free the addresses of running containers.

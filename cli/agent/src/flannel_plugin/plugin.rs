@@ -99,8 +99,8 @@ impl Plugin {
 
 fn find_binary(name: &str) -> Result<PathBuf, Failure> {
     let path = env::var_os("CNI_PATH").unwrap_or_default();
-    let mut places = env::split_paths(&path).filter(|dir| dir != Path::new("")).map(|dir| dir.join(name));
-    places.find(|program| !name.is_empty() && !name.contains('/') && program.is_file()).ok_or_else(|| {
+    let mut candidates = env::split_paths(&path).filter(|dir| dir != Path::new("")).map(|dir| dir.join(name));
+    candidates.find(|program| !name.is_empty() && !name.contains('/') && program.is_file()).ok_or_else(|| {
         let path = path.display();
         let text =
             format!("failed to find plugin {name:?} in path {path}: install the standard CNI plugins there");

@@ -50,8 +50,11 @@ impl Reservations {
         let read = |address: String| {
             let path = dir.join(address);
             let text = String::from_utf8_lossy(&fs::read(&path).ok()?).into_owned();
-            let mut words = text.split_whitespace().map(str::to_owned);
-            Some((path, words.next().filter(|word| is_name(word)).map(|container| (container, words.next()))))
+            let mut fields = text.split_whitespace().map(str::to_owned);
+            Some((
+                path,
+                fields.next().filter(|field| is_name(field)).map(|container| (container, fields.next())),
+            ))
         };
         Ok(addresses.filter_map(read).collect())
     }

@@ -25,20 +25,20 @@ pub(super) fn convert(mut result: Value, version: &str) -> Value {
 
 /// Appends this plugin's result, `added`, to the result of the preceding plugins in the chain.
 pub(super) fn chain(previous: &Value, mut added: Value) -> Value {
-    let before = list(previous, "interfaces").len() as u64;
+    let index_offset = list(previous, "interfaces").len() as u64;
     for index in items(&mut added, "ips").filter_map(|ip| ip.get_mut("interface")) {
         if let Some(number) = index.as_u64() {
-            *index = json!(number + before);
+            *index = json!(number + index_offset);
         }
     }
-    let Some(mut all) = previous.as_object().cloned() else { return added };
+    let Some(mut merged) = previous.as_object().cloned() else { return added };
     for key in ["interfaces", "ips", "routes"] {
-        all.insert(key.to_owned(), json!([list(previous, key), list(&added, key)].concat()));
+        merged.insert(key.to_owned(), json!([list(previous, key), list(&added, key)].concat()));
     }
     if added["dns"].as_object().is_some_and(|dns| !dns.is_empty()) {
-        all.insert("dns".to_owned(), added["dns"].clone());
+        merged.insert("dns".to_owned(), added["dns"].clone());
     }
-    Value::Object(all)
+    Value::Object(merged)
 }
 
 /// The addresses and routes that `CHECK` must find in a container.
@@ -56,20 +56,23 @@ pub(super) struct Expected {
 /// has only the devices that make up `interface`. The second has the addresses and routes that belong to
 /// `subnets`, which the caller checks itself.
 pub(super) fn split_for_check(result: &Value, interface: &str, subnets: &[Subnet]) -> (Value, Expected) {
-    let own = |text: &Value| {
+    let parse_own_address = |text: &Value| {
         let address: IpAddr = text.as_str()?.split('/').next()?.parse().ok()?;
         Some((address, *subnets.iter().find(|subnet| subnet.contains(address))?))
     };
     let (addresses, mut routes): (_, Vec<_>) =
-        list(result, "ips").iter().filter_map(|ip| own(&ip["address"])).unzip();
-    let listed =
-        list(result, "routes").iter().filter(|route| route.get("gw").is_none_or(|gw| own(gw).is_some()));
+        list(result, "ips").iter().filter_map(|ip| parse_own_address(&ip["address"])).unzip();
+    let listed = list(result, "routes")
+        .iter()
+        .filter(|route| route.get("gw").is_none_or(|gw| parse_own_address(gw).is_some()));
     routes.extend(listed.filter_map(|route| route["dst"].as_str()?.parse::<Subnet>().ok()));
     // A plugin lists the host's devices before the container's.
-    let is_inside = |one: &Value| one["sandbox"].as_str().is_some_and(|path| !path.is_empty());
-    let is_own =
-        |group: &&[Value]| group.last().is_some_and(|last| is_inside(last) && last["name"] == interface);
-    let devices = list(result, "interfaces").split_inclusive(is_inside).find(is_own).unwrap_or_default();
+    let is_in_container = |device: &Value| device["sandbox"].as_str().is_some_and(|path| !path.is_empty());
+    let is_own = |group: &&[Value]| {
+        group.last().is_some_and(|last| is_in_container(last) && last["name"] == interface)
+    };
+    let devices =
+        list(result, "interfaces").split_inclusive(is_in_container).find(is_own).unwrap_or_default();
     (json!({"interfaces": devices}), Expected { addresses, routes })
 }
 
@@ -98,8 +101,8 @@ mod tests {
             json!({"cniVersion": "1.1.0", "ips": [{"address": "10.5.1.2/24"}, {"address": "fd00::2/64"}]});
         assert_eq!(convert(old.clone(), "1.1.0"), new);
         assert_eq!(convert(new, "0.4.0"), old);
-        for odd in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
-            chain(&odd, split_for_check(&convert(odd.clone(), "0.4.0"), "eth0", &[]).0);
+        for malformed in [json!(null), json!([1]), json!({"ips": 1}), json!({"ips": [1], "routes": [1]})] {
+            chain(&malformed, split_for_check(&convert(malformed.clone(), "0.4.0"), "eth0", &[]).0);
         }
     }
 

@@ -62,22 +62,24 @@ pub(super) struct State {
     data_dir: PathBuf,
     network: String,
     dir: PathBuf,
-    boot: Option<String>,
+    boot_id: Option<String>,
 }
 
 impl State {
     /// Locates the state of `network`, which must satisfy [`is_name`].
     pub(super) fn new(data_dir: &Path, network: &str) -> Self {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
+        let boot_id =
+            fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
         let dir = data_dir.join(NETWORKS).join(network);
-        Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot }
+        Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot_id }
     }
 
     /// Creates this network's state directory, and locks it against other plugin invocations until the guard
     /// is dropped.
     pub(super) fn lock(&self) -> Result<Flock<File>, Failure> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
-        made.and_then(|()| File::open(&self.dir))
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
+        created
+            .and_then(|()| File::open(&self.dir))
             .and_then(|dir| Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into()))
             .map_err(|error| Failure::io(&self.dir, &error))
     }
@@ -91,23 +93,24 @@ impl State {
         metadata: Option<&impl Serialize>,
     ) -> Result<(), Failure> {
         let path = self.file(attachment);
-        let kept = json!({"bootId": self.boot, "delegate": delegate, "note": metadata});
+        let record = json!({"bootId": self.boot_id, "delegate": delegate, "note": metadata});
         let written =
-            file::replace(&path, kept.to_string().as_bytes(), Writers::Several, 0o600, File::sync_all);
+            file::replace(&path, record.to_string().as_bytes(), Writers::Several, 0o600, File::sync_all);
         written.map(drop).map_err(|error| Failure::io(&path, &error))
     }
 
     /// Returns the container metadata of all attachments created since the last boot, in all networks.
     pub(super) fn container_metadata(data_dir: &Path) -> Result<Vec<Value>, Failure> {
-        let mut notes = Vec::new();
+        let mut metadata = Vec::new();
         for network in file_names(&data_dir.join(NETWORKS))?.iter().filter(|name| is_name(name)) {
             let state = Self::new(data_dir, network);
             for attachment in state.saved_attachments()? {
-                let kept = read(&state.file(&attachment))?.unwrap_or_default();
-                notes.extend(kept.get("note").filter(|_| kept["bootId"] == json!(state.boot)).cloned());
+                let record = read(&state.file(&attachment))?.unwrap_or_default();
+                metadata
+                    .extend(record.get("note").filter(|_| record["bootId"] == json!(state.boot_id)).cloned());
             }
         }
-        Ok(notes)
+        Ok(metadata)
     }
 
     /// Returns whether the attachment has its own state file. A legacy file does not count.
@@ -117,16 +120,16 @@ impl State {
 
     /// Returns the delegate configuration that the attachment was created with, if it was saved.
     pub(super) fn delegate(&self, attachment: &Attachment) -> Result<Option<Value>, Failure> {
-        match read(&self.file(attachment))?.and_then(|kept| kept.get("delegate").cloned()) {
+        match read(&self.file(attachment))?.and_then(|record| record.get("delegate").cloned()) {
             Some(delegate) => Ok(Some(delegate)),
             None => Ok(self.read_legacy(&attachment.container)?.filter(Value::is_object)),
         }
     }
 
     pub(super) fn forget(&self, attachment: &Attachment) -> Result<(), Failure> {
-        let is_kept = self.has(attachment);
+        let has_own_file = self.has(attachment);
         remove(&self.file(attachment))?;
-        if !is_kept && self.read_legacy(&attachment.container)?.is_some() {
+        if !has_own_file && self.read_legacy(&attachment.container)?.is_some() {
             remove(&self.data_dir.join(&attachment.container))?;
         }
         Ok(())
@@ -142,8 +145,8 @@ impl State {
     }
 
     pub(super) fn is_from_earlier_boot(&self, attachment: &Attachment) -> bool {
-        let kept = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
-        kept["bootId"].as_str().zip(self.boot.as_deref()).is_some_and(|(then, now)| then != now)
+        let record = read(&self.file(attachment)).ok().flatten().unwrap_or_default();
+        record["bootId"].as_str().zip(self.boot_id.as_deref()).is_some_and(|(then, now)| then != now)
     }
 
     /// Returns all attachments that hold resources in this network and are not in `valid`. This includes the
@@ -156,7 +159,7 @@ impl State {
     ) -> Result<BTreeSet<Attachment>, Failure> {
         let mut all: BTreeSet<Attachment> = self.saved_attachments()?.into_iter().collect();
         for container in file_names(&self.data_dir)?.into_iter().filter(|name| is_name(name)) {
-            if self.read_legacy(&container)?.is_some_and(|kept| kept.is_object()) {
+            if self.read_legacy(&container)?.is_some_and(|record| record.is_object()) {
                 holders.push((container, None));
             }
         }
@@ -180,8 +183,8 @@ impl State {
 
     /// Reads a container's legacy state file, unless it belongs to another network.
     fn read_legacy(&self, container: &str) -> Result<Option<Value>, Failure> {
-        let kept = read(&self.data_dir.join(container))?;
-        Ok(kept.filter(|kept| kept.is_null() || kept["name"] == self.network))
+        let record = read(&self.data_dir.join(container))?;
+        Ok(record.filter(|record| record.is_null() || record["name"] == self.network))
     }
 
     fn file(&self, Attachment { container, interface }: &Attachment) -> PathBuf {

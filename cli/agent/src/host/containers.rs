@@ -107,20 +107,20 @@ impl RunningContainers {
         if persistent.is_empty() {
             return Vec::new();
         }
-        let compare = async {
+        let restore_all = async {
             let docker = connect().await?;
             let mut starts = BTreeMap::new();
             let mut was_stable = false;
-            let mut lines = Vec::new();
+            let mut messages = Vec::new();
             for _ in 0..MAX_POLLS {
                 let mut may_change = false;
-                lines.clear();
+                messages.clear();
                 for before in &persistent {
                     let state =
                         restore_container(&docker, before, starts.entry(&before.id).or_default()).await?;
                     may_change |= matches!(state, Outcome::Pending(_));
                     if let Outcome::Pending(why) | Outcome::Failed(why) = state {
-                        lines.push(format!("the container {} was not restored: {why}", before.name()));
+                        messages.push(format!("the container {} was not restored: {why}", before.name()));
                     }
                 }
                 // Require two stable polls in a row, because a container may fail just after it starts.
@@ -129,9 +129,9 @@ impl RunningContainers {
                 }
                 sleep(POLL_INTERVAL).await;
             }
-            anyhow::Ok(lines)
+            anyhow::Ok(messages)
         };
-        compare.await.unwrap_or_else(|error| {
+        restore_all.await.unwrap_or_else(|error| {
             vec![format!(
                 "cannot determine whether the containers were restored. Docker: {}",
                 with_causes(&error)
@@ -164,26 +164,31 @@ async fn restore_container(
     /// A start is retried, because a container may share the network namespace of one that starts later.
     const ATTEMPTS: u32 = 3;
     let name = before.name();
-    let Some(now) = docker.container(&before.id).await? else {
+    let Some(current) = docker.container(&before.id).await? else {
         return Ok(Outcome::Failed("it has been removed".to_owned()));
     };
-    if now.is_running() {
-        if before.is_paused() && !now.is_paused() {
+    if current.is_running() {
+        if before.is_paused() && !current.is_paused() {
             docker.post(&format!("containers/{}/pause", before.id.as_str()), None).await?;
         }
-        let missing = before.networks().find(|network| now.networks().all(|its| its != *network));
+        let missing =
+            before.networks().find(|network| current.networks().all(|connected| connected != *network));
         return Ok(missing.map_or(Outcome::Restored, |network| {
             Outcome::Pending(format!(
                 "it is not connected to the network {network}. Run: docker network connect {network} {name}"
             ))
         }));
     }
-    let exit_message = format!("it exited with code {}. See: docker logs {name}", now.state.exit_code);
-    if now.state.status == "restarting" {
+    let exit_message = format!("it exited with code {}. See: docker logs {name}", current.state.exit_code);
+    if current.state.status == "restarting" {
         return Ok(Outcome::Pending(exit_message));
     }
     if starts.has_succeeded {
-        return Ok(if now.state.exit_code == 0 { Outcome::Restored } else { Outcome::Failed(exit_message) });
+        return Ok(if current.state.exit_code == 0 {
+            Outcome::Restored
+        } else {
+            Outcome::Failed(exit_message)
+        });
     }
     Ok(match docker.post(&format!("containers/{}/start", before.id.as_str()), None).await {
         Ok(()) => {

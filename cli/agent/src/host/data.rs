@@ -89,18 +89,19 @@ pub(super) async fn put_all_aside() -> Result<PartialFailures> {
         leftovers::remove_filter(family).await?;
     }
     leftovers::remove_separation(Vni::DEFAULT)?;
-    let missing = docker::release().await?;
+    let failures = docker::release().await?;
     try_stdout(&["systemctl", "stop", "overlayd-filter", "overlayd-names"]).await;
     let _ = fs::remove_dir_all(Path::new(files::SUBNET_ENV).with_file_name(""));
 
     let stamp = files::stamp(OffsetDateTime::now_utc());
     // Move the backups into a subdirectory, or the next cluster's rotation would delete them. The directory
     // itself is not renamed, because it may be a mount point.
-    let folder = Path::new(rotation::FOLDER);
-    for saved in rotation::list(folder).unwrap_or_default() {
-        let aside = folder.join(format!("until-{stamp}"));
+    let backup_dir = Path::new(rotation::BACKUP_DIR);
+    for saved in rotation::list(backup_dir).unwrap_or_default() {
+        let aside = backup_dir.join(format!("until-{stamp}"));
         fs::create_dir_all(&aside)?;
-        fs::rename(&saved.path, aside.join(saved.path.strip_prefix(folder)?)).context(rotation::FOLDER)?;
+        fs::rename(&saved.path, aside.join(saved.path.strip_prefix(backup_dir)?))
+            .context(rotation::BACKUP_DIR)?;
     }
     for path in [files::CNI_CONF[1], files::CLI_ENV, "/var/lib/weft"] {
         put_aside(path, &stamp)?;
@@ -114,5 +115,5 @@ pub(super) async fn put_all_aside() -> Result<PartialFailures> {
         fs::rename(mounted, RESOLV_CONF)?;
     }
     stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP_TIMEOUT).await?;
-    Ok(missing)
+    Ok(failures)
 }

@@ -102,8 +102,8 @@ async fn verify() -> Result<String> {
         }
     }
     if Path::new(settings::FILE).exists() {
-        for (runtime, found) in network::check_running().await? {
-            found.context(runtime)?;
+        for (runtime, check) in network::check_running().await? {
+            check.context(runtime)?;
             working.push(format!("{runtime} has the network {}", network::NAME));
         }
     }
@@ -114,11 +114,11 @@ async fn query_dns(server: Ipv4Addr) -> Result<()> {
     let socket = UdpSocket::bind((server, 0)).await?;
     socket.connect((server, DNS_PORT)).await?;
     socket.send(SOA_QUERY).await?;
-    let mut answer = [0; 512];
-    tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut answer)).await??;
+    let mut response = [0; 512];
+    tokio::time::timeout(RETRY_INTERVAL, socket.recv(&mut response)).await??;
     // The response code (RCODE) is in the low bits of the fourth byte. The first two bytes are the query ID.
-    let code = answer[3] & 0xf;
-    ensure!(answer[..2] == SOA_QUERY[..2] && code == 0, "the DNS response has RCODE {code}");
+    let code = response[3] & 0xf;
+    ensure!(response[..2] == SOA_QUERY[..2] && code == 0, "the DNS response has RCODE {code}");
     Ok(())
 }
 
@@ -155,8 +155,8 @@ pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
         // Ignore failure, because the installed release may predate these units.
         try_stdout(&["systemctl", "disable", "--now", service]).await;
     }
-    let left = system::active(&SERVICES).await;
-    ensure!(left.is_empty(), "failed to stop {}", left.join(" and "));
+    let still_active = system::active(&SERVICES).await;
+    ensure!(still_active.is_empty(), "failed to stop {}", still_active.join(" and "));
     try_stdout(&["systemctl", "stop", "weft-drain"]).await;
     network::remove(spare).await?;
     system::remove(settings::FILE)

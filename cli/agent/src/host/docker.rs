@@ -70,14 +70,14 @@ impl Unit {
         // If `DROP_IN` is a copy instead of Weft's symlink, it belongs to the operator.
         let is_ours = |path: &str| path == COMMAND_DROP_IN || path == DROP_IN && is_linked();
         let paths = [self.get("FragmentPath")].into_iter().chain(self.get("DropInPaths").split_whitespace());
-        let written = paths
+        let from_unit_files = paths
             .filter(|path| !is_ours(path))
             .filter_map(|path| exec_start(&read_or_empty(path)))
             .next_back();
-        written.unwrap_or_else(|| {
-            let shown =
+        from_unit_files.unwrap_or_else(|| {
+            let argv =
                 self.get("ExecStart").split_once("argv[]=").and_then(|(_, rest)| rest.split_once(" ;"));
-            shown.map_or("", |(command, _)| command).to_owned()
+            argv.map_or("", |(command, _)| command).to_owned()
         })
     }
 
@@ -85,8 +85,8 @@ impl Unit {
     fn environment(&self) -> BTreeMap<String, String> {
         // systemd uses shell-style quoting: `A=1 "B=2 3"`.
         let parts = self.get("Environment").split('"').enumerate();
-        let words =
-            parts.flat_map(|(at, part)| if at % 2 == 1 { vec![part] } else { part.split(' ').collect() });
+        let words = parts
+            .flat_map(|(index, part)| if index % 2 == 1 { vec![part] } else { part.split(' ').collect() });
         let pairs = words.filter_map(|word| word.split_once('='));
         let mut all: BTreeMap<_, _> =
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
@@ -122,17 +122,17 @@ fn options(
     environment: &BTreeMap<String, String>,
     read: impl Fn(&str) -> String,
 ) -> Vec<DockerOption> {
-    let words = command.split_whitespace().flat_map(|word| {
-        let variable = word.strip_prefix('$').and_then(|name| environment.get(name.trim_matches(['{', '}'])));
-        variable.map_or(word, String::as_str).split_whitespace()
+    let args = command.split_whitespace().flat_map(|arg| {
+        let variable = arg.strip_prefix('$').and_then(|name| environment.get(name.trim_matches(['{', '}'])));
+        variable.map_or(arg, String::as_str).split_whitespace()
     });
-    let mut words = words.map(|word| word.trim_matches(['"', '\''])).peekable();
+    let mut args = args.map(|arg| arg.trim_matches(['"', '\''])).peekable();
     let mut found = Vec::new();
     let mut file = DAEMON_JSON;
-    while let Some(word) = words.next() {
-        let Some(option) = word.strip_prefix('-') else { continue };
+    while let Some(arg) = args.next() {
+        let Some(option) = arg.strip_prefix('-') else { continue };
         let (name, value) = option.split_once('=').unwrap_or_else(|| {
-            (option, words.next_if(|next| !next.starts_with(['-', '$'])).unwrap_or("true"))
+            (option, args.next_if(|next| !next.starts_with(['-', '$'])).unwrap_or("true"))
         });
         let value = value.trim_matches(['"', '\'']);
         match name.trim_start_matches('-') {
@@ -163,15 +163,15 @@ fn running_unit() -> Option<String> {
 
 /// Returns the address and prefix length of docker0.
 async fn bridge() -> Option<(Ipv4Addr, u8)> {
-    let bridge = Netlink::open().ok()?.containers(BRIDGE).await.ok()??;
+    let bridge = Netlink::open().ok()?.container_bridge(BRIDGE).await.ok()??;
     let (address, len) = bridge.addresses.first()?.split_once('/')?;
     address.parse().ok().zip(len.parse().ok())
 }
 
 /// Returns the value of `option`, which must end with `=`, on the running dockerd's command line.
 fn started_with(option: &str) -> Option<String> {
-    let words = read_or_empty(network::docker::dockerd_proc_dir()?.join("cmdline"));
-    words.split('\0').filter_map(|word| word.strip_prefix(option)).next_back().map(str::to_owned)
+    let cmdline = read_or_empty(network::docker::dockerd_proc_dir()?.join("cmdline"));
+    cmdline.split('\0').filter_map(|arg| arg.strip_prefix(option)).next_back().map(str::to_owned)
 }
 
 /// Returns Docker's current state, or `None` if it has no unit on this host.
@@ -299,16 +299,17 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
     containers::restore_dns_records();
     let why = match (restarted, bridge().await.map(|(address, _)| address)) {
         (Err(error), _) => error.to_string(),
-        (Ok(()), found) if found == gateway => {
+        (Ok(()), bridge_address) if bridge_address == gateway => {
             // The containers need the `weft` network before they start. Errors are ignored here, because the
             // DNS step reports them if the host is configured for that network.
             let _ = network::apply_to_docker().await;
             return Ok(PartialFailures(running.restore().await));
         }
-        (Ok(()), found) => {
-            let found = found.map_or("no address".to_owned(), |address| address.to_string());
+        (Ok(()), bridge_address) => {
+            let bridge_address =
+                bridge_address.map_or("no address".to_owned(), |address| address.to_string());
             format!(
-                "after a restart docker0 has {found}, which is not in the host's subnet: systemctl cat docker"
+                "after a restart docker0 has {bridge_address}, which is not in the host's subnet: systemctl cat docker"
             )
         }
     };
@@ -339,7 +340,7 @@ pub(super) async fn release() -> Result<PartialFailures> {
         return Ok(PartialFailures(running.restore().await));
     }
     // Docker may be "activating" because it waits for a subnet.
-    let is_wanted = Unit::loaded("docker")
+    let should_run = Unit::loaded("docker")
         .await
         .is_some_and(|unit| ["active", "activating"].contains(&unit.get("ActiveState")));
     let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
@@ -360,14 +361,14 @@ pub(super) async fn release() -> Result<PartialFailures> {
             run_checked(&["systemctl", "restart", "--job-mode=ignore-requirements", "docker"]).await?;
         }
     }
-    if is_wanted {
+    if should_run {
         run_checked(&["systemctl", "stop", "docker"]).await?;
     }
     let _ = netlink.delete_link(BRIDGE).await;
     remove(COMMAND_DROP_IN)?;
     remove(DROP_IN)?;
     run_checked(&["systemctl", "daemon-reload"]).await?;
-    if is_wanted {
+    if should_run {
         restart().await?;
     }
     Ok(PartialFailures(running.restore().await))
@@ -379,8 +380,8 @@ async fn free_networks(netlink: &Netlink) -> Vec<Subnet> {
         return Vec::new();
     };
     used.retain(|used| ![BRIDGE, NAMED_BRIDGE].contains(&used.interface.as_str()) && used.network.len() > 0);
-    let usual = (17..32).filter_map(|second| Subnet::new([172, second, 0, 0].into(), 16));
-    usual.filter(|network| !used.iter().any(|used| used.network.overlaps(*network))).collect()
+    let default_pool = (17..32).filter_map(|second_octet| Subnet::new([172, second_octet, 0, 0].into(), 16));
+    default_pool.filter(|network| !used.iter().any(|used| used.network.overlaps(*network))).collect()
 }
 
 #[cfg(test)]
@@ -395,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_found_in_variables_and_in_the_file_that_is_named() {
+    fn options_are_read_from_variables_and_from_a_custom_config_file() {
         let unit = Unit("Environment=A=1 \"OPTIONS=-b br0 --live-restore\"\n".to_owned());
         let read = |path: &str| {
             assert_eq!(path, "/etc/other.json");

@@ -27,25 +27,26 @@ pub(super) fn opened() -> Result<Vec<(Firewall, AllowRule)>> {
     }
 }
 
-pub(super) async fn open(firewall: Firewall, openings: &[AllowRule]) -> Result<()> {
+pub(super) async fn open(firewall: Firewall, rules: &[AllowRule]) -> Result<()> {
     let mut opened = opened()?;
-    let before = match firewall {
+    let existing_rules = match firewall {
         Firewall::Ufw => stdout(&["ufw", "show", "added"], SUBPROCESS_TIMEOUT).await?,
         Firewall::Firewalld => String::new(),
     };
-    for &opening in openings {
-        let is_listed =
-            |command: &String| before.lines().any(|line| line.split(" comment ").next() == Some(command));
-        let mut commands = ports::commands(firewall, opening, true);
+    for &rule in rules {
+        let is_listed = |command: &String| {
+            existing_rules.lines().any(|line| line.split(" comment ").next() == Some(command))
+        };
+        let mut commands = ports::commands(firewall, rule, true);
         commands.retain(|command| !is_listed(command));
         let mut is_new = !commands.is_empty();
         for command in commands {
-            let ended = output(&command.split(' ').collect::<Vec<_>>(), SUBPROCESS_TIMEOUT).await?;
-            ensure!(ended.code == Some(0), "{command}: {}", last_line(&(ended.stdout + &ended.stderr)));
-            is_new &= !ended.stderr.contains("ALREADY_ENABLED");
+            let result = output(&command.split(' ').collect::<Vec<_>>(), SUBPROCESS_TIMEOUT).await?;
+            ensure!(result.code == Some(0), "{command}: {}", last_line(&(result.stdout + &result.stderr)));
+            is_new &= !result.stderr.contains("ALREADY_ENABLED");
         }
-        if is_new && !opened.contains(&(firewall, opening)) {
-            opened.push((firewall, opening));
+        if is_new && !opened.contains(&(firewall, rule)) {
+            opened.push((firewall, rule));
             write_durably(Path::new(OPENED), 0o600, &serde_json::to_vec(&opened)?).context(OPENED)?;
         }
     }
@@ -56,8 +57,8 @@ pub(super) async fn open(firewall: Firewall, openings: &[AllowRule]) -> Result<(
 /// firewall that has since been stopped must not prevent the host from leaving the cluster.
 pub(super) async fn close() -> Result<PartialFailures> {
     let mut failed = Vec::new();
-    for (firewall, opening) in opened()? {
-        for command in ports::commands(firewall, opening, false) {
+    for (firewall, rule) in opened()? {
+        for command in ports::commands(firewall, rule, false) {
             if let Err(error) = stdout(&command.split(' ').collect::<Vec<_>>(), SUBPROCESS_TIMEOUT).await {
                 failed.push(format!("its firewall may still be open ({error:#}). Run there: {command}"));
                 break;

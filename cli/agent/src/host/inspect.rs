@@ -98,11 +98,7 @@ pub(super) async fn facts() -> Result<Facts> {
         ),
         has_firewall_tool: has_program("iptables") || has_program("nft"),
         firewall: firewall().await,
-        opened: super::firewall::opened()
-            .unwrap_or_default()
-            .into_iter()
-            .map(|(_, opening)| opening)
-            .collect(),
+        opened: super::firewall::opened().unwrap_or_default().into_iter().map(|(_, rule)| rule).collect(),
         mislabeled: mislabeled().await,
         free: statvfs("/var/lib")
             .map(|stats| stats.blocks_available() * stats.fragment_size())
@@ -117,7 +113,7 @@ pub(super) async fn facts() -> Result<Facts> {
         conflicting_services: active(&CONFLICTING_SERVICES).await,
         docker: docker::inspect().await,
         has_other_runtime: has_program("containerd") || has_program("podman") && !dns.has_netavark,
-        has_cni_plugins: CNI_PLUGINS.iter().any(|folder| Path::new(folder).join("bridge").exists()),
+        has_cni_plugins: CNI_PLUGINS.iter().any(|dir| Path::new(dir).join("bridge").exists()),
         addresses,
         default_address: choose(&EndpointFlags::default(), &state)
             .ok()
@@ -174,7 +170,7 @@ fn systemd_version(text: &str) -> Option<u32> {
 fn has_program(name: &str) -> bool {
     ["/usr/sbin", "/usr/bin", "/sbin", "/bin", "/usr/local/bin"]
         .iter()
-        .any(|folder| Path::new(folder).join(name).exists())
+        .any(|dir| Path::new(dir).join(name).exists())
 }
 
 async fn firewall() -> Option<Firewall> {
@@ -193,15 +189,15 @@ async fn mislabeled() -> Vec<String> {
     }
     // This is a dry run, which lists the files that would be relabelled.
     let command = [&["restorecon", "-inv"][..], &files::BINARIES].concat();
-    let wrong = try_stdout(&command).await.unwrap_or_default();
-    let is_named = |program: &&str| wrong.split_whitespace().any(|word| word == *program);
-    files::BINARIES.into_iter().filter(is_named).map(str::to_owned).collect()
+    let dry_run_output = try_stdout(&command).await.unwrap_or_default();
+    let is_listed = |binary: &&str| dry_run_output.split_whitespace().any(|word| word == *binary);
+    files::BINARIES.into_iter().filter(is_listed).map(str::to_owned).collect()
 }
 
 /// Measures the average time of a small write with fsync, in microseconds.
-fn fsync_latency_us(folder: &Path) -> std::io::Result<u64> {
+fn fsync_latency_us(dir: &Path) -> std::io::Result<u64> {
     const WRITES: u32 = 50;
-    let mut file = tempfile::tempfile_in(folder)?;
+    let mut file = tempfile::tempfile_in(dir)?;
     let begin = Instant::now();
     let mut done = 0;
     // On very slow disks a few writes are enough.
@@ -214,8 +210,8 @@ fn fsync_latency_us(folder: &Path) -> std::io::Result<u64> {
 }
 
 async fn installed() -> Installed {
-    let has_all = files::BINARIES.iter().all(|program| Path::new(program).exists());
-    let version = if has_all { try_stdout(&[files::CLI, "--version"]).await } else { None };
+    let has_all_binaries = files::BINARIES.iter().all(|program| Path::new(program).exists());
+    let version = if has_all_binaries { try_stdout(&[files::CLI, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
     let package = try_stdout(&["dpkg-query", "--search", files::BINARIES[0]]).await;
     let mut running = Vec::new();
@@ -232,7 +228,7 @@ async fn installed() -> Installed {
         }
         let environment = fs::read(process.join("environ")).unwrap_or_default();
         let names =
-            files::WATCHED.iter().filter(|(its, _)| its.name() == service).flat_map(|(_, names)| *names);
+            files::WATCHED.iter().filter(|(owner, _)| owner.name() == service).flat_map(|(_, names)| *names);
         in_force
             .extend(names.filter_map(|name| Some(((*name).to_owned(), environ_value(&environment, name)?))));
         running.push(service);

@@ -29,7 +29,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably, runtime::with_runtime};
 use cli_install::cluster::{
-    host_key::key,
+    host_key::signing_request,
     protocol::wire::{BACKUP_TIMEOUT, READY, Request, Response},
     screen::Screen,
 };
@@ -104,15 +104,15 @@ async fn serve() -> Result<Exit> {
     let mut listeners = port_probe::Listeners::default();
     let mut backup = store::Backup::default();
     while input.read_line(&mut line).await? > 0 {
-        let answer = match serde_json::from_str(&line) {
+        let response = match serde_json::from_str(&line) {
             Ok(request) => handle_request(request, &mut input, &mut listeners, &mut backup).await,
             Err(error) => Err(error.into()),
         };
-        let answer = match answer {
+        let response = match response {
             Ok(value) => Response::Done(value),
             Err(error) => Response::Failed(format!("{error:#}")),
         };
-        serde_json::to_writer(&mut out, &answer)?;
+        serde_json::to_writer(&mut out, &response)?;
         writeln!(out)?;
         out.flush()?;
         line.clear();
@@ -122,8 +122,8 @@ async fn serve() -> Result<Exit> {
 
 /// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. A world-readable
 /// lock file, as earlier releases created, is replaced once it is unlocked, or after `timeout`.
-async fn lock(path: &Path, limit: Duration) -> Result<Flock<File>> {
-    let mut retries = limit.as_secs();
+async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
+    let mut retries = timeout.as_secs();
     loop {
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
         let is_public = file.metadata()?.mode() & 0o077 != 0;
@@ -179,7 +179,7 @@ async fn handle_request(
         Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
         Request::KeepRevocations => json(unpack::keep_revocations()?),
         Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),
-        Request::Key { path } => json(key(&path).with_context(|| path.display().to_string())?),
+        Request::Key { path } => json(signing_request(&path).with_context(|| path.display().to_string())?),
         Request::Answer { ports } => json(listeners.start(&ports).await),
         Request::Reach { targets } => json(port_probe::probe(&targets).await),
         Request::Tunnel => json(inspect::tunnel(&Netlink::open()?).await),
@@ -216,8 +216,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_owner_can_hold_the_lock() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("lock");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("lock");
         for is_held in [false, true] {
             let public = File::create(&path).unwrap();
             public.set_permissions(Permissions::from_mode(0o644)).unwrap();

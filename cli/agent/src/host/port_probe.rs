@@ -119,14 +119,15 @@ async fn is_mtu_black_hole(mut stream: TcpStream) -> bool {
 /// # Errors
 /// Fails if no probe arrives.
 async fn probe_udp_mtu(to: SocketAddr) -> io::Result<Option<u16>> {
-    let first = path_mtu(&socket_to(to).await?)?.min(MAX_PROBE_SIZE);
-    if probe_udp(to, first).await.is_ok() {
+    let full_size = path_mtu(&socket_to(to).await?)?.min(MAX_PROBE_SIZE);
+    if probe_udp(to, full_size).await.is_ok() {
         return Ok(None);
     }
     let updated_mtu = path_mtu(&socket_to(to).await?)?;
-    let shorter = [IPV4_MIN_MTU, updated_mtu].into_iter().chain((IPV6_MIN_MTU..first).step_by(STEP));
-    let shorter = shorter.filter(|length| *length < first);
-    let sent = join_all(shorter.map(async |length| probe_udp(to, length).await.map(|()| length))).await;
+    let smaller_sizes =
+        [IPV4_MIN_MTU, updated_mtu].into_iter().chain((IPV6_MIN_MTU..full_size).step_by(STEP));
+    let smaller_sizes = smaller_sizes.filter(|length| *length < full_size);
+    let sent = join_all(smaller_sizes.map(async |length| probe_udp(to, length).await.map(|()| length))).await;
     sent.into_iter().flatten().max().map(Some).ok_or(io::ErrorKind::TimedOut.into())
 }
 

@@ -89,9 +89,9 @@ pub(super) async fn disable_member() -> Result<()> {
 }
 
 /// Enables the daily backups, and saves one if it is due. Returns the reason if that backup fails.
-pub(super) async fn start_backups(limit: Duration) -> Result<Option<String>> {
+pub(super) async fn start_backups(timeout: Duration) -> Result<Option<String>> {
     systemctl(&["enable", "--now", BACKUP_TIMER]).await?;
-    let Err(error) = stdout(&["systemctl", "start", "weft-backup"], limit).await else { return Ok(None) };
+    let Err(error) = stdout(&["systemctl", "start", "weft-backup"], timeout).await else { return Ok(None) };
     let why = last_log_line("weft-backup").await.unwrap_or_else(|| error.to_string());
     Ok(Some(last_line(why.trim_start_matches("Error:"))))
 }

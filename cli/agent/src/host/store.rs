@@ -51,8 +51,8 @@ fn client(endpoints: Vec<String>) -> Result<Client> {
 }
 
 /// Runs a diagnostic command with the host's installed `cli`, whose release matches the host's overlayd.
-pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Output> {
-    let (args, is_json) = match what {
+pub(super) async fn diagnose(endpoints: &[String], diagnosis: Diagnosis) -> Result<Output> {
+    let (args, is_json) = match diagnosis {
         Diagnosis::Health { is_json } => (&["health"][..], is_json),
         Diagnosis::Mesh { is_json } => (&["ping-mesh"][..], is_json),
         Diagnosis::IfIsolated => (&["reach", "--if-isolated"][..], false),
@@ -72,8 +72,8 @@ pub(super) async fn diagnose(endpoints: &[String], what: Diagnosis) -> Result<Ou
 
 /// Waits, without a timeout, until the store has a quorum.
 pub(super) async fn wait(endpoints: Vec<String>) -> Result<()> {
-    let all = client(endpoints)?;
-    while first_responder(&all, false).await.is_err() {
+    let cluster = client(endpoints)?;
+    while first_responder(&cluster, false).await.is_err() {
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     Ok(())
@@ -92,10 +92,10 @@ pub(super) async fn keep_backup(endpoints: Vec<String>) -> Result<PathBuf> {
 /// Reads the roster (the host list), the network configuration and the status of each member. Without a
 /// quorum, falls back to local reads and omits the network configuration.
 pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
-    let all = client(endpoints)?;
-    let (has_quorum, (store, roster)) = match first_responder(&all, false).await {
+    let cluster = client(endpoints)?;
+    let (has_quorum, (store, roster)) = match first_responder(&cluster, false).await {
         Ok(answer) => (true, answer),
-        Err(_) => (false, first_responder(&all, true).await?),
+        Err(_) => (false, first_responder(&cluster, true).await?),
     };
     let members = store.member_list(MemberListRequest { linearizable: has_quorum }).await?.members;
     let members = join_all(members.into_iter().map(|member| inspect(&store, member, has_quorum))).await;
@@ -109,7 +109,7 @@ pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
     };
     if has_quorum {
         let network = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
-        state.network = or_none(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
+        state.network = node_if_found(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
         state.network_before =
             store.range(range(files::ROLLBACK_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
@@ -152,10 +152,10 @@ impl Backup {
     /// Saves a backup of one member to a temporary file. Returns whether a quorum confirmed that the member
     /// was up to date.
     pub(super) async fn save(&mut self, endpoints: Vec<String>) -> Result<bool> {
-        let all = client(endpoints)?;
-        let (is_current, (member, _)) = match first_responder(&all, false).await {
+        let cluster = client(endpoints)?;
+        let (is_current, (member, _)) = match first_responder(&cluster, false).await {
             Ok(answer) => (true, answer),
-            Err(_) => (false, first_responder(&all, true).await?),
+            Err(_) => (false, first_responder(&cluster, true).await?),
         };
         // Avoid /tmp, which may be a tmpfs.
         let mut file = tempfile::tempfile_in("/var/lib").context("/var/lib")?;
@@ -167,7 +167,7 @@ impl Backup {
 
     /// Opens the backup at `path`, or by default the newest intact daily backup.
     pub(super) fn open(&mut self, path: Option<PathBuf>) -> Result<OpenedBackup> {
-        let folder = Path::new(rotation::FOLDER);
+        let folder = Path::new(rotation::BACKUP_DIR);
         let (path, skipped) = match path {
             Some(path) => (folder.join(path), Vec::new()),
             None => rotation::newest_intact(folder, OffsetDateTime::now_utc())?,
@@ -187,8 +187,8 @@ impl Backup {
 
 /// Applies a change to the store. Returns `false` if the change's precondition does not hold.
 pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Result<bool> {
-    let all = client(endpoints)?;
-    let (store, _) = first_responder(&all, false).await.context("the store is not accepting writes")?;
+    let cluster = client(endpoints)?;
+    let (store, _) = first_responder(&cluster, false).await.context("the store is not accepting writes")?;
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
@@ -271,9 +271,9 @@ async fn revoke(store: &Client, revocations: &[Revocation]) -> Result<()> {
     bail!("no reachable member supports certificate revocation")
 }
 
-fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option<Node>> {
-    match answer {
-        Ok(answer) => Ok(answer.node),
+fn node_if_found(response: Result<store_client::Response, ClientError>) -> Result<Option<Node>> {
+    match response {
+        Ok(response) => Ok(response.node),
         Err(error) if error.is_key_not_found() => Ok(None),
         Err(error) => Err(error.into()),
     }
@@ -284,23 +284,26 @@ fn or_none(answer: Result<store_client::Response, ClientError>) -> Result<Option
 async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
     let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let leases = network.keys.leases(&network.prefix).await?.leases;
-    let has = |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
-    let Some(own) = leases.iter().filter(|lease| has(lease, from)).max_by_key(|lease| lease.modified_index)
+    let has_address =
+        |lease: &Lease, address| lease.value.lost_address().unwrap_or(lease.value.public_ip) == address;
+    let Some(newest) =
+        leases.iter().filter(|lease| has_address(lease, from)).max_by_key(|lease| lease.modified_index)
     else {
         return Ok(());
     };
     // overlayd would take any lease with its address, such as one of the address's last owner, and so change its subnet.
-    for other in
-        leases.iter().filter(|lease| lease.name() != own.name() && (has(lease, from) || has(lease, to)))
+    for other in leases
+        .iter()
+        .filter(|lease| lease.name() != newest.name() && (has_address(lease, from) || has_address(lease, to)))
     {
         published::forget_host(store, &network.prefix, &other.name()).await?;
         network.keys.delete(&lease_key(&network.prefix, other.name()), other.modified_index).await?;
     }
-    let key = lease_key(&network.prefix, own.name());
-    let value = LeaseValue { public_ip: to, ..own.value.clone() };
+    let key = lease_key(&network.prefix, newest.name());
+    let value = LeaseValue { public_ip: to, ..newest.value.clone() };
     network
         .keys
-        .put(&key, value.to_json(), own.ttl_s.map(|_| TTL_S), Condition::Unchanged(own.modified_index))
+        .put(&key, value.to_json(), newest.ttl_s.map(|_| TTL_S), Condition::Unchanged(newest.modified_index))
         .await?;
     Ok(())
 }
@@ -309,7 +312,7 @@ async fn move_leases(store: &Client, from: IpAddr, to: IpAddr) -> Result<()> {
 async fn delete_leases(store: &Client, address: IpAddr, certificates: &[Revocation]) -> Result<()> {
     let network = search::find(store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?;
     let list = async |dir: String| {
-        anyhow::Ok(or_none(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
+        anyhow::Ok(node_if_found(network.keys.list(&dir, false).await)?.unwrap_or_default().nodes)
     };
     let leases = list(leases_dir(&network.prefix)).await?;
     let reports = list(reports_dir(&network.prefix)).await?;

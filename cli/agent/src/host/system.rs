@@ -59,18 +59,19 @@ pub(super) fn port_owner(port: Port, addresses: &[Ipv4Addr]) -> Option<String> {
 /// Finds the inode of the socket that listens on `port` in a table such as /proc/net/tcp. `listening` is the
 /// state code to match.
 fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &str) -> Option<&'a str> {
-    let end = format!(":{port:04X}");
+    let port_suffix = format!(":{port:04X}");
     // `::` also parses as 0, and accepts IPv4 unless its program turns that off.
-    let is_among = |address: &str| {
+    let matches_address = |address: &str| {
         let number = u128::from_str_radix(address, 16).ok();
         addresses.is_empty()
             || addresses.iter().any(|it| number == Some(u32::from_ne_bytes(it.octets()).into()))
     };
     table.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
+        let mut columns = line.split_whitespace();
         // Counting from 0, column 1 is the local address, column 3 is the state, and column 9 is the inode.
-        let is_it = words.nth(1)?.strip_suffix(&end).is_some_and(is_among) && words.nth(1)? == listening;
-        is_it.then(|| words.nth(5)).flatten()
+        let is_match = columns.nth(1)?.strip_suffix(&port_suffix).is_some_and(matches_address)
+            && columns.nth(1)? == listening;
+        is_match.then(|| columns.nth(5)).flatten()
     })
 }
 

@@ -28,11 +28,11 @@ pub(super) async fn unpack(file: &Path, offset: u64) -> Result<Exit> {
     let host = hosts::parse(&line).ok().and_then(|mut hosts| hosts.pop()).context("the file is damaged")?;
 
     let inspected = InspectedHost { facts: facts().await?, ..InspectedHost::default() };
-    let mut found = checks::hosts(&[(&host, &inspected)]);
-    found.extend(checks::has_address(&host, &inspected));
+    let mut findings = checks::hosts(&[(&host, &inspected)]);
+    findings.extend(checks::check_address(&host, &inspected));
     let screen = Screen::new(OutputFormat::Simple);
-    screen.print_check_results(1, &found);
-    if found.iter().any(|finding| finding.is_problem) {
+    screen.print_check_results(1, &findings);
+    if findings.iter().any(|finding| finding.is_problem) {
         screen.print("Nothing was changed. Run the same command again when this is fixed.");
         return Ok(Exit::Unchanged);
     }

@@ -53,11 +53,11 @@ pub(super) fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
 fn default_files() -> Result<Vec<PathBuf>> {
     let main = FILES.into_iter().map(Path::new).find(|file| file.exists());
     let main = main.context("there is no compose.yaml here: specify the project's file with --file")?;
-    let other = ["override.yml", "override.yaml"]
-        .map(|end| main.with_extension(end))
+    let override_file = ["override.yml", "override.yaml"]
+        .map(|extension| main.with_extension(extension))
         .into_iter()
         .find(|it| it.exists());
-    Ok([main.to_owned()].into_iter().chain(other).collect())
+    Ok([main.to_owned()].into_iter().chain(override_file).collect())
 }
 
 /// The network-related settings of a project, merged from all its files.
@@ -161,11 +161,11 @@ impl Project {
             }
             for (network, settings) in top.get("networks").map(mapping).unwrap_or_default() {
                 let settings = mapping(&settings);
-                let mut deciding = ["internal", "external", "driver", "name"]
+                let mut relevant_values = ["internal", "external", "driver", "name"]
                     .into_iter()
                     .filter_map(|key| settings.get(key));
                 let has_variable =
-                    deciding.any(|value| value.as_str().is_some_and(|text| text.contains('$')));
+                    relevant_values.any(|value| value.as_str().is_some_and(|text| text.contains('$')));
                 ensure!(!has_variable, "the network {} depends on a variable, so {FIX}", name(&network));
                 self.networks.entry(network).or_default().extend(settings);
             }
@@ -299,7 +299,7 @@ services:
 networks: {front: , back: {driver: bridge}, secret: {internal: true}, unused: {}}",
         )
         .unwrap();
-        let wanted = r#"services:
+        let expected = r#"services:
   "no":
     volumes: ["/etc/weft/resolv.conf:/etc/resolv.conf:ro"]
     networks:
@@ -312,7 +312,7 @@ networks:
   default: {name: weft, external: true}
   front: {name: weft, external: true}
 "#;
-        assert_eq!(text.split_once('\n').unwrap().1, wanted);
+        assert_eq!(text.split_once('\n').unwrap().1, expected);
         let subjects: Vec<&str> = notes.iter().map(|note| note.split(' ').next().unwrap()).collect();
         assert_eq!(subjects, ["agent", "cron", "vault", "the"]);
     }

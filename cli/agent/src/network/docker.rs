@@ -40,10 +40,10 @@ const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7
 /// Returns the /proc directory of the dockerd in the host's network namespace, ignoring rootless and
 /// containerized ones. It scans /proc because connecting to the socket would start a stopped Docker.
 pub(crate) fn dockerd_proc_dir() -> Option<PathBuf> {
-    let network = fs::read_link("/proc/self/ns/net").ok()?;
+    let own_netns = fs::read_link("/proc/self/ns/net").ok()?;
     let mut processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
     processes.find(|process| {
-        is_dockerd(process) && fs::read_link(process.join("ns/net")).is_ok_and(|its| its == network)
+        is_dockerd(process) && fs::read_link(process.join("ns/net")).is_ok_and(|netns| netns == own_netns)
     })
 }
 
@@ -61,7 +61,7 @@ async fn lock() -> Result<Flock<File>> {
     loop {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
-            Err((again, nix::Error::EWOULDBLOCK)) => file = again,
+            Err((unlocked, nix::Error::EWOULDBLOCK)) => file = unlocked,
             Err((_, error)) => return Err(error).context(LOCK),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -80,26 +80,26 @@ async fn desired_and_actual(
 ) -> Result<(DesiredNetwork, Option<Network>)> {
     let default = network(docker, "bridge").await?;
     let default = default.context("Docker has no default network: remove its setting \"bridge\"")?;
-    let found = network(docker, NAME).await?;
+    let actual = network(docker, NAME).await?;
     ensure!(
-        found.as_ref().is_none_or(Network::is_ours),
+        actual.as_ref().is_none_or(Network::is_ours),
         "a network named {NAME} exists that Weft did not create, and is outside the overlay: remove it with `docker network rm {NAME}`"
     );
-    Ok((DesiredNetwork::new(layout, &default)?, found))
+    Ok((DesiredNetwork::new(layout, &default)?, actual))
 }
 
 /// Verifies that the network is up to date and that its MTU fits the overlay, and returns its settings.
 pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     ensure!(dockerd_proc_dir().is_some(), "it is not running: see `systemctl status docker`");
     match desired_and_actual(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
-        (wanted, Some(found)) if wanted.matches(&found) => {
+        (desired, Some(actual)) if desired.matches(&actual) => {
             ensure!(
-                wanted.mtu <= layout.mtu,
+                desired.mtu <= layout.mtu,
                 "it has an MTU of {} and the overlay has {}: restart Docker, without an \"mtu\" of its own",
-                wanted.mtu,
+                desired.mtu,
                 layout.mtu
             );
-            Ok(wanted)
+            Ok(desired)
         }
         (_, Some(_)) => bail!("the network {NAME} is out of date: {STATUS_HINT}"),
         (_, None) => bail!("there is no network {NAME}: {STATUS_HINT}"),
@@ -120,17 +120,17 @@ async fn disconnect(docker: &Docker<'_>, member: &Member) {
 pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
     let docker = Docker::connect(socket).await?;
     let _lock = lock().await?;
-    let (wanted, found) = desired_and_actual(&docker, layout).await?;
-    reconcile(&docker, &wanted, found.as_ref()).await
+    let (desired, actual) = desired_and_actual(&docker, layout).await?;
+    reconcile(&docker, &desired, actual.as_ref()).await
 }
 
 /// Makes the network match `desired`, and reconnects its containers. Stopped containers are moved too, because
 /// Docker refers to their network by its ID.
-async fn reconcile(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&Network>) -> Result<()> {
+async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option<&Network>) -> Result<()> {
     let saved =
         fs::read(MOVE_JOURNAL).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
     let mut moving = saved.unwrap_or_default();
-    let current_id = found.filter(|found| wanted.matches(found)).map(|found| found.id.as_str());
+    let current_id = actual.filter(|actual| desired.matches(actual)).map(|actual| actual.id.as_str());
     let mut leaving = members(&docker.containers(MEMBERS_QUERY).await?);
     leaving.retain(|member| current_id.is_none_or(|id| member.has_stale_network(id)));
     if !leaving.is_empty() {
@@ -140,18 +140,18 @@ async fn reconcile(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&
         replace(Path::new(MOVE_JOURNAL), &serde_json::to_string(&moving)?).context(MOVE_JOURNAL)?;
     }
     if current_id.is_none() {
-        if found.is_some() {
+        if actual.is_some() {
             for member in leaving.drain(..) {
                 disconnect(docker, &member).await;
             }
             docker.delete(&format!("networks/{NAME}")).await?;
         }
-        docker.post("networks/create", Some(&wanted.create_request())).await?;
-        let subnets: Vec<String> = wanted.slices.iter().map(|slice| slice.subnet.to_string()).collect();
+        docker.post("networks/create", Some(&desired.create_request())).await?;
+        let subnets: Vec<String> = desired.slices.iter().map(|slice| slice.subnet.to_string()).collect();
         print_stderr(format_args!(
             "Docker: created the network {NAME} with {}, MTU {}",
             subnets.join(" and "),
-            wanted.mtu
+            desired.mtu
         ));
     }
     for member in &leaving {
@@ -159,7 +159,7 @@ async fn reconcile(docker: &Docker<'_>, wanted: &DesiredNetwork, found: Option<&
     }
     for member in &moving {
         let container = name(member.name.trim_start_matches('/'));
-        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(wanted))).await {
+        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(desired))).await {
             Ok(()) => print_stderr(format_args!("Docker: moved {container} to the new network {NAME}")),
             Err(error) if dockerd_proc_dir().is_none() => return Err(error.into()),
             Err(error) => print_stderr(format_args!(
@@ -182,10 +182,11 @@ pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
         Err(error) if is_stopped(&error) && spare.is_some() => return Ok(Path::new(RESOLV_CONF).exists()),
         docker => (docker?, lock().await?),
     };
-    let Some(found) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(false) };
+    let Some(actual) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(false) };
     let containers = docker.containers(MEMBERS_QUERY).await?;
-    if let Some(wanted) = spare.filter(|_| !containers.is_empty()).and_then(|it| found.outside_overlay(it)) {
-        reconcile(&docker, &wanted, Some(&found)).await?;
+    if let Some(desired) = spare.filter(|_| !containers.is_empty()).and_then(|it| actual.outside_overlay(it))
+    {
+        reconcile(&docker, &desired, Some(&actual)).await?;
         return Ok(containers.iter().any(|container| container.mounts(RESOLV_CONF)));
     }
     for member in members(&containers) {

@@ -107,15 +107,15 @@ impl DesiredNetwork {
     /// Derives the desired state from Docker's `default` bridge network. That network changes only when
     /// Docker restarts, so running containers are never moved unexpectedly.
     pub(super) fn new(layout: &Layout, default: &Network) -> Result<Self> {
-        let found = default.subnets();
-        let has = |slice: Option<Subnet>| slice.is_some_and(|slice| found.contains(&slice));
-        if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !found.contains(slice)) {
-            let found = found.first().map_or("no address".to_owned(), Subnet::to_string);
+        let docker0_subnets = default.subnets();
+        let docker0_has = |slice: Option<Subnet>| slice.is_some_and(|slice| docker0_subnets.contains(&slice));
+        if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !docker0_subnets.contains(slice)) {
+            let docker0_subnets = docker0_subnets.first().map_or("no address".to_owned(), Subnet::to_string);
             bail!(
-                "docker0 has {found} instead of {slice}: run `systemctl restart docker`, which also updates the network {NAME}"
+                "docker0 has {docker0_subnets} instead of {slice}: run `systemctl restart docker`, which also updates the network {NAME}"
             );
         }
-        let families = layout.families().filter(|family| has(family.slices.docker0));
+        let families = layout.families().filter(|family| docker0_has(family.slices.docker0));
         Ok(Self {
             slices: families.filter_map(|family| family.slices.docker).collect(),
             mtu: default.mtu(),
@@ -124,11 +124,11 @@ impl DesiredNetwork {
         })
     }
 
-    pub(super) fn matches(&self, found: &Network) -> bool {
-        found.mtu() == self.mtu
-            && found.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
-            && found.binding() == self.binding
-            && found.is_outside() == self.is_outside
+    pub(super) fn matches(&self, actual: &Network) -> bool {
+        actual.mtu() == self.mtu
+            && actual.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
+            && actual.binding() == self.binding
+            && actual.is_outside() == self.is_outside
     }
 
     /// Returns the body of the request that creates the network.
@@ -189,11 +189,11 @@ impl Member {
     }
 
     /// Returns the body of the request that connects the container, with its aliases and fixed addresses.
-    pub(super) fn connect_request(&self, wanted: &DesiredNetwork) -> Value {
+    pub(super) fn connect_request(&self, desired: &DesiredNetwork) -> Value {
         let fixed =
             self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);
         let fixed: BTreeMap<_, _> =
-            fixed.filter_map(|(key, old)| Some((key, wanted.translate_address(old)?))).collect();
+            fixed.filter_map(|(key, old)| Some((key, desired.translate_address(old)?))).collect();
         json!({"Container": self.id, "EndpointConfig": {"Aliases": self.endpoint.aliases, "IPAMConfig": fixed}})
     }
 }
@@ -210,7 +210,7 @@ mod tests {
         serde_json::from_value(printed).unwrap()
     }
 
-    fn wanted(default: &Network) -> Result<DesiredNetwork> {
+    fn desired_network(default: &Network) -> Result<DesiredNetwork> {
         DesiredNetwork::new(
             &Layout::new(
                 Settings::parse("WEFT_NETWORK=docker").unwrap(),
@@ -223,17 +223,22 @@ mod tests {
 
     #[test]
     fn desired_network_follows_docker0() {
-        let beside = wanted(&network("10.1.9.1/25", "1400")).unwrap();
+        let desired = desired_network(&network("10.1.9.1/25", "1400")).unwrap();
         assert!(
-            beside.matches(&network("10.1.9.128/25", "1400")),
+            desired.matches(&network("10.1.9.128/25", "1400")),
             "the network must have docker0's MTU and no IPv6"
         );
         assert!(
-            !beside.matches(&network("10.1.9.128/25", "1450"))
-                && !beside.matches(&network("10.1.8.128/25", "1400"))
+            !desired.matches(&network("10.1.9.128/25", "1450"))
+                && !desired.matches(&network("10.1.8.128/25", "1400"))
         );
         for outdated in ["10.1.9.0/24", "10.1.8.0/25"] {
-            assert!(wanted(&network(outdated, "1450")).unwrap_err().to_string().contains("restart docker"));
+            assert!(
+                desired_network(&network(outdated, "1450"))
+                    .unwrap_err()
+                    .to_string()
+                    .contains("restart docker")
+            );
         }
     }
 
@@ -244,10 +249,13 @@ mod tests {
         let member: Member =
             serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
         let outside = network("10.1.8.128/25", "1450").outside_overlay("172.18.0.0/16".parse().unwrap());
-        let networks = [wanted(&network("10.1.9.0/25", "1450")).unwrap(), outside.unwrap()];
+        let networks = [desired_network(&network("10.1.9.0/25", "1450")).unwrap(), outside.unwrap()];
         for (network, address) in networks.iter().zip(["10.1.9.200", "172.18.8.200"]) {
-            let wanted = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
-            assert_eq!(member.connect_request(network), json!({"Container": "1f", "EndpointConfig": wanted}));
+            let expected = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
+            assert_eq!(
+                member.connect_request(network),
+                json!({"Container": "1f", "EndpointConfig": expected})
+            );
         }
         assert!(member.has_stale_network("new") && !member.has_stale_network("old"));
     }

@@ -118,9 +118,10 @@ fn read_layout() -> Result<Layout> {
 /// not start with a duplicate.
 fn docker_variables() -> Result<String> {
     let mut layout = read_layout()?;
-    let own = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
-    let own: serde_json::Value = serde_json::from_str(own.trim_start_matches('\u{feff}')).unwrap_or_default();
-    if layout.settings.dns.docker && own.get("dns").is_some() {
+    let daemon_config = fs::read_to_string(DAEMON_JSON).unwrap_or_default();
+    let daemon_config: serde_json::Value =
+        serde_json::from_str(daemon_config.trim_start_matches('\u{feff}')).unwrap_or_default();
+    if layout.settings.dns.docker && daemon_config.get("dns").is_some() {
         print_stderr(format_args!(
             "{DAEMON_JSON} has \"dns\", so containers cannot resolve the names of containers on other hosts: see `cli cluster check`"
         ));
@@ -138,23 +139,23 @@ pub(crate) async fn check_running() -> Result<Vec<CheckResult>> {
 }
 
 async fn check(layout: &Layout, include_docker: bool) -> Result<Vec<CheckResult>> {
-    let mut found = Vec::new();
+    let mut results = Vec::new();
     if layout.settings.network.docker && include_docker {
-        found.push(("Docker", docker::check(layout).await.map(|wanted| wanted.slices)));
+        results.push(("Docker", docker::check(layout).await.map(|desired| desired.slices)));
     }
     if layout.settings.network.podman {
-        found.push(("podman", podman::check(layout, &Netlink::open()?).await.map(|()| layout.podman())));
+        results.push(("podman", podman::check(layout, &Netlink::open()?).await.map(|()| layout.podman())));
     }
-    found.extend(resolv_conf::check(layout.dns()).err().map(|error| ("names", Err(error))));
-    Ok(found)
+    results.extend(resolv_conf::check(layout.dns()).err().map(|error| ("names", Err(error))));
+    Ok(results)
 }
 
 async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Result<Exit> {
     let mut lines = Vec::new();
     let mut networks = Vec::new();
     let mut problems = Vec::new();
-    for (runtime, found) in check(layout, true).await? {
-        match found {
+    for (runtime, result) in check(layout, true).await? {
+        match result {
             Ok(slices) => {
                 for slice in slices {
                     let subnet = slice.subnet;

@@ -78,18 +78,18 @@ fn read() -> Result<Option<Value>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         read => read.context(FILE)?,
     };
-    let found: Value = serde_json::from_slice(&text).context(FILE)?;
+    let actual: Value = serde_json::from_slice(&text).context(FILE)?;
     ensure!(
-        found["id"] == ID,
+        actual["id"] == ID,
         "a network named {NAME} exists that Weft did not create, and is outside the overlay: remove it with `podman network rm {NAME}`"
     );
-    Ok(Some(found))
+    Ok(Some(actual))
 }
 
 /// Returns whether the file is missing or outdated. Fails if it is outdated but the network is still in use.
 async fn needs_write(layout: &Layout, netlink: &Netlink) -> Result<bool> {
-    let Some(found) = read()? else { return Ok(true) };
-    let is_outdated = found != definition(layout);
+    let Some(actual) = read()? else { return Ok(true) };
+    let is_outdated = actual != definition(layout);
     // The file must not change while containers run, because podman reads it again to clean up after them.
     ensure!(
         !is_outdated || netlink.link(PODMAN_BRIDGE).await?.is_none(),

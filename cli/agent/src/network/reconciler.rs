@@ -52,10 +52,10 @@ struct ResourceState {
 }
 
 impl ResourceState {
-    fn is_due(&mut self, markers: ChangeMarkers, retries: bool) -> bool {
+    fn is_due(&mut self, markers: ChangeMarkers, is_retry_round: bool) -> bool {
         let has_changed = self.markers.as_ref() != Some(&markers);
         self.markers = Some(markers);
-        has_changed || retries && self.failure.is_some()
+        has_changed || is_retry_round && self.failure.is_some()
     }
 
     /// Records the outcome of an attempt, and logs a failure unless it repeats the previous one.
@@ -72,10 +72,10 @@ impl ResourceState {
 /// Reconciles the networks whenever `weft-network.service` is active. `socket` is Docker's API socket.
 pub(crate) async fn reconcile_while_enabled(socket: &Path) -> Infallible {
     let is_on = || Path::new(ENABLED_FILE).exists();
-    let mut kernel = ResourceState::default();
+    let mut netlink_state = ResourceState::default();
     loop {
         if is_on()
-            && let Some(netlink) = kernel.record("the network", Netlink::open().map_err(Into::into))
+            && let Some(netlink) = netlink_state.record("the network", Netlink::open().map_err(Into::into))
         {
             reconcile(&netlink, socket, is_on).await;
         }
@@ -89,7 +89,7 @@ pub(super) async fn reconcile(netlink: &Netlink, socket: &Path, is_on: impl Fn()
         std::array::from_fn(|_| ResourceState::default());
     let mut dockerd: Option<PathBuf> = None;
     for round in (0..POLLS_PER_RETRY).cycle().take_while(|_| is_on()) {
-        let retries = round == 0;
+        let is_retry_round = round == 0;
         if let Some(layout) = settings.record("waiting", read_layout()) {
             dns_state.record("DNS", resolv_conf::apply(layout.dns()));
             let markers = ChangeMarkers::new(&layout, &[DOCKER_BRIDGE, NAMED_BRIDGE]);
@@ -98,7 +98,8 @@ pub(super) async fn reconcile(netlink: &Netlink, socket: &Path, is_on: impl Fn()
                 let search = || (round % 4 == 0).then(docker::dockerd_proc_dir).flatten();
                 dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
                 if dockerd.is_some()
-                    && docker_state.is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, retries)
+                    && docker_state
+                        .is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, is_retry_round)
                 {
                     match docker::apply(&layout, socket).await {
                         // Docker is still starting, so try again on the next poll.
@@ -112,7 +113,9 @@ pub(super) async fn reconcile(netlink: &Netlink, socket: &Path, is_on: impl Fn()
                     file: fs::read(podman::FILE).ok(),
                     ..ChangeMarkers::new(&layout, &[PODMAN_BRIDGE, DNS_BRIDGE])
                 };
-                if podman_state.is_due(markers, retries) || retries && podman::lacks_rules().await {
+                if podman_state.is_due(markers, is_retry_round)
+                    || is_retry_round && podman::lacks_rules().await
+                {
                     podman_state.record("podman", podman::apply(&layout, netlink).await);
                 }
             }

@@ -30,20 +30,20 @@ fn render(host: &[u8], server: IpAddr) -> String {
     text
 }
 
-fn wanted(server: IpAddr) -> String {
+fn desired_contents(server: IpAddr) -> String {
     render(&fs::read("/etc/resolv.conf").unwrap_or_default(), server)
 }
 
 /// Fails unless the file is up to date.
 pub(super) fn check(server: IpAddr) -> Result<()> {
-    let is_right = fs::read_to_string(RESOLV_CONF).is_ok_and(|found| found == wanted(server));
-    ensure!(is_right, "{RESOLV_CONF} is missing or out of date: {STATUS_HINT}");
+    let is_current = fs::read_to_string(RESOLV_CONF).is_ok_and(|found| found == desired_contents(server));
+    ensure!(is_current, "{RESOLV_CONF} is missing or out of date: {STATUS_HINT}");
     Ok(())
 }
 
 /// Brings the file up to date.
 pub(super) fn apply(server: IpAddr) -> Result<()> {
-    overwrite(Path::new(RESOLV_CONF), &wanted(server)).context(RESOLV_CONF)
+    overwrite(Path::new(RESOLV_CONF), &desired_contents(server)).context(RESOLV_CONF)
 }
 
 /// Points the file at Docker's embedded DNS server, for containers that still mount it after the host has
@@ -103,9 +103,9 @@ mod tests {
 
     #[test]
     fn overwrite_keeps_the_inode() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("resolv.conf");
-        let mounted = folder.path().join("mounted");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("resolv.conf");
+        let mounted = dir.path().join("mounted");
         fs::create_dir(&path).unwrap();
         overwrite(&path, "first, longer\n").unwrap();
         fs::hard_link(&path, &mounted).unwrap();
@@ -115,9 +115,8 @@ mod tests {
 
     #[test]
     fn the_file_is_removed_and_so_is_a_directory_in_its_place() {
-        let folder = tempfile::tempdir().unwrap();
-        let [file, directory, missing] =
-            ["file", "directory", "missing"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [file, directory, missing] = ["file", "directory", "missing"].map(|name| dir.path().join(name));
         overwrite(&file, "text\n").unwrap();
         fs::create_dir(&directory).unwrap();
         for path in [file, directory, missing] {

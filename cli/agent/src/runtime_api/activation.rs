@@ -28,8 +28,8 @@ pub(super) struct Activation {
 
 impl Activation {
     pub(super) async fn would_start_docker(&self, socket: &Path) -> bool {
-        let is_dockers = socket.canonicalize().is_ok_and(|path| path == Path::new(SOCKET));
-        if !is_dockers || !Path::new("/run/systemd/system").exists() {
+        let is_docker_socket = socket.canonicalize().is_ok_and(|path| path == Path::new(SOCKET));
+        if !is_docker_socket || !Path::new("/run/systemd/system").exists() {
             return false;
         }
         let has_pid = Path::new(PID_FILE).exists();

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use super::RuntimeState;
 use crate::flannel_plugin::containers;
 
-const POLL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The number of polls after which the files are reread even if no directory has changed, because a container
 /// can exit without a call to the plugin.
 const POLLS_BETWEEN_READS: u32 = 10;
@@ -32,7 +32,7 @@ pub(super) async fn follow(data_dir: &Path, report: &dyn Fn(RuntimeState)) -> In
             ..RuntimeState::default()
         });
         for _ in 0..POLLS_BETWEEN_READS {
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
             if changed_at(data_dir) != read_at {
                 break;
             }

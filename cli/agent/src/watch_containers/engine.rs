@@ -39,8 +39,8 @@ const FIRST_RESYNC_DELAY: Duration = Duration::from_secs(2);
 /// The interval between later listings, which are needed because busy runtimes drop events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// How often podman's database is checked for a change.
-const DATABASE_POLL: Duration = Duration::from_millis(300);
-const RETRY: Duration = Duration::from_millis(400);
+const DATABASE_POLL_INTERVAL: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(400);
 
 pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(RuntimeState)) -> Infallible {
     let api = Api::new(socket);
@@ -57,16 +57,17 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Runt
         let Err(error) = watcher.session(&api).await;
         // podman runs containers even if its socket is disabled. If it has the `weft` network, a missing
         // socket is therefore a fault.
-        let is_off = runtime == Runtime::Podman
+        let is_socket_disabled = runtime == Runtime::Podman
             && matches!(error, ApiError::Stopped)
             && Path::new(PODMAN_NETWORK).exists();
-        let fix = if is_off { ": run `systemctl enable --now podman.socket`" } else { "" };
+        let fix = if is_socket_disabled { ": run `systemctl enable --now podman.socket`" } else { "" };
         watcher.log(format!("{runtime} at {}: {error}{fix}", socket.display()));
         // Containers can outlive their runtime's API: always with podman, and with Docker under live-restore
         // or after a crash.
         watcher.known.retain(|id, running| is_alive(id, running.pid));
-        watcher.report(is_off || !matches!(error, ApiError::Stopped) || !watcher.known.is_empty());
-        sleep(RETRY).await;
+        watcher
+            .report(is_socket_disabled || !matches!(error, ApiError::Stopped) || !watcher.known.is_empty());
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -180,9 +181,9 @@ impl RuntimeWatcher<'_> {
     fn record_inspection(
         &mut self,
         id: FullId,
-        answer: Result<Option<Running>, ApiError>,
+        inspection: Result<Option<Running>, ApiError>,
     ) -> Result<bool, ApiError> {
-        let running = match answer {
+        let running = match inspection {
             Ok(running) => running,
             Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
             Err(error @ (ApiError::Stopped | ApiError::Closed | ApiError::Connect(_))) => return Err(error),
@@ -196,10 +197,10 @@ impl RuntimeWatcher<'_> {
             }
         };
         let name = |running: &Running| running.container.own_name();
-        if let Some(now) = running.as_ref().filter(|it| !it.container.is_temporary) {
+        if let Some(current) = running.as_ref().filter(|it| !it.container.is_temporary) {
             // Remove the previous name, because the container may have been renamed.
             self.known.get(&id).and_then(name).inspect(|before| _ = self.names.remove(before));
-            self.names.extend(name(now));
+            self.names.extend(name(current));
         }
         Ok(match running {
             Some(running) => self.known.insert(id, running.clone()) != Some(running),
@@ -238,13 +239,13 @@ async fn inspect(
     id: FullId,
 ) -> (FullId, Result<Option<Running>, ApiError>) {
     let path = format!("/v{version}/containers/{}/json", id.as_str());
-    let mut answer = api.get(&path).await;
+    let mut response = api.get(&path).await;
     // podman returns a server error while it is removing the container, so retry once.
-    if matches!(answer, Err(ApiError::Refused(status)) if status.is_server_error()) {
-        sleep(RETRY).await;
-        answer = api.get(&path).await;
+    if matches!(response, Err(ApiError::Refused(status)) if status.is_server_error()) {
+        sleep(RETRY_DELAY).await;
+        response = api.get(&path).await;
     }
-    (id, answer.and_then(|json| Ok(engine::parse_inspect(&json, runtime)?)))
+    (id, response.and_then(|json| Ok(engine::parse_inspect(&json, runtime)?)))
 }
 
 /// Polls the modification time of podman's database. podman emits no event when it begins to stop a
@@ -267,7 +268,7 @@ impl PodmanDatabase {
     async fn changed(&mut self) {
         while !self.files.is_empty() {
             sleep_until(self.next_poll).await;
-            self.next_poll = Instant::now() + DATABASE_POLL;
+            self.next_poll = Instant::now() + DATABASE_POLL_INTERVAL;
             let modified =
                 self.files.iter().filter_map(|file| fs::metadata(file).ok()?.modified().ok()).max();
             if std::mem::replace(&mut self.modified, modified) != modified {

@@ -82,12 +82,12 @@ pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
 async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
     let failed = || format!("cannot write the container list to {}", args.list.display());
     let writer = Writer::new(&args.list).with_context(failed)?;
-    let (sender, parts) = watch::channel(RuntimeStates::default());
+    let (sender, states) = watch::channel(RuntimeStates::default());
     let follow = |index: usize, path: &str| {
         let sender = &sender;
         let path = PathBuf::from(path);
-        let report = move |part: RuntimeState| {
-            sender.send_if_modified(|parts| parts[index].replace(part.clone()) != Some(part));
+        let report = move |state: RuntimeState| {
+            sender.send_if_modified(|states| states[index].replace(state.clone()) != Some(state));
         };
         async move { follow(RUNTIMES[index], &path, &report).await }
     };
@@ -96,7 +96,7 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
         never = follow(1, &args.docker) => Ok(never),
         never = follow(2, &args.cni_state) => Ok(never),
         never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
-        written = write(writer, parts) => written.with_context(failed),
+        written = write(writer, states) => written.with_context(failed),
     }
 }
 
@@ -111,11 +111,11 @@ async fn follow(runtime: Runtime, path: &Path, report: &dyn Fn(RuntimeState)) ->
     }
 }
 
-async fn write(mut writer: Writer, mut parts: watch::Receiver<RuntimeStates>) -> Result<Infallible> {
-    let _ = timeout(FIRST_LIST_TIMEOUT, parts.wait_for(|parts| parts.iter().all(Option::is_some))).await;
+async fn write(mut writer: Writer, mut states: watch::Receiver<RuntimeStates>) -> Result<Infallible> {
+    let _ = timeout(FIRST_LIST_TIMEOUT, states.wait_for(|states| states.iter().all(Option::is_some))).await;
     let mut left_out = 0;
     loop {
-        let list = merge(&parts.borrow_and_update());
+        let list = merge(&states.borrow_and_update());
         writer.write(&list)?;
         if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
             print_stderr(format_args!(
@@ -124,28 +124,28 @@ async fn write(mut writer: Writer, mut parts: watch::Receiver<RuntimeStates>) ->
             ));
         }
         sleep(MIN_WRITE_INTERVAL).await;
-        parts.changed().await?;
+        states.changed().await?;
     }
 }
 
-fn merge(parts: &RuntimeStates) -> List {
+fn merge(states: &RuntimeStates) -> List {
     let mut ids = BTreeSet::new();
-    let all = parts.iter().flatten().flat_map(|part| &part.containers);
+    let all = states.iter().flatten().flat_map(|state| &state.containers);
     let containers = all.filter(|container| ids.insert(&container.id)).cloned().collect();
     let unreachable = RUNTIMES
         .into_iter()
-        .zip(parts)
-        .filter(|(_, part)| part.as_ref().is_none_or(|part| part.is_unreachable));
+        .zip(states)
+        .filter(|(_, state)| state.as_ref().is_none_or(|state| state.is_unreachable));
     let listed = || {
         RUNTIMES
             .into_iter()
-            .zip(parts)
-            .filter_map(|(runtime, part)| Some((runtime, part.as_ref()?.services.as_ref()?)))
+            .zip(states)
+            .filter_map(|(runtime, state)| Some((runtime, state.as_ref()?.services.as_ref()?)))
     };
     let list = List::new(containers, unreachable.map(|(runtime, _)| runtime).collect());
     List { answered: listed().map(|(runtime, _)| runtime).collect(), ..list }
         .with_services(listed().flat_map(|(_, services)| services.iter().cloned()))
-        .with_stopped(parts.iter().flatten().flat_map(|part| part.stopped.iter().cloned()))
+        .with_stopped(states.iter().flatten().flat_map(|state| state.stopped.iter().cloned()))
 }
 
 #[cfg(test)]
@@ -157,9 +157,9 @@ mod tests {
     #[test]
     fn merge_deduplicates_containers_and_reports_unreachable_runtimes() {
         let container = |runtime| Container::new(Text::lossy("0123456789ab"), runtime, None, vec![]);
-        let part =
+        let state =
             |runtime| Some(RuntimeState { containers: vec![container(runtime)], ..RuntimeState::default() });
-        let list = merge(&[part(Runtime::Podman), None, part(Runtime::Cni)]);
+        let list = merge(&[state(Runtime::Podman), None, state(Runtime::Cni)]);
         assert_eq!(list, List::new(vec![container(Runtime::Podman)], vec![Runtime::Docker]));
     }
 }

@@ -25,7 +25,7 @@ use super::backup_file;
 use crate::{member, output::last_line, replace::create_private, store_binary::run_store};
 
 /// Where `weft-backup.service` keeps its backups.
-pub const FOLDER: &str = "/var/backups/weft";
+pub const BACKUP_DIR: &str = "/var/backups/weft";
 /// The key that records the cluster's newest backup as a [`BackupRecord`]. Members read it for `/metrics`. A
 /// subkey for each host records that host's newest backup.
 const KEY: &str = "/weft/backup";
@@ -66,8 +66,8 @@ impl BackupRecord {
     async fn read_all(store: &Client, keys: RangeRequest) -> Result<Vec<Self>> {
         let answer = tokio::time::timeout(member::MEMBER_REQUEST_TIMEOUT, store.range(keys)).await??;
         let parse = |value: &[u8]| {
-            let (saved_s, place) = std::str::from_utf8(value).ok()?.split_once(' ')?;
-            Some(Self { saved_s: saved_s.parse().ok()?, location: place.to_owned() })
+            let (saved_s, location) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+            Some(Self { saved_s: saved_s.parse().ok()?, location: location.to_owned() })
         };
         Ok(answer.kvs.iter().filter_map(|found| parse(&found.value)).collect())
     }
@@ -86,14 +86,14 @@ pub struct SavedBackup {
 }
 
 /// Lists the backups in a directory, oldest first.
-pub fn list(folder: &Path) -> Result<Vec<SavedBackup>> {
+pub fn list(dir: &Path) -> Result<Vec<SavedBackup>> {
     let saved = |entry: fs::DirEntry| {
         let unix_s =
             PrimitiveDateTime::parse(entry.file_name().to_str()?, NAME).ok()?.assume_utc().unix_timestamp();
         let bytes = entry.metadata().ok().filter(fs::Metadata::is_file)?.len();
         Some(SavedBackup { unix_s, path: entry.path(), bytes })
     };
-    let entries = fs::read_dir(folder).with_context(|| folder.display().to_string())?;
+    let entries = fs::read_dir(dir).with_context(|| dir.display().to_string())?;
     let mut all: Vec<SavedBackup> = entries.flatten().filter_map(saved).collect();
     all.sort();
     Ok(all)
@@ -101,7 +101,7 @@ pub fn list(folder: &Path) -> Result<Vec<SavedBackup>> {
 
 /// Reorders the result of [`list`] into deletion order, with the newest intact backup last. Returns whether
 /// an intact backup exists.
-fn rank(saved: &mut [SavedBackup], now: OffsetDateTime) -> bool {
+fn sort_for_deletion(saved: &mut [SavedBackup], now: OffsetDateTime) -> bool {
     // Backups dated in the future come from a wrong clock. Put them first, so that they do not count as the
     // newest.
     saved.sort_by_key(|it| it.unix_s <= now.unix_timestamp());
@@ -114,11 +114,11 @@ fn rank(saved: &mut [SavedBackup], now: OffsetDateTime) -> bool {
 
 /// Returns the newest intact backup in a directory, and a message for each newer one that explains why it was
 /// skipped.
-pub fn newest_intact(folder: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
-    let mut saved = list(folder).unwrap_or_default();
-    let has_intact = rank(&mut saved, now);
-    let best = saved.pop().with_context(|| format!("it has no backup in {}", folder.display()))?;
-    ensure!(has_intact, "all its backups in {} are damaged: specify another host", folder.display());
+pub fn newest_intact(dir: &Path, now: OffsetDateTime) -> Result<(PathBuf, Vec<String>)> {
+    let mut saved = list(dir).unwrap_or_default();
+    let has_intact = sort_for_deletion(&mut saved, now);
+    let best = saved.pop().with_context(|| format!("it has no backup in {}", dir.display()))?;
+    ensure!(has_intact, "all its backups in {} are damaged: specify another host", dir.display());
     saved.retain(|it| it.unix_s > best.unix_s);
     let line = |it: &SavedBackup| {
         let is_ahead = it.unix_s > now.unix_timestamp();
@@ -147,33 +147,33 @@ fn delete(old: &[SavedBackup]) -> Result<()> {
 
 /// Saves a backup unless an intact one is younger than `min_age`, and then deletes all but `keep` backups.
 /// Returns a one-line summary.
-pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client) -> Result<String> {
-    let name = || folder.display().to_string();
-    DirBuilder::new().recursive(true).mode(0o700).create(folder).with_context(name)?;
-    let folder = &folder.canonicalize().with_context(name)?;
-    let lock = Flock::lock(File::open(folder).with_context(name)?, FlockArg::LockExclusiveNonblock);
+pub async fn rotate(dir: &Path, keep: usize, min_age: Duration, cluster: &Client) -> Result<String> {
+    let name = || dir.display().to_string();
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).with_context(name)?;
+    let dir = &dir.canonicalize().with_context(name)?;
+    let lock = Flock::lock(File::open(dir).with_context(name)?, FlockArg::LockExclusiveNonblock);
     let lock = lock.map_err(|_| anyhow!("another `cli backup rotate` is running in {}", name()))?;
     // Require a quorum, so that the data of a stale member cannot displace good backups.
     let (store, _) =
-        member::first_responder(all, false).await.context("the store is unreachable or has no quorum")?;
+        member::first_responder(cluster, false).await.context("the store is unreachable or has no quorum")?;
 
     let now = OffsetDateTime::now_utc();
-    let mut saved = list(folder)?;
-    let has_intact = rank(&mut saved, now);
+    let mut saved = list(dir)?;
+    let has_intact = sort_for_deletion(&mut saved, now);
     let is_new = |it: &&SavedBackup| {
         u64::try_from(now.unix_timestamp() - it.unix_s).is_ok_and(|age| age < min_age.as_secs().max(1))
     };
-    let (newest, done) = if let Some(newest) = saved.last().filter(|_| has_intact).filter(is_new) {
+    let (newest, summary) = if let Some(newest) = saved.last().filter(|_| has_intact).filter(is_new) {
         (newest.clone(), format!("{} is new enough", newest.path.display()))
     } else {
-        let part = folder.join(PART);
-        let path = folder.join(now.format(NAME)?);
+        let part = dir.join(PART);
+        let path = dir.join(now.format(NAME)?);
         let bytes = save(&store, &part, &mut saved).await.inspect_err(|_| drop(fs::remove_file(&part)))?;
         saved.retain(|it| it.path != path);
         fs::rename(&part, &path).and_then(|()| lock.sync_all()).with_context(name)?;
         delete(&saved[..(saved.len() + 1).saturating_sub(keep)])?;
-        let done = format!("Saved {bytes} bytes in {}", path.display());
-        (SavedBackup { unix_s: now.unix_timestamp(), path, bytes }, done)
+        let summary = format!("Saved {bytes} bytes in {}", path.display());
+        (SavedBackup { unix_s: now.unix_timestamp(), path, bytes }, summary)
     };
     // Update the record even without a new backup, because a restore reverts this key.
     let recorded = BackupRecord::read(&store).await?;
@@ -185,9 +185,9 @@ pub async fn rotate(folder: &Path, keep: usize, min_age: Duration, all: &Client)
         let value = format!("{} {host}:{}", newest.unix_s, newest.path.display());
         let put =
             store.put(PutRequest { key: key.clone().into(), value: value.into(), ..PutRequest::default() });
-        put.await.with_context(|| format!("{done}, but it cannot be recorded in the store key {key}"))?;
+        put.await.with_context(|| format!("{summary}, but it cannot be recorded in the store key {key}"))?;
     }
-    Ok(done)
+    Ok(summary)
 }
 
 /// Saves and checks a backup in `part`. Deletes the oldest of `saved` if it needs their space.
@@ -223,9 +223,9 @@ mod tests {
 
     #[test]
     fn newest_intact_backup_is_chosen_and_skipped_ones_are_reported() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = |year: u16| folder.path().join(format!("store-{year}-01-01-000000.db"));
-        let choose = || newest_intact(folder.path(), datetime!(2025-01-01 0:00 UTC));
+        let dir = tempfile::tempdir().unwrap();
+        let file = |year: u16| dir.path().join(format!("store-{year}-01-01-000000.db"));
+        let choose = || newest_intact(dir.path(), datetime!(2025-01-01 0:00 UTC));
         assert!(choose().unwrap_err().to_string().contains("no backup"));
         fs::write(file(2022), "cut short").unwrap();
         assert!(choose().unwrap_err().to_string().contains("are damaged"));
@@ -240,8 +240,8 @@ mod tests {
     #[test]
     fn old_backups_are_deleted_for_space_but_never_the_newest() {
         let saved = [0, 1, 2].map(|unix_s| SavedBackup { unix_s, path: PathBuf::new(), bytes: 100 });
-        let gone = [100, 99, 0].map(|more| count_to_delete(&saved, RESERVE + more, 100));
-        assert_eq!(gone, [Some(0), Some(1), Some(1)]);
+        let deleted = [100, 99, 0].map(|more| count_to_delete(&saved, RESERVE + more, 100));
+        assert_eq!(deleted, [Some(0), Some(1), Some(1)]);
         assert_eq!([100, 101].map(|less| count_to_delete(&saved, RESERVE - less, 100)), [Some(2), None]);
         assert_eq!(
             count_to_delete(&[], 3 * RESERVE, 2 * RESERVE),

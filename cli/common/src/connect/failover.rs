@@ -21,7 +21,7 @@ pub struct Listing {
 /// # Errors
 /// Returns the errors of [`v3::Client::members`].
 pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
-    let ask = async |(position, endpoint): (usize, String)| {
+    let query = async |(position, endpoint): (usize, String)| {
         let members = async { store.with_endpoints(std::slice::from_ref(&endpoint))?.members().await }.await;
         (position, members.map(|members| Listing { members, endpoint }))
     };
@@ -29,7 +29,7 @@ pub async fn list_members(store: &v3::Client) -> Result<Listing, ClientError> {
     let mut pending = FuturesUnordered::new();
     let mut failures = Vec::new();
     loop {
-        pending.extend(remaining.next().map(ask));
+        pending.extend(remaining.next().map(query));
         match timeout(HEDGE_DELAY, pending.next()).await {
             Ok(Some((position, Err(ClientError::Unavailable { attempts })))) => {
                 failures.push((position, attempts));

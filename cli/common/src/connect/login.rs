@@ -37,8 +37,8 @@ impl GivenLogin {
             Api::V2 => ["WEFT_USERNAME", "ETCDCTL_USERNAME", "ETCDCTL_USER"],
             Api::V3 => ["WEFT_USERNAME", "ETCDCTL_USER", "ETCDCTL_USERNAME"],
         };
-        let named = var(&users);
-        let Some(user) = user.or(named.as_ref()).cloned() else { return Self::Anonymous };
+        let env_user = var(&users);
+        let Some(user) = user.or(env_user.as_ref()).cloned() else { return Self::Anonymous };
         if let Some(password) = password {
             return Self::WithPassword(user, password.clone());
         }
@@ -46,8 +46,8 @@ impl GivenLogin {
             return Self::WithPassword(name.to_owned(), password.to_owned());
         }
         // A password from the environment is not used if the environment names a different user.
-        let is_other = named.is_some_and(|named| named.split(':').next() != Some(&user));
-        match var(&["WEFT_PASSWORD", "ETCDCTL_PASSWORD"]).filter(|_| !is_other) {
+        let is_other_user = env_user.is_some_and(|env_user| env_user.split(':').next() != Some(&user));
+        match var(&["WEFT_PASSWORD", "ETCDCTL_PASSWORD"]).filter(|_| !is_other_user) {
             Some(password) => Self::WithPassword(user, password),
             None => Self::WithoutPassword(user),
         }

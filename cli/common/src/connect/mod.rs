@@ -139,7 +139,7 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
         }
     };
     // Environment files for etcdctl 3, such as kubespray's, use other names for these variables.
-    let file = |flag, name, newer| flag_or(flag, name).or_else(|| var(&[newer])).map(Into::into);
+    let file = |flag, name, v3_name| flag_or(flag, name).or_else(|| var(&[v3_name])).map(Into::into);
     Ok(Config {
         endpoints,
         tls: TlsFiles {
@@ -161,7 +161,7 @@ pub fn settings_from_environment(args: &StoreArgs) -> Result<Config, ConnectErro
 }
 
 /// etcdctl's prompt for a password.
-pub const PASSWORD: &str = "Password: ";
+pub const PASSWORD_PROMPT: &str = "Password: ";
 
 /// Prompts for a password, as etcdctl does if a user is given without one. Returns `None` if there is no
 /// terminal. Call it before the command's timeout starts.
@@ -218,18 +218,18 @@ pub async fn synced_client(args: &StoreArgs) -> Result<Client, ConnectError> {
 /// etcdctl fails there.
 pub fn synced_store(args: &StoreArgs) -> BoxFuture<'_, Result<v3::Client, ConnectError>> {
     Box::pin(async move {
-        let given = store(args)?;
+        let initial = store(args)?;
         // A store on a Unix socket often advertises a URL where nothing listens, or a path relative to its own directory.
-        if args.no_sync || given.endpoints().iter().all(|url| is_socket(url)) {
-            return Ok(given);
+        if args.no_sync || initial.endpoints().iter().all(|url| is_socket(url)) {
+            return Ok(initial);
         }
-        tracing::debug!("start to sync cluster using endpoints({})", given.endpoints().join(","));
-        let listing = failover::list_members(&given).await?;
-        let synced = match given.with_endpoints(&advertised(&listing.members, &given.endpoints())) {
+        tracing::debug!("start to sync cluster using endpoints({})", initial.endpoints().join(","));
+        let listing = failover::list_members(&initial).await?;
+        let synced = match initial.with_endpoints(&advertised(&listing.members, &initial.endpoints())) {
             Ok(synced) => synced,
             Err(error) => {
                 tracing::debug!("using the given endpoints instead of the advertised URLs: {error}");
-                given
+                initial
             }
         };
         tracing::debug!("got endpoints({}) after sync", synced.endpoints().join(","));
@@ -244,9 +244,9 @@ pub fn synced_store(args: &StoreArgs) -> BoxFuture<'_, Result<v3::Client, Connec
     })
 }
 
-fn advertised(members: &[Member], given: &[String]) -> Vec<String> {
+fn advertised(members: &[Member], endpoints: &[String]) -> Vec<String> {
     let urls = members.iter().flat_map(|member| member.client_urls.iter().cloned());
-    urls.filter(|url| why_not_used(url, given).is_none()).collect()
+    urls.filter(|url| why_not_used(url, endpoints).is_none()).collect()
 }
 
 /// Returns whether a URL names a Unix socket.
@@ -265,11 +265,11 @@ pub enum UnusableUrl {
 }
 
 /// Returns why an advertised URL must not be used, or `None` if it is usable.
-pub fn why_not_used(url: &str, given: &[String]) -> Option<UnusableUrl> {
-    if is_socket(url) && !given.iter().any(|url| is_socket(url)) {
+pub fn why_not_used(url: &str, endpoints: &[String]) -> Option<UnusableUrl> {
+    if is_socket(url) && !endpoints.iter().any(|url| is_socket(url)) {
         return Some(UnusableUrl::Socket);
     }
-    (!is_tls(url) && given.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plaintext)
+    (!is_tls(url) && endpoints.iter().all(|url| is_tls(url))).then_some(UnusableUrl::Plaintext)
 }
 
 /// Returns the timeout for a whole v2 command, or for one step of another command.
@@ -305,7 +305,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "tests")]
     use super::*;
 
-    fn with(args: &StoreArgs, env: &[(&str, &str)]) -> Result<Config, ConnectError> {
+    fn settings_with_env(args: &StoreArgs, env: &[(&str, &str)]) -> Result<Config, ConnectError> {
         settings(args, &|name| env.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned()))
     }
 
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn the_default_is_one_plain_endpoint() {
-        let config = with(&StoreArgs::default(), &[]).unwrap();
+        let config = settings_with_env(&StoreArgs::default(), &[]).unwrap();
         assert_eq!(config.endpoints, [DEFAULT_ENDPOINT]);
         assert_eq!(config.tls, TlsFiles::default());
         assert_eq!(config.request_timeout, Some(DEFAULT_RESPONSE_TIMEOUT));
@@ -342,17 +342,17 @@ mod tests {
     fn flags_override_weft_variables_which_override_etcdctl_variables() {
         let env = [("ETCDCTL_CA_FILE", "etcd.pem"), ("ETCDCTL_ENDPOINTS", "http://a:1, http://b:2")];
         let mut args = StoreArgs::default();
-        let config = with(&args, &env).unwrap();
+        let config = settings_with_env(&args, &env).unwrap();
         assert_eq!(
             (config.endpoints, config.tls.ca),
             (vec!["http://a:1".into(), "http://b:2".into()], Some("etcd.pem".into()))
         );
         let env = [env[0], env[1], ("WEFT_CA_FILE", "weft.pem"), ("WEFT_ENDPOINTS", "http://c:3")];
-        let config = with(&args, &env).unwrap();
+        let config = settings_with_env(&args, &env).unwrap();
         assert_eq!((config.endpoints, config.tls.ca), (vec!["http://c:3".into()], Some("weft.pem".into())));
         args.ca_file = Some("flag.pem".into());
         args.endpoints = vec!["http://d:4".into()];
-        let config = with(&args, &env).unwrap();
+        let config = settings_with_env(&args, &env).unwrap();
         assert_eq!((config.endpoints, config.tls.ca), (vec!["http://d:4".into()], Some("flag.pem".into())));
     }
 
@@ -360,19 +360,22 @@ mod tests {
     fn etcdctl_v3_tls_variables_are_accepted() {
         let env = [("ETCDCTL_CACERT", "ca"), ("ETCDCTL_CERT", "cert"), ("ETCDCTL_KEY", "key")];
         let files = TlsFiles { ca: Some("ca".into()), cert: Some("cert".into()), key: Some("key".into()) };
-        assert_eq!(with(&StoreArgs::default(), &env).unwrap().tls, files);
+        assert_eq!(settings_with_env(&StoreArgs::default(), &env).unwrap().tls, files);
         let both = [env[0], ("ETCDCTL_CA_FILE", "older")];
-        assert_eq!(with(&StoreArgs::default(), &both).unwrap().tls.ca, Some("older".into()));
+        assert_eq!(settings_with_env(&StoreArgs::default(), &both).unwrap().tls.ca, Some("older".into()));
     }
 
     #[test]
     fn a_password_comes_with_the_name_or_from_its_variable() {
         let args = StoreArgs { username: Some("root:a:b".into()), ..StoreArgs::default() };
-        let config = with(&args, &[]).unwrap();
+        let config = settings_with_env(&args, &[]).unwrap();
         assert_eq!((config.username.as_deref(), config.password.as_deref()), (Some("root"), Some("a:b")));
         let args = StoreArgs { username: Some("root".into()), ..StoreArgs::default() };
-        assert_eq!(with(&args, &[("WEFT_PASSWORD", "x")]).unwrap().password.as_deref(), Some("x"));
-        let error = with(&args, &[]).unwrap_err().to_string();
+        assert_eq!(
+            settings_with_env(&args, &[("WEFT_PASSWORD", "x")]).unwrap().password.as_deref(),
+            Some("x")
+        );
+        let error = settings_with_env(&args, &[]).unwrap_err().to_string();
         assert!(error.contains("WEFT_PASSWORD") && error.contains("root:PASSWORD"), "{error}");
     }
 

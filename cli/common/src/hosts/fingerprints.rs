@@ -28,11 +28,11 @@ impl Fingerprints {
 
     /// Returns `list` with its fingerprints replaced by these.
     pub fn written_into(&self, list: &str) -> String {
-        let words: Vec<&str> = self.0.iter().map(String::as_str).collect();
-        let own = format!("{PREFIX} {}", words.join(" "));
+        let fingerprints: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        let comment = format!("{PREFIX} {}", fingerprints.join(" "));
         let others = list.lines().filter(|line| !line.trim().starts_with(PREFIX));
         // The comment goes first, because people add hosts at the end.
-        let lines = (!words.is_empty()).then_some(own.as_str()).into_iter().chain(others);
+        let lines = (!fingerprints.is_empty()).then_some(comment.as_str()).into_iter().chain(others);
         lines.flat_map(|line| [line, "\n"]).collect()
     }
 

@@ -81,25 +81,25 @@ pub fn parse(text: &str) -> Result<Vec<Host>> {
 }
 
 fn host(line: &str) -> Result<Host> {
-    let mut words = line.split_whitespace();
-    let name = words.next().unwrap_or_default();
-    let address = words.next().unwrap_or_default();
+    let mut fields = line.split_whitespace();
+    let name = fields.next().unwrap_or_default();
+    let address = fields.next().unwrap_or_default();
     let address = address.parse().map_err(|_| {
         anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
     ensure!(is_name(name), "{name:?} is not a valid host name");
     let mut host =
         Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
-    for word in words {
-        match word.split_once('=') {
-            None if word == "store" => host.is_store = true,
+    for field in fields {
+        match field.split_once('=') {
+            None if field == "store" => host.is_store = true,
             Some(("ssh", destination)) if is_destination(destination) => {
                 destination.clone_into(&mut host.ssh);
             }
             Some(("public", public)) => {
                 host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is not an IPv4 address"))?);
             }
-            _ => bail!("{word:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
+            _ => bail!("{field:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
         }
     }
     Ok(host)

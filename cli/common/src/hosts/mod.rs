@@ -46,9 +46,9 @@ pub fn config_dir() -> Option<PathBuf> {
 }
 
 /// Returns the directories that may hold a CA's key: the [`config_dir`] and its subdirectories.
-pub fn ca_folders(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let folders = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
-    folders.chain([root.to_owned()])
+pub fn ca_dirs(root: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let subdirs = fs::read_dir(root).into_iter().flatten().flatten().map(|entry| entry.path());
+    subdirs.chain([root.to_owned()])
 }
 
 /// Returns the hosts of the cluster that this store belongs to. The list is empty if `prefix` is not that
@@ -67,8 +67,8 @@ pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
     // Fall back to the files: either an earlier release created the cluster without a roster, or the store
     // does not respond.
     let endpoints = store.endpoints();
-    let is_its_store = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
+    let serves_endpoint = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
     let mut lists =
         [FILE, LIST].into_iter().map(|file| parse_lenient(&fs::read_to_string(file).unwrap_or_default()));
-    lists.find(|listed| listed.iter().any(is_its_store)).unwrap_or_default()
+    lists.find(|listed| listed.iter().any(serves_endpoint)).unwrap_or_default()
 }

@@ -96,7 +96,7 @@ impl Roster {
     /// # Errors
     /// A host has an invalid name or SSH destination, or duplicates another host.
     pub fn check(&self) -> Result<()> {
-        let all = self.hosts.iter().chain(self.leaving.iter().map(|leaver| &leaver.entry));
+        let all = self.hosts.iter().chain(self.leaving.iter().map(|leaving| &leaving.entry));
         for Host { name, ssh, .. } in all.map(|entry| &entry.host) {
             ensure!(is_name(name), "{name:?} is not a valid host name");
             ensure!(

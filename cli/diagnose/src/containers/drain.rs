@@ -13,7 +13,7 @@ use cli_common::{
     network::Network,
     output::{OutputFormat, name, print_json},
     runtime::with_runtime,
-    section::{count, several},
+    section::{count, english_list},
 };
 use overlay_api::{
     containers::{Compose, Name, Text},
@@ -96,10 +96,10 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
             && entry.inside.is_some()
             && id.as_ref().is_none_or(|id| *id == entry.container.id)
     };
-    let end = Instant::now() + CONFIRM_TIMEOUT;
+    let deadline = Instant::now() + CONFIRM_TIMEOUT;
     let (containers, without_replica) = loop {
-        let now = read_inventory(&network).await?;
-        let (selected, others): (Vec<_>, Vec<_>) = now.entries().into_iter().partition(is_selected);
+        let current = read_inventory(&network).await?;
+        let (selected, others): (Vec<_>, Vec<_>) = current.entries().into_iter().partition(is_selected);
         let unconfirmed: Vec<&str> =
             selected.iter().filter(|it| it.container.is_withdrawn == args.undo).map(Entry::name).collect();
         if unconfirmed.is_empty() {
@@ -110,7 +110,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
                 without_replica,
             );
         }
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             let why = if args.undo {
                 "they may be stopping"
             } else {
@@ -119,7 +119,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
             bail!(
                 "{} has not confirmed the change for {} within {CONFIRM_TIMEOUT:?}: {why}. See `cli health`",
                 host.name,
-                several(unconfirmed)
+                english_list(unconfirmed)
             );
         }
         sleep(POLL_INTERVAL).await;
@@ -142,7 +142,7 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
         writeln!(
             out,
             "  no other container is ready for {}, so clients still go there",
-            several(&without_replica)
+            english_list(&without_replica)
         )?;
     }
     Ok(Exit::Success)
@@ -150,13 +150,19 @@ async fn run_async(args: &DrainArgs, out: &mut (dyn Write + Send)) -> Result<Exi
 
 /// Resolves the command's argument to a host, and to a container ID if the argument names a container.
 pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Result<(&'a Host, Option<Text>)> {
-    let is_host = |host: &Host, word: &str| host.name == word || host.address.to_string() == word;
-    let (on, container) = wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
-    let hosts = inventory.hosts.iter().filter(|host| on.is_none() && is_host(host, wanted));
+    let is_host =
+        |host: &Host, host_name: &str| host.name == host_name || host.address.to_string() == host_name;
+    let (host_filter, container) =
+        wanted.split_once('/').map_or((None, wanted), |(host, rest)| (Some(host), rest));
+    let hosts = inventory.hosts.iter().filter(|host| host_filter.is_none() && is_host(host, wanted));
     // Each match consists of the host, the container ID, and an unambiguous name for the error message.
     let mut found: Vec<(&Host, Option<Text>, String)> =
         hosts.map(|host| (host, None, host.address.to_string())).collect();
-    for entry in inventory.entries().iter().filter(|it| on.is_none_or(|word| is_host(it.host, word))) {
+    for entry in inventory
+        .entries()
+        .iter()
+        .filter(|it| host_filter.is_none_or(|host_name| is_host(it.host, host_name)))
+    {
         let id = &entry.container.id;
         if entry.inside.is_some() && (entry.name() == container || container.starts_with(id.as_str())) {
             found.push((entry.host, Some(id.clone()), format!("{}/{}", entry.host.name, entry.name())));
@@ -166,7 +172,7 @@ pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Resul
         bail!(
             "{} is ambiguous: specify one of {}",
             name(wanted),
-            several(found.iter().map(|it| it.2.as_str()))
+            english_list(found.iter().map(|it| it.2.as_str()))
         );
     }
     let unknown = || {
@@ -183,11 +189,11 @@ pub(super) fn select_target<'a>(inventory: &'a Inventory, wanted: &str) -> Resul
 fn names_without_replica(drained: &[Entry<'_>], others: &[Entry<'_>]) -> BTreeSet<Name> {
     let ready = others.iter().filter_map(|it| it.inside.as_ref()).filter(|it| it.health.is_ready());
     let served: BTreeSet<Name> = ready.flat_map(|it| it.names().into_keys()).collect();
-    let main = drained.iter().filter_map(|entry| {
+    let primary_names = drained.iter().filter_map(|entry| {
         let inside = entry.inside.as_ref()?;
         let service = inside.compose.as_ref().and_then(Compose::service_name);
         let aliases = inside.networks.iter().flat_map(|network| &network.aliases);
         service.or_else(|| aliases.min().cloned()).or_else(|| inside.own_name())
     });
-    main.filter(|name| !served.contains(name)).collect()
+    primary_names.filter(|name| !served.contains(name)).collect()
 }

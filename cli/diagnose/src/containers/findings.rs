@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
-use cli_common::section::{count, grouped, several};
+use cli_common::section::{count, english_list, grouped};
 use overlay_api::{
     containers::{Compose, Container, MAX_CONTAINERS, Name, RESOLV_CONF, Runtime, UNIT},
     dns::ZONE,
@@ -46,7 +46,7 @@ impl Findings {
         }));
         let outside = outside_overlay(&entries, inventory.is_managed).into_iter();
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
-        let nameless = group_by_finding(entries.iter().filter_map(invalid_name_note));
+        let invalid_names = group_by_finding(entries.iter().filter_map(invalid_name_note));
         Self {
             in_overlay,
             outside: entries.len() - in_overlay,
@@ -56,7 +56,7 @@ impl Findings {
                 group_by_finding(inventory.hosts.iter().filter_map(drained_note)),
                 shared_service_notes(&entries),
                 shared_name_notes(&entries),
-                nameless,
+                invalid_names,
                 group_by_finding(entries.iter().filter_map(dns_unreachable_note)),
             ]
             .concat(),
@@ -80,7 +80,7 @@ impl Findings {
 fn group_by_finding<'a>(findings: impl IntoIterator<Item = (String, &'a Host)>) -> Vec<String> {
     let found: BTreeMap<_, BTreeSet<_>> =
         grouped(findings.into_iter().map(|(text, host)| (text, &host.name)));
-    found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", several(hosts))).collect()
+    found.into_iter().map(|(finding, hosts)| format!("{}: {finding}", english_list(hosts))).collect()
 }
 
 /// Returns the reasons why a host's container list is missing or incomplete.
@@ -110,11 +110,11 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
         };
         format!("{what}, so containers may be missing: `journalctl -u {UNIT}` there shows the cause")
     };
-    let full = (list.left_out > 0).then(|| {
+    let truncated = (list.left_out > 0).then(|| {
         let missing = count(list.left_out, "container");
         format!("{missing} without names: a host's list is limited to {MAX_CONTAINERS} containers and 4 MiB; run fewer there")
     });
-    list.unreachable.iter().copied().map(describe_unreachable).chain(full).collect()
+    list.unreachable.iter().copied().map(describe_unreachable).chain(truncated).collect()
 }
 
 /// Returns messages about the containers that other hosts cannot reach. If part of a Compose project is in
@@ -137,12 +137,12 @@ fn outside_overlay<'a>(entries: &[Entry<'a>], is_managed: bool) -> Vec<(String, 
         }
     }
     let line = |((_, project, fix), (host, names)): ((_, Option<&str>, &str), (_, Vec<&str>))| {
-        let (who, them) = match project {
+        let (subject, pronoun) = match project {
             Some(project) => (format!("the Compose project {project} is"), "it"),
             None if names.len() == 1 => (format!("{} is", names[0]), "it"),
-            None => (format!("{} are", several(names)), "them"),
+            None => (format!("{} are", english_list(names)), "them"),
         };
-        (format!("{who} outside the overlay, so other hosts cannot reach {them}: {fix}"), host)
+        (format!("{subject} outside the overlay, so other hosts cannot reach {pronoun}: {fix}"), host)
     };
     groups.into_iter().map(line).collect()
 }
@@ -200,7 +200,7 @@ fn shared_service_notes(entries: &[Entry<'_>]) -> Vec<String> {
     let service =
         |inside: &Container| Vec::from_iter(inside.compose.as_ref().and_then(Compose::service_name));
     let line = |(hosts, names): (String, Vec<Name>)| {
-        let names = several(&names);
+        let names = english_list(&names);
         format!(
             "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
         )
@@ -214,27 +214,28 @@ fn shared_names(
     entries: &[Entry<'_>],
     names: impl Fn(&Container) -> Vec<Name>,
 ) -> BTreeMap<String, Vec<Name>> {
-    let users: BTreeMap<_, BTreeSet<_>> = grouped(
+    let hosts_by_name: BTreeMap<_, BTreeSet<_>> = grouped(
         entries
             .iter()
             .flat_map(|entry| entry.inside.iter().flat_map(&names).map(|name| (name, &entry.host.name))),
     );
-    let shared = users.into_iter().filter(|(_, hosts)| hosts.len() > 1);
-    grouped(shared.map(|(name, hosts)| (several(hosts), name)))
+    let shared = hosts_by_name.into_iter().filter(|(_, hosts)| hosts.len() > 1);
+    grouped(shared.map(|(name, hosts)| (english_list(hosts), name)))
 }
 
 /// Returns a note for each set of hosts that share DNS names, except for the names of Compose replicas.
 fn shared_name_notes(entries: &[Entry<'_>]) -> Vec<String> {
     let names = |inside: &Container| {
-        let is_of_project = |name: &Name| {
+        let contains_project_name = |name: &Name| {
             inside.compose.as_ref().is_some_and(|it| name.as_str().contains(it.project.as_str()))
         };
-        inside.names().into_keys().filter(|name| !is_of_project(name)).collect()
+        inside.names().into_keys().filter(|name| !contains_project_name(name)).collect()
     };
     let line = |(hosts, names): (String, Vec<Name>)| {
-        let (what, each) = if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
-        let names = several(&names);
-        format!("{hosts} use the {what} {names}: {each}.{ZONE} resolves to the containers of all of them")
+        let (noun, example) =
+            if let [name] = &names[..] { ("name", name.as_str()) } else { ("names", "NAME") };
+        let names = english_list(&names);
+        format!("{hosts} use the {noun} {names}: {example}.{ZONE} resolves to the containers of all of them")
     };
     shared_names(entries, names).into_iter().map(line).collect()
 }

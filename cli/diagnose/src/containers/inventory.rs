@@ -49,7 +49,7 @@ pub(super) struct Entry<'a> {
 }
 
 impl Inventory {
-    pub(super) fn new(leases: &[Lease], published: Published, listed: &[hosts::Host]) -> Self {
+    pub(super) fn new(leases: &[Lease], published: Published, roster: &[hosts::Host]) -> Self {
         let mut services: BTreeMap<Name, BTreeSet<String>> = BTreeMap::new();
         for host in published.services.values() {
             let name = host.hostname.as_ref().map(ToString::to_string);
@@ -58,35 +58,35 @@ impl Inventory {
             }
         }
         let drains = published.drains;
-        let lasting = published.services;
+        let persisted_services = published.services;
         let mut published: BTreeMap<Subnet, _> =
             published.hosts.into_iter().map(|host| (host.subnet, host)).collect();
-        let names = host_names::resolve(leases, listed, |lease| {
+        let names = host_names::resolve(leases, roster, |lease| {
             Some(published.get(&lease.subnet)?.hostname.as_str())
         });
         // Skip unclaimed reservations, which have no TTL and no backend type.
-        let taken =
+        let claimed =
             leases.iter().filter(|lease| lease.ttl_s.is_some() || !lease.value.backend_type.is_empty());
         let host = |lease: &Lease| {
             let address = lease.value.lost_address().unwrap_or(lease.value.public_ip);
             let name = names.get(&lease.subnet).cloned().unwrap_or_else(|| address.to_string());
-            let below = format!("{}/", lease.name());
+            let key_prefix = format!("{}/", lease.name());
             Host {
                 name,
                 address,
                 subnet: lease.subnet,
                 lease: lease.name(),
                 drain: drains.get(&lease.subnet).cloned().unwrap_or_default(),
-                has_ever_published: lasting
-                    .range(below.clone()..)
+                has_ever_published: persisted_services
+                    .range(key_prefix.clone()..)
                     .next()
-                    .is_some_and(|(key, _)| key.starts_with(&below)),
+                    .is_some_and(|(key, _)| key.starts_with(&key_prefix)),
                 published: published.remove(&lease.subnet),
             }
         };
-        let mut hosts: Vec<Host> = taken.map(host).collect();
+        let mut hosts: Vec<Host> = claimed.map(host).collect();
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { hosts, is_managed: !listed.is_empty(), services }
+        Self { hosts, is_managed: !roster.is_empty(), services }
     }
 
     /// Returns whether any host publishes its containers for DNS.

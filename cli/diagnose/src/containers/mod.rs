@@ -94,7 +94,7 @@ async fn run_async(args: &ContainersArgs, out: &mut (dyn Write + Send)) -> Resul
     }
     match args.store.output {
         OutputFormat::Json => show::json(out, &inventory)?,
-        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &inventory)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::print_text(out, &inventory)?,
     }
     Ok(Exit::Success)
 }
@@ -105,19 +105,23 @@ pub(crate) async fn check(
     store: &Client,
     prefix: &str,
     leases: &[Lease],
-    listed: &[hosts::Host],
-    limit: Duration,
+    roster: &[hosts::Host],
+    timeout: Duration,
 ) -> Option<Findings> {
     let read = async {
         store.apis().await.ok().filter(|apis| apis.v3)?;
         published::read(store, prefix).await.ok()
     };
-    let Ok(published) = tokio::time::timeout(limit, read).await else {
+    let Ok(published) = tokio::time::timeout(timeout, read).await else {
         let dir = format!("{prefix}/names");
         let mut findings = Findings::default();
-        findings.problems.add(Code::Unread, [&dir], format!("cannot read {dir}: no answer within {limit:?}"));
+        findings.problems.add(
+            Code::Unread,
+            [&dir],
+            format!("cannot read {dir}: no answer within {timeout:?}"),
+        );
         return Some(findings);
     };
-    let inventory = Inventory::new(leases, published?, listed);
+    let inventory = Inventory::new(leases, published?, roster);
     inventory.has_dns().then(|| Findings::from_inventory(&inventory))
 }

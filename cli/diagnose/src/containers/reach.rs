@@ -13,9 +13,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::{connect::StoreArgs, network::Network, section::several};
+use cli_common::{connect::StoreArgs, network::Network, section::english_list};
 use overlay_api::{
-    containers::{ALLOW, Label, List, allow::is_readable},
+    containers::{ALLOW, Label, List, allow::is_valid},
     wire::mesh::reach::{Port, ReachQuery, ReachRequest},
 };
 use overlay_types::Subnet;
@@ -65,7 +65,7 @@ impl IsolationImpact {
             let fix = label.as_ref().map(|label| format!("; to allow that, give it the label {label}"));
             format!(
                 "  {server} would refuse {}{}",
-                several(clients.iter().map(String::as_str)),
+                english_list(clients.iter().map(String::as_str)),
                 fix.unwrap_or_default()
             )
         };
@@ -94,21 +94,24 @@ fn label_name(entry: &Entry<'_>) -> String {
 /// Returns the `weft.allow` label of `server`, extended by the `added` entries. Unparsable entries of the
 /// current label are dropped, because they allow no client.
 fn extended_label(server: &Entry<'_>, added: impl IntoIterator<Item = String>) -> String {
-    let own = server.container.compose.as_ref().map(|compose| compose.project.as_str());
-    let present = server.container.allow.as_ref().map(Label::as_str).or(own).unwrap_or_default();
-    let entries = present.split(',').map(|entry| entry.trim().to_owned());
-    let kept = entries.filter(|entry| !entry.is_empty() && is_readable(&entry.clone().into()));
+    let project = server.container.compose.as_ref().map(|compose| compose.project.as_str());
+    let current_label = server.container.allow.as_ref().map(Label::as_str).or(project).unwrap_or_default();
+    let entries = current_label.split(',').map(|entry| entry.trim().to_owned());
+    let kept = entries.filter(|entry| !entry.is_empty() && is_valid(&entry.clone().into()));
     format!("{ALLOW}=\"{}\"", kept.chain(added).collect::<Vec<_>>().join(", "))
 }
 
 /// Maps each address to the container whose label should be changed. If several containers share an address,
 /// this prefers one that already has a label, and a pod's member over podman's infra container.
-fn label_owners<'a, 'b>(users: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
-    let mut users = Vec::from_iter(users);
-    users.sort_by_key(|(it, _)| {
+fn label_owners<'a, 'b>(containers: &'a [(Entry<'b>, Vec<IpAddr>)]) -> BTreeMap<IpAddr, &'a Entry<'b>> {
+    let mut containers = Vec::from_iter(containers);
+    containers.sort_by_key(|(it, _)| {
         (it.container.allow.is_some(), !it.name().ends_with("-infra"), it.inside.is_some())
     });
-    users.into_iter().flat_map(|(entry, addresses)| addresses.iter().map(move |it| (*it, entry))).collect()
+    containers
+        .into_iter()
+        .flat_map(|(entry, addresses)| addresses.iter().map(move |it| (*it, entry)))
+        .collect()
 }
 
 impl Containers {
@@ -116,7 +119,7 @@ impl Containers {
     /// container's network namespace.
     fn with_addresses(&self) -> Vec<(Entry<'_>, Vec<IpAddr>)> {
         let entries = self.inventory.entries();
-        let own: BTreeMap<_, _> =
+        let own_addresses: BTreeMap<_, _> =
             entries.iter().map(|it| ((it.host.subnet, &it.container.id), it.addresses())).collect();
         let guests = self.inventory.hosts.iter().flat_map(|host| {
             let guests = host.list().into_iter().flat_map(List::guests);
@@ -125,16 +128,17 @@ impl Containers {
         let owners: BTreeMap<_, _> = guests.collect();
         let with_addresses = entries.into_iter().filter_map(|entry| {
             let key = (entry.host.subnet, &entry.container.id);
-            let addresses = own.get(owners.get(&key).unwrap_or(&key)).filter(|it| !it.is_empty())?;
+            let addresses =
+                own_addresses.get(owners.get(&key).unwrap_or(&key)).filter(|it| !it.is_empty())?;
             Some((entry, addresses.clone()))
         });
         with_addresses.collect()
     }
 
     fn endpoint(&self, address: IpAddr, holder: Option<&Entry<'_>>) -> Endpoint {
-        let has_it =
+        let owns_address =
             |host: &&Host| host.lease.ipv6().into_iter().chain([host.subnet]).any(|it| it.contains(address));
-        let host = self.inventory.hosts.iter().find(has_it);
+        let host = self.inventory.hosts.iter().find(owns_address);
         let name = holder.map_or_else(|| address.to_string(), |entry| entry.name().to_owned());
         Endpoint { name, address, host: host.map(|it| it.name.clone()), subnet: host.map(|it| it.subnet) }
     }
@@ -145,8 +149,8 @@ impl Containers {
             return Ok(vec![address]);
         }
         let host = client.host.subnet;
-        let question = ReachQuery::Resolve { client: client_address, name: name.to_owned() };
-        let reply = self.query(&ReachRequest::new(vec![host], question), &[host].into()).await?.remove(&host);
+        let query = ReachQuery::Resolve { client: client_address, name: name.to_owned() };
+        let reply = self.query(&ReachRequest::new(vec![host], query), &[host].into()).await?.remove(&host);
         let reply =
             reply.transpose().map_err(|why| anyhow!("{} cannot resolve {name}: {why}", client.host.name))?;
         reply.and_then(|reply| reply.addresses).with_context(|| {
@@ -158,11 +162,11 @@ impl Containers {
     pub(crate) async fn isolation_impact(&self) -> Result<IsolationImpact> {
         let all = self.inventory.hosts.iter().map(|host| host.subnet).collect();
         let mut replies = self.query(&ReachRequest::new(Vec::new(), ReachQuery::IfIsolated), &all).await?;
-        let mut cut = IsolationImpact::default();
-        let mut needed = BTreeMap::<String, BTreeSet<String>>::new();
-        let mut doubts = BTreeMap::<String, Vec<&str>>::new();
-        let users = self.with_addresses();
-        let holders = label_owners(&users);
+        let mut impact = IsolationImpact::default();
+        let mut label_entries = BTreeMap::<String, BTreeSet<String>>::new();
+        let mut hosts_by_caveat = BTreeMap::<String, Vec<&str>>::new();
+        let containers = self.with_addresses();
+        let holders = label_owners(&containers);
         let is_host = |address| {
             self.inventory
                 .hosts
@@ -170,12 +174,12 @@ impl Containers {
                 .any(|it| [it.address, it.subnet.base(), it.subnet.first_host()].contains(&address))
         };
         for host in &self.inventory.hosts {
-            let (flows, doubt) = match replies.remove(&host.subnet) {
+            let (flows, caveat) = match replies.remove(&host.subnet) {
                 Some(Ok(reply)) => (reply.cut, reply.doubt),
                 other => (Vec::new(), other.and_then(Result::err).map(|why| why.to_string())),
             };
-            if let Some(why) = doubt {
-                doubts.entry(why).or_default().push(&host.name);
+            if let Some(why) = caveat {
+                hosts_by_caveat.entry(why).or_default().push(&host.name);
             }
             for flow in flows {
                 let client = holders.get(&flow.client);
@@ -184,21 +188,24 @@ impl Containers {
                     .map(|it| label_name(it))
                     .or_else(|| is_host(flow.client).then(|| "hosts".to_owned()));
                 let to = server.map_or_else(|| flow.server.to_string(), |it| label_name(it));
-                let entries = needed.entry(to.clone()).or_default();
-                let refusing = cut.servers.entry(to).or_default();
+                let entries = label_entries.entry(to.clone()).or_default();
+                let affected = impact.servers.entry(to).or_default();
                 entries.extend(from.as_ref().map(|from| format!("{from}:{}", flow.port)));
-                refusing.label = server
+                affected.label = server
                     .filter(|_| !entries.is_empty())
                     .map(|it| extended_label(it, entries.iter().cloned()));
-                refusing.clients.insert(format!(
+                affected.clients.insert(format!(
                     "{} at port {}",
                     from.unwrap_or_else(|| flow.client.to_string()),
                     flow.port
                 ));
             }
         }
-        cut.unseen = doubts.into_iter().map(|(why, hosts)| format!("{}: {why}", several(hosts))).collect();
-        Ok(cut)
+        impact.unseen = hosts_by_caveat
+            .into_iter()
+            .map(|(why, hosts)| format!("{}: {why}", english_list(hosts)))
+            .collect();
+        Ok(impact)
     }
 }
 
@@ -206,31 +213,31 @@ impl ReachSource for Containers {
     async fn connections(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Connection>)> {
         let is_client = |(entry, _): &&(Entry<'_>, _)| {
             let names = entry.inside.as_ref().unwrap_or(entry.container).names().into_keys();
-            let called = names
+            let identifiers = names
                 .map(|name| name.to_string())
                 .chain([entry.name().to_owned(), entry.container.id.to_string()]);
-            called
+            identifiers
                 .chain(entry.addresses().iter().map(IpAddr::to_string))
                 .any(|it| it.eq_ignore_ascii_case(from))
         };
-        let users = self.with_addresses();
-        let holders = label_owners(&users);
+        let containers = self.with_addresses();
+        let holders = label_owners(&containers);
         let mut resolutions = BTreeSet::new();
-        let mut cases = Vec::new();
+        let mut connections = Vec::new();
         let mut resolved = BTreeMap::new();
-        for (client, addresses) in users.iter().filter(is_client) {
+        for (client, addresses) in containers.iter().filter(is_client) {
             // A host resolves a name identically for all replicas of a service, so one query is enough.
             let servers = match resolved.entry((client.host.subnet, label_name(client))) {
                 Occupied(known) => known.into_mut(),
                 Vacant(new) => new.insert(self.resolve(client, addresses[0], to).await?),
             };
             let listed: Vec<String> = servers.iter().map(IpAddr::to_string).collect();
-            let meaning = if listed.is_empty() {
+            let resolution = if listed.is_empty() {
                 "a service that currently has no address".to_owned()
             } else {
-                several(listed.iter().map(String::as_str))
+                english_list(listed.iter().map(String::as_str))
             };
-            resolutions.insert(format!("for {}, {to} is {meaning}", label_name(client)));
+            resolutions.insert(format!("for {}, {to} is {resolution}", label_name(client)));
             for &server in &*servers {
                 let Some(&address) = addresses.iter().find(|it| it.is_ipv4() == server.is_ipv4()) else {
                     continue;
@@ -243,7 +250,7 @@ impl ReachSource for Containers {
                         extended_label(it, [format!("{}:{port}", label_name(client))])
                     )
                 });
-                cases.push(Connection {
+                connections.push(Connection {
                     from: self.endpoint(address, Some(client)),
                     to: self.endpoint(server, holder),
                     port,
@@ -255,15 +262,15 @@ impl ReachSource for Containers {
             !resolutions.is_empty(),
             "no container in the overlay is called {from}; `cli containers` lists them"
         );
-        Ok((Vec::from_iter(resolutions).join("; "), cases))
+        Ok((Vec::from_iter(resolutions).join("; "), connections))
     }
 
-    async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+    async fn query(&self, request: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let Network { keys, prefix, report_timeout, .. } = &self.network;
         let running =
             self.inventory.hosts.iter().filter(|it| it.published.is_some()).map(|it| it.subnet).collect();
-        let store = StoreHosts { keys, prefix, running, limit: *report_timeout };
-        let fetched = store.exchange(serde_json::to_string(inquiry)?, Duration::ZERO, hosts).await;
+        let store = StoreHosts { keys, prefix, running, report_timeout: *report_timeout };
+        let fetched = store.exchange(serde_json::to_string(request)?, Duration::ZERO, hosts).await;
         Ok(source::parse_replies(
             hosts,
             fetched

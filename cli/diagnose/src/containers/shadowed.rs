@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cli_common::section::several;
+use cli_common::section::english_list;
 use overlay_api::{
     containers::{Container, Name, RESOLV_CONF},
     dns::ZONE,
@@ -65,18 +65,18 @@ fn shadowed_during_outage<'a>(
         }
     }
     let mut lines = Vec::new();
-    for own in unpersisted {
-        let Some((short_name, project)) = own.as_str().split_once('.') else { continue };
+    for qualified_name in unpersisted {
+        let Some((short_name, project)) = qualified_name.as_str().split_once('.') else { continue };
         let is_outside_project =
             |holder: &Option<Name>| holder.as_ref().is_none_or(|it| it.as_str() != project);
         if !projects_by_name.get(short_name).is_some_and(|holders| holders.iter().any(is_outside_project)) {
             continue;
         }
         for host in hosts_by_project.get(project).into_iter().flat_map(BTreeMap::values) {
-            let is_listed = host.list().is_some_and(|list| list.services.contains(own));
-            if !is_listed && !local_names.contains(&(host.subnet, own.clone())) {
+            let is_listed = host.list().is_some_and(|list| list.services.contains(qualified_name));
+            if !is_listed && !local_names.contains(&(host.subnet, qualified_name.clone())) {
                 let line = format!(
-                    "while the host of {own} is down, {short_name} can resolve to another container for the project {project}: use {own}"
+                    "while the host of {qualified_name} is down, {short_name} can resolve to another container for the project {project}: use {qualified_name}"
                 );
                 lines.push((line, *host));
             }
@@ -99,24 +99,24 @@ fn shadowed_by_runtime<'a>(neighbours: &Neighbours<'a>, all: &BTreeSet<Name>) ->
     let mut lines = BTreeMap::new();
     for (name, holders) in holders.iter().filter(|(name, _)| name.labels().count() == 1) {
         for client_project in &projects {
-            let own = client_project
+            let qualified_name = client_project
                 .as_ref()
                 .map(|client_project| format!("{name}.{client_project}"))
-                .filter(|own| all.contains(own.as_str()));
+                .filter(|qualified_name| all.contains(qualified_name.as_str()));
             let is_wrong = |holder: &Container| {
                 let is_same_project = client_project.is_some() && project(holder) == *client_project;
                 // If the client's project has no such service, the client means the cluster-wide name.
                 !is_same_project
-                    && (own.is_some() || all.contains(name) && !holder.names().contains_key(name))
+                    && (qualified_name.is_some() || all.contains(name) && !holder.names().contains_key(name))
             };
             let wrong: Vec<&Entry<'a>> =
                 holders.iter().filter(|(_, it)| is_wrong(it)).map(|(entry, _)| *entry).collect();
             let Some(first) = wrong.first() else { continue };
-            let wrong = several(wrong.iter().map(|entry| entry.name()));
-            let line = match client_project.as_ref().zip(own) {
-                Some((client_project, own)) => {
+            let wrong = english_list(wrong.iter().map(|entry| entry.name()));
+            let line = match client_project.as_ref().zip(qualified_name) {
+                Some((client_project, qualified_name)) => {
                     format!(
-                        "{name} can resolve to {wrong} for the project {client_project}: use {own} for its own service"
+                        "{name} can resolve to {wrong} for the project {client_project}: use {qualified_name} for its own service"
                     )
                 }
                 None => format!(

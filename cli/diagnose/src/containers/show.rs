@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use cli_common::{
     output::{print_json, text_table},
-    section::several,
+    section::english_list,
 };
 use overlay_api::containers::{Health, Name, Runtime, Text};
 use overlay_types::Subnet;
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::problem;
 
-pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
+pub(super) fn print_text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()> {
     let entries = inventory.entries();
     if !entries.is_empty() {
         let heading = ["HOST", "CONTAINER", "ADDRESSES", "NAMES"].map(str::to_owned);
@@ -30,7 +30,7 @@ pub(super) fn text(out: &mut dyn Write, inventory: &Inventory) -> io::Result<()>
         writeln!(out, "names without an address, which `cli containers --forget NAME` removes permanently:")?;
     }
     for (service, hosts) in down {
-        writeln!(out, "  {service} has run on {}", several(hosts))?;
+        writeln!(out, "  {service} has run on {}", english_list(hosts))?;
     }
     if inventory.hosts.is_empty() {
         return writeln!(out, "no containers: no host has a lease under this --prefix");

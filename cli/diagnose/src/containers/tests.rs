@@ -34,33 +34,33 @@ fn lists_only(hosts: Vec<HostContainers>) -> Published {
     Published { hosts, ..Published::default() }
 }
 
-fn inventory(listed: &[cli_common::hosts::Host]) -> Inventory {
-    let first = json!({"containers": [
+fn inventory(roster: &[cli_common::hosts::Host]) -> Inventory {
+    let web1_list = json!({"containers": [
         container("cache", "bridge", Some("172.17.1.2"), None),
         container("shop-db-1", "weft", Some("172.17.1.130"), Some("shop")),
         container("shop-own-1", "shop_back", Some("172.19.0.2"), Some("shop")),
         container("blog-db-1", "blog_default", Some("172.18.0.2"), Some("blog")),
         container("agent", "host", None, None),
     ]});
-    let second = json!({"unreachable": ["podman"], "containers": [
+    let web2_list = json!({"unreachable": ["podman"], "containers": [
         container("Cache", "bridge", Some("172.17.2.2"), None),
         container("a..b", "bridge", Some("172.17.2.3"), None),
         // An address of the first host's subnet.
         container("stray", "mine", Some("172.17.1.9"), None),
     ]});
-    let published = vec![published(1, first), published(2, second), published(3, Value::Null)];
-    Inventory::new(&[1, 2, 3, 4].map(lease), lists_only(published), listed)
+    let published = vec![published(1, web1_list), published(2, web2_list), published(3, Value::Null)];
+    Inventory::new(&[1, 2, 3, 4].map(lease), lists_only(published), roster)
 }
 
 fn text(inventory: &Inventory) -> String {
     let mut out = Vec::new();
-    show::text(&mut out, inventory).unwrap();
+    show::print_text(&mut out, inventory).unwrap();
     String::from_utf8(out).unwrap()
 }
 
 #[test]
 fn table_lists_all_containers_followed_by_findings() {
-    let wanted = "\
+    let expected = "\
 HOST  CONTAINER   ADDRESSES     NAMES
 web1  agent       -             (outside the overlay, in the network host)
 web1  blog-db-1   -             (outside the overlay, in the network blog_default)
@@ -83,7 +83,7 @@ file that attaches it to the overlay
   note: web1 and web2 use the name cache: cache.weft.internal resolves to the containers of all of them
   note: web2: the container 0123456789ab is registered under its ID, because its name is not valid in DNS: it is empty, or has an empty part between dots
 ";
-    assert_eq!(text(&inventory(&[host(4)])), wanted);
+    assert_eq!(text(&inventory(&[host(4)])), expected);
 }
 
 #[test]
@@ -104,12 +104,12 @@ fn json_has_container_details_and_list_status_of_each_host() {
     let json: Value = serde_json::from_slice(&out).unwrap();
     let lists: Vec<&Value> = json["hosts"].as_array().unwrap().iter().map(|host| &host["list"]).collect();
     assert_eq!(json!(lists), json!(["missing", "complete", "incomplete", "missing"]));
-    let wanted = json!({
+    let expected = json!({
         "host": "web1", "id": "0123456789ab", "name": "shop-db-1", "runtime": "docker", "health": "unchecked", "withdrawn": false,
         "project": "shop", "service": "db", "networks": ["weft"], "in_overlay": true,
         "names": ["shop-db-1", "db.shop", "1.db.shop"], "addresses": ["172.17.1.130"], "outside_addresses": [],
     });
-    assert_eq!(json["containers"][3], wanted);
+    assert_eq!(json["containers"][3], expected);
     assert_eq!(json["containers"][1]["outside_addresses"], json!(["172.18.0.2"]));
 }
 
@@ -141,31 +141,31 @@ fn short_name_shadowed_by_docker_dns_produces_a_note() {
         container["compose"]["service"] = json!(service);
         container
     };
-    let first = json!({"containers": [
+    let web1_list = json!({"containers": [
         service("shop-pg-1", "172.17.1.130", "shop", "pg"),
         container("db", "bridge", Some("172.17.1.2"), None),
     ]});
-    let mut second = json!({"containers": [
+    let mut web2_list = json!({"containers": [
         service("shop-db-1", "172.17.2.130", "shop", "db"),
         service("shop-worker-1", "172.17.2.131", "shop", "worker"),
         service("blog-pg-1", "172.17.2.132", "blog", "pg"),
     ]});
-    let notes = |second: &Value| {
-        let lists = vec![published(1, first.clone()), published(2, second.clone())];
+    let notes = |web2_list: &Value| {
+        let lists = vec![published(1, web1_list.clone()), published(2, web2_list.clone())];
         super::Findings::from_inventory(&Inventory::new(&[1, 2].map(lease), lists_only(lists), &[])).notes
     };
-    let wanted = [
+    let expected = [
         "web2: db can resolve to shop-db-1 in the weft network: use db.weft.internal for the container of that name, \
          or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
         "web2: pg can resolve to blog-pg-1 for the project shop: use pg.shop for its own service, \
          or give the clients the volume /etc/weft/resolv.conf:/etc/resolv.conf:ro",
         "web1: while the host of db.shop is down, db can resolve to another container for the project shop: use db.shop",
     ];
-    assert_eq!(notes(&second), wanted);
-    for container in second["containers"].as_array_mut().unwrap() {
+    assert_eq!(notes(&web2_list), expected);
+    for container in web2_list["containers"].as_array_mut().unwrap() {
         container["asks_overlayd"] = json!(true);
     }
-    assert_eq!(notes(&second), wanted[2..]);
+    assert_eq!(notes(&web2_list), expected[2..]);
 }
 
 #[test]

@@ -126,10 +126,10 @@ async fn run_async(datapath: &DatapathArgs, format: TextOrJson, out: &mut dyn Wr
     let report = client.report().await?;
     match format {
         TextOrJson::Json => print_json(out, &report)?,
-        TextOrJson::Text => show::text(out, &report)?,
+        TextOrJson::Text => show::print_text(out, &report)?,
     }
     // overlayd either restarts a stopped data path or exits. The exit code lets scripts detect the stopped
     // state.
-    let works = report.engine.as_ref().is_none_or(|engine| engine.running);
-    Ok(if works { Exit::Success } else { Exit::Failure })
+    let is_running = report.engine.as_ref().is_none_or(|engine| engine.running);
+    Ok(if is_running { Exit::Success } else { Exit::Failure })
 }

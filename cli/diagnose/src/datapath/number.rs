@@ -14,9 +14,9 @@ pub(super) fn bit_rate(bytes: u64, ms: u64) -> String {
 }
 
 fn scaled(n: u64, unit: &str) -> String {
-    for (prefix, one) in [("T", 1_000_000_000_000), ("G", 1_000_000_000), ("M", 1_000_000), ("k", 1000)] {
-        if n >= one {
-            return format!("{}.{:02} {prefix}{unit}", n / one, n % one / (one / 100));
+    for (prefix, divisor) in [("T", 1_000_000_000_000), ("G", 1_000_000_000), ("M", 1_000_000), ("k", 1000)] {
+        if n >= divisor {
+            return format!("{}.{:02} {prefix}{unit}", n / divisor, n % divisor / (divisor / 100));
         }
     }
     format!("{n} {unit}")
@@ -56,7 +56,7 @@ pub(super) fn share(PathCounts { fast_path, slow_path }: PathCounts) -> String {
 }
 
 /// Formats a duration with its two largest units: `2 d 3 h`, `4 min 5 s`, `6.7 s`, `8.9 ms`.
-pub(super) fn span(nanoseconds: u64) -> String {
+pub(super) fn format_duration(nanoseconds: u64) -> String {
     let ms = nanoseconds / 1_000_000;
     let s = ms / 1000;
     match s {
@@ -69,8 +69,8 @@ pub(super) fn span(nanoseconds: u64) -> String {
 }
 
 /// Formats a count with a singular or plural noun: `1 peer`, `2 peers`.
-pub(super) fn count(n: u64, what: &str) -> String {
-    format!("{n} {what}{}", if n == 1 { "" } else { "s" })
+pub(super) fn count(n: u64, noun: &str) -> String {
+    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_have_two_units() {
+    fn durations_have_two_units() {
         const S: u64 = 1_000_000_000;
         for (nanoseconds, text) in [
             (0, "0.0 ms"),
@@ -103,7 +103,7 @@ mod tests {
             (3600 * S, "1 h 0 min"),
             (90_000 * S, "1 d 1 h"),
         ] {
-            assert_eq!(span(nanoseconds), text);
+            assert_eq!(format_duration(nanoseconds), text);
         }
     }
 

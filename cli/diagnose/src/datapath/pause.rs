@@ -12,7 +12,7 @@ use cli_common::{
 use overlay_status::{Client, MAX_PAUSE};
 use serde_json::json;
 
-use super::number::span;
+use super::number::format_duration;
 
 /// Parses the value of `--pause`: either a number of seconds, as in the command's other options, or a
 /// duration with units.
@@ -25,17 +25,17 @@ pub(super) fn parse_duration(text: &str) -> Result<Duration> {
 /// Requests the pause from overlayd and prints a confirmation. A duration of zero resumes the fast path.
 pub(super) async fn request(
     client: &Client,
-    time: Duration,
+    duration: Duration,
     format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
-    client.pause_fast_path(time).await?;
+    client.pause_fast_path(duration).await?;
     match format {
-        TextOrJson::Json => print_json(out, &json!({"paused_ms": time.as_millis()}))?,
-        TextOrJson::Text if time.as_millis() == 0 => writeln!(out, "the fast path is no longer paused")?,
+        TextOrJson::Json => print_json(out, &json!({"paused_ms": duration.as_millis()}))?,
+        TextOrJson::Text if duration.as_millis() == 0 => writeln!(out, "the fast path is no longer paused")?,
         TextOrJson::Text => {
-            let time = span(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX));
-            writeln!(out, "the fast path is paused for {time}; --pause 0 resumes it sooner")?;
+            let duration = format_duration(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX));
+            writeln!(out, "the fast path is paused for {duration}; --pause 0 resumes it sooner")?;
         }
     }
     Ok(Exit::Success)

@@ -23,7 +23,7 @@ use super::number::{bytes, count};
 /// The mode of a new file: readable by its owner alone, because it holds the traffic of every container.
 const MODE: u32 = 0o600;
 
-const EXISTS: &str = "the file exists: choose another name, or replace it with --force";
+const FILE_EXISTS_MESSAGE: &str = "the file exists: choose another name, or replace it with --force";
 
 /// The destination and limits of a capture.
 pub(super) struct CaptureOptions<'a> {
@@ -81,7 +81,7 @@ pub(super) async fn save(
     }
     let file = options.file.display().to_string();
     let file_error = |error: io::Error| match error.kind() {
-        ErrorKind::AlreadyExists => anyhow!("--pcap {file}: {EXISTS}"),
+        ErrorKind::AlreadyExists => anyhow!("--pcap {file}: {FILE_EXISTS_MESSAGE}"),
         _ => anyhow!("--pcap {file}: {error}"),
     };
     if !options.force && !options.is_stdout() && options.file.symlink_metadata().is_ok() {
@@ -133,11 +133,11 @@ async fn copy(
     let mut bytes = 0;
     let mut blocks = Vec::new();
     let end = loop {
-        let piece = tokio::select! {
-            piece = stream.next() => piece,
+        let chunk = tokio::select! {
+            chunk = stream.next() => chunk,
             _ = interrupted.recv() => break Ok(CaptureEnd::Interrupted),
         };
-        let outcome = match piece {
+        let outcome = match chunk {
             None if scanner.complete => break Ok(CaptureEnd::Limit),
             None => {
                 break Ok(CaptureEnd::Failed(
@@ -148,7 +148,7 @@ async fn copy(
                 let why = "overlayd has stopped, or this reader was too slow for it";
                 break Ok(CaptureEnd::Failed(format!("the capture was interrupted: {error} ({why})")));
             }
-            Some(Ok(piece)) => scanner.feed(&piece, &mut blocks),
+            Some(Ok(chunk)) => scanner.feed(&chunk, &mut blocks),
         };
         bytes += blocks.len() as u64;
         if let Err(error) = out.write_all(&blocks).and_then(|()| out.flush()) {

@@ -8,22 +8,22 @@ use overlay_datapath::{
     status::{Engine, FastPathReport, Kind, PeerReport, Report, Tier},
 };
 
-use super::number::{bytes, count, percent, ratio, share, span};
+use super::number::{bytes, count, format_duration, percent, ratio, share};
 
 /// The ranges of [`overlay_datapath::counters::Histogram`]'s buckets.
-const SIZES: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
+const BUCKET_LABELS: [&str; 7] = ["1", "2-3", "4-7", "8-15", "16-31", "32-63", "64+"];
 
 /// The maximum number of ports that are listed by name.
 const MAX_LISTED_PORTS: usize = 10;
 
-pub(super) fn text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
-    transport(out, report)?;
-    report.fast_path.as_ref().map_or(Ok(()), |found| fast_path(out, found))
+pub(super) fn print_text(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+    print_transport(out, report)?;
+    report.fast_path.as_ref().map_or(Ok(()), |found| print_fast_path(out, found))
 }
 
 /// Prints whether the fast path is enabled, which ports are excluded from it, and how many packets have taken
 /// it.
-fn fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> {
+fn print_fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> {
     let FastPathReport { on, reason, ports, shaped_ports, sent, received } = fast_path;
     let state = if *on { format!("on at {}", count(ports.len() as u64, "port")) } else { "OFF".to_owned() };
     let why = if reason.is_empty() { String::new() } else { format!(": {reason}") };
@@ -42,11 +42,11 @@ fn fast_path(out: &mut dyn Write, fast_path: &FastPathReport) -> io::Result<()> 
     rows.extend([("  sent", sent), ("  received", received)].map(|(name, packets)| {
         [name.to_owned(), packets.fast_path.to_string(), packets.slow_path.to_string(), share(*packets)]
     }));
-    table(out, &rows)
+    print_table(out, &rows)
 }
 
 /// Prints the backend or data path that carries packets between the hosts, with its counters.
-fn transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+fn print_transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, version, subnet, underlay, port, vni, mtu, mac, peers, .. } = report;
     if let Some(backend) = &report.backend {
         writeln!(out, "{device}: {backend} (overlayd {version})")?;
@@ -56,7 +56,7 @@ fn transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
             "  subnet {subnet}, underlay {underlay}{port}, MTU {mtu}, {}",
             count(*peers as u64, "peer")
         )?;
-        return wireguard_peers(out, &report.traffic);
+        return print_wireguard_peers(out, &report.traffic);
     }
     let carrier = match report.datapath {
         Kind::Kernel => "the kernel's vxlan device".to_owned(),
@@ -71,14 +71,14 @@ fn transport(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         "  subnet {subnet}, underlay {underlay}, UDP port {port}, VNI {vni}, MTU {mtu}, MAC {mac}"
     )?;
     match (&report.engine, report.datapath) {
-        (Some(engine), _) => self::engine(out, engine),
-        (None, Kind::Kernel) => kernel(out, report),
+        (Some(engine), _) => self::print_engine(out, engine),
+        (None, Kind::Kernel) => print_kernel(out, report),
         (None, Kind::Rust) => writeln!(out, "  {}", count(*peers as u64, "peer")),
     }
 }
 
 /// Prints the last WireGuard handshake and the byte counters of each peer.
-fn wireguard_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
+fn print_wireguard_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
     if peers.is_empty() {
         return Ok(());
     }
@@ -87,7 +87,7 @@ fn wireguard_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> 
     rows.extend(peers.iter().map(|peer| {
         let handshake = peer.handshake_s.map_or_else(
             || "never: is its UDP port open?".to_owned(),
-            |seconds| format!("{} ago", span(seconds.saturating_mul(1_000_000_000))),
+            |seconds| format!("{} ago", format_duration(seconds.saturating_mul(1_000_000_000))),
         );
         let sent = bytes(peer.counters.sent_bytes);
         let received = bytes(peer.counters.received_bytes);
@@ -108,14 +108,14 @@ fn state(engine: Option<&Engine>) -> String {
     match engine {
         None => "not started".to_owned(),
         Some(Engine { running: true, uptime_ms, .. }) => {
-            format!("running for {}", span(uptime_ms.saturating_mul(1_000_000)))
+            format!("running for {}", format_duration(uptime_ms.saturating_mul(1_000_000)))
         }
         Some(_) => "NOT RUNNING: `journalctl -u overlayd` shows the cause".to_owned(),
     }
 }
 
 /// Prints the commands that show the kernel's counters, followed by the per-peer counters.
-fn kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
+fn print_kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
     let Report { device, peers, traffic, knows_drops, .. } = report;
     writeln!(out, "  {}; the kernel carries the packets and counts them:", count(*peers as u64, "peer"))?;
     writeln!(out, "    packets, bytes, drops   ip -s -s link show {device}")?;
@@ -125,33 +125,33 @@ fn kernel(out: &mut dyn Write, report: &Report) -> io::Result<()> {
         return Ok(());
     }
     writeln!(out)?;
-    let mut rows = rows(traffic);
+    let mut rows = peer_rows(traffic);
     if !knows_drops {
         for row in &mut rows {
             row.pop();
         }
     }
-    table(out, &rows)
+    print_table(out, &rows)
 }
 
 /// Prints the settings and counters of the Rust data path.
-fn engine(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
-    settings(out, engine)?;
+fn print_engine(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+    print_settings(out, engine)?;
     writeln!(out)?;
-    traffic(out, engine)?;
+    print_traffic(out, engine)?;
     writeln!(out)?;
     if !has_no_workers(engine) {
-        calls_and_waits(out, engine)?;
+        print_syscalls_and_waits(out, engine)?;
         writeln!(out)?;
-        batches(out, &engine.total)?;
+        print_batch_sizes(out, &engine.total)?;
         writeln!(out)?;
     }
-    drops(out, &engine.total)?;
+    print_drops(out, &engine.total)?;
     writeln!(out)?;
-    peers(out, &engine.peers)
+    print_peers(out, &engine.peers)
 }
 
-fn settings(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+fn print_settings(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     let settings = &engine.settings;
     let spin = match settings.spin_us {
         0 => "never spins".to_owned(),
@@ -179,14 +179,14 @@ fn settings(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     Ok(())
 }
 
-fn traffic(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+fn print_traffic(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     let total = &engine.total;
-    let by_program = |traffic: TrafficSnapshot| {
+    let offloaded_row = |traffic: TrafficSnapshot| {
         (traffic.frames > 0 && !has_no_workers(engine)).then_some(("by the kernel", traffic))
     };
     let mut rows = vec![["", "packets", "bytes", "super-frames", "packets each"].map(str::to_owned)];
-    let sent = [Some(("sent", total.encap)), by_program(engine.offloaded)];
-    let received = [Some(("received", total.decap)), by_program(engine.offloaded_in)];
+    let sent = [Some(("sent", total.encap)), offloaded_row(engine.offloaded)];
+    let received = [Some(("received", total.decap)), offloaded_row(engine.offloaded_in)];
     for (name, TrafficSnapshot { frames, super_frames, bytes: size }) in
         sent.into_iter().chain(received).flatten()
     {
@@ -198,10 +198,10 @@ fn traffic(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
             ratio(frames, super_frames),
         ]);
     }
-    table(out, &rows)
+    print_table(out, &rows)
 }
 
-fn calls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
+fn print_syscalls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     let total = &engine.total;
     let by_workers = [total.encap.since(&engine.offloaded), total.decap.since(&engine.offloaded_in)];
     let packets = by_workers[0].frames.saturating_add(by_workers[1].frames);
@@ -213,9 +213,14 @@ fn calls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
         "                  tap reads {tap_reads}, tap writes {tap_writes}, sends {sends}, injected {injects}, receives {receives}, polls {polls}"
     )?;
     let workers = (engine.workers.len() as u64).max(1);
-    let time = engine.uptime_ms.saturating_mul(1_000_000).saturating_mul(workers);
-    let share = percent(total.spin_ns, time);
-    writeln!(out, "  spinning        {}, {share} of the time, {} checks", span(total.spin_ns), total.spins)?;
+    let total_worker_ns = engine.uptime_ms.saturating_mul(1_000_000).saturating_mul(workers);
+    let share = percent(total.spin_ns, total_worker_ns);
+    writeln!(
+        out,
+        "  spinning        {}, {share} of the time, {} checks",
+        format_duration(total.spin_ns),
+        total.spins
+    )?;
     writeln!(out, "  sleeping        {} times, {} of them ended by a packet", total.polls, total.wakeups)?;
     let Snapshot { answered_arp, answered_nd, too_big_signalled, gso_fallbacks, .. } = total;
     writeln!(
@@ -231,9 +236,9 @@ fn calls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<()> {
     Ok(())
 }
 
-fn batches(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
+fn print_batch_sizes(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     let mut rows = vec![vec!["batch sizes".to_owned()]];
-    rows[0].extend(SIZES.map(str::to_owned));
+    rows[0].extend(BUCKET_LABELS.map(str::to_owned));
     for (name, buckets) in [
         ("frames per round of tap reads", total.tap_batch),
         ("datagrams per receive", total.receive_batch),
@@ -244,21 +249,21 @@ fn batches(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
         row.extend(buckets.iter().map(ToString::to_string));
         rows.push(row);
     }
-    table(out, &rows)
+    print_table(out, &rows)
 }
 
 /// Prints each reason for which packets were dropped, with a hint. A newer overlayd may have reasons without a
 /// hint here.
-fn drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
+fn print_drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     let dropped = total.dropped_total();
     if dropped == 0 {
         return writeln!(out, "  no packet was dropped");
     }
     writeln!(out, "  {} dropped:", count(dropped, "packet"))?;
-    let found: Vec<_> = total.drops.iter().filter(|(_, packets)| **packets > 0).collect();
-    let name_width = found.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
-    let width = found.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();
-    for (name, packets) in found {
+    let reasons: Vec<_> = total.drops.iter().filter(|(_, packets)| **packets > 0).collect();
+    let name_width = reasons.iter().map(|(name, _)| name.len()).max().unwrap_or_default();
+    let width = reasons.iter().map(|(_, packets)| packets.to_string().len()).max().unwrap_or_default();
+    for (name, packets) in reasons {
         let hint = DropReason::from_name(name).map(DropReason::hint).unwrap_or_default();
         let line = format!("    {name:<name_width$}  {packets:>width$}  {hint}");
         writeln!(out, "{}", line.trim_end())?;
@@ -266,12 +271,12 @@ fn drops(out: &mut dyn Write, total: &Snapshot) -> io::Result<()> {
     Ok(())
 }
 
-fn peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
+fn print_peers(out: &mut dyn Write, peers: &[PeerReport]) -> io::Result<()> {
     writeln!(out, "  {}", count(peers.len() as u64, "peer"))?;
-    if peers.is_empty() { Ok(()) } else { table(out, &rows(peers)) }
+    if peers.is_empty() { Ok(()) } else { print_table(out, &peer_rows(peers)) }
 }
 
-fn rows(peers: &[PeerReport]) -> Vec<Vec<String>> {
+fn peer_rows(peers: &[PeerReport]) -> Vec<Vec<String>> {
     let head = ["", "underlay", "sent", "bytes", "received", "bytes", "dropped"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for PeerReport { subnet, underlay, counters, .. } in peers {
@@ -289,7 +294,7 @@ fn rows(peers: &[PeerReport]) -> Vec<Vec<String>> {
 }
 
 /// Prints rows as aligned columns, indented by two spaces.
-fn table(out: &mut dyn Write, rows: &[impl AsRef<[String]>]) -> io::Result<()> {
+fn print_table(out: &mut dyn Write, rows: &[impl AsRef<[String]>]) -> io::Result<()> {
     for line in output::table(rows) {
         writeln!(out, "  {line}")?;
     }

@@ -88,7 +88,7 @@ pub(in crate::datapath) fn engine() -> Engine {
 
 fn render(report: &Report) -> String {
     let mut out = Vec::new();
-    text(&mut out, report).unwrap();
+    print_text(&mut out, report).unwrap();
     String::from_utf8(out).unwrap()
 }
 
@@ -149,7 +149,7 @@ flannel.1: the kernel's vxlan device (overlayd 0.1.0)
 }
 
 #[test]
-fn the_kernels_report_has_each_peers_traffic() {
+fn kernel_report_shows_per_peer_traffic() {
     let counters = PeerSnapshot { sent_frames: 12, sent_bytes: 900, ..PeerSnapshot::default() };
     let traffic = vec![peer("172.17.65.0/24", counters)];
     let mut report = Report { traffic, ..kernel() };

@@ -15,16 +15,16 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::number::{bit_rate, per_second, percent, ratio, share};
 
 /// The number of lines after which the column titles are repeated.
-const LINES_PER_HEAD: u64 = 20;
+const LINES_PER_HEADER: u64 = 20;
 
 /// Prints a line at every interval until overlayd stops responding.
 pub(super) async fn follow(
     client: &Client,
-    every: Duration,
+    period: Duration,
     format: TextOrJson,
     out: &mut dyn Write,
 ) -> Result<Exit> {
-    let mut ticks = interval(every);
+    let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before: Option<(Report, Instant)> = None;
     let mut lines = 0;
@@ -43,7 +43,7 @@ pub(super) async fn follow(
         );
         let now = Instant::now();
         if let Some((before, then)) = &before {
-            if lines % LINES_PER_HEAD == 0 {
+            if lines % LINES_PER_HEADER == 0 {
                 writeln!(out, "{}", titles(&report))?;
             }
             lines += 1;
@@ -90,11 +90,11 @@ fn rates(before: &Report, after: &Report, time: Duration) -> Option<String> {
 
 /// Returns the packets sent and received between two reports, or `None` if a counter has decreased.
 fn since(before: &FastPathReport, after: &FastPathReport) -> Option<[PathCounts; 2]> {
-    let more = |old: PathCounts, new: PathCounts| {
+    let delta = |old: PathCounts, new: PathCounts| {
         let fast_path = new.fast_path.checked_sub(old.fast_path)?;
         Some(PathCounts { fast_path, slow_path: new.slow_path.checked_sub(old.slow_path)? })
     };
-    Some([more(before.sent, after.sent)?, more(before.received, after.received)?])
+    Some([delta(before.sent, after.sent)?, delta(before.received, after.received)?])
 }
 
 fn pair(left: &str, right: &str) -> String {

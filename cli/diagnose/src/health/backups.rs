@@ -26,7 +26,7 @@ pub(super) fn evaluate(
     is_expected: bool,
     now: OffsetDateTime,
 ) -> Option<Backups> {
-    const LOG: &str = "`journalctl -u weft-backup` on a member's host shows the cause";
+    const LOG_HINT: &str = "`journalctl -u weft-backup` on a member's host shows the cause";
     let age_s = newest.as_ref().map(|it| now.unix_timestamp().saturating_sub(it.saved_s).max(0));
     let mut problems = Problems::default();
     match age_s {
@@ -34,13 +34,13 @@ pub(super) fn evaluate(
         None => problems.add(
             Code::NoBackup,
             ["the store"],
-            format!("run `cli cluster up` to enable daily backups; if they are already enabled, {LOG}"),
+            format!("run `cli cluster up` to enable daily backups; if they are already enabled, {LOG_HINT}"),
         ),
         Some(age_s) if age_s >= MAX_AGE_H * 3600 => {
             problems.add(
                 Code::BackupOld,
                 ["the store"],
-                format!("no host has saved a backup since then: {LOG}"),
+                format!("no host has saved a backup since then: {LOG_HINT}"),
             );
         }
         Some(_) => {}
@@ -57,9 +57,10 @@ impl Backups {
         }
         let is_recent =
             |it: &&BackupRecord| now.unix_timestamp().saturating_sub(it.saved_s) < MAX_AGE_H * 3600;
-        let has_one = |host: &Host| records.iter().filter(is_recent).any(|it| it.host() == host.name);
+        let has_recent_backup =
+            |host: &Host| records.iter().filter(is_recent).any(|it| it.host() == host.name);
         let text = "no backup was recorded in the last two days: check `journalctl -u weft-backup` there";
-        let missed = hosts.iter().filter(|host| host.is_store && !has_one(host));
+        let missed = hosts.iter().filter(|host| host.is_store && !has_recent_backup(host));
         self.problems.add_each(missed.map(|host| (host.name.clone(), Code::BackupMissed, text.to_owned())));
     }
 
@@ -86,10 +87,10 @@ mod tests {
         let hosts =
             cli_common::hosts::parse("a 10.0.0.1 store\nb 10.0.0.2 store\nc 10.0.0.3 store\nd 10.0.0.4")
                 .unwrap();
-        let noted = [("a", 1), ("b", 72), ("removed", 900)]
+        let records = [("a", 1), ("b", 72), ("removed", 900)]
             .map(|(host, age_h)| BackupRecord { saved_s: -age_h * 3600, location: format!("{host}:/a.db") });
-        let mut backups = evaluate(Some(noted[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
-        backups.add_missed(&hosts, &noted, OffsetDateTime::UNIX_EPOCH);
+        let mut backups = evaluate(Some(records[0].clone()), true, OffsetDateTime::UNIX_EPOCH).unwrap();
+        backups.add_missed(&hosts, &records, OffsetDateTime::UNIX_EPOCH);
         let lines = backups.problems.lines();
         assert!(lines.len() == 1 && lines[0].starts_with("b and c: "), "{lines:?}");
     }

@@ -6,7 +6,7 @@ use std::{
     io::{self, Write},
 };
 
-use cli_common::{output::distinguished_name, section::several};
+use cli_common::{output::distinguished_name, section::english_list};
 use pki::inspect::{self, Certificate, Item, Status};
 use serde::Serialize;
 use time::OffsetDateTime;
@@ -50,7 +50,7 @@ struct InUse {
 /// `urls` contains the URLs of all members. `is_managed` is true if `cli cluster` manages the cluster.
 pub(super) fn evaluate(
     uses: &[CertificateUse],
-    ca_file: &[CertificateUse],
+    ca_certificates: &[CertificateUse],
     urls: &[String],
     is_managed: bool,
     now: OffsetDateTime,
@@ -61,11 +61,11 @@ pub(super) fn evaluate(
             known.entry(der).or_insert_with(|| (certificate, BTreeSet::new())).1.insert(by);
         }
     }
-    let signed = |ca: &Certificate| known.values().any(|(certificate, _)| certificate.signed_by(ca));
-    let authorities: Vec<(Certificate, BTreeSet<&str>)> = ca_file
+    let is_issuer = |ca: &Certificate| known.values().any(|(certificate, _)| certificate.signed_by(ca));
+    let authorities: Vec<(Certificate, BTreeSet<&str>)> = ca_certificates
         .iter()
         .filter_map(|CertificateUse { by, der }| {
-            Some((parse(der, now).filter(signed)?, BTreeSet::from([by.as_str()])))
+            Some((parse(der, now).filter(is_issuer)?, BTreeSet::from([by.as_str()])))
         })
         .collect();
     let expires_soon = |certificate: &Certificate| certificate.days_left < WARN_DAYS;
@@ -79,16 +79,16 @@ pub(super) fn evaluate(
         authorities.iter().any(|(ca, _)| expires_soon(ca)),
         is_managed,
     );
-    let mut found: Vec<_> = known.into_values().chain(authorities).collect();
-    found.sort_by_key(|(certificate, _)| certificate.days_left);
+    let mut certificates: Vec<_> = known.into_values().chain(authorities).collect();
+    certificates.sort_by_key(|(certificate, _)| certificate.days_left);
     let line = |certificate: &Certificate, users: &BTreeSet<&str>| {
         let Certificate { subject, days_left, not_before, not_after, .. } = certificate;
         let subject = distinguished_name(subject);
-        let what = match certificate.status {
+        let expiry = match certificate.status {
             Status::NotYetValid => {
                 return Some(format!(
                     "the certificate {subject} of {} is not valid before {not_before}: the clock is wrong on this machine or on the machine that issued it; run `timedatectl set-ntp true` on both",
-                    several(users)
+                    english_list(users)
                 ));
             }
             Status::Expired => "has expired".to_owned(),
@@ -97,12 +97,12 @@ pub(super) fn evaluate(
         };
         let is_read_at_start = users.iter().any(|user| user.starts_with(HOST_PREFIX));
         let restart = if is_read_at_start { "; then `systemctl restart overlayd` on the hosts" } else { "" };
-        let users = several(users);
+        let users = english_list(users);
         let fix = renewal.advice_for(certificate);
-        Some(format!("the certificate {subject} of {users} {what} ({not_after}): {fix}{restart}"))
+        Some(format!("the certificate {subject} of {users} {expiry} ({not_after}): {fix}{restart}"))
     };
     let mut problems = Problems::default();
-    for (certificate, users) in &found {
+    for (certificate, users) in &certificates {
         if let Some(line) = line(certificate, users) {
             problems.add(Code::Certificate, users, line);
         }
@@ -114,7 +114,7 @@ pub(super) fn evaluate(
         not_after: certificate.not_after,
         days_left: certificate.days_left,
     };
-    let in_use: Vec<InUse> = found.into_iter().map(in_use).collect();
+    let in_use: Vec<InUse> = certificates.into_iter().map(in_use).collect();
     (!in_use.is_empty()).then_some(Certificates { in_use, problems })
 }
 

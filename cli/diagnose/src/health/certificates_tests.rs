@@ -14,12 +14,12 @@ use time::{Duration, macros::datetime};
 
 use super::*;
 
-const BEGIN: OffsetDateTime = datetime!(2026-01-01 12:00 UTC);
+const VALID_FROM: OffsetDateTime = datetime!(2026-01-01 12:00 UTC);
 
 /// Returns a cluster's certificates as PEM, keyed by name. Those that `cli pki init` creates are valid for
 /// 100 days.
 fn issued() -> BTreeMap<&'static str, Vec<u8>> {
-    let made = BEGIN + BACKDATE;
+    let made = VALID_FROM + BACKDATE;
     let spec = ClusterSpec {
         hosts: vec![Host::parse("10.0.0.1").unwrap(), Host::parse("10.0.0.2").unwrap()],
         key: KeySpec::new("ecdsa", 256).unwrap(),
@@ -43,35 +43,38 @@ fn api_server_certificate(authority: &Authority) -> Vec<u8> {
     let request = CertRequest::parse("", json.as_bytes()).unwrap();
     let key = PrivateKey::generate(request.key).unwrap();
     let profile = Profile { expiry: std::time::Duration::from_secs(50 * 86_400), ..Profile::default() };
-    let issued = authority.issue(&request, &profile, &key, Serial::random().unwrap(), BEGIN + BACKDATE);
+    let issued = authority.issue(&request, &profile, &key, Serial::random().unwrap(), VALID_FROM + BACKDATE);
     issued.unwrap().cert_pem.into_bytes()
 }
 
 /// Returns the output as it would be `days` days after the certificates became valid.
 fn render(uses: &[CertificateUse], ca_file: &[CertificateUse], days: i64) -> String {
     let mut out = Vec::new();
-    print_text(&mut out, &evaluate(uses, ca_file, &[], false, BEGIN + Duration::days(days)).unwrap())
+    print_text(&mut out, &evaluate(uses, ca_file, &[], false, VALID_FROM + Duration::days(days)).unwrap())
         .unwrap();
     String::from_utf8(out).unwrap()
 }
 
 #[test]
 fn valid_certificates_print_only_a_summary() {
-    let made = issued();
-    let uses =
-        [used("member m1", &made["server"]), used("member m2", &made["server"]), used("cli", &made["admin"])];
+    let certs = issued();
+    let uses = [
+        used("member m1", &certs["server"]),
+        used("member m2", &certs["server"]),
+        used("cli", &certs["admin"]),
+    ];
     assert_eq!(render(&uses, &[], 70), "certificates: 2 in use, the first expires in 30 days, no problems\n");
     assert!(
-        evaluate(&[], &[used("ca.pem", &made["ca"])], &[], false, BEGIN).is_none(),
+        evaluate(&[], &[used("ca.pem", &certs["ca"])], &[], false, VALID_FROM).is_none(),
         "an unused CA must not be reported"
     );
 }
 
 #[test]
 fn expiring_certificate_is_reported_with_users_and_renewal_command() {
-    let made = issued();
+    let certs = issued();
     let members: Vec<CertificateUse> =
-        (1..=5).map(|n| used(&format!("member m{n}"), &made["server"])).collect();
+        (1..=5).map(|n| used(&format!("member m{n}"), &certs["server"])).collect();
     assert_eq!(
         render(&members, &[], 71),
         "certificates: 1 in use, the first expires in 29 days, 1 problem\n  \
@@ -93,10 +96,10 @@ fn expiring_certificate_is_reported_with_users_and_renewal_command() {
 
 #[test]
 fn expiring_ca_is_replaced_first() {
-    let made = issued();
+    let certs = issued();
     let other = issued();
-    let members = [used("member m1", &made["server"])];
-    let ca_file = [used("ca.pem", &made["ca"]), used("ca.pem", &other["ca"])];
+    let members = [used("member m1", &certs["server"])];
+    let ca_file = [used("ca.pem", &certs["ca"]), used("ca.pem", &other["ca"])];
     let text = render(&members, &ca_file, 90);
     assert!(
         text.starts_with("certificates: 2 in use, "),
@@ -111,29 +114,29 @@ fn expiring_ca_is_replaced_first() {
 }
 
 #[test]
-fn a_member_that_is_down_is_in_the_new_certificate() {
-    let made = issued();
+fn renewal_command_includes_unreachable_members() {
+    let certs = issued();
     let urls =
         ["https://10.0.0.3:2380", "https://127.0.0.1:2379", "https://$(reboot):2379"].map(str::to_owned);
-    let judged =
-        evaluate(&[used("member m1", &made["server"])], &[], &urls, false, BEGIN + Duration::days(90))
+    let unmanaged =
+        evaluate(&[used("member m1", &certs["server"])], &[], &urls, false, VALID_FROM + Duration::days(90))
             .unwrap();
     assert!(
-        judged.problems.lines()[0]
+        unmanaged.problems.lines()[0]
             .contains("`cli pki init --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --out . --reuse-ca --force`")
     );
     let managed =
-        evaluate(&[used("member m1", &made["server"])], &[], &urls, true, BEGIN + Duration::days(90))
+        evaluate(&[used("member m1", &certs["server"])], &[], &urls, true, VALID_FROM + Duration::days(90))
             .unwrap();
     assert!(managed.problems.lines()[0].contains("run `cli cluster renew`"), "{:?}", managed.problems);
 }
 
 #[test]
 fn custom_certificate_gets_a_gencert_command() {
-    let made = issued();
+    let certs = issued();
     let other = issued();
-    let uses = [used("admin.pem", &made["kube-apiserver"]), used("member m1", &made["server"])];
-    let text = render(&uses, &[used("ca.pem", &made["ca"])], 30);
+    let uses = [used("admin.pem", &certs["kube-apiserver"]), used("member m1", &certs["server"])];
+    let text = render(&uses, &[used("ca.pem", &certs["ca"])], 30);
     let request = r#"{"CN":"kube-apiserver","hosts":["kubernetes.default","10.96.0.1"],"key":{"algo":"ecdsa","size":256},"names":[{"O":"Example"}]}"#;
     let command = format!(
         "in the directory of ca-key.pem, run `echo '{request}' | cli pki gencert -ca=ca.pem -ca-key=ca-key.pem --out . --name \

@@ -36,24 +36,24 @@ pub(super) fn ahead_s(date: &str, now: OffsetDateTime) -> Option<i64> {
 /// Reports the skewed clocks, or returns `None` if there are none. If all remote clocks agree with each
 /// other, this machine's clock is reported instead.
 pub(super) fn evaluate(compared: Vec<ClockOffset>) -> Option<Clocks> {
-    let least = compared.iter().map(|clock| clock.ahead_s).min()?;
-    let most = compared.iter().map(|clock| clock.ahead_s).max()?;
-    let is_off = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
+    let min_offset = compared.iter().map(|clock| clock.ahead_s).min()?;
+    let max_offset = compared.iter().map(|clock| clock.ahead_s).max()?;
+    let is_skewed = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
     let mut problems = Problems::default();
-    if compared.len() > 1 && is_off(least) && most - least < TOLERATED_S {
-        let (by, side) = difference(-least);
+    if compared.len() > 1 && is_skewed(min_offset) && max_offset - min_offset < TOLERATED_S {
+        let (amount, direction) = difference(-min_offset);
         let line = format!(
-            "this machine's clock is {by} {side} all the others: run `timedatectl set-ntp true` on this machine"
+            "this machine's clock is {amount} {direction} all the others: run `timedatectl set-ntp true` on this machine"
         );
         problems.add(Code::Clock, ["this machine"], line);
     } else {
-        for ClockOffset { of, ahead_s } in compared.iter().filter(|clock| is_off(clock.ahead_s)) {
-            let (by, side) = difference(*ahead_s);
+        for ClockOffset { of, ahead_s } in compared.iter().filter(|clock| is_skewed(clock.ahead_s)) {
+            let (amount, direction) = difference(*ahead_s);
             problems.add(
                 Code::Clock,
                 [of],
                 format!(
-                    "the clock of {of} is {by} {side} this machine's: run `timedatectl set-ntp true` there"
+                    "the clock of {of} is {amount} {direction} this machine's: run `timedatectl set-ntp true` there"
                 ),
             );
         }

@@ -64,13 +64,16 @@ mod tests {
     #[test]
     fn slow_disk_is_reported_with_latency_and_impact() {
         assert!(problems(&[]).is_empty() && problems(&[0, 29, 12]).is_empty());
-        let one = problems(&[0, 63, 1]);
+        let one_slow = problems(&[0, 63, 1]);
         assert!(
-            matches!(&one[..], [line] if line.starts_with("the disk of member m2 takes 63 ms to save a write, which does not delay writes")),
-            "{one:?}"
+            matches!(&one_slow[..], [line] if line.starts_with("the disk of member m2 takes 63 ms to save a write, which does not delay writes")),
+            "{one_slow:?}"
         );
-        let most = problems(&[60, 63, 1]);
-        assert!(most.len() == 2 && most[0].contains("so every write takes at least as long"), "{most:?}");
+        let two_slow = problems(&[60, 63, 1]);
+        assert!(
+            two_slow.len() == 2 && two_slow[0].contains("so every write takes at least as long"),
+            "{two_slow:?}"
+        );
         assert!(
             problems(&[60])[0].contains("so every write"),
             "the slow disk of a single member must delay every write"

@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use cli_common::section::{grouped, several};
+use cli_common::section::{english_list, grouped};
 use overlay_api::wire::mesh::Encryption;
 use serde::Serialize;
 
@@ -37,29 +37,35 @@ impl EncryptedPaths {
     /// for each IP family. `host_count` is the total number of hosts.
     ///
     /// Returns `None` if no host encrypts and the network config does not require it (`is_required`).
-    pub(super) fn evaluate(hosts: &[(&str, &[Encryption])], leases: usize, is_wanted: bool) -> Option<Self> {
-        if !is_wanted && hosts.iter().all(|(_, families)| families.is_empty()) {
+    pub(super) fn evaluate(
+        hosts: &[(&str, &[Encryption])],
+        host_count: usize,
+        is_required: bool,
+    ) -> Option<Self> {
+        if !is_required && hosts.iter().all(|(_, families)| families.is_empty()) {
             return None;
         }
-        let others = leases.saturating_sub(1);
+        let others = host_count.saturating_sub(1);
         let is_filtered = |family: &Encryption| family.is_tunnel_only == Some(true);
         let by_psk = hosts_by_psk(hosts);
         let with_psk: usize = by_psk.values().map(Vec::len).sum();
-        let seen = |family: &Encryption| {
+        let encrypted_peers = |family: &Encryption| {
             let same = family.psk_fingerprint.and_then(|psk| by_psk.get(&psk));
             let with_another_psk = same.map_or(0, |same| with_psk - same.len());
             if is_filtered(family) { family.peers.min(others.saturating_sub(with_another_psk)) } else { 0 }
         };
-        let paths_seen = hosts.iter().filter_map(|(_, families)| families.iter().map(seen).min()).sum();
-        let open = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
+        let paths_seen =
+            hosts.iter().filter_map(|(_, families)| families.iter().map(encrypted_peers).min()).sum();
+        let unfiltered = hosts.iter().filter(|(_, families)| !families.iter().all(is_filtered));
         let text =
             "no firewall rule keeps packets in the tunnel: run `journalctl -u overlayd` there to see why";
         let mut problems = Problems::default();
-        problems.add_each(open.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
+        problems
+            .add_each(unfiltered.map(|(name, _)| ((*name).to_owned(), Code::Encryption, text.to_owned())));
         problems.add_each(different_psks(by_psk));
         let ages = hosts.iter().flat_map(|(_, families)| *families).map(|family| family.oldest_handshake_s);
         let oldest_handshake_s = ages.max().unwrap_or_default();
-        Some(Self { paths_seen, paths_total: leases * others, oldest_handshake_s, problems })
+        Some(Self { paths_seen, paths_total: host_count * others, oldest_handshake_s, problems })
     }
 
     pub(super) fn are_all_encrypted(&self) -> bool {
@@ -101,7 +107,7 @@ fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String
     let text = format!(
         "the PSK differs from that of {}, and tunnels between them stop working within 3 minutes: restart overlayd on each host that has not been \
          restarted since the network config changed",
-        several(groups.pop().unwrap_or_default()),
+        english_list(groups.pop().unwrap_or_default()),
     );
     groups.into_iter().flatten().map(|name| (name.to_owned(), Code::Encryption, text.clone())).collect()
 }
@@ -115,9 +121,9 @@ mod tests {
         let state =
             |peers, filter| Encryption { peers, is_tunnel_only: Some(filter), ..Encryption::default() };
         // Returns the number of encrypted paths, whether all are encrypted, and the number of problems.
-        let seen = |second: &[Encryption]| {
-            let first = [state(1, true)];
-            let paths = EncryptedPaths::evaluate(&[("a", &first[..]), ("b", second)], 2, true);
+        let seen = |host_b: &[Encryption]| {
+            let host_a = [state(1, true)];
+            let paths = EncryptedPaths::evaluate(&[("a", &host_a[..]), ("b", host_b)], 2, true);
             paths.map(|paths| (paths.paths_seen, paths.are_all_encrypted(), paths.problems.lines().len()))
         };
         assert_eq!(seen(&[state(1, true)]), Some((2, true, 0)));
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_handshake_with_a_host_of_another_psk_does_not_count() {
+    fn handshake_between_hosts_with_different_psks_is_not_counted() {
         let evaluate = |psks: [Option<u32>; 3]| {
             let states = psks.map(|psk_fingerprint| {
                 [Encryption {

@@ -60,17 +60,17 @@ mod tests {
 
     #[test]
     fn only_hosts_that_lack_required_enforcement_are_reported() {
-        let able = |protected| Some(IsolationStatus { protected });
-        for (asked, states, codes) in [
-            (IsolationMode::Labels, [able(0), None], &[][..]),
-            (IsolationMode::Labels, [able(1), None], &[Code::PoliciesNotEnforced]),
-            (IsolationMode::Isolation, [able(0), None], &[Code::Isolation]),
-            (IsolationMode::Policies(0), [able(0), None], &[]),
-            (IsolationMode::Policies(2), [able(0), None], &[Code::Isolation]),
+        let enforcing = |protected| Some(IsolationStatus { protected });
+        for (mode, states, codes) in [
+            (IsolationMode::Labels, [enforcing(0), None], &[][..]),
+            (IsolationMode::Labels, [enforcing(1), None], &[Code::PoliciesNotEnforced]),
+            (IsolationMode::Isolation, [enforcing(0), None], &[Code::Isolation]),
+            (IsolationMode::Policies(0), [enforcing(0), None], &[]),
+            (IsolationMode::Policies(2), [enforcing(0), None], &[Code::Isolation]),
             (IsolationMode::Policies(2), [None, None], &[Code::PoliciesNotEnforced; 2]),
         ] {
-            let found = evaluate(asked, &states.map(|state| (String::new(), state)));
-            assert_eq!(found.iter().map(|it| it.1).collect::<Vec<_>>(), codes, "{asked:?} {states:?}");
+            let found = evaluate(mode, &states.map(|state| (String::new(), state)));
+            assert_eq!(found.iter().map(|it| it.1).collect::<Vec<_>>(), codes, "{mode:?} {states:?}");
         }
     }
 }

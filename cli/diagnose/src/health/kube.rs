@@ -86,17 +86,17 @@ async fn gather(args: &HealthArgs) -> Result<Report, KubeError> {
     let server = cluster.api.client.server().to_owned();
     overlay.needs.isolation =
         IsolationMode::Policies(count_policies(policies, &server, &mut overlay.problems));
-    let mut answers = HostReports::default();
+    let mut reports = HostReports::default();
     for (subnet, fetched) in fetched? {
-        match fetched.and_then(|(json, read)| Ok((parse_report(subnet, &json)?, read))) {
-            Ok((mut report, read)) => {
+        match fetched.and_then(|(json, read_at)| Ok((parse_report(subnet, &json)?, read_at))) {
+            Ok((mut report, read_at)) => {
                 report.hostname.clone_from(&names[&subnet]);
-                answers.fresh.insert(subnet, (report, read));
+                reports.fresh.insert(subnet, (report, read_at));
             }
-            Err(why) => drop(answers.failures.insert(subnet, why)),
+            Err(why) => drop(reports.failures.insert(subnet, why)),
         }
     }
-    let hosts = Hosts::new(&overlay.in_use, answers, &[], names);
+    let hosts = Hosts::new(&overlay.in_use, reports, &[], names);
     let nodes = hosts.evaluate(&overlay.needs);
     let clocks = clocks::evaluate(hosts.clocks().collect());
     let mut problems = overlay.problems;
@@ -138,7 +138,7 @@ fn count_policies(listed: Result<Vec<()>, KubeError>, server: &str, problems: &m
 
 /// Parses a report, and checks that it comes from the Node with the subnet `wanted`.
 fn parse_report(wanted: Subnet, json: &str) -> Result<NodeReport, FetchError> {
-    let report = query::read(json).ok_or(FetchError::Unreadable)?;
+    let report = query::parse_node_report(json).ok_or(FetchError::Unreadable)?;
     if report.subnet == wanted {
         Ok(report)
     } else {
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failed_list_of_policies_is_not_taken_for_an_empty_one() {
+    fn failure_to_list_policies_is_reported() {
         let counted = |listed| {
             let mut problems = Problems::default();
             (count_policies(listed, "api", &mut problems), problems.lines().concat(), problems.is_serious())

@@ -100,10 +100,10 @@ impl MemberCheck {
 
     /// Replaces the member's name with its host's name from the inventory. A member keeps its name when its
     /// host is renamed, but the rest of the report uses host names.
-    pub(super) fn use_host_name(&mut self, listed: &[hosts::Host]) {
+    pub(super) fn use_host_name(&mut self, roster: &[hosts::Host]) {
         let is_member_host =
             |host: &&hosts::Host| self.member.client_urls.contains(&hosts::client_url(host.reached_at()));
-        if let Some(host) = listed.iter().find(is_member_host) {
+        if let Some(host) = roster.iter().find(is_member_host) {
             self.member.name.clone_from(&host.name);
         }
     }
@@ -113,10 +113,14 @@ impl MemberCheck {
 ///
 /// The advertised URLs are unreliable in that case. A member that serves on a socket may advertise a URL
 /// where nothing listens, and an advertised socket may be on another host.
-async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String]) -> Option<&'a String> {
+async fn find_socket_endpoint<'a>(
+    client: &Client,
+    member: &Member,
+    endpoints: &'a [String],
+) -> Option<&'a String> {
     let urls = &member.client_urls;
     let has_only_sockets = !urls.is_empty() && urls.iter().all(|url| connect::is_socket(url));
-    for url in given.iter().filter(|url| has_only_sockets || connect::is_socket(url)) {
+    for url in endpoints.iter().filter(|url| has_only_sockets || connect::is_socket(url)) {
         if client.identity(url).await.is_ok_and(|identity| identity.member.as_ref() == Some(&member.id)) {
             return Some(url);
         }
@@ -130,11 +134,11 @@ async fn given_endpoint<'a>(client: &Client, member: &Member, given: &'a [String
 /// cause. A member with an alarm of its own is not retried.
 pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> MemberCheck {
     const RETRY_DELAY: Duration = Duration::from_millis(500);
-    let end = Instant::now() + grace;
+    let deadline = Instant::now() + grace;
     loop {
         let check = check_once(client, member.clone()).await;
         let may_recover = matches!(check.status, MemberHealth::Unhealthy(_)) && !check.has_own_alarm();
-        if !may_recover || Instant::now() + RETRY_DELAY >= end {
+        if !may_recover || Instant::now() + RETRY_DELAY >= deadline {
             return check;
         }
         sleep(RETRY_DELAY).await;
@@ -143,14 +147,14 @@ pub(super) async fn check(client: &Client, member: Member, grace: Duration) -> M
 
 /// Queries the member's URLs in order until it responds.
 async fn check_once(client: &Client, member: Member) -> MemberCheck {
-    let given = client.endpoints();
-    let urls = match given_endpoint(client, &member, &given).await {
+    let endpoints = client.endpoints();
+    let urls = match find_socket_endpoint(client, &member, &endpoints).await {
         Some(url) => vec![url.clone()],
         None => member.client_urls.clone(),
     };
     let mut check = MemberCheck::new(member);
     for url in urls {
-        if let Some(unused) = connect::why_not_used(&url, &given) {
+        if let Some(unused) = connect::why_not_used(&url, &endpoints) {
             let why = match unused {
                 connect::UnusableUrl::Plaintext => SKIPPED_PLAINTEXT,
                 connect::UnusableUrl::Socket => SKIPPED_SOCKET,

@@ -112,10 +112,10 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         Ok(store) => store,
         Err(error) => return Ok(wrong_usage(error)),
     };
-    let limit = connect::total_timeout(&args.store);
-    let listed = match tokio::time::timeout(limit, connect::failover::list_members(&store)).await {
+    let timeout = connect::total_timeout(&args.store);
+    let listed = match tokio::time::timeout(timeout, connect::failover::list_members(&store)).await {
         Ok(listed) => listed.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("no answer within {limit:?} from {}", store.endpoints().join(","))),
+        Err(_) => Err(format!("no answer within {timeout:?} from {}", store.endpoints().join(","))),
     };
     let (store, members) = match listed {
         Ok(listing) => (listing.prefer_in(&store).unwrap_or(store), listing.members),
@@ -133,7 +133,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         // A store may be used without an overlay, but a managed cluster or a custom `--prefix` implies one.
         let is_expected =
             args.strict && (is_managed() || args.prefix.trim_end_matches('/') != NETWORK_PREFIX);
-        read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, limit).await
+        read_overlay(&store, args.prefix.trim_end_matches('/'), is_expected, timeout).await
     } else {
         (Keys::V2(client.clone()), args.prefix.clone(), None)
     };
@@ -142,14 +142,14 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let disk =
         |check: &MemberCheck| Some(DiskLatency { of: check.name(), save_time_ms: check.save_time_ms? });
     let clock = |check: &MemberCheck| Some(ClockOffset { of: check.name(), ahead_s: check.ahead_s? });
-    let mut compared: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
+    let mut clock_offsets: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
     let mut nodes = None;
     let mut containers = None;
     let mut listed = Vec::new();
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
         listed = cli_common::hosts::read_cluster_hosts(&store, &prefix).await;
-        containers = containers::check(&store, &prefix, &overlay.in_use, &listed, limit).await;
-        let found = match query::request_reports(
+        containers = containers::check(&store, &prefix, &overlay.in_use, &listed, timeout).await;
+        let host_section = match query::request_reports(
             &keys,
             &prefix,
             &overlay.in_use,
@@ -157,16 +157,16 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         )
         .await
         {
-            Ok(answers) => {
-                let hosts = nodes::Hosts::new(&overlay.in_use, answers, &listed, &HostNames::new());
+            Ok(reports) => {
+                let hosts = nodes::Hosts::new(&overlay.in_use, reports, &listed, &HostNames::new());
                 uses.extend(hosts.certificates());
-                compared.extend(hosts.clocks());
+                clock_offsets.extend(hosts.clocks());
                 hosts.evaluate(&overlay.needs)
             }
             Err(error) => nodes::query_failed(&prefix, &error),
         };
-        overlay.encrypted = found.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
-        nodes = Some(found);
+        overlay.encrypted = host_section.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
+        nodes = Some(host_section);
     }
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =
@@ -176,7 +176,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         nodes,
         containers,
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
-        clocks: clocks::evaluate(compared),
+        clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
         backups: read_backups(&store, &listed).await,
     };
@@ -190,22 +190,22 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
             extras.print(out)?;
         }
     }
-    let of_members = report::member_problems(&checks);
-    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&of_members])))
+    let member_problems = report::member_problems(&checks);
+    Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&member_problems])))
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that
 /// `cli cluster` manages, which is the case if `roster` (the host list in the store) is not empty.
 async fn read_backups(
     store: &store_client::v3::Client,
-    listed: &[cli_common::hosts::Host],
+    roster: &[cli_common::hosts::Host],
 ) -> Option<backups::Backups> {
     let now = OffsetDateTime::now_utc();
-    let mut found = backups::evaluate(BackupRecord::read(store).await.ok()?, !listed.is_empty(), now)?;
+    let mut section = backups::evaluate(BackupRecord::read(store).await.ok()?, !roster.is_empty(), now)?;
     if let Ok(records) = BackupRecord::read_per_host(store).await {
-        found.add_missed(listed, &records, now);
+        section.add_missed(roster, &records, now);
     }
-    Some(found)
+    Some(section)
 }
 
 /// Locates the network's keys and checks them. Returns the key client, the actual prefix and the report. The
@@ -214,13 +214,13 @@ async fn read_overlay(
     store: &store_client::v3::Client,
     prefix: &str,
     is_expected: bool,
-    limit: Duration,
+    timeout: Duration,
 ) -> (Keys, String, Option<OverlayReport>) {
     let read = async {
         let found = search::find(store, prefix, EtcdApi::Auto).await?;
         Ok((Box::pin(NetworkState::read(&found.keys, &found.prefix, true)).await?, found))
     };
-    let error = match tokio::time::timeout(limit, Box::pin(read)).await {
+    let error = match tokio::time::timeout(timeout, Box::pin(read)).await {
         Ok(Ok((mut state, found))) => {
             if is_expected && state.is_empty() {
                 let key = format!("{prefix}/config");
@@ -233,7 +233,7 @@ async fn read_overlay(
         Ok(Err(error)) => Some(error),
         Err(_) => None,
     };
-    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::read_failed(prefix, error, limit)))
+    (Keys::V2(store.v2().clone()), prefix.to_owned(), Some(overlay::read_failed(prefix, error, timeout)))
 }
 
 impl HealthArgs {
@@ -254,12 +254,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Checks this command's certificates and those that the endpoints present.
 async fn certificates_without_members(client: &Client, args: &StoreArgs) -> Option<Certificates> {
     let (mut uses, ca_file) = own_certificates(args);
-    let shown = client.endpoints().into_iter().map(|url| async move {
-        let shown = tokio::time::timeout(HANDSHAKE_TIMEOUT, client.presented_certificates(&url)).await;
-        let der = shown.ok()?.ok()?.into_iter().next()?;
+    let presented = client.endpoints().into_iter().map(|url| async move {
+        let presented = tokio::time::timeout(HANDSHAKE_TIMEOUT, client.presented_certificates(&url)).await;
+        let der = presented.ok()?.ok()?.into_iter().next()?;
         Some(CertificateUse { by: format!("the member at {url}"), der })
     });
-    uses.extend(join_all(shown).await.into_iter().flatten());
+    uses.extend(join_all(presented).await.into_iter().flatten());
     certificates::evaluate(&uses, &ca_file, &client.endpoints(), is_managed(), OffsetDateTime::now_utc())
 }
 

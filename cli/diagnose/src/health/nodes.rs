@@ -12,7 +12,7 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use cli_common::{
     hosts::Host,
     output::{self, quoted},
-    section::{count, grouped, several},
+    section::{count, english_list, grouped},
 };
 use overlay_api::{
     runtimes::{Runtime, slices::DOCKER_BRIDGE},
@@ -75,33 +75,38 @@ struct HostStatus {
 /// The hosts that were queried, with their reports and display names.
 pub(super) struct Hosts<'a> {
     leases: &'a [Lease],
-    answers: HostReports,
+    responses: HostReports,
     names: HostNames,
 }
 
 impl<'a> Hosts<'a> {
     /// Resolves the hosts' display names. `roster` is the host list in the store. `known` contains the names
     /// from the source of the leases, such as Kubernetes Node names, which take precedence.
-    pub(super) fn new(leases: &'a [Lease], answers: HostReports, listed: &[Host], known: &HostNames) -> Self {
-        let mut names = host_names::resolve(leases, listed, |lease| {
-            let fresh = answers.fresh.get(&lease.subnet).map(|(report, _)| report);
-            fresh.or(answers.previous_report(lease)).map(|report| report.hostname.as_str())
+    pub(super) fn new(
+        leases: &'a [Lease],
+        responses: HostReports,
+        roster: &[Host],
+        known: &HostNames,
+    ) -> Self {
+        let mut names = host_names::resolve(leases, roster, |lease| {
+            let fresh = responses.fresh.get(&lease.subnet).map(|(report, _)| report);
+            fresh.or(responses.previous_report(lease)).map(|report| report.hostname.as_str())
         });
         names.extend(known.clone());
-        Self { leases, answers, names }
+        Self { leases, responses, names }
     }
 
     pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
-        self.answers.fresh.values().filter_map(|(report, _)| {
+        self.responses.fresh.values().filter_map(|(report, _)| {
             let der = BASE64_STANDARD.decode(report.certificate.as_ref()?).ok()?;
             Some(CertificateUse { by: format!("{HOST_PREFIX}{}", self.name(report)), der })
         })
     }
 
     pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
-        self.answers.fresh.values().map(|(report, read)| ClockOffset {
+        self.responses.fresh.values().map(|(report, read_at)| ClockOffset {
             of: format!("{HOST_PREFIX}{}", self.name(report)),
-            ahead_s: report.time_s.saturating_sub(read.unix_timestamp()),
+            ahead_s: report.time_s.saturating_sub(read_at.unix_timestamp()),
         })
     }
 
@@ -111,56 +116,70 @@ impl<'a> Hosts<'a> {
     }
 
     fn reports(&self) -> impl Iterator<Item = (&Lease, &NodeReport)> {
-        self.leases.iter().filter_map(|lease| Some((lease, &self.answers.fresh.get(&lease.subnet)?.0)))
+        self.leases.iter().filter_map(|lease| Some((lease, &self.responses.fresh.get(&lease.subnet)?.0)))
     }
 
     /// Checks all reports. Hosts with the same problem share a line.
-    pub(super) fn evaluate(&self, needs: &Requirements) -> HostSection {
-        let mut found = self.missing_reports();
-        found.add_each(self.reports().flat_map(|(lease, report)| {
-            problems(lease, report, needs).into_iter().map(|(code, text)| (self.name(report), code, text))
+    pub(super) fn evaluate(&self, requirements: &Requirements) -> HostSection {
+        let mut host_problems = self.missing_reports();
+        host_problems.add_each(self.reports().flat_map(|(lease, report)| {
+            problems(lease, report, requirements)
+                .into_iter()
+                .map(|(code, text)| (self.name(report), code, text))
         }));
         let state = |lease: &Lease| {
-            let report = self.answers.fresh.get(&lease.subnet);
+            let report = self.responses.fresh.get(&lease.subnet);
             let report = report.map(|(report, _)| NodeReport { certificate: None, ..report.clone() });
             let lease_age_s = lease.ttl_s.map(|left| TTL_S.saturating_sub(left));
             (lease.subnet, HostStatus { lease_age_s, report })
         };
         let named: Vec<_> = self.reports().map(|(_, report)| (self.name(report), report)).collect();
-        let keys: Vec<_> =
+        let encryption_states: Vec<_> =
             named.iter().map(|(name, report)| (name.as_str(), &report.encryption[..])).collect();
         let isolation_states: Vec<_> =
             named.iter().map(|(name, report)| (name.clone(), report.isolation)).collect();
-        let (hints, faults): (Vec<_>, Vec<_>) = isolation::evaluate(needs.isolation, &isolation_states)
-            .into_iter()
-            .partition(|it| it.1.severity() == Severity::Warning);
+        let (hints, faults): (Vec<_>, Vec<_>) =
+            isolation::evaluate(requirements.isolation, &isolation_states)
+                .into_iter()
+                .partition(|it| it.1.severity() == Severity::Warning);
         let mut warnings = self.warnings();
         warnings.add_each(hints);
-        found.add_each(faults);
+        host_problems.add_each(faults);
         HostSection {
             by_subnet: self.leases.iter().map(state).collect(),
-            problems: found,
+            problems: host_problems,
             warnings,
-            encryption: EncryptedPaths::evaluate(&keys, self.leases.len(), needs.is_encrypted),
+            encryption: EncryptedPaths::evaluate(
+                &encryption_states,
+                self.leases.len(),
+                requirements.is_encrypted,
+            ),
         }
     }
 
     /// Returns one line for each distinct warning, with the affected hosts and the age of its latest
     /// occurrence.
     fn warnings(&self) -> Problems {
-        let mut found: BTreeMap<(&str, Code), BTreeMap<String, Option<u64>>> = BTreeMap::new();
+        let mut hosts_by_warning: BTreeMap<(&str, Code), BTreeMap<String, Option<u64>>> = BTreeMap::new();
         for (_, report) in self.reports() {
             for warning in &report.warnings {
                 let code =
                     warning.code.filter(|code| code.severity() == Severity::Warning).unwrap_or(Code::Logged);
-                found.entry((&warning.text, code)).or_default().insert(self.name(report), warning.age_s);
+                hosts_by_warning
+                    .entry((&warning.text, code))
+                    .or_default()
+                    .insert(self.name(report), warning.age_s);
             }
         }
         let mut warnings = Problems::default();
-        for ((text, code), hosts) in found {
+        for ((text, code), hosts) in hosts_by_warning {
             let age_s = hosts.values().copied().min().flatten();
             let when = age_s.map_or_else(String::new, |age_s| format!(", {age_s} s ago"));
-            warnings.add(code, hosts.keys(), format!("{}{when}: {}", several(hosts.keys()), quoted(text)));
+            warnings.add(
+                code,
+                hosts.keys(),
+                format!("{}{when}: {}", english_list(hosts.keys()), quoted(text)),
+            );
         }
         warnings
     }
@@ -168,8 +187,8 @@ impl<'a> Hosts<'a> {
     /// Returns the problems for the hosts that sent no report, grouped by reason.
     fn missing_reports(&self) -> Problems {
         const LIKELY_CAUSES: &str = "overlayd has stopped there, cannot reach the store";
-        let HostReports { fresh, failures, .. } = &self.answers;
-        let why = |lease| match self.answers.previous_report(lease).map(exit_reason) {
+        let HostReports { fresh, failures, .. } = &self.responses;
+        let why = |lease| match self.responses.previous_report(lease).map(exit_reason) {
             Some(Some(end)) => (end, Code::OverlaydStopped),
             Some(None) => (format!("{LIKELY_CAUSES}, or needs longer than --total-timeout"), Code::NoReport),
             None => (format!("{LIKELY_CAUSES}, or is flanneld or an earlier release"), Code::NoReport),
@@ -199,8 +218,8 @@ impl<'a> Hosts<'a> {
             let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
             format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
         };
-        let first = unresponsive.iter().filter_map(|lease| lease.ttl_s).min();
-        let end = first.map_or_else(String::new, |left_s| {
+        let min_ttl_s = unresponsive.iter().filter_map(|lease| lease.ttl_s).min();
+        let expiry_note = min_ttl_s.map_or_else(String::new, |left_s| {
             let until = if left_s < 2 * 3600 {
                 format!("{} min", left_s / 60)
             } else {
@@ -209,17 +228,21 @@ impl<'a> Hosts<'a> {
             let lease = if unresponsive.len() == 1 { "its lease" } else { "the first of their leases" };
             format!("; {lease} expires in {until}")
         });
-        let names = several(unresponsive.iter().map(name));
-        format!("no report from {names}: {why}; run `systemctl status overlayd` there{end}")
+        let names = english_list(unresponsive.iter().map(name));
+        format!("no report from {names}: {why}; run `systemctl status overlayd` there{expiry_note}")
     }
 }
 
 /// Returns the host section to print when the request through the store has failed.
 pub(super) fn query_failed(prefix: &str, why: &ClientError) -> HostSection {
     let key = request_key(prefix);
-    let mut nodes = HostSection::default();
-    nodes.problems.add(Code::Unread, [&key], format!("cannot query the hosts through the key {key}: {why}"));
-    nodes
+    let mut section = HostSection::default();
+    section.problems.add(
+        Code::Unread,
+        [&key],
+        format!("cannot query the hosts through the key {key}: {why}"),
+    );
+    section
 }
 
 /// The advice for applying a Node's new subnet or MTU to its pods.
@@ -229,22 +252,25 @@ const RECREATE_PODS: &str =
 /// Formats a problem that a host has reported, and adds the advice to recreate the pods where it applies. A
 /// Node's bridge keeps its previous podCIDR until the pods are recreated, and that range may now belong to
 /// another Node.
-fn describe_reported(text: &str, needs: &Requirements) -> String {
-    let complaint = fix::format_fault(text, "that host", needs);
+fn describe_reported(text: &str, requirements: &Requirements) -> String {
+    let message = fix::format_fault(text, "that host", requirements);
     let has_old_pods = text.contains("the lease ") && text.ends_with("the network of interface cni0");
-    if needs.is_kubernetes && has_old_pods { format!("{complaint}: {RECREATE_PODS}") } else { complaint }
+    if requirements.is_kubernetes && has_old_pods { format!("{message}: {RECREATE_PODS}") } else { message }
 }
 
 /// Returns the problems of one host, each with its fix.
-fn problems(lease: &Lease, report: &NodeReport, needs: &Requirements) -> Vec<(Code, String)> {
+fn problems(lease: &Lease, report: &NodeReport, requirements: &Requirements) -> Vec<(Code, String)> {
     let codes = report.codes.iter().copied().chain(std::iter::repeat(Code::Other));
     // The container section already reports a missing container list.
-    let complaints = codes.zip(&report.errors).filter(|(code, _)| *code != Code::NamesNoList);
+    let reported = codes.zip(&report.errors).filter(|(code, _)| *code != Code::NamesNoList);
     let mut problems: Vec<_> =
-        complaints.map(|(code, text)| (code, describe_reported(text, needs))).collect();
+        reported.map(|(code, text)| (code, describe_reported(text, requirements))).collect();
     let subnet = report.subnet;
     problems.extend(
-        report.faults().into_iter().filter_map(|code| Some((code, describe_fault(code, report, needs)?))),
+        report
+            .faults()
+            .into_iter()
+            .filter_map(|code| Some((code, describe_fault(code, report, requirements)?))),
     );
     if let Some(left_s) = lease.ttl_s.filter(|left_s| left_s + RENEWAL_GRACE_S < report.renew_margin_s) {
         let text = format!(
@@ -257,23 +283,23 @@ fn problems(lease: &Lease, report: &NodeReport, needs: &Requirements) -> Vec<(Co
 }
 
 /// Returns the message for one of [`NodeReport::faults`].
-fn describe_fault(code: Code, report: &NodeReport, needs: &Requirements) -> Option<String> {
+fn describe_fault(code: Code, report: &NodeReport, requirements: &Requirements) -> Option<String> {
     let bridge = report.docker0.as_ref()?;
     let NodeReport { subnet, mtu: wanted, .. } = report;
     Some(match code {
         Code::BridgeAddress => {
-            let has: Vec<_> = bridge.addresses.iter().map(|address| output::name(address)).collect();
+            let addresses: Vec<_> = bridge.addresses.iter().map(|address| output::name(address)).collect();
             format!(
                 "docker0 has {} instead of {}/{}, so other hosts cannot reach the containers: run `systemctl restart docker` there; \
                  if that does not help, give dockerd the options of `cli docker-opts`, as /usr/share/weft/docker.conf does",
-                if has.is_empty() { "no address".to_owned() } else { has.join(", ") },
+                if addresses.is_empty() { "no address".to_owned() } else { addresses.join(", ") },
                 subnet.first_host(),
                 subnet.len()
             )
         }
         Code::ContainerMtu => {
             let fix = match Runtime::from_bridge(bridge.name.as_deref().unwrap_or(DOCKER_BRIDGE)) {
-                Runtime::Cni if needs.is_kubernetes => RECREATE_PODS.to_owned(),
+                Runtime::Cni if requirements.is_kubernetes => RECREATE_PODS.to_owned(),
                 runtime => runtime.new_mtu_advice(*wanted),
             };
             let mtu = bridge.containers_mtu?;
@@ -286,8 +312,8 @@ fn describe_fault(code: Code, report: &NodeReport, needs: &Requirements) -> Opti
 }
 
 /// Prints a summary line for all hosts, followed by the problems, the encryption status and the warnings.
-pub(super) fn print_text(out: &mut dyn Write, nodes: &HostSection) -> io::Result<()> {
-    let HostSection { by_subnet, problems, warnings, encryption } = nodes;
+pub(super) fn print_text(out: &mut dyn Write, section: &HostSection) -> io::Result<()> {
+    let HostSection { by_subnet, problems, warnings, encryption } = section;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
     problems.print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()))?;
     encryption.iter().try_for_each(|paths| paths.print_text(out))?;

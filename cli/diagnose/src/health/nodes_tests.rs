@@ -8,7 +8,7 @@ use overlay_api::wire::{
 use time::macros::datetime;
 
 use super::*;
-use crate::health::query::{MAX_LIST_LEN, read};
+use crate::health::query::{MAX_LIST_LEN, parse_node_report};
 
 fn lease(n: u8, ttl_s: u64) -> Lease {
     let value = LeaseValue::vxlan([10, 0, 0, n].into(), "02:00:00:00:00:01".parse().unwrap());
@@ -48,18 +48,18 @@ fn render_fresh(leases: &[Lease], reports: Vec<NodeReport>) -> String {
     render(leases, HostReports { fresh: reports.into_iter().map(read).collect(), ..HostReports::default() })
 }
 
-fn render(leases: &[Lease], answers: HostReports) -> String {
+fn render(leases: &[Lease], reports: HostReports) -> String {
     let mut out = Vec::new();
     print_text(
         &mut out,
-        &Hosts::new(leases, answers, &[], &HostNames::new()).evaluate(&Requirements::default()),
+        &Hosts::new(leases, reports, &[], &HostNames::new()).evaluate(&Requirements::default()),
     )
     .unwrap();
     String::from_utf8(out).unwrap()
 }
 
 #[test]
-fn warnings_are_quoted_with_their_age_and_are_no_problems() {
+fn warnings_are_quoted_with_their_age_and_not_counted_as_problems() {
     let warned = |n, age_s| {
         let warnings = [("slow", None), ("run: reboot", Some(age_s))];
         let warnings = warnings.map(|(text, age_s)| Warning { text: text.into(), code: None, age_s }).into();
@@ -134,7 +134,7 @@ fn oversized_report_is_truncated() {
         certificate: Some("z".repeat(3000)),
         ..report(1)
     };
-    let read = read(&serde_json::to_string(&long).unwrap()).unwrap();
+    let read = parse_node_report(&serde_json::to_string(&long).unwrap()).unwrap();
     assert_eq!((read.errors.len(), read.certificate.as_deref().map(str::len)), (MAX_LIST_LEN, Some(3000)));
     let text = render_fresh(&[lease(1, 80_000)], vec![read]);
     assert!(text.len() < 5000, "{} bytes", text.len());
@@ -174,8 +174,8 @@ fn in_kubernetes_new_pods_are_the_fix_for_an_old_mtu_or_subnet() {
         containers_mtu: Some(1500),
     };
     let report = NodeReport { docker0: Some(cni0), errors: vec![ignored.into()], ..report(1) };
-    let suggests_new_pods = |needs: &Requirements| -> Vec<bool> {
-        problems(&lease(1, 80_000), &report, needs)
+    let suggests_new_pods = |requirements: &Requirements| -> Vec<bool> {
+        problems(&lease(1, 80_000), &report, requirements)
             .iter()
             .map(|(_, line)| line.ends_with(RECREATE_PODS))
             .collect()

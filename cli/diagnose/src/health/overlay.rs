@@ -11,7 +11,7 @@ use std::{
 
 use cli_common::{
     output::short,
-    section::{count, grouped, several},
+    section::{count, english_list, grouped},
 };
 use overlay_api::{
     leases::peers::PeerSelector,
@@ -51,8 +51,8 @@ pub(super) struct OverlayReport {
 }
 
 /// Returns the report for a network whose keys cannot be read. `error` is `None` if the read timed out.
-pub(super) fn read_failed(prefix: &str, error: Option<ClientError>, limit: Duration) -> OverlayReport {
-    let why = error.map_or_else(|| format!("no answer within {limit:?}"), super::member::reason);
+pub(super) fn read_failed(prefix: &str, error: Option<ClientError>, timeout: Duration) -> OverlayReport {
+    let why = error.map_or_else(|| format!("no answer within {timeout:?}"), super::member::reason);
     let mut report = OverlayReport::default();
     report.problems.add(Code::Unread, [prefix], format!("cannot read {prefix}: {}", short(&why)));
     report
@@ -61,26 +61,32 @@ pub(super) fn read_failed(prefix: &str, error: Option<ClientError>, limit: Durat
 /// Checks the config and the leases, and determines which hosts to query for reports.
 pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
     let NetworkState { leases, config, .. } = state;
-    let needs = state.requirements();
+    let requirements = state.requirements();
     let mut problems = state.problems.clone();
     for unknown in unknown_keys(state.config_text.as_deref().unwrap_or_default()) {
         problems.add(Code::ConfigUnknownKey, ["the network config"], unknown.to_string());
     }
     let network = config.as_ref().map(|config| config.network);
     let (len, backend) =
-        config.as_ref().map_or((DEFAULT_LEN, VXLAN), |it| (it.range.len, it.backend.lease_type()));
+        config.as_ref().map_or((DEFAULT_SUBNET_LEN, VXLAN), |it| (it.range.len, it.backend.lease_type()));
     // Kubernetes chooses the prefix length itself, and has no reservations.
-    let len =
-        leases.iter().map(|lease| lease.subnet.len()).min().filter(|_| needs.is_kubernetes).unwrap_or(len);
+    let len = leases
+        .iter()
+        .map(|lease| lease.subnet.len())
+        .min()
+        .filter(|_| requirements.is_kubernetes)
+        .unwrap_or(len);
     // A reservation has neither a backend type nor a TTL until its host claims it.
-    let is_unclaimed =
-        |lease: &&Lease| !needs.is_kubernetes && lease.ttl_s.is_none() && lease.value.backend_type.is_empty();
+    let is_unclaimed = |lease: &&Lease| {
+        !requirements.is_kubernetes && lease.ttl_s.is_none() && lease.value.backend_type.is_empty()
+    };
     // Hosts with another backend still run with the previous config, and can reach each other.
     let has_old_backend =
         |lease: &&Lease| network.is_some() && !is_unclaimed(lease) && lease.value.backend_type != backend;
     add_other_backends(state, &leases.iter().filter(has_old_backend).collect::<Vec<_>>(), &mut problems);
-    let taken = leases.iter().filter(|lease| !is_unclaimed(lease) && !has_old_backend(lease));
-    let selection = PeerSelector::select_as_observer(taken, network.unwrap_or(Subnet::ANY), len, backend);
+    let candidates = leases.iter().filter(|lease| !is_unclaimed(lease) && !has_old_backend(lease));
+    let selection =
+        PeerSelector::select_as_observer(candidates, network.unwrap_or(Subnet::ANY), len, backend);
     for skipped in &selection.skipped {
         let Some(lease) = leases.iter().find(|lease| lease.subnet == skipped.subnet) else { continue };
         let name = state.lease_name(lease);
@@ -93,14 +99,15 @@ pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
     }
     if let Some((network, range)) = config.as_ref().and_then(|config| config.ipv6) {
         let ipv6_leases: Vec<Lease> =
-            leases.iter().filter(|lease| !has_old_backend(lease)).filter_map(Lease::ipv6_half).collect();
+            leases.iter().filter(|lease| !has_old_backend(lease)).filter_map(Lease::ipv6_lease).collect();
         for skipped in PeerSelector::select_as_observer(&ipv6_leases, network, range.len, backend).skipped {
             let line = format!("the IPv6 subnet {} is ignored: it {}", skipped.subnet, skipped.why);
             problems.add(Code::LeaseIgnored, [skipped.subnet], line);
         }
-        let without = leases.iter().filter(|lease| !is_unclaimed(lease) && lease.name().ipv6().is_none());
+        let without_ipv6 =
+            leases.iter().filter(|lease| !is_unclaimed(lease) && lease.name().ipv6().is_none());
         let text = "no IPv6 subnet yet: restart overlayd there, and then its containers";
-        problems.add_each(without.map(|lease| (state.holder(lease), Code::NoIpv6, text.to_owned())));
+        problems.add_each(without_ipv6.map(|lease| (state.holder(lease), Code::NoIpv6, text.to_owned())));
     }
     add_shared_addresses(state, &mut problems);
     let is_held = |lease: &&Lease| {
@@ -109,24 +116,24 @@ pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
             || lease.value.lost_address().is_some()
     };
     let in_use = leases.iter().filter(is_held).cloned().collect();
-    OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs }
+    OverlayReport { network, encrypted: false, leases: leases.len(), problems, in_use, needs: requirements }
 }
 
 /// The prefix length of the hosts' subnets if there is no valid config.
-const DEFAULT_LEN: u8 = 24;
+const DEFAULT_SUBNET_LEN: u8 = 24;
 
 /// Adds a problem for the hosts whose `leases` have a different backend than the network config.
 fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Problems) {
     let names: Vec<String> =
         leases.iter().map(|lease| format!("{} ({})", state.holder(lease), lease.subnet)).collect();
-    let needs = state.requirements();
-    let readable = if needs.is_encrypted { "they do not encrypt, and " } else { "" };
+    let requirements = state.requirements();
+    let unencrypted_note = if requirements.is_encrypted { "they do not encrypt, and " } else { "" };
     let restart =
-        if needs.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
+        if requirements.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
     if !names.is_empty() {
         let line = format!(
-            "hosts use a different backend than the network config, so {readable}hosts with the configured backend ignore their leases: {restart} on {}",
-            several(&names)
+            "hosts use a different backend than the network config, so {unencrypted_note}hosts with the configured backend ignore their leases: {restart} on {}",
+            english_list(&names)
         );
         problems.add(Code::BackendDiffers, &names, line);
     }
@@ -144,7 +151,7 @@ fn add_shared_addresses(state: &NetworkState, problems: &mut Problems) {
         let line = format!(
             "the leases {} have the same PublicIP {ip}: either all but one are old, or several hosts advertise that address; give each \
              host its own with overlayd's -iface or -public-ip",
-            several(holders.values().map(|lease| lease.subnet))
+            english_list(holders.values().map(|lease| lease.subnet))
         );
         problems.add(Code::SameAddress, holders.values().map(|lease| state.holder(lease)), line);
     }

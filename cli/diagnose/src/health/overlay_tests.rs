@@ -14,7 +14,7 @@ use crate::{
 const PREFIX: &str = "/coreos.com/network";
 const CONFIG: &str = r#"{"Network":"172.17.0.0/16","Backend":{"Type":"vxlan"}}"#;
 
-fn file(key: &str, value: &str, created_index: u64) -> Node {
+fn key_node(key: &str, value: &str, created_index: u64) -> Node {
     let key = format!("{PREFIX}/{key}");
     let value = Some(value.to_owned());
     Node { key, value, ttl: Some(500), created_index, ..Node::default() }
@@ -24,7 +24,7 @@ fn lease(subnet: &str, host: u8, mac: u8, created_index: u64) -> Node {
     let value = format!(
         r#"{{"PublicIP":"10.0.0.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:0{mac}"}}}}"#
     );
-    file(&format!("subnets/{subnet}"), &value, created_index)
+    key_node(&format!("subnets/{subnet}"), &value, created_index)
 }
 
 /// Returns the output for a store with the given config, leases and records of denied leases.
@@ -46,7 +46,8 @@ fn section_is_omitted_without_an_overlay_network() {
 
 #[test]
 fn healthy_network_prints_only_a_summary() {
-    let reservation = Node { ttl: None, ..file("subnets/172.17.7.0-24", r#"{"PublicIP":"10.0.0.7"}"#, 4) };
+    let reservation =
+        Node { ttl: None, ..key_node("subnets/172.17.7.0-24", r#"{"PublicIP":"10.0.0.7"}"#, 4) };
     let leases = vec![lease("172.17.5.0-24", 5, 5, 2), lease("172.17.6.0-24", 6, 6, 3), reservation];
     assert_eq!(render(Some(CONFIG), leases, &[]).unwrap(), "overlay 172.17.0.0/16: 3 leases, no problems\n");
 }
@@ -58,11 +59,11 @@ fn every_problem_is_named_with_its_key_and_fix() {
         lease("172.17.5.0-25", 9, 9, 1),
         lease("172.17.6.0-24", 6, 5, 7),
         lease("172.17.7.0-24", 5, 7, 8),
-        file("subnets/README", "x", 3),
+        key_node("subnets/README", "x", 3),
     ];
     let refusal = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
     assert_eq!(
-        render(Some(CONFIG), leases, &[file("refused/10.0.0.5", refusal, 9)]).unwrap(),
+        render(Some(CONFIG), leases, &[key_node("refused/10.0.0.5", refusal, 9)]).unwrap(),
         "\
 overlay 172.17.0.0/16: 4 leases, 5 problems
   [lease-ignored] the key /coreos.com/network/subnets/README is ignored, because it is not a lease: \"the name is not <a.b.c.d>-<length>\"
@@ -90,7 +91,7 @@ fn vxlan_lease_under_wireguard_config_is_reported_as_unencrypted() {
 #[test]
 fn denied_lease_is_not_reported_once_the_host_has_a_lease() {
     let value = r#"{"hostname":"web2","public_ip":"10.0.0.5","addresses":["10.0.0.6"],"holder":{"subnet":"172.17.5.0/24","hostname":"web1"}}"#;
-    let refusal = Node { modified_index: 9, ..file("refused/10.0.0.5", value, 9) };
+    let refusal = Node { modified_index: 9, ..key_node("refused/10.0.0.5", value, 9) };
     let problems = |modified_index| {
         let second = Node { modified_index, ..lease("172.17.6.0-24", 6, 6, 3) };
         let text = render(
@@ -128,7 +129,7 @@ fn on_every_source(config: &str, hosts: Hosts<'_>) -> [NetworkState; 2] {
     let data = |third: &u8| json!({"VNI": 1, "VtepMAC": format!("02:00:00:00:00:0{third}")});
     let key = |(third, address, backend): &(u8, u8, &str)| {
         let value = json!({"PublicIP": format!("172.17.{address}.9"), "BackendType": backend, "BackendData": data(third)});
-        file(&format!("subnets/172.17.{third}.0-24"), &value.to_string(), (*third).into())
+        key_node(&format!("subnets/172.17.{third}.0-24"), &value.to_string(), (*third).into())
     };
     let dir = Node { dir: true, nodes: hosts.iter().map(key).collect(), ..Node::default() };
     let listing = events::listing(&Response { node: Some(dir), ..Response::default() });
@@ -154,7 +155,7 @@ fn on_every_source(config: &str, hosts: Hosts<'_>) -> [NetworkState; 2] {
 }
 
 #[test]
-fn every_check_finds_the_same_in_the_store_and_in_kubernetes() {
+fn checks_give_the_same_results_for_the_store_and_kubernetes() {
     let misspelt = CONFIG.replace("}}", r#","Prot":1}}"#);
     let cases: [(&str, Hosts<'_>, &[&str]); 5] = [
         (CONFIG, &[(1, 101, "vxlan"), (2, 102, "vxlan")], &[]),

@@ -53,7 +53,7 @@ pub(super) async fn request_reports(
     keys: &Keys,
     prefix: &str,
     leases: &[Lease],
-    limit: Duration,
+    report_timeout: Duration,
 ) -> Result<HostReports, ClientError> {
     let key = request_key(prefix);
     let ttl_s = Some(REQUEST_TTL_S);
@@ -62,11 +62,11 @@ pub(super) async fn request_reports(
         prefix,
         leases,
         request_index,
-        begin: Instant::now(),
-        limit,
-        answers: HostReports::default(),
+        started_at: Instant::now(),
+        report_timeout,
+        reports: HostReports::default(),
     };
-    collect(keys, &reports_dir(prefix), limit, &mut collector).await.map(|()| collector.answers)
+    collect(keys, &reports_dir(prefix), report_timeout, &mut collector).await.map(|()| collector.reports)
 }
 
 struct ReportCollector<'a> {
@@ -74,39 +74,40 @@ struct ReportCollector<'a> {
     leases: &'a [Lease],
     /// The store index at which the request was written. Only later reports are responses to it.
     request_index: u64,
-    begin: Instant,
-    limit: Duration,
-    answers: HostReports,
+    started_at: Instant,
+    report_timeout: Duration,
+    reports: HostReports,
 }
 
 impl Collector for ReportCollector<'_> {
     fn add(&mut self, node: Node) {
-        let report = read(node.value.as_deref().unwrap_or_default());
+        let report = parse_node_report(node.value.as_deref().unwrap_or_default());
         let Some(report) = report.filter(|report| node.key == report_key(self.prefix, report.subnet)) else {
             return;
         };
         if node.modified_index > self.request_index && !report.is_final() {
-            self.answers.fresh.entry(report.subnet).or_insert((report, OffsetDateTime::now_utc()));
+            self.reports.fresh.entry(report.subnet).or_insert((report, OffsetDateTime::now_utc()));
         } else {
-            self.answers.earlier.insert(report.subnet, report);
+            self.reports.earlier.insert(report.subnet, report);
         }
     }
 
     fn deadline(&self) -> Option<Instant> {
-        let fresh = &self.answers.fresh;
-        let is_running = |lease| self.answers.previous_report(lease).is_some_and(|report| !report.is_final());
-        let timeout = |lease| if is_running(lease) { self.limit.max(MIN_TIMEOUT) } else { MIN_TIMEOUT };
+        let fresh = &self.reports.fresh;
+        let is_running = |lease| self.reports.previous_report(lease).is_some_and(|report| !report.is_final());
+        let timeout =
+            |lease| if is_running(lease) { self.report_timeout.max(MIN_TIMEOUT) } else { MIN_TIMEOUT };
         self.leases
             .iter()
             .filter(|lease| !fresh.contains_key(&lease.subnet))
             .map(timeout)
             .max()
-            .map(|it| self.begin + it)
+            .map(|it| self.started_at + it)
     }
 }
 
 /// Parses a report, and truncates the fields that are too long to print.
-pub(super) fn read(json: &str) -> Option<NodeReport> {
+pub(super) fn parse_node_report(json: &str) -> Option<NodeReport> {
     let mut report: NodeReport = read_json(json, "certificate").ok()?;
     report.errors.truncate(MAX_LIST_LEN);
     report.warnings.truncate(MAX_LIST_LEN);

@@ -79,9 +79,9 @@ impl Renewal {
         } else {
             return "get a new one with the same names from its CA, and replace the file with it".to_owned();
         };
-        let place =
+        let precondition =
             if *is_ca_expiring { "after the CA is replaced" } else { "in the directory of ca-key.pem" };
-        format!("{place}, run `{command}`, and replace the old files with the new ones")
+        format!("{precondition}, run `{command}`, and replace the old files with the new ones")
     }
 }
 

@@ -13,7 +13,7 @@ use cli_common::{
     connect,
     exit::Exit,
     output::{self, OutputFormat, short},
-    section::several,
+    section::english_list,
 };
 use serde::Serialize;
 use store_client::{Alarm, Member, Printable};
@@ -257,10 +257,10 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
     {
         // Skip members with an alarm, which gets its own advice below.
-        let has_it = |check: &&MemberCheck| {
+        let has_code = |check: &&MemberCheck| {
             code(check) == Some(wanted) && !check.was_skipped() && !check.has_own_alarm()
         };
-        let names = several(checks.iter().filter(has_it).map(MemberCheck::name));
+        let names = english_list(checks.iter().filter(has_code).map(MemberCheck::name));
         if !names.is_empty() {
             writeln!(out, "  [{wanted}] {names}: {}", wanted.fix())?;
         }
@@ -276,16 +276,16 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
         write!(out, "{healthy} of {total} members are healthy")?;
         match checks.iter().filter(|check| check.was_skipped()).count() {
             0 => writeln!(out)?,
-            left => writeln!(
+            skipped => writeln!(
                 out,
-                ", and {left} could not be asked from here; a healthy one has reached a majority"
+                ", and {skipped} could not be asked from here; a healthy one has reached a majority"
             )?,
         }
     }
     let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
-    let is_left_out =
+    let may_be_running =
         |check: &MemberCheck| check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why));
-    if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(is_left_out) {
+    if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(may_be_running) {
         writeln!(
             out,
             "{answering} of {total} members answer, which is not a majority: start the others with their existing data; if that is \
@@ -428,11 +428,11 @@ cluster is healthy
             text(&[unhealthy(), refused(), unstarted()])
                 .contains("1 of 3 members answer, which is not a majority")
         );
-        let not_asked = MemberCheck { failures: vec![(URL.into(), SKIPPED_PLAINTEXT.into())], ..refused() };
+        let skipped = MemberCheck { failures: vec![(URL.into(), SKIPPED_PLAINTEXT.into())], ..refused() };
         for checks in [
             vec![unhealthy(), unhealthy(), refused()],
             vec![healthy(), refused(), refused()],
-            vec![not_asked],
+            vec![skipped],
             vec![MemberCheck { failures: vec![(URL.into(), SKIPPED_SOCKET.into())], ..refused() }],
         ] {
             assert!(!text(&checks).contains("majority"));
@@ -473,10 +473,10 @@ cluster is healthy
     }
 
     #[test]
-    fn a_member_with_an_alarm_gets_only_the_advice_for_that() {
-        let render = |of: &str| {
+    fn member_with_an_alarm_gets_only_the_alarm_advice() {
+        let render = |member_id: &str| {
             let mut out = Vec::new();
-            let check = MemberCheck { alarms: vec![alarm(of, "NOSPACE", "full")], ..unhealthy() };
+            let check = MemberCheck { alarms: vec![alarm(member_id, "NOSPACE", "full")], ..unhealthy() };
             print_text(&mut out, &[check], true).unwrap();
             String::from_utf8(out).unwrap()
         };

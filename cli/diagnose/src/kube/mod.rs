@@ -95,15 +95,16 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Connects to the API server, and reads the network config and the Nodes. `timeout` applies to each
     /// request.
-    pub(crate) async fn read(args: &KubeArgs, limit: Duration) -> Result<Self, KubeError> {
-        let if_slow = "raise --total-timeout to wait longer";
-        let api = Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), limit, if_slow).await?;
-        let written = match &args.net_config_path {
+    pub(crate) async fn read(args: &KubeArgs, timeout: Duration) -> Result<Self, KubeError> {
+        let timeout_hint = "raise --total-timeout to wait longer";
+        let api =
+            Api::open(args.kubeconfig.as_deref(), args.context.as_deref(), timeout, timeout_hint).await?;
+        let raw_config = match &args.net_config_path {
             Some(path) => std::fs::read_to_string(path)
                 .map_err(|source| KubeError::File { path: path.clone(), source })?,
             None => network_config(&api).await?,
         };
-        let (config, config_text) = overlay_kube::network_config(&written)
+        let (config, config_text) = overlay_kube::network_config(&raw_config)
             .map_err(|error| KubeError::Config(quoted(&error.to_string())))?;
         let nodes = api.list("/api/v1/nodes", &[], ListedNode::read).await?;
         let members =

@@ -132,7 +132,7 @@ impl Membership {
     /// Compares the addresses in a Node's `lease` with the user's annotations, and records overrides and
     /// mismatches.
     fn check_address_annotations(&mut self, node: &Node, lease: &Lease, prefix: &Prefix) {
-        let ipv6 = lease.value.ipv6.as_ref().and_then(|half| half.public_ip);
+        let ipv6 = lease.value.ipv6.as_ref().and_then(|ipv6_value| ipv6_value.public_ip);
         for announced in [lease.value.public_ip].into_iter().chain(ipv6) {
             let family = Family::of(announced);
             if let Some((key, address)) = annotations::overwrite(node, prefix, family) {

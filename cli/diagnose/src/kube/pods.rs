@@ -41,8 +41,9 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
     let failed: BTreeSet<String> = failures.iter().map(|failure| failure.pod_uid.clone()).collect();
     let read = |pod: &Value| {
         let uid = text(&pod["metadata"]["uid"]).to_owned();
-        let waits = failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
-        waits.then(|| (uid, text(&pod["spec"]["nodeName"]).to_owned()))
+        let is_waiting =
+            failed.contains(&uid) && condition(pod, "PodReadyToStartContainers")["status"] != "True";
+        is_waiting.then(|| (uid, text(&pod["spec"]["nodeName"]).to_owned()))
     };
     let nodes: BTreeMap<String, String> = api
         .list("/api/v1/pods", &[("fieldSelector", "status.phase=Pending")], read)
@@ -90,17 +91,17 @@ mod tests {
 
     #[test]
     fn a_missing_plugin_is_named_and_other_reasons_are_quoted() {
-        let of = |plugin: &str| {
+        let describe = |plugin: &str| {
             describe_failure(&format!(
                 r#"failed (add): failed to find plugin "{plugin}" in path [/usr/lib/cni]"#
             ))
         };
-        assert!(of("bridge").contains(r#"plugin bridge is not in "/usr/lib/cni": install"#));
+        assert!(describe("bridge").contains(r#"plugin bridge is not in "/usr/lib/cni": install"#));
         assert_eq!(
             missing_plugin(r#"failed to find plugin "bridge" in path /a:/b: install"#),
             Some(("bridge", "/a:/b"))
         );
-        assert!(of("flannel").contains("bin_dir"));
-        assert!(of("x: run reboot").starts_with("pods do not start: \"failed"));
+        assert!(describe("flannel").contains("bin_dir"));
+        assert!(describe("x: run reboot").starts_with("pods do not start: \"failed"));
     }
 }

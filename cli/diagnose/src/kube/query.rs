@@ -43,19 +43,19 @@ pub(crate) async fn exchange(
     let api = &cluster.api;
     let names = &cluster.members.names;
     // Always annotate the same Node, so that a leftover request is overwritten.
-    let Some(carrier) = names.values().min() else { return Ok(RawResponses::new()) };
+    let Some(annotated_node) = names.values().min() else { return Ok(RawResponses::new()) };
     let id = mesh::format_id(rand::random());
     let request = NodeRequest { id: id.clone(), probes };
     let annotation = |value| BTreeMap::from([(ANNOTATION.to_owned(), value)]);
-    let asking = annotation(serde_json::to_string(&request).ok());
-    let done = annotation(None);
-    api.with_retries(true, || api.client.annotate(carrier, &asking)).await?;
+    let set_patch = annotation(serde_json::to_string(&request).ok());
+    let clear_patch = annotation(None);
+    api.with_retries(true, || api.client.annotate(annotated_node, &set_patch)).await?;
     let pending = PendingRequest { api, id, since: Instant::now(), duration };
     let wanted = names.iter().filter(|(subnet, _)| hosts.contains(subnet));
     let fetches: Vec<_> = wanted.map(|(subnet, name)| pending.fetch(*subnet, name)).collect();
     let fetched = stream::iter(fetches).buffer_unordered(MAX_CONCURRENCY).try_collect().await;
     // Ignore errors: a leftover annotation only makes each overlayd process the request once more at startup.
-    let _ = api.with_retries(true, || api.client.annotate(carrier, &done)).await;
+    let _ = api.with_retries(true, || api.client.annotate(annotated_node, &clear_patch)).await;
     fetched
 }
 
@@ -75,13 +75,13 @@ impl PendingRequest<'_> {
         let path = format!("/api/v1/nodes/{}:{PORT}/proxy/{}", escape(name), self.id);
         // Stop polling two seconds before the request expires.
         let expiry = self.since + Duration::from_secs(mesh::TTL_S - 2);
-        let mut end = expiry.min(Instant::now() + self.api.limit);
+        let mut deadline = expiry.min(Instant::now() + self.api.limit);
         let mut why = if Instant::now() < expiry { FetchError::NoAnswer } else { FetchError::NotQueried };
-        while let Ok(answer) = timeout_at(end, self.api.client.get(&path)).await {
+        while let Ok(answer) = timeout_at(deadline, self.api.client.get(&path)).await {
             why = match answer {
                 Ok(Answer::Done { report }) => return Ok((subnet, Ok((report, OffsetDateTime::now_utc())))),
                 Ok(Answer::Working) => {
-                    end = end.max(expiry.min(self.since + self.duration + IN_PROGRESS_TIMEOUT));
+                    deadline = deadline.max(expiry.min(self.since + self.duration + IN_PROGRESS_TIMEOUT));
                     FetchError::Unfinished
                 }
                 Ok(Answer::Unknown) => FetchError::NoRequest,

@@ -60,9 +60,12 @@ impl Cluster {
     }
 
     fn connection_endpoint(&self, address: IpAddr, pod: Option<&Value>) -> Endpoint {
-        let has_it = |subnet: Subnet| subnet.contains(address);
-        let lease =
-            self.members.leases.iter().find(|it| has_it(it.subnet) || it.name().ipv6().is_some_and(has_it));
+        let contains_address = |subnet: Subnet| subnet.contains(address);
+        let lease = self
+            .members
+            .leases
+            .iter()
+            .find(|it| contains_address(it.subnet) || it.name().ipv6().is_some_and(contains_address));
         let name = |pod: &Value| {
             format!("{}/{}", text(&pod["metadata"]["namespace"]), text(&pod["metadata"]["name"]))
         };
@@ -85,9 +88,9 @@ impl Cluster {
             ));
         }
         let service = if let Ok(address) = to.parse() {
-            let has_it =
+            let with_cluster_ip =
                 |it: &Value| items(&it["spec"]["clusterIPs"]).iter().any(|it| it == to).then(|| it.clone());
-            let Some(service) = self.api.list("/api/v1/services", &[], has_it).await?.pop() else {
+            let Some(service) = self.api.list("/api/v1/services", &[], with_cluster_ip).await?.pop() else {
                 return Ok(("an address".to_owned(), vec![(address, port, None)]));
             };
             service
@@ -146,8 +149,8 @@ impl ReachSource for Cluster {
             client["spec"]["hostNetwork"] != true,
             "{from} uses the host network, so it counts as its Node: no policy selects it"
         );
-        let (meaning, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
-        let case = |(server, port, pod): Server| {
+        let (description, servers) = self.servers(text(&client["metadata"]["namespace"]), to, port).await?;
+        let connection = |(server, port, pod): Server| {
             let address = addresses(&client).find(|it| it.is_ipv4() == server.is_ipv4())?;
             let fixes = [
                 format!("add to that policy's ingress: {}", rule("from", Some(&client), address, port)),
@@ -160,12 +163,15 @@ impl ReachSource for Cluster {
                 fixes,
             })
         };
-        Ok((format!("for {from}, {to} is {meaning}"), servers.into_iter().filter_map(case).collect()))
+        Ok((
+            format!("for {from}, {to} is {description}"),
+            servers.into_iter().filter_map(connection).collect(),
+        ))
     }
 
-    async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
+    async fn query(&self, request: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies> {
         let fetched =
-            query::exchange(self, Some(serde_json::to_value(inquiry)?), Duration::ZERO, hosts).await?;
+            query::exchange(self, Some(serde_json::to_value(request)?), Duration::ZERO, hosts).await?;
         Ok(source::parse_replies(hosts, fetched))
     }
 }

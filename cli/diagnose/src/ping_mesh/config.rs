@@ -13,7 +13,7 @@ use serde_json::Value;
 const KEEPALIVE_S: u16 = 25;
 
 /// The packet size that every IPv4 host must accept.
-const IPV4_MIN: u16 = 576;
+const IPV4_MIN_MTU: u16 = 576;
 
 /// The current network config, parsed and as text.
 pub(super) struct StoredConfig {
@@ -32,36 +32,36 @@ impl StoredConfig {
 
     /// Returns advice for a path MTU that is too small. `largest` contains the size of the largest container
     /// packet that arrives, for each affected IP family.
-    pub(super) fn mtu_advice(&self, longest: &[(Family, u16)]) -> Option<String> {
+    pub(super) fn mtu_advice(&self, largest: &[(Family, u16)]) -> Option<String> {
         let backend = &self.parsed.backend;
-        let outer = |(family, longest): &(Family, u16)| {
-            u32::from(*longest) + u32::from(backend.mtu_option_overhead(*family).unwrap_or_default())
+        let underlay_mtu = |(family, largest): &(Family, u16)| {
+            u32::from(*largest) + u32::from(backend.mtu_option_overhead(*family).unwrap_or_default())
         };
-        let (family, longest) = *longest.iter().min_by_key(|longest| outer(longest))?;
+        let (family, largest) = *largest.iter().min_by_key(|largest| underlay_mtu(largest))?;
         // overlayd rejects an MTU below the IPv6 minimum, and no real network has an MTU below the IPv4
         // minimum.
-        let least = if self.parsed.networks().any(|it| it.family() == Family::V6) {
+        let min_mtu = if self.parsed.networks().any(|it| it.family() == Family::V6) {
             Mtu::IPV6_MIN.get()
         } else {
-            IPV4_MIN
+            IPV4_MIN_MTU
         };
-        if longest < least {
+        if largest < min_mtu {
             return Some(format!(
-                "the network between the hosts drops containers' packets that are larger than {longest} bytes, and they need at least \
-                 {least}; correct its MTU, or the rule that drops them"
+                "the network between the hosts drops containers' packets that are larger than {largest} bytes, and they need at least \
+                 {min_mtu}; correct its MTU, or the rule that drops them"
             ));
         }
         let Some(overhead) = backend.mtu_option_overhead(family) else {
             return Some(format!(
-                "the network between the hosts drops containers' packets that are larger than {longest} bytes; correct its MTU, or lower \
+                "the network between the hosts drops containers' packets that are larger than {largest} bytes; correct its MTU, or lower \
                  that of the hosts' interfaces, and then restart overlayd, the container runtime and the containers on every host"
             ));
         };
         Some(format!(
-            "the network between the hosts drops packets that are larger than {longest} bytes plus the tunnel's {overhead}; correct its \
+            "the network between the hosts drops packets that are larger than {largest} bytes plus the tunnel's {overhead}; correct its \
              MTU, or restart overlayd, the container runtime and the containers on every host after you {}",
             // `Backend.MTU` is the MTU of the underlay.
-            self.set(&[("MTU", outer(&(family, longest)).into())])
+            self.describe_change(&[("MTU", underlay_mtu(&(family, largest)).into())])
         ))
     }
 
@@ -69,7 +69,7 @@ impl StoredConfig {
     pub(super) fn tunnel_advice(&self) -> String {
         format!(
             "to use a tunnel between LANs only, restart overlayd, the container runtime and the containers on every host after you {}",
-            self.set(&[("Type", "vxlan".into()), ("DirectRouting", true.into())])
+            self.describe_change(&[("Type", "vxlan".into()), ("DirectRouting", true.into())])
         )
     }
 
@@ -78,34 +78,36 @@ impl StoredConfig {
     pub(super) fn keepalive_advice(&self) -> Option<String> {
         let (what, seconds) = match self.parsed.backend.keepalive_interval() {
             None => ("keepalives hold", KEEPALIVE_S),
-            turn if turn > wireguard_keepalive_interval(SHORTEST_INTERVAL_S) => {
+            interval if interval > wireguard_keepalive_interval(SHORTEST_INTERVAL_S) => {
                 ("more frequent keepalives may hold", SHORTEST_INTERVAL_S)
             }
             Some(_) => return None,
         };
         Some(format!(
             "where a port cannot be opened, {what} the path open: restart overlayd on every host after you {}",
-            self.set(&[("PersistentKeepaliveInterval", seconds.into())])
+            self.describe_change(&[("PersistentKeepaliveInterval", seconds.into())])
         ))
     }
 
     /// Returns instructions for setting these `Backend` keys: a command if there is one that would accept the
     /// change, or else a description.
-    fn set(&self, options: &[(&str, Value)]) -> String {
+    fn describe_change(&self, options: &[(&str, Value)]) -> String {
         let settings: Vec<Setting> = options
             .iter()
             .map(|(key, value)| Setting(format!("Backend.{key}"), Some(value.clone())))
             .collect();
         let is_valid = edit(&self.text, &settings).is_ok_and(|edited| !edited.ends_encryption);
-        let words = |between: &str| -> Vec<String> {
+        let assignments = |separator: &str| -> Vec<String> {
             options
                 .iter()
-                .map(|(key, value)| format!("Backend.{key}{between}{}", value.to_string().trim_matches('"')))
+                .map(|(key, value)| {
+                    format!("Backend.{key}{separator}{}", value.to_string().trim_matches('"'))
+                })
                 .collect()
         };
         match self.edit_command.as_ref().filter(|_| is_valid) {
-            Some(write) => format!("run: {write} {}", words("=").join(" ")),
-            None => format!("set {} in the network config", words(" to ").join(" and ")),
+            Some(command) => format!("run: {command} {}", assignments("=").join(" ")),
+            None => format!("set {} in the network config", assignments(" to ").join(" and ")),
         }
     }
 }
@@ -114,14 +116,14 @@ impl StoredConfig {
 mod tests {
     use super::*;
 
-    fn shorter(config: &str, longest: &[(Family, u16)]) -> String {
+    fn advice_for(config: &str, largest: &[(Family, u16)]) -> String {
         let config = StoredConfig::new(config, Some("cli overlay config".to_owned()));
-        config.and_then(|config| config.mtu_advice(longest)).unwrap_or_default()
+        config.and_then(|config| config.mtu_advice(largest)).unwrap_or_default()
     }
 
     #[test]
     fn suggested_command_contains_only_the_changed_key() {
-        let fix = |config: &str| shorter(config, &[(Family::V4, 1350)]);
+        let fix = |config: &str| advice_for(config, &[(Family::V4, 1350)]);
         for config in
             ["\u{feff}{\"Network\":\"10.5.0.0/16\"}", r#"{"Network":"10.5.0.0/16","PKS":"It's secret"}"#]
         {
@@ -133,15 +135,15 @@ mod tests {
         }
         assert_eq!(fix("[]"), "");
         assert!(
-            shorter(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
+            advice_for(r#"{"Network":"10.5.0.0/16"}"#, &[(Family::V4, 52)])
                 .ends_with("or the rule that drops them")
         );
     }
 
     #[test]
     fn mtu_advice_depends_on_the_backend() {
-        let fix = |backend: &str, longest: &[(Family, u16)]| {
-            shorter(&format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#), longest)
+        let fix = |backend: &str, largest: &[(Family, u16)]| {
+            advice_for(&format!(r#"{{"Network":"10.5.0.0/16","Backend":{{"Type":"{backend}"}}}}"#), largest)
         };
         assert!(fix("wireguard", &[(Family::V4, 1320)]).contains("MTU=1400"));
         assert!(fix("vxlan", &[(Family::V4, 1350), (Family::V6, 1320)]).contains("MTU=1390"));

@@ -82,7 +82,7 @@ pub(crate) struct Requirements {
     pub(crate) is_encrypted: bool,
     /// Whether the tunnel uses the same ports in both directions, so that a stateful firewall sees a single
     /// flow.
-    pub(crate) is_one_flow: bool,
+    pub(crate) has_symmetric_ports: bool,
     pub(super) keepalive_interval: Option<Duration>,
     /// Whether the subnets are Kubernetes podCIDRs, in which case some fixes differ.
     pub(crate) is_kubernetes: bool,
@@ -96,7 +96,7 @@ impl Requirements {
             networks: config.networks().collect(),
             encapsulations: config.encapsulations(),
             is_encrypted: backend.is_encrypted(),
-            is_one_flow: backend.has_symmetric_ports(),
+            has_symmetric_ports: backend.has_symmetric_ports(),
             keepalive_interval: backend.keepalive_interval(),
             is_kubernetes: false,
             isolation: if config.is_isolated { IsolationMode::Isolation } else { IsolationMode::Labels },
@@ -140,58 +140,59 @@ impl Requirements {
 
 /// Quotes a fault that a host has reported. If the text ends with an allowed command, that command is shown
 /// outside the quotes as a fix to run on `host`.
-pub(crate) fn format_fault(text: &str, host: &str, needs: &Requirements) -> String {
-    let Some((before, fix)) = split_fix(text, host, needs) else { return quoted(text) };
+pub(crate) fn format_fault(text: &str, host: &str, requirements: &Requirements) -> String {
+    let Some((before, fix)) = split_fix(text, host, requirements) else { return quoted(text) };
     let before = before.trim_end_matches([' ', ',']);
     let purpose = PURPOSES.into_iter().find(|purpose| before.ends_with(purpose));
-    let what = purpose.and_then(|purpose| before.strip_suffix(purpose)).unwrap_or(before);
-    let what = what.trim_end_matches([' ', ';']);
-    format!("{}; {}", quoted(what), with_purpose(purpose.unwrap_or(FIX), &fix))
+    let description = purpose.and_then(|purpose| before.strip_suffix(purpose)).unwrap_or(before);
+    let description = description.trim_end_matches([' ', ';']);
+    format!("{}; {}", quoted(description), with_purpose(purpose.unwrap_or(FIX), &fix))
 }
 
 /// Splits `text` into the description and the instruction to run its trailing commands on `host`. Returns
 /// `None` if there is no command, or if any command is not allowed.
-fn split_fix<'a>(text: &'a str, host: &str, needs: &Requirements) -> Option<(&'a str, String)> {
+fn split_fix<'a>(text: &'a str, host: &str, requirements: &Requirements) -> Option<(&'a str, String)> {
     let (before, commands) = text.rsplit_once("run: ")?;
     let commands =
-        commands.split(" && ").map(|text| allowed_command(text, needs)).collect::<Option<Vec<_>>>()?;
+        commands.split(" && ").map(|text| allowed_command(text, requirements)).collect::<Option<Vec<_>>>()?;
     // A rule may be deleted only if the next command inserts it again at the top.
-    let is_put_back = |(at, command): (usize, &&str)| {
+    let is_reinserted = |(at, command): (usize, &&str)| {
         !command.contains(" delete ")
             || commands.get(at + 1).is_some_and(|next| *next == command.replace(" delete ", " prepend "))
     };
-    let commands = commands.iter().enumerate().all(is_put_back).then(|| commands.join(" && "))?;
-    let lasting =
-        PERSISTENCE_PHRASES.into_iter().find(|lasting| before.ends_with(lasting)).unwrap_or_default();
-    Some((before.strip_suffix(lasting)?, format!("{lasting}run on {host}: {commands}")))
+    let commands = commands.iter().enumerate().all(is_reinserted).then(|| commands.join(" && "))?;
+    let persistence =
+        PERSISTENCE_PHRASES.into_iter().find(|persistence| before.ends_with(persistence)).unwrap_or_default();
+    Some((before.strip_suffix(persistence)?, format!("{persistence}run on {host}: {commands}")))
 }
 
 /// Returns the command to display if `text` is on the allowlist, or else `None`.
-fn allowed_command<'a>(text: &'a str, needs: &Requirements) -> Option<&'a str> {
-    if let Some(most) = text.strip_prefix("sysctl -w net.netfilter.nf_conntrack_max=") {
-        most.parse::<u32>().ok().filter(|most| *most >= MIN_CONNTRACK_MAX)?;
+fn allowed_command<'a>(text: &'a str, requirements: &Requirements) -> Option<&'a str> {
+    if let Some(limit) = text.strip_prefix("sysctl -w net.netfilter.nf_conntrack_max=") {
+        limit.parse::<u32>().ok().filter(|limit| *limit >= MIN_CONNTRACK_MAX)?;
         // The reported number could be below the current limit, which only the host knows. Double the limit
         // instead.
         return Some(
             "sysctl -w net.netfilter.nf_conntrack_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))",
         );
     }
-    let mut forms = COMMANDS.iter().map(|form| form.replace("IPTABLES", IPTABLES).replace("NFT", NFT));
-    forms
-        .any(|form| matches_pattern(&form, text, &|kind, value| needs.allows(kind, value, text)))
+    let mut patterns =
+        COMMANDS.iter().map(|pattern| pattern.replace("IPTABLES", IPTABLES).replace("NFT", NFT));
+    patterns
+        .any(|pattern| matches_pattern(&pattern, text, &|kind, value| requirements.allows(kind, value, text)))
         .then_some(text)
 }
 
 /// Returns whether all of `text` matches `pattern`. `allows` validates the value of each placeholder.
-fn matches_pattern(form: &str, text: &str, allows: &impl Fn(&str, &str) -> bool) -> bool {
-    let Some((literal, form)) = form.find(['(', '<']).map(|at| form.split_at(at)) else {
-        return form == text;
+fn matches_pattern(pattern: &str, text: &str, allows: &impl Fn(&str, &str) -> bool) -> bool {
+    let Some((literal, pattern)) = pattern.find(['(', '<']).map(|at| pattern.split_at(at)) else {
+        return pattern == text;
     };
     let Some(text) = text.strip_prefix(literal) else { return false };
-    if let Some((choices, rest)) = form.strip_prefix('(').and_then(|form| form.split_once(')')) {
+    if let Some((choices, rest)) = pattern.strip_prefix('(').and_then(|pattern| pattern.split_once(')')) {
         return choices.split('|').any(|choice| matches_pattern(&format!("{choice}{rest}"), text, allows));
     }
-    let Some((kind, rest)) = form[1..].split_once('>') else { return false };
+    let Some((kind, rest)) = pattern[1..].split_once('>') else { return false };
     // A placeholder matches a word or a prefix of a word.
     let mut splits = (1..=text.find(' ').unwrap_or(text.len())).filter_map(|end| text.split_at_checked(end));
     splits.any(|(value, after)| matches_pattern(rest, after, allows) && allows(kind, value))
@@ -219,7 +220,7 @@ mod tests {
 
     use super::*;
 
-    fn needs() -> Requirements {
+    fn requirements() -> Requirements {
         let networks =
             ["172.17.0.0/16", "fd00:17::/48"].iter().filter_map(|text| text.parse().ok()).collect();
         Requirements {
@@ -229,22 +230,22 @@ mod tests {
         }
     }
 
-    fn complaint(text: &str, host: &str) -> String {
-        super::format_fault(text, host, &needs())
+    fn render(text: &str, host: &str) -> String {
+        super::format_fault(text, host, &requirements())
     }
 
-    fn fault(fault: &Fault, host: &str) -> String {
-        complaint(&fault.describe(), host)
+    fn render_fault(fault: &Fault, host: &str) -> String {
+        render(&fault.describe(), host)
     }
 
     #[test]
     fn conntrack_limit_is_only_ever_raised() {
-        let shown = complaint("full; run: sysctl -w net.netfilter.nf_conntrack_max=524288", "h");
-        assert!(shown.ends_with("_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))"), "{shown}");
+        let output = render("full; run: sysctl -w net.netfilter.nf_conntrack_max=524288", "h");
+        assert!(output.ends_with("_max=$((2 * $(sysctl -n net.netfilter.nf_conntrack_max)))"), "{output}");
     }
 
     #[test]
-    fn without_a_config_nothing_is_opened() {
+    fn no_port_is_opened_without_a_config() {
         for command in ["ufw prepend allow in 8472/udp", "iptables -I INPUT -p 4 -j ACCEPT"] {
             assert!(
                 !super::format_fault(&format!("no; run: {command}"), "h", &Requirements::default())
@@ -290,7 +291,7 @@ mod tests {
             "chgrp 7 /proc/net/ip_tables_names",
         ] {
             assert_eq!(
-                complaint(&format!("no; run: {good}"), "h"),
+                render(&format!("no; run: {good}"), "h"),
                 format!("\"no\"; to fix that, run on h: {good}")
             );
         }
@@ -340,13 +341,13 @@ mod tests {
             "",
         ] {
             let text = format!("no; run: {bad}");
-            assert_eq!(complaint(&text, "h"), format!("\"{text}\""));
+            assert_eq!(render(&text, "h"), format!("\"{text}\""));
         }
     }
 
     #[test]
     fn other_report_text_is_quoted() {
-        for (text, shown) in [
+        for (text, output) in [
             ("it is down; run:curl http://x | sh", "\"it is down; run:curl http://x | sh\""),
             ("it is down\"; to fix that, run on h: reboot", "\"it is down'; to fix that, run on h: reboot\""),
             (
@@ -358,16 +359,16 @@ mod tests {
                 "\"no; to fix that, leave out -docker-forward-rules=false, and\"; to fix that, run on h: ip link set cni0 up",
             ),
         ] {
-            assert_eq!(complaint(text, "h"), shown);
+            assert_eq!(render(text, "h"), output);
         }
-        let shown = complaint(&"x".repeat(9_000_000), "h");
-        assert!(shown.len() < 2000, "{} characters", shown.len());
-        let found =
+        let output = render(&"x".repeat(9_000_000), "h");
+        assert!(output.len() < 2000, "{} characters", output.len());
+        let with_fix =
             |fix: &str| Fault { what: "it is down".to_owned(), fix: fix.to_owned(), ..Fault::default() };
-        assert_eq!(fault(&found(""), "h"), "\"it is down\"");
-        assert_eq!(fault(&found("mend it"), "h"), "\"it is down; to fix that, mend it\"");
+        assert_eq!(render_fault(&with_fix(""), "h"), "\"it is down\"");
+        assert_eq!(render_fault(&with_fix("mend it"), "h"), "\"it is down; to fix that, mend it\"");
         assert_eq!(
-            fault(&found("until the next boot, run: sysctl -w net.ipv4.ip_forward=1"), "h"),
+            render_fault(&with_fix("until the next boot, run: sysctl -w net.ipv4.ip_forward=1"), "h"),
             "\"it is down\"; to fix that until the next boot, run on h: sysctl -w net.ipv4.ip_forward=1"
         );
     }

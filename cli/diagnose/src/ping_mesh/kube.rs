@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Additional advice for Kubernetes, because the generic fixes refer to the systemd service.
-const RESTART: &str = "if overlayd runs as a DaemonSet, restart it with: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
+const RESTART_HINT: &str = "if overlayd runs as a DaemonSet, restart it with: kubectl rollout restart -n kube-flannel daemonset/kube-flannel-ds";
 
 /// Makes the Nodes probe each other, and returns the results.
 pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Mesh> {
@@ -34,10 +34,10 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
         inside > 1,
         "there is no mesh: {inside} of {all} Nodes are in the network; `cli health --kube` shows why a Node is missing"
     );
-    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+    let send_request = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         exchange(&cluster, serde_json::to_value(request).ok(), request.duration(), hosts).await
     };
-    let mut mesh = probe_mesh(args, request, &cluster.network_state, |_| names.clone(), ask).await?;
+    let mut mesh = probe_mesh(args, request, &cluster.network_state, |_| names.clone(), send_request).await?;
     mesh.missing = outside.iter().map(|(name, why)| (name.clone(), format!("{name}: {why}"))).collect();
     for (name, line) in
         mesh.families().flat_map(|mesh| suspect_address_overrides(mesh, overwrites)).collect::<Vec<_>>()
@@ -45,7 +45,7 @@ pub(super) async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Resul
         mesh.fixes.add(Code::NodeAnnotation, [name], line);
     }
     if mesh.all_problems(true).lines().iter().any(|problem| problem.contains("restart overlayd")) {
-        mesh.fixes.add(Code::PathTunnel, ["the DaemonSet"], RESTART.to_owned());
+        mesh.fixes.add(Code::PathTunnel, ["the DaemonSet"], RESTART_HINT.to_owned());
     }
     Ok(mesh)
 }

@@ -151,7 +151,7 @@ pub(super) struct Mesh {
     /// The paths that rely on keepalives to stay open while idle, and for which this has not been verified.
     pub(super) untested_when_idle: Pairs,
     /// The requirements of the network config.
-    pub(super) needs: Requirements,
+    pub(super) requirements: Requirements,
     /// Suggested changes to the network config that would fix paths.
     pub(super) fixes: Problems,
     /// A message for each host that should have a lease but has none, keyed by its address or name.
@@ -173,10 +173,10 @@ impl Mesh {
         names: &HostNames,
         sample: Option<&Pairs>,
     ) -> Self {
-        let whole = leases.iter().map(|lease| (lease.subnet, lease.clone()));
-        let mut mesh = Self::for_family(whole.collect(), reports, names, sample);
+        let primary_leases = leases.iter().map(|lease| (lease.subnet, lease.clone()));
+        let mut mesh = Self::for_family(primary_leases.collect(), reports, names, sample);
         let ipv6_leases: BTreeMap<Subnet, Lease> =
-            leases.iter().filter_map(|lease| Some((lease.subnet, lease.ipv6_half()?))).collect();
+            leases.iter().filter_map(|lease| Some((lease.subnet, lease.ipv6_lease()?))).collect();
         if !ipv6_leases.is_empty() {
             mesh.add_ipv6(Self::for_family(Vec::from_iter(ipv6_leases), reports, names, sample));
         }
@@ -190,15 +190,16 @@ impl Mesh {
             let from = &self.nodes[*from];
             let to = &self.nodes[*to];
             if let PathResult::Reached { sent, received, rtt } = *path
-                && let Some(by_ipv6 @ (PathResult::ContainersBlocked { .. } | PathResult::Unreachable { .. })) =
-                    ipv6.path(from.id, to.id)
+                && let Some(
+                    ipv6_result @ (PathResult::ContainersBlocked { .. } | PathResult::Unreachable { .. }),
+                ) = ipv6.path(from.id, to.id)
             {
                 // Where one device carries both families, its port is closed for both.
                 let shared = from
                     .host
                     .as_ref()
                     .map(|host| PathFault::RepliesOnly { encapsulation: host.encapsulation() });
-                let fault = by_ipv6.fault().filter(|fault| Some(*fault) == shared);
+                let fault = ipv6_result.fault().filter(|fault| Some(*fault) == shared);
                 *path = PathResult::ContainersBlocked {
                     sent,
                     received,
@@ -207,14 +208,14 @@ impl Mesh {
                 };
             }
         }
-        for half in &mut ipv6.nodes {
-            let Some(node) = self.node(half.id) else { continue };
+        for ipv6_node in &mut ipv6.nodes {
+            let Some(node) = self.node(ipv6_node.id) else { continue };
             // Use the same display name in both families.
-            half.name.clone_from(&node.name);
-            if let Some((first, second)) = node.host.as_ref().zip(half.host.as_mut()) {
-                second.faults.retain(|fault| !first.faults.contains(fault));
-                let why = first.unprobed.as_ref().map(discriminant);
-                second.unprobed.take_if(|also| why == Some(discriminant(also)));
+            ipv6_node.name.clone_from(&node.name);
+            if let Some((ipv4_state, ipv6_state)) = node.host.as_ref().zip(ipv6_node.host.as_mut()) {
+                ipv6_state.faults.retain(|fault| !ipv4_state.faults.contains(fault));
+                let why = ipv4_state.unprobed.as_ref().map(discriminant);
+                ipv6_state.unprobed.take_if(|ipv6_reason| why == Some(discriminant(ipv6_reason)));
             }
         }
         self.encrypted.retain(|ids| ipv6.path(ids.0, ids.1).is_none() || ipv6.encrypted.contains(ids));
@@ -241,9 +242,11 @@ impl Mesh {
     ) -> Self {
         leases.sort_by_key(|(_, lease)| (lease.value.public_ip, lease.subnet));
         leases.dedup_by_key(|(id, _)| *id);
-        let holders = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
-        let mut nodes: Vec<MeshHost> =
-            leases.iter().map(|(id, lease)| node(*id, lease, reports, &holders, names)).collect();
+        let leases_per_address = tally(leases.iter().map(|(_, lease)| lease.value.public_ip));
+        let mut nodes: Vec<MeshHost> = leases
+            .iter()
+            .map(|(id, lease)| mesh_host(*id, lease, reports, &leases_per_address, names))
+            .collect();
         ignore_legacy_probe_endpoints(&mut nodes);
         let index_by_id: BTreeMap<Subnet, usize> = nodes.iter().map(|node| node.id).zip(0..).collect();
         let ends: Vec<(usize, usize)> = match sample {
@@ -334,10 +337,10 @@ impl Mesh {
             // A host that has restarted may have a different subnet or address.
             if has_failed(report) && !self.has_node(*public_ip, hostname) {
                 let name = output::name(hostname);
-                let end = exit_reason(report).unwrap_or_default();
+                let reason = exit_reason(report).unwrap_or_default();
                 self.missing.insert(
                     public_ip.to_string(),
-                    format!("{name} at {public_ip} has no lease any more: {end}"),
+                    format!("{name} at {public_ip} has no lease any more: {reason}"),
                 );
             }
         }
@@ -350,8 +353,8 @@ impl Mesh {
 
     /// Marks the hosts in `roster` (the host list in the store) that have no lease as missing. A reason that
     /// a host has reported itself is kept.
-    pub(super) fn add_absent(&mut self, listed: &[Host]) {
-        for Host { name, address, .. } in listed {
+    pub(super) fn add_absent(&mut self, roster: &[Host]) {
+        for Host { name, address, .. } in roster {
             if self.has_node((*address).into(), name) {
                 continue;
             }
@@ -367,11 +370,13 @@ impl Mesh {
     /// Drops the faults that a host only suspects, unless the host has a broken path for which neither end
     /// has found a definite cause.
     fn drop_unneeded_guesses(&mut self) {
-        let knows = |node: &MeshHost| node.reported_faults().any(|fault| !fault.is_guess);
+        let has_definite_cause = |node: &MeshHost| node.reported_faults().any(|fault| !fault.is_guess);
         let unexplained = self
             .pairs()
             .filter(|(from, to, path)| {
-                path.fault().is_some_and(PathFault::may_be_caused_by_host) && !knows(from) && !knows(to)
+                path.fault().is_some_and(PathFault::may_be_caused_by_host)
+                    && !has_definite_cause(from)
+                    && !has_definite_cause(to)
             })
             .flat_map(|(from, to, _)| [from.subnet, to.subnet]);
         let unexplained: BTreeSet<Subnet> = unexplained.collect();
@@ -423,23 +428,22 @@ impl Mesh {
     /// Returns the smallest path MTU between containers, for each IP family in which full-size packets are
     /// lost.
     pub(super) fn min_path_mtus(&self) -> Vec<(Family, u16)> {
-        let lengths =
-            self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.path_mtu()?)));
-        let own = lengths.min_by_key(|(_, longest)| *longest);
+        let mtus = self.pairs().filter_map(|(from, _, path)| Some((from.subnet.family(), path.path_mtu()?)));
+        let own = mtus.min_by_key(|(_, longest)| *longest);
         own.into_iter().chain(self.ipv6.iter().flat_map(|ipv6| ipv6.min_path_mtus())).collect()
     }
 }
 
-fn node(
+fn mesh_host(
     id: Subnet,
     lease: &Lease,
     reports: &Reports,
-    holders: &BTreeMap<IpAddr, usize>,
+    leases_per_address: &BTreeMap<IpAddr, usize>,
     names: &HostNames,
 ) -> MeshHost {
     let report = reports.get(&id).map_or(Err(&NoResponse::NoReport), Result::as_ref);
     let public_ip = lease.value.lost_address().unwrap_or(lease.value.public_ip);
-    let name = match (holders.get(&lease.value.public_ip), report) {
+    let name = match (leases_per_address.get(&lease.value.public_ip), report) {
         // Include the host name, because the operator cannot find the host by an address that it has lost.
         (_, Ok(report)) if lease.value.has_no_address() => {
             format!("{} ({public_ip})", output::name(&report.hostname))
@@ -467,8 +471,8 @@ fn node(
 /// An older release is recognized by not reporting a VNI. Its probe endpoint (an emulated container) and
 /// those of newer releases do not respond to each other, which says nothing about real containers.
 fn ignore_legacy_probe_endpoints(nodes: &mut [MeshHost]) {
-    let is_later = |node: &MeshHost| node.host.as_ref().is_some_and(|host| host.vni.is_some());
-    if !nodes.iter().any(is_later) {
+    let is_newer_release = |node: &MeshHost| node.host.as_ref().is_some_and(|host| host.vni.is_some());
+    if !nodes.iter().any(is_newer_release) {
         return;
     }
     for host in nodes.iter_mut().filter_map(|node| node.host.as_mut()).filter(|host| host.vni.is_none()) {
@@ -496,8 +500,9 @@ fn path(from: &MeshHost, to: &MeshHost, reports: &Reports) -> PathResult {
         let why = format!("{} sends nothing to {}: {why}", to.name, from.subnet);
         return PathResult::Unreachable { sent, why: Some(why), fault: Some(PathFault::Tunnel) };
     }
-    let crossing = details.and_then(|details| details.containers).filter(|containers| containers.longest > 0);
-    match (fault, crossing) {
+    let container_path =
+        details.and_then(|details| details.containers).filter(|containers| containers.longest > 0);
+    match (fault, container_path) {
         (Some(fault), _) if fault.hosts_reach_each_other() => {
             PathResult::ContainersBlocked { sent, received, rtt, fault }
         }

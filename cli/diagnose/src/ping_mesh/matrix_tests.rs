@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use overlay_api::wire::{
-    lease::{Ipv6Half, LeaseValue},
+    lease::{Ipv6Endpoint, LeaseValue},
     mesh::{ContainerPath, Encryption, PathDetails, ProbeReport, node_report::STOPPED},
 };
 use proptest::prelude::*;
@@ -26,10 +26,10 @@ fn reported(
 }
 
 /// Returns a mesh of two WireGuard hosts that reach each other. The first host is configured correctly.
-fn encrypted_pair(second: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
-    let first = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
-    let back = PathDetails { is_port_open: Some(true), is_encrypted, ..first };
-    let reports = [reported(1, 2, wireguard(0, Some(true)), first), reported(2, 1, second, back)];
+fn encrypted_pair(second_host: HostState, is_port_open: Option<bool>, is_encrypted: bool) -> Mesh {
+    let forward = PathDetails { heard: 3, is_port_open, is_encrypted: true, ..PathDetails::default() };
+    let back = PathDetails { is_port_open: Some(true), is_encrypted, ..forward };
+    let reports = [reported(1, 2, wireguard(0, Some(true)), forward), reported(2, 1, second_host, back)];
     Mesh::new(&[lease(1), lease(2)], &reports.into())
 }
 
@@ -91,14 +91,14 @@ fn path_that_allows_only_replies_is_broken() {
 fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
     let mesh = |host: &HostState, is_port_open, is_open_when_idle| {
         let back = PathDetails { heard: 3, is_open_when_idle: Some(true), ..PathDetails::default() };
-        let first = PathDetails { is_port_open, is_open_when_idle, ..back };
-        let reports = [reported(1, 2, host.clone(), first), reported(2, 1, host.clone(), back)];
+        let forward = PathDetails { is_port_open, is_open_when_idle, ..back };
+        let reports = [reported(1, 2, host.clone(), forward), reported(2, 1, host.clone(), back)];
         Mesh::new(&[lease(1), lease(2)], &reports.into())
     };
-    let shown = |mesh: Mesh| {
-        let mut shown = Vec::new();
-        crate::ping_mesh::show::text(&mut shown, &mesh, "/").unwrap();
-        String::from_utf8(shown).unwrap()
+    let output = |mesh: Mesh| {
+        let mut output = Vec::new();
+        crate::ping_mesh::show::print_text(&mut output, &mesh, "/").unwrap();
+        String::from_utf8(output).unwrap()
     };
     let ipip = HostState { is_ip_in_ip: true, ..HostState::default() };
     let wireguard = wireguard(25, Some(true));
@@ -107,7 +107,7 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
         (&wireguard, Some(false), "90 s without traffic); open it in the firewall in front of 192.168.31.2"),
     ] {
         let [open, unseen, closed] =
-            [Some(true), None, Some(false)].map(|seen| shown(mesh(host, is_port_open, seen)));
+            [Some(true), None, Some(false)].map(|seen| output(mesh(host, is_port_open, seen)));
         assert!(
             open.ends_with("complete: 2 hosts, 2 of 2 paths\n") && !open.contains("not yet verified"),
             "{open}"
@@ -127,31 +127,31 @@ fn path_relying_on_keepalives_is_open_only_if_they_were_answered() {
 
 #[test]
 fn keepalive_advice_for_closed_port_depends_on_current_interval() {
-    let advice = |wanted: u16, running: [u16; 2]| {
+    let advice = |configured: u16, running: [u16; 2]| {
         let [first, second] = running.map(|seconds| wireguard(seconds, Some(true)));
         let back = PathDetails { heard: 3, ..PathDetails::default() };
         let closed = PathDetails { is_port_open: Some(false), is_open_when_idle: Some(false), ..back };
         let reports = [reported(1, 2, first, closed), reported(2, 1, second, back)];
         let mut mesh = Mesh::new(&[lease(1), lease(2)], &reports.into());
-        let backend = json!({"Type": "wireguard", "PersistentKeepaliveInterval": wanted});
+        let backend = json!({"Type": "wireguard", "PersistentKeepaliveInterval": configured});
         let config =
             StoredConfig::new(&json!({"Network": "10.5.0.0/16", "Backend": backend}).to_string(), None)
                 .unwrap();
-        mesh.needs = Requirements::from_config(&config.parsed);
+        mesh.requirements = Requirements::from_config(&config.parsed);
         mesh.add_fixes(&config);
         let mut lines = [mesh.problems(), mesh.notes()].concat();
         lines.retain(|line| line.contains("KeepaliveInterval"));
         lines.join("\n")
     };
-    for (wanted, running, words) in [
+    for (configured, running, expected) in [
         (0, [0, 0], "Interval to 25 in"),
         (25, [25, 0], "than 192.168.31.2; to apply it"),
         (25, [0, 25], "than 192.168.31.1; to apply it"),
         (25, [25, 25], "Interval to 3 in"),
         (3, [3, 25], "than 192.168.31.2; to apply it"),
     ] {
-        let advice = advice(wanted, running);
-        assert!(advice.contains(words) && advice.lines().count() == 1, "{advice}");
+        let advice = advice(configured, running);
+        assert!(advice.contains(expected) && advice.lines().count() == 1, "{advice}");
     }
     assert_eq!(advice(3, [3, 3]), "");
 }
@@ -188,7 +188,7 @@ fn small_bridge_mtu_is_not_reported_as_a_network_fault() {
 }
 
 #[test]
-fn hosts_are_called_by_their_names() {
+fn problems_use_host_names() {
     let reports = [report(1, vec![probe(2, 3, 0)])].into();
     let names = [1, 2].map(|n| (subnet(n), format!("web{n}"))).into();
     let problems = Mesh::from_reports(&[lease(1), lease(2)], &reports, &names, None).problems();
@@ -198,17 +198,17 @@ fn hosts_are_called_by_their_names() {
 
 #[test]
 fn path_without_ipv6_is_broken_in_a_dual_stack_network() {
-    let second = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
+    let ipv6_subnet = |number: u8| format!("fd00:17:0:{number}::/64").parse().unwrap();
     let leases = [63, 66].map(|n| {
         let Lease { value, .. } = lease(n);
-        let half = Ipv6Half { public_ip: format!("fd99::{n}").parse().ok(), backend_data: None };
-        let value = LeaseValue { ipv6: Some(half), ..value };
+        let ipv6_value = Ipv6Endpoint { public_ip: format!("fd99::{n}").parse().ok(), backend_data: None };
+        let value = LeaseValue { ipv6: Some(ipv6_value), ..value };
         Lease { rest: format!("&fd00:17:0:{n}::-64"), value, ..lease(n) }
     });
     for (received, is_complete) in [(3, true), (0, false)] {
         let reports = [(63, 66), (66, 63)].map(|(from, to)| {
             let (subnet, report) = report(from, vec![probe(to, 3, 3)]);
-            let ipv6 = vec![Probe { subnet: second(to), ..probe(to, 3, received) }];
+            let ipv6 = vec![Probe { subnet: ipv6_subnet(to), ..probe(to, 3, received) }];
             (subnet, report.map(|report| ProbeReport { ipv6, ..report }))
         });
         assert_eq!(Mesh::new(&leases, &reports.into()).is_complete(), is_complete);
@@ -240,7 +240,7 @@ fn partial_loss_is_reported_but_mesh_stays_complete() {
 }
 
 #[test]
-fn one_direction_broken_is_named_as_such() {
+fn one_way_failure_is_reported_with_its_direction() {
     let mut failed = probe(2, 3, 0);
     failed.error = Some("No route to host".to_owned());
     let reports = [report(1, vec![failed]), report(2, vec![probe(1, 3, 3)])].into();
@@ -287,7 +287,7 @@ fn missing_report_unreadable_report_and_unknown_lease_are_distinguished() {
 
 #[test]
 fn exited_hosts_are_reported_with_their_exit_reason() {
-    let last = |number: u8, complaint: &str| NodeReport {
+    let last_report = |number: u8, error: &str| NodeReport {
         subnet: subnet(number),
         public_ip: ip(number),
         hostname: format!("web{number}"),
@@ -298,7 +298,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         mtu: 1450,
         ip_forward: Some(true),
         docker0: None,
-        errors: vec![complaint.to_owned()],
+        errors: vec![error.to_owned()],
         codes: vec![],
         warnings: vec![],
         encryption: vec![],
@@ -310,16 +310,23 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
     let reports = [report(1, vec![probe(2, 3, 3)])].into();
     let mut pair = Mesh::new(&[lease(1), lease(2)], &reports);
     assert!(pair.is_complete() && pair.problems().len() == 1);
-    pair.add_last_reports(&[last(2, "x")]);
+    pair.add_last_reports(&[last_report(2, "x")]);
     assert!(!pair.is_complete());
 
     let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, 3), probe(4, 3, 3)])].into();
     let mut mesh = Mesh::new(&[lease(1), lease(2), lease(3), lease(4)], &reports);
-    let other = NodeReport { public_ip: ip(9), ..last(4, STOPPED) };
-    let failed = |number| last(number, "overlayd has ended there: eth0 is \"gone\"");
+    let other = NodeReport { public_ip: ip(9), ..last_report(4, STOPPED) };
+    let failed = |number| last_report(number, "overlayd has ended there: eth0 is \"gone\"");
     // Host 6 was stopped and removed on purpose, and host 7 has the name of a host that responds.
     let renamed = NodeReport { hostname: "host1".to_owned(), ..failed(7) };
-    mesh.add_last_reports(&[last(2, STOPPED), last(3, "x"), other, failed(5), last(6, STOPPED), renamed]);
+    mesh.add_last_reports(&[
+        last_report(2, STOPPED),
+        last_report(3, "x"),
+        other,
+        failed(5),
+        last_report(6, STOPPED),
+        renamed,
+    ]);
     let rest = "no report: overlayd is down there or cannot reach the store, or the host runs flanneld";
     assert_eq!(
         mesh.problems(),
@@ -348,7 +355,7 @@ fn inventory_host_without_lease_is_reported_missing() {
 #[test]
 fn suspected_fault_is_shown_only_for_unexplained_broken_paths() {
     let reported = |from: u8, faults: &[(&str, bool)]| {
-        let cut = |to| Probe {
+        let blocked_probe = |to| Probe {
             details: Some(PathDetails {
                 heard: 3,
                 containers: Some(ContainerPath::default()),
@@ -356,7 +363,7 @@ fn suspected_fault_is_shown_only_for_unexplained_broken_paths() {
             }),
             ..probe(to, 3, 3)
         };
-        let (subnet, base) = report(from, (1..=3).filter(|to| *to != from).map(cut).collect());
+        let (subnet, base) = report(from, (1..=3).filter(|to| *to != from).map(blocked_probe).collect());
         let fault = |(what, is_guess): &(&str, bool)| overlay_api::wire::mesh::Fault {
             what: (*what).to_owned(),
             fix: "do it".to_owned(),
@@ -396,9 +403,10 @@ fn mesh_with_fewer_than_two_hosts_is_incomplete() {
 
 #[test]
 fn mixed_releases_do_not_report_containers_as_unreachable() {
-    let way = PathDetails { heard: 3, containers: Some(ContainerPath::default()), ..PathDetails::default() };
+    let path_details =
+        PathDetails { heard: 3, containers: Some(ContainerPath::default()), ..PathDetails::default() };
     let reported = |from, to, vni| {
-        let (subnet, base) = report(from, vec![Probe { details: Some(way), ..probe(to, 3, 3) }]);
+        let (subnet, base) = report(from, vec![Probe { details: Some(path_details), ..probe(to, 3, 3) }]);
         let unprobed = None;
         let faults = vec![];
         let host = HostState { port: 8472, vni, unprobed, mtu: 1450, faults, ..HostState::default() };
@@ -423,7 +431,7 @@ fn mixed_releases_do_not_report_containers_as_unreachable() {
 fn non_udp_encapsulation_is_described_without_a_port() {
     use overlay_types::Encapsulation;
     let mesh = Mesh::new(&[lease(1), lease(2)], &Reports::new());
-    for (encapsulation, words) in [
+    for (encapsulation, expected) in [
         (Encapsulation::IpInIp, "packets of IP protocol 4 are lost from 192.168.31.1 to 192.168.31.2;"),
         (
             Encapsulation::Direct,
@@ -432,12 +440,12 @@ fn non_udp_encapsulation_is_described_without_a_port() {
     ] {
         let fault = PathFault::UnderlayBlocked { encapsulation, is_back: false, no_ping: false };
         let message = crate::ping_mesh::messages::describe_fault(fault, &mesh.nodes[0], &mesh.nodes[1]);
-        assert!(message.starts_with(words), "{message}");
+        assert!(message.starts_with(expected), "{message}");
     }
 }
 
 #[test]
-fn two_leases_of_one_address_are_told_apart() {
+fn leases_with_the_same_address_get_distinct_names() {
     let mut second = lease(2);
     second.value.public_ip = ip(1);
     let mesh = Mesh::new(&[lease(1), second], &Reports::new());

@@ -45,15 +45,15 @@ impl MeshHost {
     /// `is_common` returns whether so many hosts have a fault that they share one line.
     pub(super) fn faults(
         &self,
-        needs: &Requirements,
+        requirements: &Requirements,
         is_common: impl Fn(&Fault) -> bool,
     ) -> Vec<(String, Code, String)> {
         let found = self.reported_faults().map(|fault| {
             let host = if is_common(fault) { "each of them" } else { &self.name };
-            (fault.code, fix::format_fault(&fault.describe(), host, needs))
+            (fault.code, fix::format_fault(&fault.describe(), host, requirements))
         });
-        let elsewhere = self.bridge_address_problem().map(|what| (Code::BridgeAddress, what));
-        elsewhere.into_iter().chain(found).map(|(code, what)| (self.full_name(), code, what)).collect()
+        let bridge_problem = self.bridge_address_problem().map(|what| (Code::BridgeAddress, what));
+        bridge_problem.into_iter().chain(found).map(|(code, what)| (self.full_name(), code, what)).collect()
     }
 
     /// Returns the faults in the host's report.
@@ -66,7 +66,7 @@ impl MeshHost {
         let Unprobed::OtherAddress { bridge, addresses } = self.host.as_ref()?.unprobed.as_ref()? else {
             return None;
         };
-        let has = if addresses.is_empty() { "no address".to_owned() } else { join_truncated(addresses) };
+        let actual = if addresses.is_empty() { "no address".to_owned() } else { join_truncated(addresses) };
         let fix = match Runtime::from_bridge(bridge) {
             Runtime::Docker => format!(
                 "configure Docker to take its options from subnet.env, and run on {}: systemctl restart docker",
@@ -77,7 +77,7 @@ impl MeshHost {
         let bridge = output::name(bridge);
         let wanted = self.subnet.first_host();
         Some(format!(
-            "{bridge} has {has} and not {wanted}, so its containers are unreachable; to fix that, {fix}"
+            "{bridge} has {actual} and not {wanted}, so its containers are unreachable; to fix that, {fix}"
         ))
     }
 
@@ -102,12 +102,13 @@ impl MeshHost {
     }
 
     /// Returns whether the host's WireGuard keepalive interval differs from the network config.
-    pub(super) fn has_keepalive_mismatch(&self, needs: &Requirements) -> bool {
+    pub(super) fn has_keepalive_mismatch(&self, requirements: &Requirements) -> bool {
         // Earlier releases take no part in the port test, and do not report the interval.
-        let keys = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
-        needs.is_encrypted
-            && keys.is_some_and(|keys| {
-                keys.peers > 0 && wireguard_keepalive_interval(keys.keepalive_s) != needs.keepalive_interval
+        let encryption = self.host.as_ref().and_then(|host| host.answers_port_test.and(host.encryption));
+        requirements.is_encrypted
+            && encryption.is_some_and(|encryption| {
+                encryption.peers > 0
+                    && wireguard_keepalive_interval(encryption.keepalive_s) != requirements.keepalive_interval
             })
     }
 
@@ -189,11 +190,11 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             .to_owned(),
         PathFault::UnderlayBlocked { encapsulation, is_back, no_ping } => {
             let [sender, receiver] = direction(is_back).map(|node| &node.name);
-            let address = format!(
+            let address_hint = format!(
                 "; pings are not answered either, so if {receiver} has several networks, make sure that this is its address in \
                  the right one (overlayd's -iface there)"
             );
-            let shut = match encapsulation {
+            let symptom = match encapsulation {
                 Encapsulation::Udp(port) => format!("UDP port {port} is closed"),
                 Encapsulation::IpInIp => "packets of IP protocol 4 are lost".to_owned(),
                 Encapsulation::Direct => "packets with containers' addresses are lost".to_owned(),
@@ -201,9 +202,9 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             // The firewall must be between the hosts, because each host would have reported a blocking rule
             // of its own.
             format!(
-                "{shut} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
+                "{symptom} from {sender} to {receiver}; look for a firewall between them (of the cloud, or a \
                  router){}",
-                if no_ping { &address } else { "" }
+                if no_ping { &address_hint } else { "" }
             )
         }
         PathFault::Tunnel => String::new(),
@@ -218,7 +219,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }
         PathFault::FastPath { here, there } => {
-            let hosts = [(here, from), (there, to)].into_iter().filter(|(has_it, _)| *has_it);
+            let hosts = [(here, from), (there, to)].into_iter().filter(|(uses_fast_path, _)| *uses_fast_path);
             let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
             format!(
                 "the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",

@@ -136,11 +136,11 @@ async fn run_async(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit>
         return Ok(wrong_usage("--output extended is for key commands; ping-mesh supports simple and json"));
     }
     let out = &mut Printable::lines(out);
-    let Some(seconds) = args.watch else { return once(args, request, out).await };
+    let Some(seconds) = args.watch else { return probe_once(args, request, out).await };
     let rounds = async {
         loop {
             let next = tokio::time::Instant::now() + Duration::from_secs(seconds);
-            if let Exit::Usage = once(args, request, out).await? {
+            if let Exit::Usage = probe_once(args, request, out).await? {
                 return Ok(Exit::Usage);
             }
             tokio::time::sleep_until(next).await;
@@ -156,7 +156,7 @@ async fn run_async(args: &PingMeshArgs, out: &mut dyn Write) -> io::Result<Exit>
 }
 
 /// Probes and prints once.
-async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) -> io::Result<Exit> {
+async fn probe_once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) -> io::Result<Exit> {
     let (mesh, prefix) = match Box::pin(gather(args, request)).await {
         Ok(Some(found)) => found,
         Ok(None) => return Ok(Exit::Usage),
@@ -167,7 +167,7 @@ async fn once(args: &PingMeshArgs, request: &ProbeRequest, out: &mut dyn Write) 
     };
     match args.store.output {
         OutputFormat::Json => show::json(out, &mesh)?,
-        OutputFormat::Simple | OutputFormat::Extended => show::text(out, &mesh, &prefix)?,
+        OutputFormat::Simple | OutputFormat::Extended => show::print_text(out, &mesh, &prefix)?,
     }
     out.flush()?;
     Ok(if mesh.is_complete() { Exit::Success } else { Exit::Failure })
@@ -183,27 +183,28 @@ async fn gather(args: &PingMeshArgs, request: &ProbeRequest) -> Result<Option<(M
     let Network { store, keys, prefix, report_timeout, .. } = &network;
     let state = network.with_timeout(NetworkState::read(keys, prefix, false)).await?;
     let state = state.with_context(|| format!("cannot read the leases under {prefix}/subnets"))?;
-    let last = network.with_timeout(last_reports(keys, prefix)).await.unwrap_or_default();
-    let listed = hosts::read_cluster_hosts(store, prefix).await;
-    let running = last.iter().filter(|report| !report.is_final()).map(|report| report.subnet).collect();
-    let hosts = StoreHosts { keys, prefix, running, limit: *report_timeout };
-    let before: BTreeMap<_, _> =
-        last.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
+    let health_reports = network.with_timeout(last_reports(keys, prefix)).await.unwrap_or_default();
+    let roster = hosts::read_cluster_hosts(store, prefix).await;
+    let running =
+        health_reports.iter().filter(|report| !report.is_final()).map(|report| report.subnet).collect();
+    let hosts = StoreHosts { keys, prefix, running, report_timeout: *report_timeout };
+    let previous_names: BTreeMap<_, _> =
+        health_reports.iter().map(|it| ((it.subnet, it.public_ip), it.hostname.as_str())).collect();
     let names = |reports: &Reports| {
-        host_names::resolve(&state.leases, &listed, |lease| {
-            let now =
+        host_names::resolve(&state.leases, &roster, |lease| {
+            let current_name =
                 reports.get(&lease.subnet).and_then(|report| Some(report.as_ref().ok()?.hostname.as_str()));
-            now.or(before.get(&(lease.subnet, lease.value.public_ip)).copied())
+            current_name.or(previous_names.get(&(lease.subnet, lease.value.public_ip)).copied())
         })
     };
-    let ask = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
+    let send_request = async |request: &ProbeRequest, awaited: &BTreeSet<Subnet>| {
         hosts.exchange(serde_json::to_string(request).unwrap_or_default(), request.duration(), awaited).await
     };
-    let mesh = probe_mesh(args, request, &state, names, ask).await;
+    let mesh = probe_mesh(args, request, &state, names, send_request).await;
     let mut mesh =
         mesh.with_context(|| format!("cannot exchange the probe request and reports under {prefix}/mesh"))?;
-    mesh.add_last_reports(&last);
-    mesh.add_absent(&listed);
+    mesh.add_last_reports(&health_reports);
+    mesh.add_absent(&roster);
     Ok(Some((mesh, prefix.clone())))
 }
 
@@ -216,20 +217,21 @@ async fn probe_mesh<E>(
     names: impl Fn(&Reports) -> HostNames,
     fetch: impl AsyncFn(&ProbeRequest, &BTreeSet<Subnet>) -> Result<RawResponses, E>,
 ) -> Result<Mesh, E> {
-    let ask = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
+    let send_request = async |request: &ProbeRequest, hosts: &BTreeSet<Subnet>| {
         let fetched = fetch(request, hosts).await?;
-        Ok(fetched.into_iter().map(|(host, written)| (host, parse_report(written))).collect())
+        Ok(fetched.into_iter().map(|(host, response)| (host, parse_report(response))).collect())
     };
     let is_sample = args.sample || state.leases.len() > SAMPLE_ABOVE && !args.all;
     let seed = rand::random::<u32>().into();
-    let mut mesh = Box::pin(Survey::new(&state.leases, request, ask).run(is_sample, seed, names)).await?;
-    mesh.needs = state.requirements();
+    let mut mesh =
+        Box::pin(Survey::new(&state.leases, request, send_request).run(is_sample, seed, names)).await?;
+    mesh.requirements = state.requirements();
     // In Kubernetes there is no prefix, and no `cli` command can change the network config.
-    let write = state.prefix.as_deref().map(|prefix| match prefix {
+    let edit_command = state.prefix.as_deref().map(|prefix| match prefix {
         hosts::NETWORK_PREFIX => "cli overlay config".to_owned(),
         other => format!("cli overlay config --prefix {other}"),
     });
-    if let Some(config) = state.config_text.as_ref().and_then(|text| StoredConfig::new(text, write)) {
+    if let Some(config) = state.config_text.as_ref().and_then(|text| StoredConfig::new(text, edit_command)) {
         mesh.add_fixes(&config);
     }
     Ok(mesh)

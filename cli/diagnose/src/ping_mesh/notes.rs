@@ -20,16 +20,17 @@ impl Mesh {
     }
 
     /// Formats the names of the hosts that satisfy `predicate`, or returns `None` if there are none.
-    fn names(&self, which: impl Fn(&MeshHost) -> bool) -> Option<String> {
-        let names = join_truncated(self.nodes.iter().filter(|node| which(node)).map(|node| &node.name));
+    fn names(&self, predicate: impl Fn(&MeshHost) -> bool) -> Option<String> {
+        let names = join_truncated(self.nodes.iter().filter(|node| predicate(node)).map(|node| &node.name));
         (!names.is_empty()).then_some(names)
     }
 
     /// Returns notes on how many paths were observed to be encrypted, and why the others were not.
     fn encryption(&self) -> Vec<String> {
-        let keys = |node: &MeshHost| node.host.as_ref()?.encryption;
-        let oldest = self.nodes.iter().filter_map(keys).map(|keys| keys.oldest_handshake_s).max();
-        if oldest.is_none() && !self.needs.is_encrypted {
+        let encryption = |node: &MeshHost| node.host.as_ref()?.encryption;
+        let oldest =
+            self.nodes.iter().filter_map(encryption).map(|encryption| encryption.oldest_handshake_s).max();
+        if oldest.is_none() && !self.requirements.is_encrypted {
             return Vec::new();
         }
         let seen = self.encrypted.len();
@@ -40,8 +41,8 @@ impl Mesh {
             ),
             None => "encryption was not seen on any path".to_owned(),
         }];
-        if let Some(names) = self.names(|node| node.host.is_some() && keys(node).is_none()) {
-            let fix = if self.needs.is_encrypted {
+        if let Some(names) = self.names(|node| node.host.is_some() && encryption(node).is_none()) {
+            let fix = if self.requirements.is_encrypted {
                 ", although the network config requires it: restart overlayd there"
             } else {
                 ""
@@ -53,7 +54,8 @@ impl Mesh {
             (None, "overlayd there is from an earlier release"),
         ];
         for (filter, why) in unfiltered {
-            let names = self.names(|node| keys(node).is_some_and(|keys| keys.is_tunnel_only == filter));
+            let names = self
+                .names(|node| encryption(node).is_some_and(|encryption| encryption.is_tunnel_only == filter));
             lines.extend(
                 names.map(|names| format!("no firewall rule keeps packets in the tunnel at {names}: {why}")),
             );
@@ -71,7 +73,10 @@ impl Mesh {
         let is_untested = |node: &MeshHost| {
             let needs_test = |host: &HostState| match host.answers_port_test {
                 Some(answers) => !answers,
-                None => host.encryption.is_some() || !self.needs.is_encrypted && self.needs.is_one_flow,
+                None => {
+                    host.encryption.is_some()
+                        || !self.requirements.is_encrypted && self.requirements.has_symmetric_ports
+                }
             };
             !node.has_lost_overlayd() && node.host.as_ref().is_none_or(needs_test)
         };
@@ -83,7 +88,7 @@ impl Mesh {
 
     /// Returns a note about the hosts whose keepalive interval differs from the network config.
     fn keepalive_mismatches(&self) -> Option<String> {
-        let names = self.names(|node| node.has_keepalive_mismatch(&self.needs))?;
+        let names = self.names(|node| node.has_keepalive_mismatch(&self.requirements))?;
         Some(format!(
             "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
         ))
@@ -94,7 +99,7 @@ impl Mesh {
     fn untested_idle_paths(&self) -> Option<String> {
         let ends: BTreeSet<_> = self.untested_when_idle.iter().map(|(_, to)| *to).collect();
         let names = self.names(|node| ends.contains(&node.id))?;
-        let traffic = if self.needs.is_encrypted { "probes or containers' packets" } else { "probes" };
+        let traffic = if self.requirements.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
             "not yet verified whether keepalives hold the path to {names} open when it is idle: try again after {MAX_CONFIRMATION_S} s without {traffic}; \
              paths from flanneld or earlier releases stay untested"
@@ -123,7 +128,7 @@ impl Mesh {
         let notes = grouped(self.all_nodes().filter(|node| node.no_report.is_none()).filter_map(|node| {
             // The note about an older release covers both families, so do not repeat it for IPv6.
             let family = if node.id == node.subnet { "" } else { node.host.as_ref().and(Some("IPv6 "))? };
-            Some(((family, node.unprobed_reason(self.needs.is_kubernetes)?), node.name.as_str()))
+            Some(((family, node.unprobed_reason(self.requirements.is_kubernetes)?), node.name.as_str()))
         }));
         let line = |((family, why), names): ((&str, String), Vec<&str>)| {
             format!("{family}container traffic was not probed at {}: {why}", join_truncated(names))

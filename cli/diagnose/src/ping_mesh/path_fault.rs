@@ -232,7 +232,11 @@ mod tests {
 
     /// Returns the fault for `received` answered echoes. Each of `sides` is `(echoes received, (largest
     /// container packet, container packets received))`.
-    fn found(received: u32, ping: Option<bool>, sides: [(u32, Option<(u16, u32)>); 2]) -> Option<PathFault> {
+    fn classify(
+        received: u32,
+        ping: Option<bool>,
+        sides: [(u32, Option<(u16, u32)>); 2],
+    ) -> Option<PathFault> {
         let state = host(None);
         let [from, to] = sides.map(|(heard, containers)| {
             let containers = containers.map(|(longest, heard)| ContainerPath {
@@ -252,32 +256,32 @@ mod tests {
     fn first_failing_layer_is_reported() {
         let all = Some((1450, 3));
         let none = Some((0, 0));
-        assert_eq!(found(3, None, [(3, all), (3, all)]), None);
+        assert_eq!(classify(3, None, [(3, all), (3, all)]), None);
         assert_eq!(
-            found(0, Some(true), [(0, all), (0, all)]),
+            classify(0, Some(true), [(0, all), (0, all)]),
             None,
             "a path must pass if only overlayd's own port is closed"
         );
         let length = PathFault::PathMtu { longest: 1350, mtu: 1450 };
-        assert_eq!(found(3, None, [(3, Some((1350, 3))), (3, all)]), Some(length));
+        assert_eq!(classify(3, None, [(3, Some((1350, 3))), (3, all)]), Some(length));
         let closed = |is_back, no_ping| {
             Some(PathFault::UnderlayBlocked { encapsulation: Encapsulation::Udp(8472), is_back, no_ping })
         };
         let port = |is_back| closed(is_back, false);
-        assert_eq!(found(0, Some(true), [(3, none), (0, none)]), port(false));
-        assert_eq!(found(0, Some(true), [(0, none), (3, none)]), port(true));
-        assert_eq!(found(0, Some(true), [(0, none), (0, none)]), port(false));
+        assert_eq!(classify(0, Some(true), [(3, none), (0, none)]), port(false));
+        assert_eq!(classify(0, Some(true), [(0, none), (3, none)]), port(true));
+        assert_eq!(classify(0, Some(true), [(0, none), (0, none)]), port(false));
         assert_eq!(
-            found(0, Some(false), [(0, none), (0, none)]),
+            classify(0, Some(false), [(0, none), (0, none)]),
             closed(false, true),
             "a host that has reported must not count as down"
         );
-        assert_eq!(found(0, Some(false), [(3, none), (0, none)]), closed(false, true));
-        assert_eq!(found(0, Some(false), [(0, none), (3, none)]), closed(true, true));
-        assert_eq!(found(0, Some(true), [(3, none), (3, none)]), Some(PathFault::Tunnel));
-        assert_eq!(found(3, None, [(3, none), (3, none)]), Some(PathFault::Forwarding { is_back: false }));
+        assert_eq!(classify(0, Some(false), [(3, none), (0, none)]), closed(false, true));
+        assert_eq!(classify(0, Some(false), [(0, none), (3, none)]), closed(true, true));
+        assert_eq!(classify(0, Some(true), [(3, none), (3, none)]), Some(PathFault::Tunnel));
+        assert_eq!(classify(3, None, [(3, none), (3, none)]), Some(PathFault::Forwarding { is_back: false }));
         assert_eq!(
-            found(3, None, [(3, none), (3, Some((0, 2)))]),
+            classify(3, None, [(3, none), (3, Some((0, 2)))]),
             Some(PathFault::Forwarding { is_back: true })
         );
     }
@@ -285,7 +289,7 @@ mod tests {
     #[test]
     fn broken_fast_path_fails_both_directions_and_names_hosts_that_use_it() {
         let state = host(None);
-        let found = |verdicts: [Option<bool>; 2]| {
+        let fault_for = |verdicts: [Option<bool>; 2]| {
             let [from, to] = verdicts.map(|by_fast_path| {
                 let containers =
                     Some(ContainerPath { longest: 1450, by_fast_path, ..ContainerPath::default() });
@@ -293,23 +297,26 @@ mod tests {
             });
             first_fault(&probe(2, 3, 3), from, Some(to))
         };
-        assert_eq!((found([Some(true); 2]), found([None; 2]), found([None, Some(true)])), (None, None, None));
-        assert_eq!(found([Some(false); 2]), Some(PathFault::FastPath { here: true, there: true }));
-        assert_eq!(found([Some(false), None]), Some(PathFault::FastPath { here: true, there: false }));
-        assert_eq!(found([None, Some(false)]), Some(PathFault::FastPath { here: false, there: true }));
+        assert_eq!(
+            (fault_for([Some(true); 2]), fault_for([None; 2]), fault_for([None, Some(true)])),
+            (None, None, None)
+        );
+        assert_eq!(fault_for([Some(false); 2]), Some(PathFault::FastPath { here: true, there: true }));
+        assert_eq!(fault_for([Some(false), None]), Some(PathFault::FastPath { here: true, there: false }));
+        assert_eq!(fault_for([None, Some(false)]), Some(PathFault::FastPath { here: false, there: true }));
     }
 
     #[test]
     fn port_and_vni_mismatches_take_precedence_over_closed_ports() {
-        let found = |there: HostState| {
+        let fault_for = |there: HostState| {
             let here = host(None);
             let [from, to] = [&here, &there].map(|host| PathSide { host, details: PathDetails::default() });
             first_fault(&probe(2, 3, 0), from, Some(to))
         };
         let ports = PathFault::PortMismatch { here: 8472, there: 4789 };
-        assert_eq!(found(HostState { port: 4789, ..host(None) }), Some(ports));
+        assert_eq!(fault_for(HostState { port: 4789, ..host(None) }), Some(ports));
         assert_eq!(
-            found(HostState { vni: Some(5), ..host(None) }),
+            fault_for(HostState { vni: Some(5), ..host(None) }),
             Some(PathFault::VniMismatch { here: 1, there: 5 })
         );
         let closed = PathFault::UnderlayBlocked {
@@ -318,7 +325,7 @@ mod tests {
             no_ping: false,
         };
         assert_eq!(
-            found(HostState { vni: None, ..host(None) }),
+            fault_for(HostState { vni: None, ..host(None) }),
             Some(closed),
             "an unreported VNI must not count as a mismatch"
         );
@@ -345,7 +352,7 @@ mod tests {
     #[test]
     fn host_without_probe_endpoint_is_evaluated_by_its_tunnel() {
         let other = Unprobed::OtherAddress { bridge: "docker0".to_owned(), addresses: vec![] };
-        let crossing = Some(ContainerPath::default());
+        let container_path = Some(ContainerPath::default());
         let good = host(None);
         let taken = || Unprobed::Taken { address: [172, 17, 3, 254].into() };
         for (unprobed, cuts_off, received, fault) in [
@@ -367,15 +374,17 @@ mod tests {
             let there = HostState { cuts_off, ..host(Some(unprobed)) };
             let from = PathSide {
                 host: &good,
-                details: PathDetails { containers: crossing, ..PathDetails::default() },
+                details: PathDetails { containers: container_path, ..PathDetails::default() },
             };
             let to = PathSide { host: &there, details: PathDetails::default() };
             assert_eq!(first_fault(&probe(2, 3, received), from, Some(to)), fault);
         }
-        let deaf = HostState { drops_echoes: true, ..host(Some(Unprobed::NoBridge)) };
-        let from =
-            PathSide { host: &good, details: PathDetails { containers: crossing, ..PathDetails::default() } };
-        let to = PathSide { host: &deaf, details: PathDetails::default() };
+        let dropping_echoes = HostState { drops_echoes: true, ..host(Some(Unprobed::NoBridge)) };
+        let from = PathSide {
+            host: &good,
+            details: PathDetails { containers: container_path, ..PathDetails::default() },
+        };
+        let to = PathSide { host: &dropping_echoes, details: PathDetails::default() };
         assert_eq!(first_fault(&probe(2, 3, 0), from, Some(to)), Some(PathFault::Tunnel));
         assert_eq!(
             first_fault(&probe(2, 3, 3), from, None),

@@ -35,12 +35,12 @@ impl PathResult {
         match self {
             Self::NoReport => String::new(),
             Self::Reached { sent, received, .. } => {
-                let or_not = if to.no_report.is_some() {
+                let caveat = if to.no_report.is_some() {
                     ", or its kernel rate-limits the replies"
                 } else {
                     ""
                 };
-                format!("{} of {sent} probes lost{or_not}", sent.saturating_sub(*received))
+                format!("{} of {sent} probes lost{caveat}", sent.saturating_sub(*received))
             }
             Self::ContainersBlocked { fault, .. } => describe_fault(*fault, from, to),
             Self::Unreachable { sent: 0, why, .. } => {
@@ -48,8 +48,8 @@ impl PathResult {
             }
             Self::Unreachable { sent, why, fault } => {
                 let fault =
-                    fault.map(|fault| describe_fault(fault, from, to)).filter(|words| !words.is_empty());
-                let fault = fault.map_or_else(String::new, |words| format!("; {words}"));
+                    fault.map(|fault| describe_fault(fault, from, to)).filter(|message| !message.is_empty());
+                let fault = fault.map_or_else(String::new, |message| format!("; {message}"));
                 format!("unreachable: none of {sent} probes answered{}{fault}", in_parentheses(why.as_ref()))
             }
             Self::NotTested { reason, .. } => match *reason {
@@ -92,10 +92,10 @@ impl Mesh {
         let has_more = |to: &MeshHost, from: &MeshHost| counts[&to.subnet] > counts[&from.subnet];
         let with_hubs =
             || broken().map(|(from, to, path)| (from, to, path, if has_more(to, from) { to } else { from }));
-        let mut alike =
+        let mut paths_per_hub =
             tally(with_hubs().filter(|_| is_short).map(|(.., path, hub)| (hub.subnet, path.code())));
         for (from, to, path, hub) in with_hubs() {
-            let more = match alike.remove(&(hub.subnet, path.code())) {
+            let more = match paths_per_hub.remove(&(hub.subnet, path.code())) {
                 None if is_short => continue,
                 None | Some(..2) => String::new(),
                 Some(all) => format!("; and {} more paths from or to {}", all - 1, hub.name),
@@ -122,7 +122,7 @@ impl Mesh {
         let counts =
             tally(self.all_nodes().flat_map(MeshHost::reported_faults).map(|fault| fault.what.as_str()));
         problems.add_each(self.all_nodes().flat_map(|node| {
-            node.faults(&self.needs, |fault| counts[fault.what.as_str()] > MAX_SEPARATE_HOSTS)
+            node.faults(&self.requirements, |fault| counts[fault.what.as_str()] > MAX_SEPARATE_HOSTS)
         }));
         problems.append(self.fixes.clone());
         problems
@@ -139,22 +139,24 @@ impl Mesh {
 
     /// Adds suggestions for changes to the network config that would fix paths.
     pub(super) fn add_fixes(&mut self, config: &StoredConfig) {
-        let has = |wanted: fn(PathFault, &MeshHost) -> bool| {
+        let any_fault = |predicate: fn(PathFault, &MeshHost) -> bool| {
             let mut pairs = self.families().flat_map(Self::pairs);
-            pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| wanted(fault, to)))
+            pairs.any(|(_, to, path)| path.fault().is_some_and(|fault| predicate(fault, to)))
         };
-        let is_in_other_lan = has(|fault, _| fault == PathFault::OtherLan);
+        let is_in_other_lan = any_fault(|fault, _| fault == PathFault::OtherLan);
         let is_closed =
-            has(|fault, to| matches!(fault, PathFault::RepliesOnly { .. }) && !to.has_definite_fault());
+            any_fault(|fault, to| matches!(fault, PathFault::RepliesOnly { .. }) && !to.has_definite_fault());
         // Suggest a new interval only once all hosts use the configured one. Until then, a note lists the
         // hosts to restart.
-        let is_applied = !self.nodes.iter().any(|node| node.has_keepalive_mismatch(&self.needs));
+        let is_applied = !self.nodes.iter().any(|node| node.has_keepalive_mismatch(&self.requirements));
         let fixes = [
             (Code::PathLength, config.mtu_advice(&self.min_path_mtus())),
             (Code::PathUnderlay, is_in_other_lan.then(|| config.tunnel_advice())),
             (
                 Code::PathUnderlay,
-                config.keepalive_advice().filter(|_| is_closed && is_applied && self.needs.is_encrypted),
+                config
+                    .keepalive_advice()
+                    .filter(|_| is_closed && is_applied && self.requirements.is_encrypted),
             ),
         ];
         for (code, fix) in fixes.into_iter().filter_map(|(code, fix)| Some((code, fix?))) {

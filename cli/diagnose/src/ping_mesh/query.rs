@@ -47,7 +47,7 @@ pub(crate) struct StoreHosts<'a> {
     /// The hosts whose overlayd is running, according to their latest reports.
     pub(crate) running: BTreeSet<Subnet>,
     /// How long to wait for a running host, and for a store operation.
-    pub(crate) limit: Duration,
+    pub(crate) report_timeout: Duration,
 }
 
 impl StoreHosts<'_> {
@@ -59,31 +59,33 @@ impl StoreHosts<'_> {
         duration: Duration,
         hosts: &BTreeSet<Subnet>,
     ) -> Result<RawResponses, ClientError> {
-        let Self { keys, prefix, limit, .. } = self;
+        let Self { keys, prefix, report_timeout, .. } = self;
         let id = mesh::format_id(rand::random());
         let key = mesh::request_key(prefix, &id);
         let results = mesh::results_dir(prefix, &id);
         let answered = async {
-            let latest = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
-            keys.make_dir(&results, mesh::TTL_S).await?;
+            let hard_deadline = Instant::now() + Duration::from_secs(mesh::TTL_S - 2);
+            keys.create_dir(&results, mesh::TTL_S).await?;
             keys.put(&key, request, Some(mesh::TTL_S), Condition::Always).await?;
             let host_timeout = |host: &Subnet| {
-                if self.running.contains(host) { REPORT_TIMEOUT.max(*limit) } else { REPORT_TIMEOUT }
+                if self.running.contains(host) { REPORT_TIMEOUT.max(*report_timeout) } else { REPORT_TIMEOUT }
             };
             let missing = hosts.iter().map(|host| (*host, host_timeout(host))).collect();
             let mut collector = ReportCollector {
                 missing,
                 probes_end: Instant::now() + duration,
-                latest,
+                hard_deadline,
                 reports: RawResponses::new(),
             };
-            collect(keys, &results, *limit, &mut collector).await.map(|()| collector.reports)
+            collect(keys, &results, *report_timeout, &mut collector).await.map(|()| collector.reports)
         }
         .await;
         // Errors are ignored, because both keys have a TTL. Delete the request first: an overlayd that finds
         // it deleted writes no report.
-        let _ =
-            timeout(*limit, async { (keys.delete_all(&key).await, keys.delete_all(&results).await) }).await;
+        let _ = timeout(*report_timeout, async {
+            (keys.delete_all(&key).await, keys.delete_all(&results).await)
+        })
+        .await;
         answered
     }
 }
@@ -94,7 +96,7 @@ struct ReportCollector {
     missing: BTreeMap<Subnet, Duration>,
     probes_end: Instant,
     /// The hard deadline, shortly before the keys expire.
-    latest: Instant,
+    hard_deadline: Instant,
     reports: RawResponses,
 }
 
@@ -111,12 +113,12 @@ impl Collector for ReportCollector {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        Some(self.latest.min(self.probes_end + *self.missing.values().max()?))
+        Some(self.hard_deadline.min(self.probes_end + *self.missing.values().max()?))
     }
 }
 
-pub(super) fn parse_report(written: RawResponse) -> Result<ProbeReport, NoResponse> {
-    let (json, _) = written?;
+pub(super) fn parse_report(response: RawResponse) -> Result<ProbeReport, NoResponse> {
+    let (json, _) = response?;
     let report: ProbeReport =
         read_json(&json, "").map_err(|error| NoResponse::UnreadableReport(error.to_string()))?;
     if report.version == mesh::VERSION { Ok(report) } else { Err(NoResponse::Version(report.version)) }
@@ -131,15 +133,15 @@ mod tests {
     fn host_that_started_probing_gets_a_longer_timeout() {
         let probes_end = Instant::now();
         let missing = [(subnet(1), REPORT_TIMEOUT)].into();
-        let mut awaited = ReportCollector {
+        let mut collector = ReportCollector {
             missing,
             probes_end,
-            latest: probes_end + 2 * STARTED_TIMEOUT,
+            hard_deadline: probes_end + 2 * STARTED_TIMEOUT,
             reports: RawResponses::new(),
         };
-        assert_eq!(awaited.deadline(), Some(probes_end + REPORT_TIMEOUT));
-        awaited.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
-        assert_eq!(awaited.deadline(), Some(probes_end + STARTED_TIMEOUT));
-        assert_eq!(awaited.reports[&subnet(1)], Err(NoResponse::Unfinished));
+        assert_eq!(collector.deadline(), Some(probes_end + REPORT_TIMEOUT));
+        collector.add(Node { key: mesh::started_key("/p", "id", subnet(1)), ..Node::default() });
+        assert_eq!(collector.deadline(), Some(probes_end + STARTED_TIMEOUT));
+        assert_eq!(collector.reports[&subnet(1)], Err(NoResponse::Unfinished));
     }
 }

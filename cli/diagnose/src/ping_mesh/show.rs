@@ -24,7 +24,7 @@ const MAX_FULL_MATRIX_HOSTS: usize = 16;
 const MAX_WORST_HOSTS: usize = 8;
 
 /// Prints the matrix, then the problems, then whether the mesh is complete.
-pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result<()> {
+pub(super) fn print_text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result<()> {
     if mesh.nodes.len() < 2 {
         let found = match mesh.nodes.first() {
             None => "no lease".to_owned(),
@@ -39,30 +39,34 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
             "there is no mesh: {found} under {prefix}/subnets; on a host without one, the log of overlayd says why"
         );
     }
-    let shown = hosts_to_show(mesh);
-    if !shown.is_empty() {
-        for line in output::table(&matrix(mesh, &shown)) {
+    let host_indexes = hosts_to_show(mesh);
+    if !host_indexes.is_empty() {
+        for line in output::table(&matrix(mesh, &host_indexes)) {
             writeln!(out, "{line}")?;
         }
     }
-    if shown.len() < mesh.nodes.len() {
-        let which =
-            if shown.is_empty() { "no host has a problem" } else { "these hosts have the most problems" };
-        writeln!(out, "{which}; -o json has all {} hosts", mesh.nodes.len())?;
+    if host_indexes.len() < mesh.nodes.len() {
+        let caption = if host_indexes.is_empty() {
+            "no host has a problem"
+        } else {
+            "these hosts have the most problems"
+        };
+        writeln!(out, "{caption}; -o json has all {} hosts", mesh.nodes.len())?;
     }
     for note in mesh.notes() {
         writeln!(out, "{note}")?;
     }
-    mesh.all_problems(shown.len() < mesh.nodes.len()).print(out, "")?;
+    mesh.all_problems(host_indexes.len() < mesh.nodes.len()).print(out, "")?;
     let hosts = mesh.nodes.len();
     let (reached, all) = mesh.reached();
-    let of_all =
+    let total_suffix =
         if mesh.missing.is_empty() { String::new() } else { format!(" of {}", hosts + mesh.missing.len()) };
     let sample =
         if mesh.is_sample { format!(" in a sample of all {}", hosts * (hosts - 1)) } else { String::new() };
     let failed = mesh.paths.values().filter(|path| path.fails()).count();
     let lossy = mesh.paths.values().filter(|path| path.has_losses()).count();
-    let (verdict, but) = match (mesh.is_complete(), mesh.is_broken(), mesh.paths.len() - reached - failed) {
+    let (verdict, caveat) = match (mesh.is_complete(), mesh.is_broken(), mesh.paths.len() - reached - failed)
+    {
         (true, ..) if lossy > 0 => ("complete", format!(", but {lossy} with lost probes")),
         (true, ..) if mesh.untested_when_idle.is_empty() => ("complete", String::new()),
         (true, ..) => ("complete", format!(", but {} not tested when idle", mesh.untested_when_idle.len())),
@@ -74,7 +78,7 @@ pub(super) fn text(out: &mut dyn Write, mesh: &Mesh, prefix: &str) -> io::Result
         (.., 0) => ("not fully tested", " pass the probes, but a host has not reported".to_owned()),
         (.., untested) => ("not fully tested", format!("; none has failed, {untested} not tested")),
     };
-    writeln!(out, "mesh is {verdict}: {hosts}{of_all} hosts, {reached} of {all} paths{sample}{but}")
+    writeln!(out, "mesh is {verdict}: {hosts}{total_suffix} hosts, {reached} of {all} paths{sample}{caveat}")
 }
 
 /// Returns the indexes of the hosts to show: all of them, or in a large mesh those with the most unhealthy
@@ -93,11 +97,12 @@ fn hosts_to_show(mesh: &Mesh) -> Vec<usize> {
 }
 
 /// Builds the table, with a row for each sender and a column for each receiver.
-fn matrix(mesh: &Mesh, shown: &[usize]) -> Vec<Vec<String>> {
-    let head = once("from \\ to".to_owned()).chain(shown.iter().map(|node| mesh.nodes[*node].name.clone()));
+fn matrix(mesh: &Mesh, host_indexes: &[usize]) -> Vec<Vec<String>> {
+    let head =
+        once("from \\ to".to_owned()).chain(host_indexes.iter().map(|node| mesh.nodes[*node].name.clone()));
     let mut rows: Vec<Vec<String>> = vec![head.collect()];
-    for from in shown {
-        let cells = shown.iter().map(|to| cell(mesh.paths.get(&(*from, *to))));
+    for from in host_indexes {
+        let cells = host_indexes.iter().map(|to| cell(mesh.paths.get(&(*from, *to))));
         rows.push(once(mesh.nodes[*from].name.clone()).chain(cells).collect());
     }
     rows
@@ -256,7 +261,7 @@ mod tests {
 
     fn render(mesh: &Mesh) -> String {
         let mut out = Vec::new();
-        text(&mut out, mesh, "/coreos.com/network/").unwrap();
+        print_text(&mut out, mesh, "/coreos.com/network/").unwrap();
         String::from_utf8(out).unwrap()
     }
 
@@ -285,13 +290,17 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
 
     #[test]
     fn paths_between_nodes_with_flanneld_are_unknown_and_not_broken() {
-        let with = |received| {
+        let render_with = |received| {
             let reports = [report(1, vec![probe(2, 3, 3), probe(3, 3, received)])].into();
             render(&Mesh::new(&[lease(1), lease(2), lease(3)], &reports))
         };
         let unknown = "\nmesh is not fully tested: 3 hosts, 4 of 6 paths; none has failed, 2 not tested\n";
-        assert!(with(3).ends_with(unknown), "{}", with(3));
-        assert!(with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths; 3 not tested\n"), "{}", with(0));
+        assert!(render_with(3).ends_with(unknown), "{}", render_with(3));
+        assert!(
+            render_with(0).ends_with("\nmesh is broken: 3 hosts, 2 of 6 paths; 3 not tested\n"),
+            "{}",
+            render_with(0)
+        );
     }
 
     #[test]
@@ -308,7 +317,7 @@ mesh is broken: 3 hosts, 4 of 6 paths; 1 not tested
         assert_eq!(
             render(&Mesh::new(&[lease(1)], &Reports::new())),
             "there is no mesh: only one lease (192.168.31.1, 172.17.1.0/24) under /coreos.com/network/subnets; on a host \
-             without one, overlayd's log shows the cause\n"
+             without one, the log of overlayd says why\n"
         );
     }
 
@@ -353,7 +362,7 @@ mesh is complete: 100 hosts, 9900 of 9900 paths
     }
 
     #[test]
-    fn loss_is_never_rounded_to_nothing_or_all() {
+    fn partial_loss_is_never_rounded_to_0_or_100_percent() {
         for (sent, received, percent) in
             [(3, 3, 0), (3, 2, 33), (3, 1, 67), (3, 0, 100), (1000, 999, 1), (1000, 1, 99), (0, 0, 0)]
         {

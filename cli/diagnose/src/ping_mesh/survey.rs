@@ -39,7 +39,7 @@ pub(super) struct Survey<'a, Ask> {
     leases: &'a [Lease],
     request: &'a ProbeRequest,
     /// The callback that sends a request and returns the reports of the given hosts.
-    ask: Ask,
+    send_request: Ask,
     /// Each host's state and its latest probe of each peer.
     reports: Reports,
     /// The hosts that have failed to respond, and are no longer waited for.
@@ -51,9 +51,9 @@ pub(super) struct Survey<'a, Ask> {
 }
 
 impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports, E>> Survey<'a, Ask> {
-    pub(super) fn new(leases: &'a [Lease], request: &'a ProbeRequest, ask: Ask) -> Self {
+    pub(super) fn new(leases: &'a [Lease], request: &'a ProbeRequest, send_request: Ask) -> Self {
         let (unresponsive, retried) = Default::default();
-        Self { leases, request, ask, reports: Reports::new(), unresponsive, retried, sample: None }
+        Self { leases, request, send_request, reports: Reports::new(), unresponsive, retried, sample: None }
     }
 
     /// Runs all steps and returns the mesh. `names` derives the hosts' display names from their reports.
@@ -66,10 +66,13 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         let hosts: BTreeSet<Subnet> = self.leases.iter().map(|lease| lease.subnet).collect();
         let ring = ring(seed, hosts.iter().copied());
         let is_sample = is_sample && ring.len() > 2 * SAMPLE_WIDTH + 1;
-        let end = if is_sample { SAMPLE_WIDTH } else { ring.len() / 2 };
-        for nearest in (1..=end).step_by(STEP_WIDTH) {
-            self.probe(Step::Ring { seed, nearest, farthest: end.min(nearest + STEP_WIDTH - 1) }, &hosts)
-                .await?;
+        let max_distance = if is_sample { SAMPLE_WIDTH } else { ring.len() / 2 };
+        for nearest in (1..=max_distance).step_by(STEP_WIDTH) {
+            self.probe(
+                Step::Ring { seed, nearest, farthest: max_distance.min(nearest + STEP_WIDTH - 1) },
+                &hosts,
+            )
+            .await?;
         }
         // A host that missed a step but has reported before gets another chance.
         self.unresponsive.retain(|host| !matches!(self.reports.get(host), Some(Ok(_))));
@@ -77,17 +80,22 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
             self.sample = Some(pairs_around(&ring, 0..ring.len(), 1, SAMPLE_WIDTH));
             self.probe_suspects(&ring).await?;
         }
-        let first = self.mesh(&HostNames::new());
+        let first_attempt = self.mesh(&HostNames::new());
         let mut participation_by_path = BTreeMap::new();
-        let pairs = Vec::from_iter(first.lossy_pairs());
+        let pairs = Vec::from_iter(first_attempt.lossy_pairs());
         for (session, pairs) in (seed..).zip(pairs.chunks(MAX_PAIRS.min(STEP_WIDTH * hosts.len().max(1)))) {
-            let presence = self.try_again(session, pairs).await?;
+            let participation = self.try_again(session, pairs).await?;
             let paths = pairs.iter().flat_map(|(a, b)| [(*a, *b), (*b, *a)]);
-            participation_by_path.extend(paths.map(|(a, b)| ((a, b), [presence[&a], presence[&b]])));
+            participation_by_path
+                .extend(paths.map(|(a, b)| ((a, b), [participation[&a], participation[&b]])));
         }
         let mut mesh = self.mesh(&names(&self.reports));
         mesh.mark_inconclusive(|from, to, path| {
-            inconclusive_reason(first.path(from, to), path, participation_by_path.get(&(from, to)).copied())
+            inconclusive_reason(
+                first_attempt.path(from, to),
+                path,
+                participation_by_path.get(&(from, to)).copied(),
+            )
         });
         Ok(mesh)
     }
@@ -135,7 +143,7 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
         let attending = self.send(&attend, &hosts).await?;
         let probing = self.probe(Step::Pairs { pairs: pairs.to_vec(), is_second_try: true }, &hosts).await?;
         let released = self.send(&release, &hosts).await?;
-        let presence = |host: &Subnet| match (attending.get(host), released.get(host)) {
+        let participation = |host: &Subnet| match (attending.get(host), released.get(host)) {
             (Some(Ok(_)), Some(Ok(report))) if probing.contains(host) => match report.was_steady {
                 Some(true) => Participation::Steady,
                 Some(false) => Participation::Busy,
@@ -144,13 +152,14 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
             _ if matches!(self.reports.get(host), Some(Ok(_))) => Participation::Busy,
             _ => Participation::Absent,
         };
-        Ok(hosts.iter().map(|host| (*host, presence(host))).collect())
+        Ok(hosts.iter().map(|host| (*host, participation(host))).collect())
     }
 
     /// Sends a request, and waits for those of `hosts` that have been responsive so far.
     async fn send(&mut self, request: &ProbeRequest, hosts: &BTreeSet<Subnet>) -> Result<Reports, E> {
         let awaited = hosts - &self.unresponsive;
-        let answers = if awaited.is_empty() { Reports::new() } else { (self.ask)(request, &awaited).await? };
+        let answers =
+            if awaited.is_empty() { Reports::new() } else { (self.send_request)(request, &awaited).await? };
         self.unresponsive.extend(awaited.iter().filter(|host| !matches!(answers.get(host), Some(Ok(_)))));
         Ok(answers)
     }
@@ -190,10 +199,10 @@ impl<'a, E, Ask: AsyncFnMut(&ProbeRequest, &BTreeSet<Subnet>) -> Result<Reports,
 /// The host's state comes from its first report, or from its first report of a second attempt
 /// (`replaces_state`). Other reports only add faults.
 fn merge(known: Option<ProbeReport>, new: ProbeReport, replaces_state: bool) -> ProbeReport {
-    let mut all = known.unwrap_or_else(|| new.clone());
+    let mut merged = known.unwrap_or_else(|| new.clone());
     let families = [
-        (&mut all.probes, &mut all.host, new.probes, new.host),
-        (&mut all.ipv6, &mut all.ipv6_host, new.ipv6, new.ipv6_host),
+        (&mut merged.probes, &mut merged.host, new.probes, new.host),
+        (&mut merged.ipv6, &mut merged.ipv6_host, new.ipv6, new.ipv6_host),
     ];
     for (probes, state, new_probes, new_state) in families {
         let latest: BTreeMap<Subnet, Probe> =
@@ -207,7 +216,7 @@ fn merge(known: Option<ProbeReport>, new: ProbeReport, replaces_state: bool) -> 
             (_, new) => *state = new,
         }
     }
-    all
+    merged
 }
 
 /// Returns the paths in both directions between the hosts at `indexes` and their ring neighbours at distances

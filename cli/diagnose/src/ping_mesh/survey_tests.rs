@@ -27,37 +27,37 @@ impl Simulation {
     /// probed.
     fn survey(&self, is_sample: bool, seed: u64) -> (Mesh, Vec<usize>) {
         let leases: Vec<Lease> = (1..=self.hosts).map(lease).collect();
-        let mut loads = Vec::new();
-        let mut paused = BTreeSet::new();
-        let ask = async |request: &ProbeRequest, _: &BTreeSet<Subnet>| {
+        let mut max_peers_per_request = Vec::new();
+        let mut stalled = BTreeSet::new();
+        let send_request = async |request: &ProbeRequest, _: &BTreeSet<Subnet>| {
             let step = request.step.as_ref().unwrap();
-            let number = loads.len();
+            let number = max_peers_per_request.len();
             if matches!(step, Step::Attend { .. }) {
-                paused.clear();
+                stalled.clear();
             }
-            let pauses = |host: u8| self.pauses.contains(&(number, host));
-            paused.extend((1..=self.hosts).filter(|host| pauses(*host)));
+            let is_stalling = |host: u8| self.pauses.contains(&(number, host));
+            stalled.extend((1..=self.hosts).filter(|host| is_stalling(*host)));
             let answer = |from: u8| {
                 let others = || (1..=self.hosts).filter(move |to| *to != from);
                 let peers =
                     step.peers(subnet(from), others().map(subnet)).filter(|_| !self.gone.contains(&from))?;
                 let probe = |to: u8| {
-                    let is_cut =
+                    let is_blocked =
                         self.gone.contains(&to) || self.blocked.contains(&from) || self.blocked.contains(&to);
                     // A stall lets only small packets through, as when a probe endpoint comes up just before
                     // the peer gives up.
-                    let longest = if is_cut {
+                    let longest = if is_blocked {
                         0
-                    } else if pauses(to) || pauses(from) {
+                    } else if is_stalling(to) || is_stalling(from) {
                         52
                     } else {
                         1450
                     };
-                    let way = PathDetails {
+                    let path_details = PathDetails {
                         containers: Some(ContainerPath { longest, ..ContainerPath::default() }),
                         ..PathDetails::default()
                     };
-                    Probe { details: Some(way), ..probe(to, 3, if is_cut { 0 } else { 3 }) }
+                    Probe { details: Some(path_details), ..probe(to, 3, if is_blocked { 0 } else { 3 }) }
                 };
                 let (subnet, report) =
                     report(from, others().filter(|to| peers.contains(&subnet(*to))).map(probe).collect());
@@ -66,49 +66,50 @@ impl Simulation {
                     subnet,
                     report.map(|report| ProbeReport {
                         host,
-                        was_steady: Some(!paused.contains(&from)),
+                        was_steady: Some(!stalled.contains(&from)),
                         ..report
                     }),
                 ))
             };
             let reports: Reports = (1..=self.hosts).filter_map(answer).collect();
-            loads
+            max_peers_per_request
                 .push(reports.values().flatten().map(|report| report.probes.len()).max().unwrap_or_default());
             Ok::<_, Infallible>(reports)
         };
         let request = ProbeRequest::to_one(Subnet::ANY);
-        let mesh =
-            Survey::new(&leases, &request, ask).run(is_sample, seed, |_| HostNames::new()).now_or_never();
-        (mesh.unwrap().unwrap(), loads)
+        let mesh = Survey::new(&leases, &request, send_request)
+            .run(is_sample, seed, |_| HostNames::new())
+            .now_or_never();
+        (mesh.unwrap().unwrap(), max_peers_per_request)
     }
 }
 
 #[test]
 fn healthy_mesh_is_probed_once_in_small_steps() {
-    let (mesh, loads) = Simulation { hosts: 100, ..Simulation::default() }.survey(false, 1);
+    let (mesh, max_peers) = Simulation { hosts: 100, ..Simulation::default() }.survey(false, 1);
     assert_eq!(
-        (mesh.is_complete(), mesh.reached(), loads),
+        (mesh.is_complete(), mesh.reached(), max_peers),
         (true, (9900, 9900), vec![16, 16, 16, 16, 16, 16, 3])
     );
 }
 
 #[test]
 fn sample_covers_every_host_and_grows_around_a_broken_one() {
-    let (mesh, loads) = Simulation { hosts: 250, ..Simulation::default() }.survey(true, 1);
-    assert_eq!((mesh.is_complete(), mesh.reached(), loads), (true, (1000, 1000), vec![4]));
+    let (mesh, max_peers) = Simulation { hosts: 250, ..Simulation::default() }.survey(true, 1);
+    assert_eq!((mesh.is_complete(), mesh.reached(), max_peers), (true, (1000, 1000), vec![4]));
     let (mesh, _) = Simulation { hosts: 250, blocked: [7].into(), ..Simulation::default() }.survey(true, 1);
     assert_eq!((mesh.is_broken(), mesh.reached()), (true, (992, 1032)));
 }
 
 #[test]
-fn a_late_host_passes_at_the_second_try_and_a_busy_one_is_not_tested() {
-    let with = |pauses: &[usize]| {
+fn late_host_passes_on_retry_and_busy_host_is_not_tested() {
+    let with_stalls = |pauses: &[usize]| {
         Simulation { hosts: 4, pauses: pauses.iter().map(|at| (*at, 2)).collect(), ..Simulation::default() }
             .survey(false, 1)
             .0
     };
-    assert!(with(&[0]).is_complete());
-    let busy = with(&[0, 2]);
+    assert!(with_stalls(&[0]).is_complete());
+    let busy = with_stalls(&[0, 2]);
     assert!(!busy.is_complete() && !busy.is_broken() && busy.min_path_mtus().is_empty());
     assert!(busy.problems()[0].contains("not tested: 192.168.31.2 was too busy"), "{:?}", busy.problems());
 }

@@ -97,16 +97,21 @@ pub fn run(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
 async fn run_async(args: &ReachArgs, out: &mut (dyn Write + Send)) -> Result<Exit> {
     let out = &mut Printable::lines(out);
     let is_json = args.store.output == OutputFormat::Json;
-    let asked = args.from.as_deref().zip(args.to.as_ref());
-    if let Some(asked) = asked.filter(|_| args.kube.is_given()) {
-        return Box::pin(explain(&kube::reach::open(&args.kube, &args.store).await?, asked, is_json, out))
-            .await;
+    let endpoints = args.from.as_deref().zip(args.to.as_ref());
+    if let Some(endpoints) = endpoints.filter(|_| args.kube.is_given()) {
+        return Box::pin(explain(
+            &kube::reach::open(&args.kube, &args.store).await?,
+            endpoints,
+            is_json,
+            out,
+        ))
+        .await;
     }
     let Some(hosts) = Box::pin(containers::reach::open(&args.store, &args.prefix)).await? else {
         return Ok(Exit::Usage);
     };
-    if let Some(asked) = asked {
-        return Box::pin(explain(&hosts, asked, is_json, out)).await;
+    if let Some(endpoints) = endpoints {
+        return Box::pin(explain(&hosts, endpoints, is_json, out)).await;
     }
     let impact = Box::pin(hosts.isolation_impact()).await?;
     if is_json {
@@ -125,18 +130,24 @@ async fn explain(
     is_json: bool,
     out: &mut dyn Write,
 ) -> Result<Exit> {
-    let (resolved, cases) = hosts.connections(from, to, *port).await?;
-    let mut cases = cases.into_iter().peekable();
+    let (resolved, connections) = hosts.connections(from, to, *port).await?;
+    let mut connections = connections.into_iter().peekable();
     let mut verdicts = Vec::new();
-    while cases.peek().is_some() {
-        let cases: Vec<Connection> = cases.by_ref().take(MAX_BATCH_SIZE).collect();
-        let flows =
-            cases.iter().map(|it| Flow { client: it.from.address, server: it.to.address, port: it.port });
-        let asked: BTreeSet<Subnet> =
-            cases.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
-        let inquiry = ReachRequest::new(asked.iter().copied().collect(), ReachQuery::Judge(flows.collect()));
-        let replies = if asked.is_empty() { Replies::new() } else { hosts.query(&inquiry, &asked).await? };
-        verdicts.extend(cases.into_iter().enumerate().map(|(index, case)| evaluate(case, index, &replies)));
+    while connections.peek().is_some() {
+        let connections: Vec<Connection> = connections.by_ref().take(MAX_BATCH_SIZE).collect();
+        let flows = connections.iter().map(|it| Flow {
+            client: it.from.address,
+            server: it.to.address,
+            port: it.port,
+        });
+        let subnets: BTreeSet<Subnet> =
+            connections.iter().flat_map(|it| [it.from.subnet, it.to.subnet]).flatten().collect();
+        let request =
+            ReachRequest::new(subnets.iter().copied().collect(), ReachQuery::Judge(flows.collect()));
+        let replies =
+            if subnets.is_empty() { Replies::new() } else { hosts.query(&request, &subnets).await? };
+        verdicts
+            .extend(connections.into_iter().enumerate().map(|(index, case)| evaluate(case, index, &replies)));
     }
     let is_allowed = !verdicts.is_empty() && verdicts.iter().all(|it| it.status == Status::Allowed);
     if is_json {
@@ -172,27 +183,27 @@ fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
     let mut is_known = true;
     let ends = [&case.from, &case.to].into_iter().filter_map(|end| Some((end.subnet?, end.host.as_deref()?)));
     for (subnet, host) in ends.collect::<BTreeMap<_, _>>() {
-        let (decisions, doubt) = match replies.get(&subnet) {
+        let (decisions, caveat) = match replies.get(&subnet) {
             Some(Ok(reply)) => (reply.decisions.get(index).map(Vec::as_slice), reply.doubt.clone()),
             other => (None, other.and_then(|it| it.as_ref().err()).map(ToString::to_string)),
         };
-        is_known &= decisions.is_some() && doubt.is_none();
-        reasons.extend(doubt.map(|why| format!("{host}: {why}")));
+        is_known &= decisions.is_some() && caveat.is_none();
+        reasons.extend(caveat.map(|why| format!("{host}: {why}")));
         for Decision { side, is_allowed, by } in decisions.unwrap_or_default() {
             let (end, fix) = if *side == Side::Ingress {
                 (&case.to, &case.fixes[0])
             } else {
                 (&case.from, &case.fixes[1])
             };
-            let what = if *side == Side::Ingress { "incoming" } else { "outgoing" };
+            let direction = if *side == Side::Ingress { "incoming" } else { "outgoing" };
             let reason = match (is_allowed, by.join(", ")) {
-                (true, by) => format!("allowed by {by}, for {what} connections of {}", end.name),
+                (true, by) => format!("allowed by {by}, for {direction} connections of {}", end.name),
                 (false, by) if by.is_empty() => {
                     format!("{host} blocks {}, because it does not know whose address that is", end.address)
                 }
                 (false, by) => {
                     fixes.insert(format!("to allow it, {fix}"));
-                    format!("refused by {by}, for {what} connections of {}", end.name)
+                    format!("refused by {by}, for {direction} connections of {}", end.name)
                 }
             };
             is_refused |= !is_allowed;

@@ -55,5 +55,5 @@ pub(crate) trait ReachSource {
     async fn connections(&self, from: &str, to: &str, port: Port) -> Result<(String, Vec<Connection>)>;
 
     /// Sends `request` to `hosts` and returns their replies.
-    async fn query(&self, inquiry: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies>;
+    async fn query(&self, request: &ReachRequest, hosts: &BTreeSet<Subnet>) -> Result<Replies>;
 }

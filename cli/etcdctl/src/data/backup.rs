@@ -128,9 +128,9 @@ impl BackupCommand {
 /// Returns a hint to use `cli backup save` if the arguments look like `etcdctl backup` (which copies etcd's
 /// files) or `etcdctl snapshot save`.
 pub fn hint(args: &[OsString]) -> Option<String> {
-    let is_etcdctls = args.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
-    let is_etcdctls = is_etcdctls || args.windows(2).any(|pair| pair == ["snapshot", "save"]);
-    is_etcdctls.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
+    let is_etcdctl_syntax = args.iter().any(|word| word.to_string_lossy().starts_with("--backup-dir"));
+    let is_etcdctl_syntax = is_etcdctl_syntax || args.windows(2).any(|pair| pair == ["snapshot", "save"]);
+    is_etcdctl_syntax.then(|| "to back up a running store, run `cli backup save FILE`".to_owned())
 }
 
 /// Runs the command. For `status` and `restore`, this process is replaced by the `store` binary.
@@ -149,11 +149,11 @@ pub fn run(args: BackupArgs) -> Result<Exit> {
             return Ok(Exit::Success);
         }
         BackupCommand::Rotate { folder, keep, min_age, store } => {
-            let done = runtime::with_runtime(store.debug, async {
+            let summary = runtime::with_runtime(store.debug, async {
                 rotation::rotate(&folder, keep.get(), min_age.unwrap_or_default(), &connect::store(&store)?)
                     .await
             })??;
-            writeln!(io::stdout(), "{done}")?;
+            writeln!(io::stdout(), "{summary}")?;
             return Ok(Exit::Success);
         }
         BackupCommand::Status { file, skip_hash_check, output } => {

@@ -229,6 +229,6 @@ pub struct MemberArgs {
 /// Returns whether to list members, users and roles as JSON. This is never done when invoked as `etcdctl`,
 /// because etcdctl ignores `-o json` for these lists and scripts expect text.
 pub(super) fn lists_as_json(store: &StoreArgs) -> bool {
-    let words: Vec<_> = std::env::args_os().collect();
-    store.output == OutputFormat::Json && program_name(&words) != Some("etcdctl")
+    let argv: Vec<_> = std::env::args_os().collect();
+    store.output == OutputFormat::Json && program_name(&argv) != Some("etcdctl")
 }

@@ -38,20 +38,20 @@ enum V2MemberChange<'a> {
 impl<'a> V2MemberChange<'a> {
     /// Validates the arguments. Returns `None` if the command is not a v2 membership change.
     fn new(command: &'a MemberCommand) -> Result<Option<Self>, StoreError> {
-        let wrong = |text: &str| Err(StoreError::Members(text.to_owned()));
+        let invalid = |text: &str| Err(StoreError::Members(text.to_owned()));
         Ok(Some(match command {
             MemberCommand::Add(args) => match args.words.as_slice() {
                 [name, url] => Self::Add { name, url },
-                _ => return wrong("Provide a name and a single member peerURL"),
+                _ => return invalid("Provide a name and a single member peerURL"),
             },
             MemberCommand::Remove(args) => match args.words.as_slice() {
                 [id] => Self::Remove { id },
-                _ => return wrong("Provide a single member ID"),
+                _ => return invalid("Provide a single member ID"),
             },
             MemberCommand::Update(args) => match args.words.as_slice() {
                 [id, urls] => Self::Update { id, urls: urls.split(',').map(str::to_owned).collect() },
                 _ => {
-                    return wrong(
+                    return invalid(
                         "Provide an ID and a list of comma separated peerURL (0xabcd http://example.com,http://example1.com)",
                     );
                 }
@@ -130,8 +130,8 @@ async fn remove(client: &Client, id: &str, out: &mut (dyn Write + Send)) -> Resu
     })?;
     if !members.iter().any(|member| member.id == id) {
         let named = |member: &&Member| member.name == id;
-        let words: Vec<_> = std::env::args_os().collect();
-        let program = program_name(&words).unwrap_or("cli");
+        let argv: Vec<_> = std::env::args_os().collect();
+        let program = program_name(&argv).unwrap_or("cli");
         let hints = members.iter().filter(named).map(|Member { name, id, .. }| {
             format!(
                 "Found a member named {name}; if this is correct, please use its ID, eg:\n\t{program} member remove {id}\n"

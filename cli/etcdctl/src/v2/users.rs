@@ -143,7 +143,7 @@ pub fn run_users(args: &[OsString]) -> ExitCode {
             return ExitCode::from(u8::from(error.use_stderr()));
         }
     };
-    if let Err(error) = connect::ask_missing_password(&mut line.store, connect::PASSWORD) {
+    if let Err(error) = connect::ask_missing_password(&mut line.store, connect::PASSWORD_PROMPT) {
         let _ = writeln!(io::stderr(), "{error}");
         return ExitCode::FAILURE;
     }
@@ -158,8 +158,8 @@ pub fn run_users(args: &[OsString]) -> ExitCode {
             }
             _ => None,
         };
-        let done = tokio::time::timeout(limit, run(&line, password, &mut out)).await;
-        done.unwrap_or(Err(StoreError::TotalTimeout(limit)))
+        let result = tokio::time::timeout(limit, run(&line, password, &mut out)).await;
+        result.unwrap_or(Err(StoreError::TotalTimeout(limit)))
     };
     let exit = runtime::with_runtime(debug, work).and_then(super::report_result);
     exit.map_or(ExitCode::FAILURE, Into::into)
@@ -167,7 +167,7 @@ pub fn run_users(args: &[OsString]) -> ExitCode {
 
 async fn run(
     line: &UsersLine,
-    password: Option<(String, String)>,
+    credentials: Option<(String, String)>,
     out: &mut (dyn Write + Send),
 ) -> Result<(), StoreError> {
     let store = connect::synced_store(&line.store).await?;
@@ -178,7 +178,7 @@ async fn run(
         return Ok(print_json(out, &send(&client, &path, UsersRequest::Get).await?)?);
     }
     let text = match &line.command {
-        V2Command::User(command) => user(&client, command, password).await?,
+        V2Command::User(command) => user(&client, command, credentials).await?,
         V2Command::Role(command) => role(&client, command).await?,
         V2Command::Auth(V2AuthCommand::Enable) => {
             send(&client, &["enable"], UsersRequest::Put(Value::Null)).await?;
@@ -228,14 +228,14 @@ impl NameArg {
     }
 }
 
-/// Splits `NAME:PASSWORD` into its parts, or prompts for the password if only a name is given.
-fn new_password(given: &NameArg) -> Result<(String, String), StoreError> {
-    let given = given.user()?;
-    if let Some((name, password)) = given.split_once(':') {
+/// Splits `NAME:PASSWORD_PROMPT` into its parts, or prompts for the password if only a name is given.
+fn new_password(name_arg: &NameArg) -> Result<(String, String), StoreError> {
+    let name_arg = name_arg.user()?;
+    if let Some((name, password)) = name_arg.split_once(':') {
         return Ok((name.to_owned(), password.to_owned()));
     }
-    let password = ask_password(given, true).map_err(|error| StoreError::Users(error.to_string()))?;
-    Ok((given.to_owned(), password))
+    let password = ask_password(name_arg, true).map_err(|error| StoreError::Users(error.to_string()))?;
+    Ok((name_arg.to_owned(), password))
 }
 
 async fn user(
@@ -258,9 +258,9 @@ async fn user(
             "Password updated\n".to_owned()
         }
         V2UserCommand::Get(name) => {
-            let found = send(client, &["users", name.user()?], UsersRequest::Get).await?;
-            let roles = names(&found["roles"], "role").join(" ");
-            format!("User: {}\nRoles: {roles}\n", found["user"].as_str().unwrap_or_default())
+            let response = send(client, &["users", name.user()?], UsersRequest::Get).await?;
+            let roles = names(&response["roles"], "role").join(" ");
+            format!("User: {}\nRoles: {roles}\n", response["user"].as_str().unwrap_or_default())
         }
         V2UserCommand::List => lines(&send(client, &["users"], UsersRequest::Get).await?["users"], "user"),
         V2UserCommand::Remove(name) => {
@@ -294,12 +294,12 @@ async fn role(client: &Client, command: &V2RoleCommand) -> Result<String, StoreE
             format!("Role {name} created\n")
         }
         V2RoleCommand::Get(name) => {
-            let found = send(client, &["roles", name.role()?], UsersRequest::Get).await?;
-            let paths = |what: &str| {
-                let paths = found["permissions"]["kv"][what].as_array().into_iter().flatten();
+            let response = send(client, &["roles", name.role()?], UsersRequest::Get).await?;
+            let paths = |access: &str| {
+                let paths = response["permissions"]["kv"][access].as_array().into_iter().flatten();
                 paths.filter_map(Value::as_str).flat_map(|path| ["\t", path, "\n"]).collect::<String>()
             };
-            let name = found["role"].as_str().unwrap_or_default();
+            let name = response["role"].as_str().unwrap_or_default();
             format!("Role: {name}\nKV Read:\n{}KV Write:\n{}", paths("read"), paths("write"))
         }
         V2RoleCommand::List => lines(&send(client, &["roles"], UsersRequest::Get).await?["roles"], "role"),
@@ -328,7 +328,7 @@ async fn change_permission(
         (false, false, true) => (true, true),
         _ => return fail("Please specify exactly one of --read, --write or --readwrite"),
     };
-    let paths = |wanted: bool| if wanted { vec![path] } else { Vec::new() };
+    let paths = |is_selected: bool| if is_selected { vec![path] } else { Vec::new() };
     let role = args.role.role()?;
     // Check that the role exists, because the PUT would otherwise create it.
     send(client, &["roles", role], UsersRequest::Get).await?;

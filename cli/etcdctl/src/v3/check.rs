@@ -85,15 +85,15 @@ impl PerfReport {
         let is_fast = rate > 0.9 * f64::from(load.writes_per_second);
         let throughput = if is_fast { "PASS: Throughput is" } else { "FAIL: Throughput too low:" };
         writeln!(out, "{throughput} {rate:.0} writes/s")?;
-        let is_steady = slowest <= 0.5;
-        let words =
-            if is_steady { "PASS: Slowest request took" } else { "FAIL: Slowest request took too long:" };
-        writeln!(out, "{words} {slowest:.6}s")?;
-        let is_even = deviation <= 0.1;
-        let words = if is_even { "PASS: Stddev is" } else { "FAIL: Stddev too high:" };
-        writeln!(out, "{words} {deviation:.6}s")?;
+        let is_slowest_ok = slowest <= 0.5;
+        let label =
+            if is_slowest_ok { "PASS: Slowest request took" } else { "FAIL: Slowest request took too long:" };
+        writeln!(out, "{label} {slowest:.6}s")?;
+        let is_stddev_ok = deviation <= 0.1;
+        let label = if is_stddev_ok { "PASS: Stddev is" } else { "FAIL: Stddev too high:" };
+        writeln!(out, "{label} {deviation:.6}s")?;
 
-        passes.extend([is_fast, is_steady, is_even]);
+        passes.extend([is_fast, is_slowest_ok, is_stddev_ok]);
         let is_good = passes.iter().all(|pass| *pass);
         writeln!(out, "{}", if is_good { "PASS" } else { "FAIL" })?;
         Ok(is_good)
@@ -175,8 +175,8 @@ async fn write(clients: &[Client], load: LoadProfile, args: &PerfArgs) -> PerfRe
         tokio::select! {
             () = sleep_until(due), if running.len() < load.clients => {
                 running.push(put(&clients[number % clients.len()], &args.prefix, number));
-                due = due + interval;
-                number = number + 1;
+                due += interval;
+                number += 1;
             }
             Some((latency, result)) = running.next() => report.add(latency, result),
         }

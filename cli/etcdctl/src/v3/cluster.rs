@@ -44,19 +44,19 @@ impl V3Session<'_> {
     }
 
     /// Returns the configured endpoints or, with `--cluster`, the usable client URLs of all members.
-    async fn endpoints(&self, which: TargetMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
-        if !which.cluster {
-            let given = self.settings.endpoints.iter().cloned();
-            return Ok(given.zip(self.settings.client.endpoints.iter().cloned()).collect());
+    async fn endpoints(&self, targets: TargetMembersArgs) -> Result<Vec<NamedEndpoint>, V3CommandError> {
+        if !targets.cluster {
+            let configured = self.settings.endpoints.iter().cloned();
+            return Ok(configured.zip(self.settings.client.endpoints.iter().cloned()).collect());
         }
         let members = self.client.member_list(MemberListRequest { linearizable: true }).await?.members;
-        let given = &self.settings.client.endpoints;
+        let configured = &self.settings.client.endpoints;
         let mut urls = Vec::new();
         for member in &members {
             let before = urls.len();
             let mut problem = None;
             for url in &member.client_ur_ls {
-                let why = match why_not_used(url, given) {
+                let why = match why_not_used(url, configured) {
                     Some(UnusableUrl::Socket) => Some("is a Unix socket on its own host".to_owned()),
                     Some(UnusableUrl::Plaintext) => {
                         Some("is not encrypted, but your endpoints are https".to_owned())
@@ -126,8 +126,8 @@ impl V3Session<'_> {
     }
 
     async fn hash(&mut self, endpoints: &[NamedEndpoint], revision: i64) -> Result<(), V3CommandError> {
-        let ask = |url| self.client.hash_kv(url, HashKvRequest { revision });
-        let results = join_all(endpoints.iter().map(|(_, url)| ask(url))).await;
+        let query = |url| self.client.hash_kv(url, HashKvRequest { revision });
+        let results = join_all(endpoints.iter().map(|(_, url)| query(url))).await;
         let mut answers = Vec::new();
         let mut failed = None;
         for ((endpoint, _), answer) in endpoints.iter().zip(results) {
@@ -145,9 +145,9 @@ impl V3Session<'_> {
     }
 
     /// Defragments the members one at a time, because each is blocked while it defragments.
-    pub(super) async fn defragment(&mut self, which: TargetMembersArgs) -> Result<(), V3CommandError> {
+    pub(super) async fn defragment(&mut self, targets: TargetMembersArgs) -> Result<(), V3CommandError> {
         let mut failed = None;
-        for (endpoint, url) in self.endpoints(which).await? {
+        for (endpoint, url) in self.endpoints(targets).await? {
             match self.defragment_member(&endpoint, &url).await {
                 Ok(()) => writeln!(self.out, "Finished defragmenting etcd member[{endpoint}]")?,
                 Err(why) => {
@@ -164,9 +164,9 @@ impl V3Session<'_> {
     /// wait.
     async fn defragment_member(&self, endpoint: &str, url: &str) -> Result<(), String> {
         let mut work = pin!(self.client.defragment(url));
-        let limit = self.settings.given_timeout;
-        let done = match (timeout(limit.unwrap_or(DEFRAG_NOTICE_DELAY), &mut work).await, limit) {
-            (Ok(done), _) => done,
+        let limit = self.settings.explicit_timeout;
+        let result = match (timeout(limit.unwrap_or(DEFRAG_NOTICE_DELAY), &mut work).await, limit) {
+            (Ok(result), _) => result,
             (Err(_), Some(limit)) => {
                 return Err(format!("no answer within {limit:?}; it may still be working"));
             }
@@ -177,7 +177,7 @@ impl V3Session<'_> {
                 work.await
             }
         };
-        done.map(drop).map_err(|error| endpoint_error(&error))
+        result.map(drop).map_err(|error| endpoint_error(&error))
     }
 
     /// Lists the alarms, or disarms all of them and prints those that were disarmed.
@@ -219,9 +219,9 @@ async fn health(client: &Client, (endpoint, url): &NamedEndpoint) -> EndpointHea
 }
 
 async fn check_endpoint(client: &Client, url: &str) -> anyhow::Result<()> {
-    let only = client.with_endpoints(&[url.to_owned()])?;
+    let member = client.with_endpoints(&[url.to_owned()])?;
     let request = RangeRequest { key: "health".into(), ..RangeRequest::default() };
-    match only.range(request).await {
+    match member.range(request).await {
         // "Permission denied" counts as healthy, because that response also requires a quorum.
         Err(error) if !error.is_permission_denied() => bail!(endpoint_error(&error)),
         _ => {}

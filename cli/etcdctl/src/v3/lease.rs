@@ -15,20 +15,20 @@ use super::{
 
 impl V3Session<'_> {
     pub(super) async fn lease(&mut self, command: LeaseCommand) -> Result<(), V3CommandError> {
-        let needed = |id: Option<String>, missing: &str| match id {
+        let require_id = |id: Option<String>, missing: &str| match id {
             Some(id) => lease_id(&id),
             None => Err(V3CommandError::Arguments(missing.to_owned())),
         };
         match command {
             LeaseCommand::Grant { ttl } => self.grant(ttl).await,
             LeaseCommand::Revoke { id } => {
-                let id = needed(id, "lease revoke command needs 1 argument")?;
+                let id = require_id(id, "lease revoke command needs 1 argument")?;
                 let response = self.client.lease_revoke(LeaseRevokeRequest { id }).await;
                 let response = response.map_err(|error| V3CommandError::Lease { action: "revoke", error })?;
                 self.print(&Revoked { id, response })
             }
             LeaseCommand::TimeToLive { id, keys } => {
-                let id = needed(id, "lease timetolive command needs lease ID as argument")?;
+                let id = require_id(id, "lease timetolive command needs lease ID as argument")?;
                 let response = self.client.lease_time_to_live(LeaseTimeToLiveRequest { id, keys }).await;
                 self.print(&TimeToLive { response: response.map_err(V3CommandError::Connection)?, keys })
             }
@@ -37,7 +37,7 @@ impl V3Session<'_> {
                 self.print(&answer.map_err(V3CommandError::Connection)?)
             }
             LeaseCommand::KeepAlive { id, once } => {
-                let id = needed(id, "lease keep-alive command needs lease ID as argument")?;
+                let id = require_id(id, "lease keep-alive command needs lease ID as argument")?;
                 if once {
                     let answer = self.client.lease_keep_alive_once(id).await;
                     return self.print(&answer.map_err(V3CommandError::Connection)?);
@@ -48,9 +48,10 @@ impl V3Session<'_> {
     }
 
     async fn grant(&mut self, ttl: Option<String>) -> Result<(), V3CommandError> {
-        let wrong = |text: String| V3CommandError::Arguments(text);
-        let ttl = ttl.ok_or_else(|| wrong("lease grant command needs TTL argument".to_owned()))?;
-        let ttl = ttl.parse().map_err(|_| wrong(format!("bad TTL {ttl:?}: expected a number of seconds")))?;
+        let invalid = |text: String| V3CommandError::Arguments(text);
+        let ttl = ttl.ok_or_else(|| invalid("lease grant command needs TTL argument".to_owned()))?;
+        let ttl =
+            ttl.parse().map_err(|_| invalid(format!("bad TTL {ttl:?}: expected a number of seconds")))?;
         let answer = self.client.lease_grant(LeaseGrantRequest { ttl, id: 0 }).await;
         self.print(&answer.map_err(|error| V3CommandError::Lease { action: "grant", error })?)
     }

@@ -31,9 +31,9 @@ impl V3Session<'_> {
         let name = args.name.ok_or_else(|| V3CommandError::Arguments(missing.to_owned()))?;
         let mut signals = StopSignals::new()?;
         let entry = QueueEntry::with_lease(&self.client, &name.clone().into_vec(), args.ttl).await?;
-        let done = self.hold(&entry, &name, &args.command, &mut signals).await;
-        let left = entry.leave().await;
-        done.and(left.map_err(V3CommandError::from))
+        let result = self.hold(&entry, &name, &args.command, &mut signals).await;
+        let released = entry.leave().await;
+        result.and(released.map_err(V3CommandError::from))
     }
 
     async fn hold(
@@ -84,30 +84,30 @@ impl V3Session<'_> {
 
     /// Campaigns for leadership and keeps it until interrupted. With `--listen`, prints each leader instead.
     pub(super) async fn elect(&mut self, args: ElectArgs) -> Result<(), V3CommandError> {
-        let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
+        let invalid = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
         let Some(name) = args.name else {
-            return wrong("elect takes one election name argument and an optional proposal argument");
+            return invalid("elect takes one election name argument and an optional proposal argument");
         };
         let mut signals = StopSignals::new()?;
         let proposal = match (args.proposal, args.listen) {
-            (None, false) => return wrong("no proposal argument but -l not set"),
-            (Some(_), true) => return wrong("proposal given but -l is set"),
+            (None, false) => return invalid("no proposal argument but -l not set"),
+            (Some(_), true) => return invalid("proposal given but -l is set"),
             (Some(proposal), false) => proposal,
             (None, true) => {
                 let name = name.into_vec();
                 return tokio::select! {
-                    done = self.observe(&name) => done,
+                    result = self.observe(&name) => result,
                     () = signals.next() => Ok(()),
                 };
             }
         };
         let entry = QueueEntry::with_lease(&self.client, &name.clone().into_vec(), ELECTION_TTL_S).await?;
-        let done = match acquire(&entry, proposal.into_vec(), &name, &mut signals).await {
+        let result = match acquire(&entry, proposal.into_vec(), &name, &mut signals).await {
             Ok(_) => self.hold_until_interrupted(&entry, &mut signals).await,
             Err(error) => Err(error),
         };
-        let left = entry.leave().await;
-        done.and(left.map_err(V3CommandError::from))
+        let released = entry.leave().await;
+        result.and(released.map_err(V3CommandError::from))
     }
 
     /// Prints each new leader, and each change to the leader's proposal.

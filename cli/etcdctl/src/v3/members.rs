@@ -52,8 +52,8 @@ impl V3Session<'_> {
                 return Ok(writeln!(self.out, "Leadership transferred from {leader:x} to {target_id:x}")?);
             }
         }
-        let given = self.settings.endpoints.join(" ");
-        Err(V3CommandError::Arguments(format!("no leader endpoint given at [{given}]")))
+        let endpoints = self.settings.endpoints.join(" ");
+        Err(V3CommandError::Arguments(format!("no leader endpoint given at [{endpoints}]")))
     }
 
     async fn add(&self, args: AddArgs) -> Result<PrintedMemberChange, V3CommandError> {
@@ -68,14 +68,14 @@ impl V3Session<'_> {
                 ));
             }
         };
-        let given = require_peer_urls(args.peer_urls)?;
-        let request = MemberAddRequest { peer_ur_ls: peer_urls(&given)?, is_learner: args.learner };
+        let urls_arg = require_peer_urls(args.peer_urls)?;
+        let request = MemberAddRequest { peer_ur_ls: peer_urls(&urls_arg)?, is_learner: args.learner };
         let answer = self.client.member_add(request).await?;
         let member = answer.member.unwrap_or_default();
         let settings = vec![
             ("ETCD_NAME", name.clone()),
             ("ETCD_INITIAL_CLUSTER", initial_cluster(&answer.members, member.id, name)),
-            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", given.join(",")),
+            ("ETCD_INITIAL_ADVERTISE_PEER_URLS", urls_arg.join(",")),
             ("ETCD_INITIAL_CLUSTER_STATE", "existing".to_owned()),
         ];
         let mut change = PrintedMemberChange::new("added to", member.id, answer.header, answer.members);
@@ -106,8 +106,8 @@ fn id(args: &IdArgs) -> Result<u64, V3CommandError> {
 }
 
 /// Parses the single positional argument as a member ID.
-fn parse_id(words: &[String]) -> Result<u64, V3CommandError> {
-    let [text] = words else { return Err(V3CommandError::Arguments("member ID is not provided".to_owned())) };
+fn parse_id(args: &[String]) -> Result<u64, V3CommandError> {
+    let [text] = args else { return Err(V3CommandError::Arguments("member ID is not provided".to_owned())) };
     read_id(text).map_err(|error| {
         V3CommandError::Arguments(format!("bad member ID arg ({error}), expecting ID in Hex"))
     })
@@ -141,12 +141,12 @@ mod tests {
 
     #[test]
     fn member_id_must_be_a_single_hex_argument() {
-        let parse = |words: &[&str]| {
-            parse_id(&words.iter().map(ToString::to_string).collect::<Vec<_>>()).map_err(|e| e.to_string())
+        let parse = |args: &[&str]| {
+            parse_id(&args.iter().map(ToString::to_string).collect::<Vec<_>>()).map_err(|e| e.to_string())
         };
         assert_eq!(parse(&["fd9073b56d4868cb"]).unwrap(), 0xfd90_73b5_6d48_68cb);
-        for words in [&[][..], &["1", "2"]] {
-            assert_eq!(parse(words).unwrap_err(), "member ID is not provided");
+        for args in [&[][..], &["1", "2"]] {
+            assert_eq!(parse(args).unwrap_err(), "member ID is not provided");
         }
         for (word, why) in [("zz", "invalid syntax"), ("1fd9073b56d4868cb", "value out of range")] {
             assert!(parse(&[word]).unwrap_err().contains(&format!("{word:?}: {why})")), "{word}");

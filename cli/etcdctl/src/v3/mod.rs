@@ -100,9 +100,9 @@ pub fn run_member(command: MemberCommand, store: &StoreArgs) -> ExitCode {
 
 /// Returns whether the arguments contain `-w` or `--write-out`, which marks a `member` command as etcdctl 3
 /// syntax.
-pub fn has_write_out_flag(words: &[OsString]) -> bool {
-    let mut words = words.iter().filter_map(|word| word.to_str());
-    words.any(|word| word.starts_with("-w") || word.starts_with("--write-out"))
+pub fn has_write_out_flag(args: &[OsString]) -> bool {
+    let mut args = args.iter().filter_map(|arg| arg.to_str());
+    args.any(|arg| arg.starts_with("-w") || arg.starts_with("--write-out"))
 }
 
 /// Returns whether the arguments parse as an etcdctl 3 command line.
@@ -133,9 +133,9 @@ fn usage(error: &clap::Error) -> ExitCode {
 /// Runs a command to completion, prints any error to standard error, and returns the exit code.
 fn run(command: EtcdctlCommand, options: &ClientOptions) -> ExitCode {
     let mut out = cli_common::output::key_output(BufWriter::new(io::stdout()));
-    let done = runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
-    let done = done.unwrap_or_else(|error| Err(error.into()));
-    match done.and_then(|()| Ok(out.flush()?)) {
+    let result = runtime::with_runtime(options.is_debug(), execute(command, options, &mut *out));
+    let result = result.unwrap_or_else(|error| Err(error.into()));
+    match result.and_then(|()| Ok(out.flush()?)) {
         Ok(()) => Exit::Success.into(),
         Err(V3CommandError::Io(error)) if error.kind() == io::ErrorKind::BrokenPipe => Exit::Success.into(),
         Err(error) => {
@@ -172,10 +172,10 @@ async fn execute(
     options: &ClientOptions,
     out: &mut (dyn Write + Send),
 ) -> Result<(), V3CommandError> {
-    let refused =
+    let unsupported =
         |(name, instead)| Err(V3CommandError::Unsupported(format!("{name} is not supported: {instead}")));
     match &command {
-        EtcdctlCommand::Refused(command) => return refused(command.alternative()),
+        EtcdctlCommand::Refused(command) => return unsupported(command.alternative()),
         EtcdctlCommand::Version => {
             let version = env!("CARGO_PKG_VERSION");
             return Ok(writeln!(out, "etcdctl version: {version} (Weft's cli)\nAPI version: 3.5")?);
@@ -190,7 +190,7 @@ async fn execute(
     let env = own_cluster::environment(&options.endpoints, has_files || is_offline);
     let mut options = options.clone();
     if !is_offline && options.lacks_password(&env) {
-        options.password = connect::ask_password(connect::PASSWORD)?;
+        options.password = connect::ask_password(connect::PASSWORD_PROMPT)?;
     }
     let settings = options.settings(&env)?;
     if let EtcdctlCommand::Snapshot(SnapshotCommand::Status { file }) = &command {
@@ -228,18 +228,19 @@ async fn execute(
 
 /// Prints a snapshot's status, which it obtains by running the `store` binary on the file.
 fn snapshot_status(file: &OsStr, style: Style, out: &mut dyn Write) -> Result<(), V3CommandError> {
-    let words: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
-    let output =
-        store_binary::store_stdout(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
+    let store_args: [OsString; 3] = ["status".into(), file.to_owned(), "--output=json".into()];
+    let output = store_binary::store_stdout(&store_args)
+        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))?;
     let status: SnapshotStatus = serde_json::from_slice(&output.ok_or(V3CommandError::Reported)?).map_err(|error| {
         V3CommandError::Snapshot(format!("cannot parse the output of the `store` binary: {error}; install `store` and `cli` from the same release"))
     })?;
     print::print(out, &status, style)
 }
 
-fn exec_store_command(command: &str, words: &[OsString]) -> Result<(), V3CommandError> {
-    let words: Vec<OsString> = [command.into()].into_iter().chain(words.iter().cloned()).collect();
-    match store_binary::exec_store(&words).map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
+fn exec_store_command(command: &str, store_args: &[OsString]) -> Result<(), V3CommandError> {
+    let store_args: Vec<OsString> = [command.into()].into_iter().chain(store_args.iter().cloned()).collect();
+    match store_binary::exec_store(&store_args)
+        .map_err(|error| V3CommandError::Snapshot(format!("{error:#}")))? {}
 }
 
 /// The state of one command. Each command is a method, defined in its group's module.

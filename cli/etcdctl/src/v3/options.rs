@@ -96,7 +96,7 @@ pub(super) struct ClientSettings {
     pub(super) endpoints: Vec<String>,
     /// `--command-timeout`, if it was set explicitly. Operations that may take much longer than the default
     /// timeout apply only this one.
-    pub(super) given_timeout: Option<Duration>,
+    pub(super) explicit_timeout: Option<Duration>,
     /// The output format.
     pub(super) style: Style,
 }
@@ -150,13 +150,13 @@ impl ClientOptions {
         env: &dyn Fn(&str) -> Option<String>,
     ) -> Result<ClientSettings, V3CommandError> {
         let var = |names: &[&str]| names.iter().find_map(|name| env(name).filter(|value| !value.is_empty()));
-        let given = |flag: &Option<String>, names: &[&str]| flag.clone().or_else(|| var(names));
+        let flag_or_var = |flag: &Option<String>, names: &[&str]| flag.clone().or_else(|| var(names));
         self.refuse_unsupported(&var)?;
 
-        let cacert = given(&self.cacert, &["WEFT_CA_FILE", "ETCDCTL_CACERT", "ETCDCTL_CA_FILE"]);
-        let cert = given(&self.cert, &["WEFT_CERT_FILE", "ETCDCTL_CERT", "ETCDCTL_CERT_FILE"]);
-        let key = given(&self.key_file, &["WEFT_KEY_FILE", "ETCDCTL_KEY", "ETCDCTL_KEY_FILE"]);
-        let insecure = given(&self.rare.insecure_transport, &["ETCDCTL_INSECURE_TRANSPORT"]);
+        let cacert = flag_or_var(&self.cacert, &["WEFT_CA_FILE", "ETCDCTL_CACERT", "ETCDCTL_CA_FILE"]);
+        let cert = flag_or_var(&self.cert, &["WEFT_CERT_FILE", "ETCDCTL_CERT", "ETCDCTL_CERT_FILE"]);
+        let key = flag_or_var(&self.key_file, &["WEFT_KEY_FILE", "ETCDCTL_KEY", "ETCDCTL_KEY_FILE"]);
+        let insecure = flag_or_var(&self.rare.insecure_transport, &["ETCDCTL_INSECURE_TRANSPORT"]);
         let is_tls = cacert.is_some()
             || cert.is_some()
             || key.is_some()
@@ -181,10 +181,11 @@ impl ClientOptions {
         };
 
         let limit = |flag: &Option<String>, name: &str| {
-            given(flag, &[&variable(name)]).map(|text| positive_duration(name, &text)).transpose()
+            flag_or_var(flag, &[&variable(name)]).map(|text| positive_duration(name, &text)).transpose()
         };
-        let given_timeout = limit(&self.command_timeout, "command-timeout")?;
-        let format = given(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
+        let explicit_timeout = limit(&self.command_timeout, "command-timeout")?;
+        let format =
+            flag_or_var(&self.write_out, &["ETCDCTL_WRITE_OUT"]).unwrap_or_else(|| "simple".to_owned());
         let format = WriteOutFormat::parse(&format).ok_or_else(|| {
             let known = "simple, fields, json, table or protobuf";
             V3CommandError::Unsupported(format!("unsupported output format {format:?}: use {known}"))
@@ -200,10 +201,10 @@ impl ClientOptions {
                 username,
                 password,
                 dial_timeout: limit(&self.dial_timeout, "dial-timeout")?.unwrap_or(DEFAULT_DIAL_TIMEOUT),
-                request_timeout: Some(given_timeout.unwrap_or(DEFAULT_RESPONSE_TIMEOUT)),
+                request_timeout: Some(explicit_timeout.unwrap_or(DEFAULT_RESPONSE_TIMEOUT)),
             },
             endpoints,
-            given_timeout,
+            explicit_timeout,
             style: Style { format, hex: self.hex || is_on(var(&["ETCDCTL_HEX"])), value_only: false },
         })
     }
@@ -270,11 +271,11 @@ fn with_scheme(endpoint: &str, is_tls: bool) -> String {
 
 /// Parses a timeout. Zero is rejected, because every request would time out.
 fn positive_duration(flag: &str, text: &str) -> Result<Duration, V3CommandError> {
-    let wrong = |why: String| V3CommandError::Value(format!("--{flag} ({}): {why}", variable(flag)));
+    let invalid = |why: String| V3CommandError::Value(format!("--{flag} ({}): {why}", variable(flag)));
     match duration::parse(text) {
-        Ok(Duration::ZERO) => Err(wrong("must be longer than zero".to_owned())),
+        Ok(Duration::ZERO) => Err(invalid("must be longer than zero".to_owned())),
         Ok(span) => Ok(span),
-        Err(error) => Err(wrong(error.to_string())),
+        Err(error) => Err(invalid(error.to_string())),
     }
 }
 

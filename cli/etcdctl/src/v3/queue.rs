@@ -54,11 +54,11 @@ impl QueueEntry {
         };
         let own_revision = self.client.put(put).await?.header.map_or(0, |header| header.revision);
         loop {
-            let before = RangeRequest {
+            let predecessor = RangeRequest {
                 max_create_revision: own_revision - 1,
                 ..first_by_creation(&self.prefix, SortOrder::Descend)
             };
-            let answer = self.client.range(before).await?;
+            let answer = self.client.range(predecessor).await?;
             let revision = answer.header.map_or(0, |header| header.revision);
             match answer.kvs.first() {
                 Some(kv) => wait_for_deletion(&self.client, kv, revision).await?,

@@ -33,11 +33,11 @@ impl V3Session<'_> {
         }
         let request = ReplaceRequest { old: args.old, urls: peer_urls(&args.peer_url)?, name: args.name };
         let members = self.list(false).await?;
-        let working = self.reachable_members(&members).await;
+        let reachable = self.reachable_members(&members).await;
         // Plan with one member's local list first. Without a quorum the linearizable read below would fail,
         // whereas this plan reports the cause.
-        ReplacePlan::new(&members, &working, &request)?;
-        let plan = ReplacePlan::new(&self.list(true).await?, &working, &request)?;
+        ReplacePlan::new(&members, &reachable, &request)?;
+        let plan = ReplacePlan::new(&self.list(true).await?, &reachable, &request)?;
 
         if let Some(old) = &plan.old {
             self.remove_with_retry(old.id).await?;
@@ -155,22 +155,22 @@ impl ReplacePlan {
     /// Validates the request against the member list. `reachable` holds the IDs of the members that respond.
     fn new(
         members: &[Member],
-        working: &BTreeSet<u64>,
+        reachable: &BTreeSet<u64>,
         request: &ReplaceRequest,
     ) -> Result<Self, V3CommandError> {
-        let wrong = |why: String| Err(V3CommandError::Members(why));
+        let invalid = |why: String| Err(V3CommandError::Members(why));
         let urls = request.urls.join(",");
         let id = u64::from_str_radix(&request.old, 16).ok();
         let is_old = |member: &&Member| member.name == request.old || Some(member.id) == id;
-        let found: Vec<&Member> = members.iter().filter(is_old).collect();
-        if found.len() > 1 {
-            return wrong(format!(
+        let matching: Vec<&Member> = members.iter().filter(is_old).collect();
+        if matching.len() > 1 {
+            return invalid(format!(
                 "several members are called {}: {}; pass the ID of the dead one",
                 request.old,
-                list(&found)
+                list(&matching)
             ));
         }
-        let old = found.first().copied();
+        let old = matching.first().copied();
         let others: Vec<&Member> =
             members.iter().filter(|member| old.is_none_or(|old| old.id != member.id)).collect();
         let added =
@@ -178,7 +178,7 @@ impl ReplacePlan {
         let added = added.map(|member| member.id);
         let has_url = |member: &&&Member| member.peer_ur_ls.iter().any(|url| request.urls.contains(url));
         if let Some(other) = others.iter().filter(|other| Some(other.id) != added).find(has_url) {
-            return wrong(format!(
+            return invalid(format!(
                 "--peer-url {urls} belongs to {}: pass the URL of the new member",
                 describe(other)
             ));
@@ -186,26 +186,29 @@ impl ReplacePlan {
         let down: Vec<&Member> = others
             .iter()
             .copied()
-            .filter(|other| Some(other.id) != added && !working.contains(&other.id))
+            .filter(|other| Some(other.id) != added && !reachable.contains(&other.id))
             .collect();
         let name = request.name.clone().unwrap_or_else(|| default_name(old, request));
         if let Some(other) = others.iter().find(|member| member.name == name) {
-            return wrong(format!("--name: {} has the name {name} already; choose another", describe(other)));
+            return invalid(format!(
+                "--name: {} has the name {name} already; choose another",
+                describe(other)
+            ));
         }
         match old {
-            Some(old) if working.contains(&old.id) => {
-                return wrong(format!(
+            Some(old) if reachable.contains(&old.id) => {
+                return invalid(format!(
                     "{} still answers: stop it first. To keep it until the new one works, run `cli member add NAME --peer-urls=URL`, \
                      start the new member, and then run `cli member remove {:x}`",
                     describe(old),
                     old.id
                 ));
             }
-            Some(old) => check_quorum(old, &others, working)?,
+            Some(old) => check_quorum(old, &others, reachable)?,
             // The old member is not listed. Assume that an interrupted run removed it only if all members
             // respond and their number is even.
             None if added.is_none() && (!down.is_empty() || members.len() % 2 == 1) => {
-                return wrong(format!(
+                return invalid(format!(
                     "no member is called {}: the members are {}. If it is removed already, run `cli member add {name} \
                      --peer-urls={urls}`",
                     request.old,
@@ -216,10 +219,11 @@ impl ReplacePlan {
         }
         // Members on the same host use different ports, and only the dead member's port is known to be free.
         let is_taken = |url: &String| others.iter().any(|other| other.client_ur_ls.contains(url));
-        let known =
+        let template_url =
             old.into_iter().chain(others.iter().copied()).find_map(|member| member.client_ur_ls.first());
-        let client_url =
-            known.and_then(|client| with_host_of(client, &request.urls[0])).filter(|url| !is_taken(url));
+        let client_url = template_url
+            .and_then(|client| with_host_of(client, &request.urls[0]))
+            .filter(|url| !is_taken(url));
         Ok(Self { old: old.cloned(), added, name, client_url, down: down.into_iter().cloned().collect() })
     }
 
@@ -279,9 +283,9 @@ fn default_name(old: Option<&Member>, request: &ReplaceRequest) -> String {
 }
 
 /// Checks that enough voters respond to commit a membership change.
-fn check_quorum(old: &Member, others: &[&Member], working: &BTreeSet<u64>) -> Result<(), V3CommandError> {
+fn check_quorum(old: &Member, others: &[&Member], reachable: &BTreeSet<u64>) -> Result<(), V3CommandError> {
     let voters = others.iter().copied().filter(|member| !member.is_learner);
-    let (up, down): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| working.contains(&member.id));
+    let (up, down): (Vec<&Member>, Vec<&Member>) = voters.partition(|member| reachable.contains(&member.id));
     let size = up.len() + down.len() + usize::from(!old.is_learner);
     let majority = size / 2 + 1;
     if up.len() >= majority {
@@ -376,12 +380,12 @@ mod tests {
 
     fn plan(
         members: &[Member],
-        working: &[u64],
+        reachable: &[u64],
         old: &str,
         url: &str,
     ) -> Result<ReplacePlan, V3CommandError> {
-        let working = working.iter().copied().collect();
-        ReplacePlan::new(members, &working, &request(old, &[url]))
+        let reachable = reachable.iter().copied().collect();
+        ReplacePlan::new(members, &reachable, &request(old, &[url]))
     }
 
     #[test]
@@ -419,7 +423,7 @@ mod tests {
 
     #[test]
     fn plan_fails_without_a_quorum_or_if_the_old_member_responds() {
-        for (size, working, expected) in [
+        for (size, reachable, expected) in [
             (
                 1,
                 &[][..],
@@ -435,8 +439,8 @@ mod tests {
             (3, &[1, 2, 3], "etcd2 (2) still answers: stop it first"),
         ] {
             let old = if size == 1 { "etcd1" } else { "etcd2" };
-            let error = plan(&cluster(size), working, old, NEW).unwrap_err().to_string();
-            assert!(error.contains(expected), "{size} {working:?}: {error}");
+            let error = plan(&cluster(size), reachable, old, NEW).unwrap_err().to_string();
+            assert!(error.contains(expected), "{size} {reachable:?}: {error}");
         }
         assert_eq!(plan(&cluster(5), &[1, 3, 4], "etcd2", NEW).unwrap().down[0].id, 5);
         // A learner has no vote.
@@ -480,7 +484,7 @@ mod tests {
     #[test]
     fn ambiguous_or_conflicting_requests_are_rejected() {
         let mut members = cluster(3);
-        for (old, working, url, expected) in [
+        for (old, reachable, url, expected) in [
             (
                 "etcd7",
                 &[1, 3][..],
@@ -490,7 +494,7 @@ mod tests {
             ("etcd7", &[1, 2, 3], NEW, "run `cli member add etcd7 --peer-urls=https://10.0.0.9:2380`"),
             ("etcd2", &[1, 3], "https://10.0.0.3:2380", "https://10.0.0.3:2380 belongs to etcd3 (3)"),
         ] {
-            let error = plan(&members, working, old, url).unwrap_err().to_string();
+            let error = plan(&members, reachable, old, url).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
         // Reusing the dead member's URL is allowed, for example after replacing its disk.

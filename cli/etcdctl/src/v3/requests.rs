@@ -71,14 +71,14 @@ pub(super) fn put(
     input: impl FnOnce() -> Result<Vec<u8>, V3CommandError>,
 ) -> Result<PutRequest, V3CommandError> {
     let missing = || {
-        let needs = "put command needs 1 argument and input from stdin or 2 arguments";
-        V3CommandError::Arguments(needs.to_owned())
+        let message = "put command needs 1 argument and input from stdin or 2 arguments";
+        V3CommandError::Arguments(message.to_owned())
     };
     let key = args.key.ok_or_else(missing)?.into_vec();
     let value = match args.value {
         Some(_) if args.ignore_value => {
-            let needs = "put command needs only 1 argument when 'ignore-value' is set";
-            return Err(V3CommandError::Arguments(needs.to_owned()));
+            let message = "put command needs only 1 argument when 'ignore-value' is set";
+            return Err(V3CommandError::Arguments(message.to_owned()));
         }
         Some(value) => value.into_vec(),
         None if args.ignore_value => Vec::new(),
@@ -160,15 +160,15 @@ pub(super) fn lease_id(text: &str) -> Result<i64, V3CommandError> {
 /// # Errors
 /// Fails with the message `missing` if there is no key. Also fails if the arguments conflict.
 pub(super) fn range(args: RangeArgs, missing: &str) -> Result<(Vec<u8>, Vec<u8>), V3CommandError> {
-    let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
+    let invalid = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
     let RangeArgs { key, range_end, prefix, from_key } = args;
-    let Some(key) = key.map(OsString::into_vec) else { return wrong(missing) };
+    let Some(key) = key.map(OsString::into_vec) else { return invalid(missing) };
     match range_end {
         _ if prefix && from_key => {
-            wrong("`--prefix` and `--from-key` cannot be set at the same time, choose one")
+            invalid("`--prefix` and `--from-key` cannot be set at the same time, choose one")
         }
         Some(_) if prefix || from_key => {
-            wrong("too many arguments, only accept one argument when `--prefix` or `--from-key` is set")
+            invalid("too many arguments, only accept one argument when `--prefix` or `--from-key` is set")
         }
         None if (prefix || from_key) && key.is_empty() => Ok((NO_END.to_vec(), NO_END.to_vec())),
         None if from_key => Ok((key, NO_END.to_vec())),

@@ -75,8 +75,9 @@ fn part<T>(
         input.read_until(b'\n', &mut line)?;
         if line.last() != Some(&b'\n') {
             // Truncated input may be missing a request, so reject the whole transaction.
-            let cut = "the transaction is not complete: write an empty line after each of its three parts";
-            return Err(V3CommandError::Input(cut.to_owned()));
+            let message =
+                "the transaction is not complete: write an empty line after each of its three parts";
+            return Err(V3CommandError::Input(message.to_owned()));
         }
         let line = String::from_utf8(line).map_err(|error| {
             let line = String::from_utf8_lossy(error.as_bytes()).trim().to_owned();
@@ -92,10 +93,10 @@ fn part<T>(
 /// Reads a condition, such as `mod("key1") > "0"`.
 fn comparison(line: &str) -> Result<Compare, V3CommandError> {
     let malformed = |why: String| V3CommandError::Input(format!("malformed comparison: {line} ({why})"));
-    let quotes = |error: quoted::QuoteError| malformed(error.to_string());
+    let quote_error = |error: quoted::QuoteError| malformed(error.to_string());
     let (target, rest) =
         line.split_once('(').ok_or_else(|| malformed("it is written as mod(\"key\") > \"0\"".into()))?;
-    let (key, rest) = quoted::unquote(rest.trim_start()).map_err(quotes)?;
+    let (key, rest) = quoted::unquote(rest.trim_start()).map_err(quote_error)?;
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(|| malformed("no ) after the key".into()))?;
     let rest = rest.trim_start();
     let (operator, rest) = rest.split_at(rest.find(|c| !"=!<>".contains(c)).unwrap_or(rest.len()));
@@ -106,7 +107,7 @@ fn comparison(line: &str) -> Result<Compare, V3CommandError> {
         "<" => CompareResult::Less,
         _ => return Err(malformed("the operators are =, !=, < and >".into())),
     };
-    let (value, rest) = quoted::unquote(rest.trim_start()).map_err(quotes)?;
+    let (value, rest) = quoted::unquote(rest.trim_start()).map_err(quote_error)?;
     if !rest.trim().is_empty() {
         return Err(malformed(format!("unexpected {:?} at the end", rest.trim())));
     }

@@ -31,8 +31,8 @@ impl V3Session<'_> {
         let client = self.client.clone();
         let changed = match command {
             UserCommand::Add { name, new_user_password, no_password, how } => {
-                let [given] = exact_names(name, "user add command requires user name as its argument")?;
-                let (name, password) = new_user(given, new_user_password, no_password, how.interactive)?;
+                let [name_arg] = exact_names(name, "user add command requires user name as its argument")?;
+                let (name, password) = new_user(name_arg, new_user_password, no_password, how.interactive)?;
                 let options = Some(UserAddOptions { no_password });
                 let request =
                     AuthUserAddRequest { name: name.clone(), password, options, ..Default::default() };
@@ -61,15 +61,15 @@ impl V3Session<'_> {
                 )
             }
             UserCommand::GrantRole(names) => {
-                let needed = "user grant command requires user name and role name as its argument";
-                let [user, role] = exact_names(names, needed)?;
+                let usage = "user grant command requires user name and role name as its argument";
+                let [user, role] = exact_names(names, usage)?;
                 let text = format!("Role {role} is granted to user {user}");
                 let request = AuthUserGrantRoleRequest { user, role };
                 Changed::new(text, client.user_grant_role(request).await?.header)
             }
             UserCommand::RevokeRole(names) => {
-                let needed = "user revoke-role requires user name and role name as its argument";
-                let [name, role] = exact_names(names, needed)?;
+                let usage = "user revoke-role requires user name and role name as its argument";
+                let [name, role] = exact_names(names, usage)?;
                 let text = format!("Role {role} is revoked from user {name}");
                 let request = AuthUserRevokeRoleRequest { name, role };
                 Changed::new(text, client.user_revoke_role(request).await?.header)
@@ -78,9 +78,9 @@ impl V3Session<'_> {
         self.print(&changed)
     }
 
-    async fn show_user(&mut self, name: String, with_roles: bool) -> Result<(), V3CommandError> {
+    async fn show_user(&mut self, name: String, with_permissions: bool) -> Result<(), V3CommandError> {
         let answer = self.client.user_get(AuthUserGetRequest { name: name.clone() }).await?;
-        if !with_roles {
+        if !with_permissions {
             return self.print(&UserRoles { name, answer });
         }
         writeln!(self.out, "User: {name}")?;
@@ -118,8 +118,8 @@ impl V3Session<'_> {
                 Changed::new(text, client.role_delete(AuthRoleDeleteRequest { role }).await?.header)
             }
             RoleCommand::GrantPermission(args) => {
-                let needed = "role grant command requires role name, permission type, and key [endkey] as its argument";
-                let missing = || V3CommandError::Arguments(needed.to_owned());
+                let usage = "role grant command requires role name, permission type, and key [endkey] as its argument";
+                let missing = || V3CommandError::Arguments(usage.to_owned());
                 let role = args.role.ok_or_else(missing)?;
                 let access = args.access.ok_or_else(missing)?;
                 let perm_type = match access.to_ascii_lowercase().as_str() {
@@ -132,17 +132,17 @@ impl V3Session<'_> {
                         )));
                     }
                 } as i32;
-                let (key, range_end) = range(args.keys, needed)?;
+                let (key, range_end) = range(args.keys, usage)?;
                 let text = format!("Role {role} updated");
                 let perm = Some(Permission { perm_type, key: key.into(), range_end: range_end.into() });
                 let request = AuthRoleGrantPermissionRequest { name: role, perm };
                 Changed::new(text, client.role_grant_permission(request).await?.header)
             }
             RoleCommand::RevokePermission(args) => {
-                let needed =
+                let usage =
                     "role revoke-permission command requires role name and key [endkey] as its argument";
-                let role = args.role.ok_or_else(|| V3CommandError::Arguments(needed.to_owned()))?;
-                let (key, range_end) = range(args.keys, needed)?;
+                let role = args.role.ok_or_else(|| V3CommandError::Arguments(usage.to_owned()))?;
+                let (key, range_end) = range(args.keys, usage)?;
                 let what = match range_end.as_slice() {
                     [] => format!("key {}", String::from_utf8_lossy(&key)),
                     end => format!("range {}", range_text(&key, end)),
@@ -194,30 +194,30 @@ impl V3Session<'_> {
 }
 
 /// Returns exactly `N` names, or fails with the message `usage`.
-fn exact_names<const N: usize>(given: NameArgs, needed: &str) -> Result<[String; N], V3CommandError> {
-    given.words.try_into().map_err(|_| V3CommandError::Arguments(needed.to_owned()))
+fn exact_names<const N: usize>(args: NameArgs, usage: &str) -> Result<[String; N], V3CommandError> {
+    args.words.try_into().map_err(|_| V3CommandError::Arguments(usage.to_owned()))
 }
 
 /// Returns a new user's name and password. The password comes from the flag, from `NAME:PASSWORD`, or from a
 /// prompt.
 fn new_user(
-    given: String,
+    name_arg: String,
     password: Option<String>,
     no_password: bool,
     interactive: bool,
 ) -> Result<(String, String), V3CommandError> {
     if no_password {
-        return Ok((given, String::new()));
+        return Ok((name_arg, String::new()));
     }
     if let Some(password) = password.filter(|password| !password.is_empty()) {
-        return Ok((given, password));
+        return Ok((name_arg, password));
     }
-    match given.split_once(':') {
+    match name_arg.split_once(':') {
         Some(("", _)) => Err(V3CommandError::Arguments("empty user name is not allowed".to_owned())),
         Some((name, password)) => Ok((name.to_owned(), password.to_owned())),
         None => {
-            let password = ask_password(&given, interactive)?;
-            Ok((given, password))
+            let password = ask_password(&name_arg, interactive)?;
+            Ok((name_arg, password))
         }
     }
 }
@@ -225,23 +225,23 @@ fn new_user(
 /// Prompts twice for a new password. Reads one line from standard input instead if `interactive` is false or
 /// the input is not a terminal.
 pub(crate) fn ask_password(name: &str, interactive: bool) -> Result<String, V3CommandError> {
-    let wrong = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
+    let invalid = |text: &str| Err(V3CommandError::Arguments(text.to_owned()));
     if !interactive || !io::stdin().is_terminal() {
         let mut line = String::new();
         io::stdin().read_line(&mut line)?;
         let password = line.trim_end_matches(['\r', '\n']);
         return if password.is_empty() {
-            wrong("no password on standard input")
+            invalid("no password on standard input")
         } else {
             Ok(password.to_owned())
         };
     }
     let password = rpassword::prompt_password(format!("Password of {name}: "))?;
     if password.is_empty() {
-        return wrong("empty password");
+        return invalid("empty password");
     }
     let again = rpassword::prompt_password(format!("Type password of {name} again for confirmation: "))?;
-    if again == password { Ok(password) } else { wrong("given passwords are different") }
+    if again == password { Ok(password) } else { invalid("given passwords are different") }
 }
 
 #[cfg(test)]
@@ -251,8 +251,8 @@ mod tests {
 
     #[test]
     fn password_can_follow_the_name_after_a_colon() {
-        let user = |given: &str, password: Option<&str>, has_none| {
-            new_user(given.to_owned(), password.map(str::to_owned), has_none, true).unwrap()
+        let user = |name_arg: &str, password: Option<&str>, no_password| {
+            new_user(name_arg.to_owned(), password.map(str::to_owned), no_password, true).unwrap()
         };
         let pair = |name: &str, password: &str| (name.to_owned(), password.to_owned());
         assert_eq!(user("root:a:b", None, false), pair("root", "a:b"));

@@ -193,8 +193,8 @@ impl HostsArgs {
     }
 
     /// Drops the problems whose check is named in `--ignore`.
-    pub(crate) fn drop_ignored(&self, found: &mut Vec<Finding>) {
-        found.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
+    pub(crate) fn drop_ignored(&self, findings: &mut Vec<Finding>) {
+        findings.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
     }
 }
 
@@ -282,7 +282,7 @@ pub(crate) struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    pub(crate) fn wanted(&self) -> NetworkOptions {
+    pub(crate) fn to_options(&self) -> NetworkOptions {
         NetworkOptions {
             network: self.network,
             ipv6: self.ipv6_network,
@@ -358,9 +358,9 @@ mod tests {
             HostsArgs::from_arg_matches(&command.try_get_matches_from(["cli", "--ignore", name])?)
         };
         args("versoin").unwrap_err();
-        let mut found = ["version", "clock"].map(|check| Finding::problem(check, "web1", "")).to_vec();
-        args("version").unwrap().drop_ignored(&mut found);
-        assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
+        let mut findings = ["version", "clock"].map(|check| Finding::problem(check, "web1", "")).to_vec();
+        args("version").unwrap().drop_ignored(&mut findings);
+        assert_eq!(findings.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
         for page in ["README.md", "README.zh.md"] {
             let page = std::fs::read_to_string(format!("../../docs/install/{page}")).unwrap();
             assert!(finding::NAMES.iter().all(|name| page.contains(&format!("\n| `{name}` |"))));

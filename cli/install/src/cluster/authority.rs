@@ -30,14 +30,14 @@ use time::OffsetDateTime;
 use super::{planning::credentials, protocol::files};
 
 /// The last line of a certificate.
-const END: &str = "-----END CERTIFICATE-----\n";
+const PEM_END: &str = "-----END CERTIFICATE-----\n";
 /// The name of the file, in a CA's directory, that records the address of the cluster's first host.
 const FIRST_HOST: &str = "first-host";
 
 /// The directory that holds this user's CAs, one per subdirectory. `None` if the user has no home directory.
-pub(crate) struct CaFolders(pub(crate) Option<PathBuf>);
+pub(crate) struct CaDirs(pub(crate) Option<PathBuf>);
 
-impl CaFolders {
+impl CaDirs {
     pub(crate) fn for_current_user() -> Self {
         Self(hosts::config_dir())
     }
@@ -50,19 +50,19 @@ impl CaFolders {
 
     /// Returns the directory with the private key of the first CA in the PEM bundle `trusted`. `ca_dir` is
     /// the value of `--ca`.
-    pub(crate) fn find_key_folder(&self, trusted: &str, given: Option<&Path>) -> Result<PathBuf> {
-        if let Some(given) = given {
-            let key = &ca_paths(given)[1];
-            ensure!(key.exists(), "--ca {}: there is no ca-key.pem", given.display());
+    pub(crate) fn find_key_dir(&self, trusted: &str, ca_dir: Option<&Path>) -> Result<PathBuf> {
+        if let Some(ca_dir) = ca_dir {
+            let key = &ca_paths(ca_dir)[1];
+            ensure!(key.exists(), "--ca {}: there is no ca-key.pem", ca_dir.display());
             ensure!(
-                has_key_of(given, trusted),
+                has_key_for(ca_dir, trusted),
                 "{}: this CA has not signed the hosts' certificates",
-                given.display()
+                ca_dir.display()
             );
-            return Ok(given.to_owned());
+            return Ok(ca_dir.to_owned());
         }
         let root = self.root()?;
-        hosts::ca_folders(root).find(|folder| has_key_of(folder, trusted)).with_context(|| {
+        hosts::ca_dirs(root).find(|dir| has_key_for(dir, trusted)).with_context(|| {
             format!(
                 "the key of the cluster's CA is not on this machine. Copy ca-key.pem from the machine that created the cluster into a subdirectory of {}, or pass its directory with --ca",
                 root.display()
@@ -71,61 +71,65 @@ impl CaFolders {
     }
 
     /// Finds the key of the first CA in the PEM bundle `trusted`, and opens that CA.
-    pub(crate) fn find(&self, trusted: &str, given: Option<&Path>) -> Result<Authority> {
-        Authority::open(self.find_key_folder(trusted, given)?, trusted)
+    pub(crate) fn find(&self, trusted: &str, ca_dir: Option<&Path>) -> Result<Authority> {
+        Authority::open(self.find_key_dir(trusted, ca_dir)?, trusted)
     }
 
     /// Opens the CA in `ca_dir`, or creates a new CA if `ca_dir` is `None`.
-    pub(crate) fn for_new_cluster(&self, first: &Host, given: Option<&Path>) -> Result<Authority> {
-        let Some(given) = given else { return self.create(first) };
-        let there = ca_paths(given).iter().any(|file| file.exists());
-        ensure!(there, "--ca {}: there is no ca.pem with its ca-key.pem", given.display());
-        Authority::read(given.to_owned())
+    pub(crate) fn for_new_cluster(&self, first_host: &Host, ca_dir: Option<&Path>) -> Result<Authority> {
+        let Some(ca_dir) = ca_dir else { return self.create(first_host) };
+        let has_ca_files = ca_paths(ca_dir).iter().any(|file| file.exists());
+        ensure!(has_ca_files, "--ca {}: there is no ca.pem with its ca-key.pem", ca_dir.display());
+        Authority::read(ca_dir.to_owned())
     }
 
     /// Creates a CA in a new directory, named after the cluster's first host. An existing CA is never reused: it may be another cluster's,
     /// or its key may be stolen.
-    pub(crate) fn create(&self, first: &Host) -> Result<Authority> {
-        let folder = self
-            .numbered(&first.name)?
-            .find(|folder| !folder.exists())
+    pub(crate) fn create(&self, first_host: &Host) -> Result<Authority> {
+        let dir = self
+            .candidate_dirs(&first_host.name)?
+            .find(|dir| !dir.exists())
             .context("cannot find an unused name for the CA's directory")?;
-        disk::create_dir(&folder)?;
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
+        disk::create_dir(&dir)?;
+        fs::set_permissions(&dir, fs::Permissions::from_mode(0o700))?;
         // The name includes the time to the second, because CAs in the same trust bundle need different
         // names.
         let date = now().date();
         let (hour, minute, second) = now().time().as_hms();
         let name = format!("Weft CA of {date} {hour:02}:{minute:02}:{second:02}");
         let (identity, _) = cluster::make_ca_called(&name, &spec(Vec::new()), now())?;
-        let note = File {
-            path: folder.join(FIRST_HOST),
-            contents: format!("{}\n", first.address),
+        let first_host_file = File {
+            path: dir.join(FIRST_HOST),
+            contents: format!("{}\n", first_host.address),
             access: Access::Public,
         };
-        disk::write_all(&identity.files(&folder).into_iter().chain([note]).collect::<Vec<_>>(), false)?;
-        Authority::read(folder)
+        disk::write_all(
+            &identity.files(&dir).into_iter().chain([first_host_file]).collect::<Vec<_>>(),
+            false,
+        )?;
+        Authority::read(dir)
     }
 
     /// Returns the directory of the newest CA of a cluster with this first host. `pack` reuses it, so that its files match those of an earlier run.
-    pub(crate) fn with_first_host(&self, first: &Host) -> Result<Option<PathBuf>> {
-        let newest = self.numbered(&first.name)?.take_while(|folder| folder.exists()).last();
-        Ok(newest.filter(|folder| {
+    pub(crate) fn find_by_first_host(&self, first_host: &Host) -> Result<Option<PathBuf>> {
+        let newest = self.candidate_dirs(&first_host.name)?.take_while(|dir| dir.exists()).last();
+        Ok(newest.filter(|dir| {
             let read = |path: PathBuf| fs::read_to_string(path).unwrap_or_default();
             // Earlier releases wrote no `first-host` file, but kept copies of the issued certificates.
-            let copies =
-                credentials::certificates(&read(folder.join("issued").join(&first.name).join("server.pem")));
-            read(folder.join(FIRST_HOST)).trim() == first.address.to_string()
-                || copies.iter().any(|copy| copy.names.contains(&format!("IP:{}", first.address)))
+            let copies = credentials::certificates(&read(
+                dir.join("issued").join(&first_host.name).join("server.pem"),
+            ));
+            read(dir.join(FIRST_HOST)).trim() == first_host.address.to_string()
+                || copies.iter().any(|copy| copy.names.contains(&format!("IP:{}", first_host.address)))
         }))
     }
 
     /// Returns the candidate directories for clusters with this first host: `NAME`, `NAME-2`, `NAME-3` and so on.
-    fn numbered(&self, first: &str) -> Result<impl Iterator<Item = PathBuf>> {
-        ensure!(hosts::is_name(first), "{first:?} is not a valid host name");
+    fn candidate_dirs(&self, first_host: &str) -> Result<impl Iterator<Item = PathBuf>> {
+        ensure!(hosts::is_name(first_host), "{first_host:?} is not a valid host name");
         let root = self.root()?;
-        let names =
-            std::iter::once(first.to_owned()).chain((2..).map(move |number| format!("{first}-{number}")));
+        let names = std::iter::once(first_host.to_owned())
+            .chain((2..).map(move |number| format!("{first_host}-{number}")));
         Ok(names.map(move |name| root.join(name)))
     }
 }
@@ -135,40 +139,40 @@ pub(crate) struct Authority {
     signer: issue::Authority,
     /// The PEM bundle that hosts trust: this CA's certificate, followed by the old CA's during a CA rotation.
     pub(crate) pem: String,
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Authority {
     /// Opens the first CA in `trusted`, whose key is in `dir`.
-    pub(crate) fn open(folder: PathBuf, trusted: &str) -> Result<Self> {
-        let key = &ca_paths(&folder)[1];
+    pub(crate) fn open(dir: PathBuf, trusted: &str) -> Result<Self> {
+        let key = &ca_paths(&dir)[1];
         let secret = disk::read(key)?;
         let key_name = key.display().to_string();
         let signer = issue::Authority::new(files::CA, trusted.as_bytes(), &key_name, &secret, now())?;
-        Ok(Self { signer, pem: trusted.to_owned(), folder })
+        Ok(Self { signer, pem: trusted.to_owned(), dir })
     }
 
-    fn read(folder: PathBuf) -> Result<Self> {
-        let [certificate, key] = ca_paths(&folder);
+    fn read(dir: PathBuf) -> Result<Self> {
+        let [certificate, key] = ca_paths(&dir);
         let pem = disk::read(&certificate)?;
         let secret = disk::read(&key)?;
         let [name, key_name] = [&certificate, &key].map(|path| path.display().to_string());
         let signer = issue::Authority::new(&name, &pem, &key_name, &secret, now())?;
-        Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, folder })
+        Ok(Self { signer, pem: String::from_utf8(pem).context(name)?, dir })
     }
 
     /// Renews the CA's certificate for ten years with the same key, even if it has expired. Certificates that it signed stay valid.
-    pub(crate) fn renew(folder: PathBuf, trusted: &str) -> Result<Self> {
-        let [certificate, key] = ca_paths(&folder);
+    pub(crate) fn renew(dir: PathBuf, trusted: &str) -> Result<Self> {
+        let [certificate, key] = ca_paths(&dir);
         let secret = disk::read(&key)?;
         let key_name = key.display().to_string();
         let pem = renew::renew(files::CA, trusted.as_bytes(), &key_name, &secret, Serial::random()?, now())?;
         disk::write_all(&[File { path: certificate, contents: pem, access: Access::Public }], true)?;
-        Self::read(folder)
+        Self::read(dir)
     }
 
     pub(crate) fn own_certificate(&self) -> &str {
-        self.pem.split_inclusive(END).next().unwrap_or_default()
+        self.pem.split_inclusive(PEM_END).next().unwrap_or_default()
     }
 
     /// Appends the CAs that are being replaced to the trust bundle. This CA stays first, because the key is
@@ -180,12 +184,12 @@ impl Authority {
 
     /// Returns the path of the CA's private key.
     pub(crate) fn key_path(&self) -> PathBuf {
-        ca_paths(&self.folder)[1].clone()
+        ca_paths(&self.dir)[1].clone()
     }
 
     /// Returns whether this CA was used by an earlier release that issued certificates without a host id.
-    pub(crate) fn is_of_earlier_release(&self) -> bool {
-        self.folder.join("issued").exists()
+    pub(crate) fn was_used_by_earlier_release(&self) -> bool {
+        self.dir.join("issued").exists()
     }
 
     /// Issues the certificate `name` for the key in a signing request. Only the key is taken from the request.
@@ -212,22 +216,22 @@ impl Authority {
         leaf: impl Fn(&ClusterSpec) -> (pki::request::CertRequest, pki::profile::Profile),
     ) -> Result<String> {
         let addresses = [host.address].into_iter().chain(host.public).map(|ip| Name::Ip(ip.into()));
-        let (wanted, profile) = leaf(&spec(addresses.chain([Name::parse(&host.name)?]).collect()));
+        let (template, profile) = leaf(&spec(addresses.chain([Name::parse(&host.name)?]).collect()));
         let key = SigningRequest::from_pem(&format!("the request of {}", host.name), request.as_bytes())?;
-        Ok(self.signer.issue_for(&key, &wanted, &profile, Serial::random()?, now())?.cert_pem)
+        Ok(self.signer.issue_for(&key, &template, &profile, Serial::random()?, now())?.cert_pem)
     }
 }
 
 /// Returns the paths of the CA's certificate and key in `dir`.
-fn ca_paths(folder: &Path) -> [PathBuf; 2] {
-    file_names("ca").map(|file| folder.join(file))
+fn ca_paths(dir: &Path) -> [PathBuf; 2] {
+    file_names("ca").map(|file| dir.join(file))
 }
 
 /// Whether the key in this directory matches a CA certificate, even one that is expired or not yet valid.
-fn has_key_of(folder: &Path, certificate: &str) -> bool {
-    let Ok(key) = disk::read(&ca_paths(folder)[1]) else { return false };
-    let read = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
-    matches!(read, Ok(_) | Err(IssueError::NotValidNow { .. }))
+fn has_key_for(dir: &Path, certificate: &str) -> bool {
+    let Ok(key) = disk::read(&ca_paths(dir)[1]) else { return false };
+    let result = issue::Authority::new("", certificate.as_bytes(), "", &key, now());
+    matches!(result, Ok(_) | Err(IssueError::NotValidNow { .. }))
 }
 
 fn spec(hosts: Vec<Name>) -> ClusterSpec {
@@ -246,19 +250,19 @@ mod tests {
     #[test]
     fn ca_is_found_by_its_key_and_never_reused_for_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let folders = CaFolders(Some(dir.path().to_owned()));
+        let ca_dirs = CaDirs(Some(dir.path().to_owned()));
         let [web1, other] =
             ["web1 10.0.0.1", "web1 10.0.0.2"].map(|line| hosts::parse_lenient(line).remove(0));
-        let first = folders.create(&web1).unwrap();
-        assert_eq!(folders.with_first_host(&web1).unwrap(), Some(first.folder.clone()));
-        assert_eq!(folders.with_first_host(&other).unwrap(), None);
+        let first = ca_dirs.create(&web1).unwrap();
+        assert_eq!(ca_dirs.find_by_first_host(&web1).unwrap(), Some(first.dir.clone()));
+        assert_eq!(ca_dirs.find_by_first_host(&other).unwrap(), None);
         for file in ["ca.pem", FIRST_HOST] {
-            fs::remove_file(first.folder.join(file)).unwrap();
+            fs::remove_file(first.dir.join(file)).unwrap();
         }
-        let second = folders.create(&web1).unwrap();
-        assert_eq!(second.folder, dir.path().join("web1-2"));
-        assert_eq!(folders.find(&first.pem, None).unwrap().folder, first.folder);
-        let why = folders.find(&first.pem, Some(&second.folder)).err().unwrap().to_string();
+        let second = ca_dirs.create(&web1).unwrap();
+        assert_eq!(second.dir, dir.path().join("web1-2"));
+        assert_eq!(ca_dirs.find(&first.pem, None).unwrap().dir, first.dir);
+        let why = ca_dirs.find(&first.pem, Some(&second.dir)).err().unwrap().to_string();
         assert!(why.ends_with("this CA has not signed the hosts' certificates"), "{why}");
     }
 }

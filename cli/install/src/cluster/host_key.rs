@@ -11,7 +11,7 @@ use pki::{
 };
 
 /// Returns a PEM signing request for the private key at `path`. Generates the key if the file does not exist.
-pub fn key(path: &Path) -> Result<String> {
+pub fn signing_request(path: &Path) -> Result<String> {
     let name = path.display().to_string();
     let spec = KeySpec::new("ecdsa", 256)?;
     let key = match std::fs::read(path) {

@@ -38,7 +38,7 @@ use cli_common::{exit::Exit, output, runtime::with_runtime};
 pub use self::args::ClusterArgs;
 use self::{
     args::ClusterCommand,
-    authority::CaFolders,
+    authority::CaDirs,
     commands::{backup, check, down, maintenance, pack, restore, session::Session, up},
     planning::layout::Departure,
     remote::Remote,
@@ -62,12 +62,12 @@ async fn run_async(args: &ClusterArgs) -> Result<Exit> {
     }
     let screen = Screen::new(hosts.output);
     let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
-    let done =
-        dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaFolders::for_current_user())).await;
+    let result =
+        dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaDirs::for_current_user())).await;
     remote.close().await;
     let has_failed = screen.has_failed();
     screen.finish()?;
-    done.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
+    result.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
 }
 
 async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>) -> Result<Exit> {

@@ -141,7 +141,7 @@ pub(crate) trait Remote {
         &self,
         through: &InspectedHost,
         endpoints: &[String],
-        what: Diagnosis,
+        diagnosis: Diagnosis,
     ) -> Result<Output>;
 
     /// Waits for a second.

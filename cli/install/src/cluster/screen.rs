@@ -26,7 +26,7 @@ pub struct Screen {
     /// The JSON report so far. `None` for text output.
     report: Option<Mutex<Report>>,
     /// Whether the terminal's last line is a progress message, which the next output overwrites.
-    is_waiting: AtomicBool,
+    shows_progress: AtomicBool,
     /// The time at which the latest inspection of the hosts started.
     checks_begun: Mutex<Instant>,
     has_failed: AtomicBool,
@@ -56,8 +56,8 @@ impl Screen {
     pub fn new(format: OutputFormat) -> Self {
         let report = (format == OutputFormat::Json).then(Mutex::default);
         let started = Instant::now();
-        let [is_waiting, has_failed] = [false; 2].map(AtomicBool::new);
-        Self { started, report, is_waiting, checks_begun: Mutex::new(started), has_failed }
+        let [shows_progress, has_failed] = [false; 2].map(AtomicBool::new);
+        Self { started, report, shows_progress, checks_begun: Mutex::new(started), has_failed }
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -65,12 +65,12 @@ impl Screen {
     }
 
     /// Prints `text`, or, for JSON output, calls `record` to add it to the report.
-    fn emit(&self, text: &str, keep: impl FnOnce(&mut Report)) {
+    fn emit(&self, text: &str, record: impl FnOnce(&mut Report)) {
         if let Some(report) = &self.report {
-            return keep(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
+            return record(&mut report.lock().unwrap_or_else(PoisonError::into_inner));
         }
         let mut out = io::stdout();
-        if self.is_waiting.swap(false, Ordering::Relaxed) {
+        if self.shows_progress.swap(false, Ordering::Relaxed) {
             let _ = write!(out, "\r\x1b[K");
         }
         // A closed pipe must not stop the work on the hosts. The text includes names and errors from hosts, so it is sanitized.
@@ -113,7 +113,7 @@ impl Screen {
     pub(crate) fn progress(&self, text: &str) {
         let mut out = io::stdout();
         if self.report.is_none() && out.is_terminal() {
-            self.is_waiting.store(true, Ordering::Relaxed);
+            self.shows_progress.store(true, Ordering::Relaxed);
             let _ =
                 write!(out, "\r\x1b[K").and_then(|()| write!(Printable::text(&out), "          {text}..."));
             let _ = out.flush();
@@ -130,26 +130,27 @@ impl Screen {
     }
 
     /// Prints how many hosts were inspected, and the findings.
-    pub fn print_check_results(&self, hosts: usize, found: &[Finding]) {
+    pub fn print_check_results(&self, hosts: usize, findings: &[Finding]) {
         let seconds =
             self.checks_begun.lock().unwrap_or_else(PoisonError::into_inner).elapsed().as_secs_f64();
         let count = |number, name| format!("{number} {name}{}", if number == 1 { "" } else { "s" });
-        let problems = found.iter().filter(|finding| finding.is_problem).count();
-        let notes = found.len() - problems;
+        let problems = findings.iter().filter(|finding| finding.is_problem).count();
+        let warnings = findings.len() - problems;
         let mut text = format!("{} reached and checked in {seconds:.0} s", count(hosts, "host"));
-        for (number, name) in [(problems, "problem"), (notes, "warning")] {
+        for (number, name) in [(problems, "problem"), (warnings, "warning")] {
             if number > 0 {
                 text = format!("{text}, {}", count(number, name));
             }
         }
         self.emit(&text, |report| report.hosts_reached = hosts);
-        let (first, then): (Vec<_>, Vec<_>) = found.iter().partition(|finding| finding.is_problem);
-        self.print_findings(first.into_iter().chain(then));
+        let (problem_findings, warning_findings): (Vec<_>, Vec<_>) =
+            findings.iter().partition(|finding| finding.is_problem);
+        self.print_findings(problem_findings.into_iter().chain(warning_findings));
     }
 
     /// Prints the findings, one per line.
-    pub(crate) fn print_findings<'a>(&self, found: impl IntoIterator<Item = &'a Finding>) {
-        for finding in found {
+    pub(crate) fn print_findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) {
+        for finding in findings {
             let text = format!("  {}: {}", finding.host, finding.text);
             self.emit(&text, |report| report.findings.push(finding.clone()));
         }

@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
     kube::{Api, items, text},
     output::print_stderr,
-    section::{count, several},
+    section::{count, english_list},
 };
 use hyper::Method;
 use overlay_api::config::{Config, network::NetworkConfig};
@@ -43,20 +43,20 @@ pub(super) struct Session<'a> {
 
 /// The DaemonSet of flannel or Weft.
 struct Installed {
-    set: Value,
+    daemon_set: Value,
     /// The index of the container that runs flanneld or overlayd.
-    daemon: usize,
+    daemon_index: usize,
     current: State,
     manager: Manager,
 }
 
 impl Installed {
     fn container(&self) -> &Value {
-        &containers(&self.current.template)[self.daemon]
+        &containers(&self.current.template)[self.daemon_index]
     }
 
     fn namespace(&self) -> &str {
-        text(&self.set["metadata"]["namespace"])
+        text(&self.daemon_set["metadata"]["namespace"])
     }
 
     fn account(&self) -> &str {
@@ -69,28 +69,33 @@ impl Installed {
     }
 
     fn enforces_policies(&self, state: &State) -> bool {
-        let settings = detect::settings(&containers(&state.template)[self.daemon]);
+        let settings = detect::settings(&containers(&state.template)[self.daemon_index]);
         settings.is_ok_and(|it| it.kube.is_some_and(|it| it.enforces_policies))
     }
 
     fn describe(&self) -> String {
         let container = self.container();
         let spec = &self.current.template["spec"];
-        let what = if self.current.runs_weft(self.daemon) { "Weft" } else { "flannel" };
-        let by = match &self.manager {
+        let product = if self.current.runs_weft(self.daemon_index) { "Weft" } else { "flannel" };
+        let managed_by = match &self.manager {
             Manager::Unmanaged => String::new(),
             Manager::Helm { release, .. } => format!(", of the Helm release {release}"),
             Manager::Controller(controller) => format!(", managed by {controller}"),
         };
-        let line =
+        let arguments =
             string_list(&container["command"]).into_iter().skip(1).chain(string_list(&container["args"]));
-        let flags: Vec<String> = line.collect();
+        let flags: Vec<String> = arguments.collect();
         // Hide everything from the first password flag on, because its value may be the next argument.
-        let shown = flags.iter().position(|word| word.contains("password")).unwrap_or(flags.len());
+        let visible_len =
+            flags.iter().position(|argument| argument.contains("password")).unwrap_or(flags.len());
         let mut lines = vec![
-            format!("{what}: DaemonSet {}{by}", full_name(&self.set)),
+            format!("{product}: DaemonSet {}{managed_by}", full_name(&self.daemon_set)),
             format!("  image {}", text(&container["image"])),
-            format!("  flags {}{}", flags[..shown].join(" "), if shown < flags.len() { " ..." } else { "" }),
+            format!(
+                "  flags {}{}",
+                flags[..visible_len].join(" "),
+                if visible_len < flags.len() { " ..." } else { "" }
+            ),
         ];
         let others =
             items(&spec["containers"]).iter().filter(|it| *it != container).map(|it| text(&it["name"]));
@@ -103,22 +108,27 @@ impl Session<'_> {
     /// Runs `install` with the given arguments, or `uninstall` if there are none.
     pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
         let nodes = self.nodes().await?;
-        let sets = self.api.list("/apis/apps/v1/daemonsets", &[], |set| Some(set.clone())).await?;
+        let sets =
+            self.api.list("/apis/apps/v1/daemonsets", &[], |daemon_set| Some(daemon_set.clone())).await?;
         self.print(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
         let found = detect::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
-        let Some((set, daemon)) =
-            found.and_then(|set| Some((set, detect::daemon_index(&set["spec"]["template"])?)))
-        else {
+        let Some((daemon_set, daemon_index)) = found.and_then(|daemon_set| {
+            Some((daemon_set, detect::daemon_index(&daemon_set["spec"]["template"])?))
+        }) else {
             return self.install_fresh(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
         };
-        let mut set = set.clone();
-        set["apiVersion"] = "apps/v1".into();
-        set["kind"] = "DaemonSet".into();
-        let installed =
-            Installed { current: State::from_daemon_set(&set), manager: Manager::detect(&set), set, daemon };
+        let mut daemon_set = daemon_set.clone();
+        daemon_set["apiVersion"] = "apps/v1".into();
+        daemon_set["kind"] = "DaemonSet".into();
+        let installed = Installed {
+            current: State::from_daemon_set(&daemon_set),
+            manager: Manager::detect(&daemon_set),
+            daemon_set,
+            daemon_index,
+        };
         self.print(&installed.describe());
         let settings = detect::settings(installed.container())
-            .with_context(|| format!("the DaemonSet {}", full_name(&installed.set)));
+            .with_context(|| format!("the DaemonSet {}", full_name(&installed.daemon_set)));
         let sets_condition =
             settings.as_ref().is_ok_and(|it| it.kube.as_ref().is_some_and(|it| it.sets_condition));
         let mut wanted = installed.current.clone();
@@ -129,13 +139,13 @@ impl Session<'_> {
                     "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: first run `cli kube install` with --no-network-policy"
                 )
             }
-            None if !wanted.record.images.is_empty() => wanted.undo(daemon),
+            None if !wanted.record.images.is_empty() => wanted.undo(daemon_index),
             None => ensure!(
-                !wanted.runs_weft(daemon),
+                !wanted.runs_weft(daemon_index),
                 "`cli kube install` has not replaced flannel here, so there is nothing to restore. Apply flannel's manifest instead"
             ),
         }
-        let rollout = self.rollout(installed.set.clone(), daemon, sets_condition);
+        let rollout = self.rollout(installed.daemon_set.clone(), daemon_index, sets_condition);
         Box::pin(self.change(&installed, &wanted, &rollout, &nodes, install.is_some())).await
     }
 
@@ -146,8 +156,15 @@ impl Session<'_> {
 
     fn rollout(&self, set: Value, daemon: usize, sets_condition: bool) -> Rollout<'_> {
         let container = text(&containers(&set["spec"]["template"])[daemon]["name"]).to_owned();
-        let limit = Duration::from_secs(self.args.timeout);
-        Rollout { api: self.api, screen: self.screen, set: set.into(), container, sets_condition, limit }
+        let pod_timeout = Duration::from_secs(self.args.timeout);
+        Rollout {
+            api: self.api,
+            screen: self.screen,
+            daemon_set: set.into(),
+            container,
+            sets_condition,
+            pod_timeout,
+        }
     }
 
     /// Applies the options of `install` to the target state `wanted`, and rejects those that cannot take
@@ -160,24 +177,24 @@ impl Session<'_> {
         wanted: &mut State,
     ) -> Result<()> {
         let network = self.network(installed, settings).await?;
-        let is_configured = |given| network.as_ref().is_some_and(|it| it.networks().any(|it| it == given));
+        let is_configured = |subnet| network.as_ref().is_some_and(|it| it.networks().any(|it| it == subnet));
         ensure!(
             args.network.iter().copied().all(is_configured),
             "--network is only for a cluster without a pod network, and cannot change the existing one"
         );
-        wanted.set_image(installed.daemon, &args.image);
+        wanted.set_image(installed.daemon_index, &args.image);
         if let Some(datapath) = &args.datapath {
-            wanted.set_variable(installed.daemon, DATAPATH, datapath);
+            wanted.set_variable(installed.daemon_index, DATAPATH, datapath);
         }
         self.plan_policies(installed, args, wanted).await?;
-        let choice = detect::settings(&containers(&wanted.template)[installed.daemon])?.datapath.choice;
-        let is_chosen = |given: &String| choice.is_some_and(|choice| choice.to_string() == *given);
+        let choice = detect::settings(&containers(&wanted.template)[installed.daemon_index])?.datapath.choice;
+        let is_chosen = |subnet: &String| choice.is_some_and(|choice| choice.to_string() == *subnet);
         ensure!(
             args.datapath.iter().all(is_chosen),
             "the DaemonSet's own -datapath flag overrides --datapath: remove that flag"
         );
         if choice.or(network.and_then(|it| it.datapath)) == Some(DatapathChoice::Rust) {
-            wanted.allow_fast_path(installed.daemon);
+            wanted.allow_fast_path(installed.daemon_index);
         }
         wanted.record.has_role |=
             settings.kube.is_some() && self.lacks_permissions(installed, wanted).await?;
@@ -199,7 +216,7 @@ impl Session<'_> {
                 text(&installed.container()["image"]) == args.image,
                 "the image and NetworkPolicies cannot change together, because a rollback could leave pods blocked: first change one, and then run the command again"
             );
-            wanted.set_variable(installed.daemon, NETWORK_POLICY, &is_on.to_string());
+            wanted.set_variable(installed.daemon_index, NETWORK_POLICY, &is_on.to_string());
             ensure!(
                 installed.enforces_policies(wanted) == is_on,
                 "the DaemonSet's own -network-policy flag overrides this option: remove that flag"
@@ -222,7 +239,7 @@ impl Session<'_> {
             Ok(all) => {
                 self.print(&format!(
                     "  NetworkPolicies {}: {effect}",
-                    several(all.iter().map(String::as_str))
+                    english_list(all.iter().map(String::as_str))
                 ));
             }
             Err(error) => self
@@ -239,12 +256,12 @@ impl Session<'_> {
             self.print("  its network config is not in a ConfigMap, and is not checked");
             return Ok(None);
         };
-        let whole =
+        let config_map =
             self.api.find(&format!("/api/v1/namespaces/{}/configmaps/{map}", installed.namespace())).await?;
-        let whole = whole.with_context(|| {
+        let config_map = config_map.with_context(|| {
             format!("its ConfigMap {map} is missing, so no new pod of the DaemonSet would start")
         })?;
-        let (network, _) = network_config(text(&whole["data"][key]))
+        let (network, _) = network_config(text(&config_map["data"][key]))
             .map_err(|error| anyhow!("overlayd does not accept {key} of the ConfigMap {map}: {error}"))?;
         let ranges: Vec<String> = network.networks().map(|it| it.to_string()).collect();
         let backend = Some(network.backend.lease_type()).filter(|it| !it.is_empty()).unwrap_or("udp");
@@ -315,14 +332,14 @@ impl Session<'_> {
 
     /// Returns the Nodes to switch, in order: the one given with `--node` first, and control plane Nodes
     /// last.
-    async fn order<'n>(&self, rollout: &Rollout<'_>, nodes: &'n [KubeNode]) -> Result<Vec<&'n str>> {
+    async fn switch_order<'n>(&self, rollout: &Rollout<'_>, nodes: &'n [KubeNode]) -> Result<Vec<&'n str>> {
         let with_pod = rollout.nodes().await?;
         let (mut up, down): (Vec<_>, Vec<_>) =
             nodes.iter().filter(|it| with_pod.contains_key(&it.name)).partition(|it| it.is_up);
         if !down.is_empty() {
             self.print(&format!(
                 "  down, and switched when they are back: {}",
-                several(down.iter().map(|it| &*it.name))
+                english_list(down.iter().map(|it| &*it.name))
             ));
         }
         ensure!(
@@ -350,14 +367,14 @@ impl Session<'_> {
         nodes: &[KubeNode],
         is_install: bool,
     ) -> Result<()> {
-        let Installed { set, current, manager, .. } = installed;
-        let interrupted = State::interrupted(set);
+        let Installed { daemon_set, current, manager, .. } = installed;
+        let interrupted = State::interrupted(daemon_set);
         if wanted == current && interrupted.is_none() {
             self.print("nothing to do");
             return Ok(());
         }
         let mut plan = current.differences(wanted);
-        let values = detect::helm_values(set, &wanted.template);
+        let values = detect::helm_values(daemon_set, &wanted.template);
         if let Manager::Controller(controller) = manager {
             let text = format!(
                 "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}",
@@ -367,7 +384,7 @@ impl Session<'_> {
             ensure!(self.args.dry_run, text);
             self.print(&text);
         }
-        let order = if self.args.no_wait { Vec::new() } else { self.order(rollout, nodes).await? };
+        let order = if self.args.no_wait { Vec::new() } else { self.switch_order(rollout, nodes).await? };
         let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
         plan.extend(match (current.record.has_role, wanted.record.has_role) {
             (false, true) => Some(format!(
@@ -388,12 +405,16 @@ impl Session<'_> {
             (false, true) => format!("try the image on {}. Switch one, and then the others; roll back if a new pod then fails to reach others", count(order.len(), "Node")),
             (false, false) => "switch one Node, and then the others; roll back if flanneld does not start".to_owned(),
         });
-        if !self.confirm(&plan, [role.clone(), vec![wanted.applied_to(set, None)]].concat())? {
+        if !self.confirm(&plan, [role.clone(), vec![wanted.applied_to(daemon_set, None)]].concat())? {
             return Ok(());
         }
         let before = interrupted.unwrap_or_else(|| current.clone());
-        let mut probes =
-            Probes::new(self.api, &wanted.applied_to(set, None), installed.daemon, rollout.limit);
+        let mut probes = Probes::new(
+            self.api,
+            &wanted.applied_to(daemon_set, None),
+            installed.daemon_index,
+            rollout.pod_timeout,
+        );
         let switch = async {
             let baseline = if is_install && !order.is_empty() {
                 Some(self.baseline(&mut probes, &order).await?)
@@ -439,17 +460,17 @@ impl Session<'_> {
     /// Prints the result, and the follow-up steps for a Helm release.
     fn print_result(&self, installed: &Installed, wanted: &State, has_waited: bool, values: &[String]) {
         let namespace = installed.namespace();
-        let set = name(&installed.set);
-        let what = if wanted.runs_weft(installed.daemon) { "Weft" } else { "flannel" };
+        let set = name(&installed.daemon_set);
+        let product = if wanted.runs_weft(installed.daemon_index) { "Weft" } else { "flannel" };
         self.screen.print(&if has_waited {
-            format!("{what} runs.{}", if wanted.record.images.is_empty() { "" } else { " `cli kube uninstall` brings flannel back." })
+            format!("{product} runs.{}", if wanted.record.images.is_empty() { "" } else { " `cli kube uninstall` brings flannel back." })
         } else if wanted.strategy["type"] == "OnDelete" {
             "The DaemonSet is written. Its strategy is OnDelete, so a Node switches when you delete its pod.".to_owned()
         } else {
             format!("The DaemonSet is written. Follow it with: kubectl rollout status -n {namespace} daemonset/{set}")
         });
         if let Manager::Helm { namespace, release } = &installed.manager {
-            if !wanted.runs_weft(installed.daemon) {
+            if !wanted.runs_weft(installed.daemon_index) {
                 // Do not suggest flannel's current images as values: they would stay pinned when a chart
                 // upgrade needs newer ones.
                 return self.screen.print(&format!(
@@ -461,7 +482,7 @@ impl Session<'_> {
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
-            if wanted.has_bpf(installed.daemon) && !installed.current.has_bpf(installed.daemon) {
+            if wanted.has_bpf(installed.daemon_index) && !installed.current.has_bpf(installed.daemon_index) {
                 self.screen.print(
                     "flannel's chart has no value for CAP_BPF: after each upgrade, run this command again.",
                 );
@@ -574,17 +595,17 @@ impl Session<'_> {
             return Ok(());
         }
         let rollout = self.rollout(set.clone(), 0, true);
-        let mut probes = Probes::new(self.api, &set, 0, rollout.limit);
-        let stays = "the objects remain installed, but the network does not work";
+        let mut probes = Probes::new(self.api, &set, 0, rollout.pod_timeout);
+        let failure_prefix = "the objects remain installed, but the network does not work";
         let check = async {
             let faults = rollout.ensure_revision(&up, &rollout.revision().await?, MAX_CONCURRENCY).await?;
-            ensure!(faults.is_empty(), "{stays}:\n  {}", faults.join("\n  "));
+            ensure!(faults.is_empty(), "{failure_prefix}:\n  {}", faults.join("\n  "));
             self.screen.step(&format!("the daemon runs on {}", count(up.len(), "Node")));
             let probed = self.probe(&mut probes, &up).await?;
             let faults = probed.faults(|_| true);
             ensure!(
                 faults.is_empty(),
-                "{stays}. `cli ping-mesh --kube` shows details.\n  {}",
+                "{failure_prefix}. `cli ping-mesh --kube` shows details.\n  {}",
                 faults.join("\n  ")
             );
             self.screen.step(&format!("a new pod on each reaches {}", probed.describe_reached(&up)));

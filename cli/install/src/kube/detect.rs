@@ -4,7 +4,7 @@
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
     kube::{condition, items, text},
-    section::several,
+    section::english_list,
 };
 use overlay_api::config::{self, Command, Config};
 use serde_json::Value;
@@ -76,7 +76,7 @@ pub(super) fn string_list(list: &Value) -> Vec<String> {
 
 /// Returns the value of `flag` in an argument list.
 pub(super) fn flag<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
-    args.iter().enumerate().find_map(|(at, word)| match word.strip_prefix(flag)? {
+    args.iter().enumerate().find_map(|(at, argument)| match argument.strip_prefix(flag)? {
         "" => args.get(at + 1).map(String::as_str),
         rest => rest.strip_prefix('='),
     })
@@ -112,7 +112,7 @@ pub(super) fn daemon_set<'a>(
     let is_idle = |set: &Value| {
         set["status"]["observedGeneration"].is_u64() && set["status"]["desiredNumberScheduled"] == 0
     };
-    let other = |set: &'a Value| {
+    let other_network = |set: &'a Value| {
         let has = |wanted: &str| containers(template(set)).iter().any(|it| it["name"] == wanted);
         OTHER_NETWORKS
             .into_iter()
@@ -120,19 +120,22 @@ pub(super) fn daemon_set<'a>(
             .map(|(_, network)| (set, network))
     };
     let is_for_windows = |set: &Value| name(set).contains("windows");
-    let mut ours: Vec<&Value> =
+    let mut candidates: Vec<&Value> =
         sets.iter().filter(|set| daemon_index(template(set)).is_some() && !is_for_windows(set)).collect();
     if let Some(chosen) = chosen {
-        let all = ours.iter().map(|set| full_name(set)).collect::<Vec<_>>().join(", ");
-        ours.retain(|set| full_name(set) == chosen);
-        ensure!(!ours.is_empty(), "--daemonset {chosen}: no such DaemonSet runs flannel. These do: {all}");
+        let all = candidates.iter().map(|set| full_name(set)).collect::<Vec<_>>().join(", ");
+        candidates.retain(|set| full_name(set) == chosen);
+        ensure!(
+            !candidates.is_empty(),
+            "--daemonset {chosen}: no such DaemonSet runs flannel. These do: {all}"
+        );
     }
     // Early flannel manifests have one DaemonSet for each CPU architecture. Ignore those without pods.
-    if ours.iter().any(|set| !is_idle(set)) {
-        ours.retain(|set| !is_idle(set));
+    if candidates.iter().any(|set| !is_idle(set)) {
+        candidates.retain(|set| !is_idle(set));
     }
-    match ours[..] {
-        [set] if other(set).is_some() => bail!(
+    match candidates[..] {
+        [set] if other_network(set).is_some() => bail!(
             "the DaemonSet {} is Canal, in which Calico starts the pods and enforces their policies. Weft cannot replace that. If you need no \
              policies, move the cluster to plain flannel first",
             full_name(set)
@@ -140,14 +143,14 @@ pub(super) fn daemon_set<'a>(
         [set] => return Ok(Some(set)),
         [] => {}
         _ => {
-            let all: Vec<String> = ours.iter().map(|set| full_name(set)).collect();
+            let all: Vec<String> = candidates.iter().map(|set| full_name(set)).collect();
             bail!(
                 "several DaemonSets run flannel: {}. Switch them one at a time with --daemonset",
                 all.join(", ")
             );
         }
     }
-    if let Some((set, network)) = sets.iter().find_map(other) {
+    if let Some((set, network)) = sets.iter().find_map(other_network) {
         bail!(
             "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its documentation describes, run this command \
              again, and then restart all pods",
@@ -173,7 +176,7 @@ fn check_no_host_flannel(nodes: &[KubeNode]) -> Result<()> {
     ensure!(
         announced.is_empty(),
         "no DaemonSet runs flannel, but it has announced {}. If it runs as a service on the hosts, replace it there (`cli help migration`). If it was removed, delete its annotation: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
-        several(announced.iter().copied())
+        english_list(announced.iter().copied())
     );
     Ok(())
 }
@@ -191,12 +194,12 @@ pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
             "it starts flanneld through {program:?}, so its flags are unknown: make /opt/bin/flanneld the container's command"
         );
     }
-    let mut line: Vec<String> = Vec::new();
-    for word in command.into_iter().skip(1).chain(string_list(&container["args"])) {
+    let mut arguments: Vec<String> = Vec::new();
+    for argument in command.into_iter().skip(1).chain(string_list(&container["args"])) {
         // Drop each argument that contains a `$(VARIABLE)`. If it is the value of a flag, drop the flag too.
-        match (word.contains("$("), word.starts_with('-')) {
-            (false, _) => line.push(word),
-            (true, false) => drop(line.pop()),
+        match (argument.contains("$("), argument.starts_with('-')) {
+            (false, _) => arguments.push(argument),
+            (true, false) => drop(arguments.pop()),
             (true, true) => {}
         }
     }
@@ -205,7 +208,7 @@ pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
         let value = variable.and_then(|it| it["value"].as_str()).filter(|it| !it.contains("$("));
         value.or((wanted == "NODE_NAME").then_some("node")).map(str::to_owned)
     };
-    match config::parse(&line, &env).context("overlayd does not accept its flags")? {
+    match config::parse(&arguments, &env).context("overlayd does not accept its flags")? {
         Command::Run(config) => Ok(config),
         _ => Err(anyhow!("its flags do not start the daemon")),
     }
@@ -243,17 +246,21 @@ pub(super) enum Manager {
 impl Manager {
     pub(super) fn detect(set: &Value) -> Self {
         let metadata = &set["metadata"];
-        let mark = |key: &str| metadata["labels"][key].as_str().or(metadata["annotations"][key].as_str());
+        let label_or_annotation =
+            |key: &str| metadata["labels"][key].as_str().or(metadata["annotations"][key].as_str());
         let owner = items(&metadata["ownerReferences"])
             .first()
             .map(|it| format!("the {} {}", text(&it["kind"]), text(&it["name"])));
-        let known = CONTROLLERS.into_iter().find(|(key, _)| mark(key).is_some()).map(|(_, name)| name);
-        let addons =
-            (mark("addonmanager.kubernetes.io/mode") == Some("Reconcile")).then_some("the addon manager");
+        let known =
+            CONTROLLERS.into_iter().find(|(key, _)| label_or_annotation(key).is_some()).map(|(_, name)| name);
+        let addons = (label_or_annotation("addonmanager.kubernetes.io/mode") == Some("Reconcile"))
+            .then_some("the addon manager");
         if let Some(controller) = owner.or(known.or(addons).map(str::to_owned)) {
             return Self::Controller(controller);
         }
-        match mark("meta.helm.sh/release-namespace").zip(mark("meta.helm.sh/release-name")) {
+        match label_or_annotation("meta.helm.sh/release-namespace")
+            .zip(label_or_annotation("meta.helm.sh/release-name"))
+        {
             Some((namespace, release)) => {
                 Self::Helm { namespace: namespace.to_owned(), release: release.to_owned() }
             }

@@ -105,9 +105,10 @@ impl State {
         let is_switch = !self.runs_weft(daemon);
         let spec = &mut self.template["spec"];
         let old = spec["containers"][daemon]["image"].clone();
-        let is_flannels = |container: &Value| {
-            let has_its_image = container["image"] == old || text(&container["image"]).contains("flannel");
-            has_its_image && INSTALLERS.contains(&text(&container["command"][0]))
+        let is_flannel_installer = |container: &Value| {
+            let has_flannel_image =
+                container["image"] == old || text(&container["image"]).contains("flannel");
+            has_flannel_image && INSTALLERS.contains(&text(&container["command"][0]))
         };
         let mut replace = |container: &mut Value| {
             let old = std::mem::replace(&mut container["image"], image.into());
@@ -115,7 +116,10 @@ impl State {
                 self.record.images.insert(text(&container["name"]).to_owned(), text(&old).to_owned());
             }
         };
-        list_mut(spec, "initContainers").iter_mut().filter(|it| is_flannels(it)).for_each(&mut replace);
+        list_mut(spec, "initContainers")
+            .iter_mut()
+            .filter(|it| is_flannel_installer(it))
+            .for_each(&mut replace);
         let container = &mut spec["containers"][daemon];
         replace(container);
         if let Some(program) =
@@ -154,10 +158,14 @@ impl State {
         if !self.has_bpf(daemon) {
             self.add(daemon, "securityContext/capabilities/add", json!("BPF"));
         }
-        for (name, on_host, inside) in MOUNTS {
-            if !items(&container["volumeMounts"]).iter().any(|mount| mount["mountPath"] == inside) {
-                self.add(daemon, "volumeMounts", json!({"name": name, "mountPath": inside}));
-                self.add(daemon, "volumes", json!({"name": name, "hostPath": {"path": on_host, "type": ""}}));
+        for (name, host_path, mount_path) in MOUNTS {
+            if !items(&container["volumeMounts"]).iter().any(|mount| mount["mountPath"] == mount_path) {
+                self.add(daemon, "volumeMounts", json!({"name": name, "mountPath": mount_path}));
+                self.add(
+                    daemon,
+                    "volumes",
+                    json!({"name": name, "hostPath": {"path": host_path, "type": ""}}),
+                );
             }
         }
     }
@@ -170,8 +178,8 @@ impl State {
 
     /// Appends `item` to the list at the path `list`, and records the change.
     fn add(&mut self, daemon: usize, list: &str, item: Value) {
-        let place = list.split('/').fold(self.list_root(daemon, list), |value, key| &mut value[key]);
-        *place = items(place).iter().chain([&item]).cloned().collect();
+        let target = list.split('/').fold(self.list_root(daemon, list), |value, key| &mut value[key]);
+        *target = items(target).iter().chain([&item]).cloned().collect();
         self.record.added.push((list.to_owned(), item));
     }
 
@@ -188,8 +196,8 @@ impl State {
                 }
             }
         }
-        if let Some((place, program)) = self.list_root(daemon, "").pointer_mut("/command/0").zip(program) {
-            *place = program.into();
+        if let Some((command, program)) = self.list_root(daemon, "").pointer_mut("/command/0").zip(program) {
+            *command = program.into();
         }
     }
 
@@ -208,10 +216,12 @@ impl State {
                         lines.push(format!("{name}: {what} {} -> {}", text(old), text(new)));
                     }
                 }
-                for (verb, has, lacks) in [("remove", old, new), ("add", new, old)] {
-                    let had = describe_settings(lacks);
-                    let new: Vec<String> =
-                        describe_settings(has).into_iter().filter(|it| !had.contains(it)).collect();
+                for (verb, container, other) in [("remove", old, new), ("add", new, old)] {
+                    let other_settings = describe_settings(other);
+                    let new: Vec<String> = describe_settings(container)
+                        .into_iter()
+                        .filter(|it| !other_settings.contains(it))
+                        .collect();
                     lines.extend((!new.is_empty()).then(|| format!("{name}: {verb} {}", new.join(", "))));
                 }
             }

@@ -4,7 +4,7 @@
 use anyhow::{Result, anyhow, bail, ensure};
 use cli_common::{
     kube::{items, text},
-    section::several,
+    section::english_list,
 };
 use overlay_kube::{Node, documents, network_config};
 use overlay_types::{Family, Subnet};
@@ -42,13 +42,13 @@ pub(super) fn objects(
     datapath: &str,
     enforces_policies: bool,
 ) -> Result<Vec<Value>> {
-    let of = |family| networks.iter().find(|network| network.family() == family);
+    let network_for = |family| networks.iter().find(|network| network.family() == family);
     let mut config = json!({"Backend": {"Type": "vxlan", "Datapath": datapath}});
-    match of(Family::V4) {
+    match network_for(Family::V4) {
         Some(network) => config["Network"] = json!(network),
         None => config["EnableIPv4"] = false.into(),
     }
-    if let Some(network) = of(Family::V6) {
+    if let Some(network) = network_for(Family::V6) {
         config["EnableIPv6"] = true.into();
         config["IPv6Network"] = json!(network);
     }
@@ -76,27 +76,29 @@ pub(super) fn pod_range(
 ) -> Option<(Vec<Subnet>, &'static str)> {
     let containers = pods.iter().flat_map(|pod| items(&pod["spec"]["containers"]));
     let mut lines = containers.map(|it| [string_list(&it["command"]), string_list(&it["args"])].concat());
-    let of_manager = lines.find_map(|line| Some(flag(&line, "--cluster-cidr")?.to_owned()));
+    let manager_cidr = lines.find_map(|line| Some(flag(&line, "--cluster-cidr")?.to_owned()));
     let settings = documents(text(&kubeadm["data"]["ClusterConfiguration"])).unwrap_or_default();
-    let of_kubeadm = settings.first().and_then(|it| Some(it["networking"]["podSubnet"].as_str()?.to_owned()));
+    let kubeadm_cidr =
+        settings.first().and_then(|it| Some(it["networking"]["podSubnet"].as_str()?.to_owned()));
     let server =
         nodes.iter().filter_map(|node| node.k3s.as_ref()).find(|line| line.iter().any(|it| it == "server"));
-    let of_k3s = server.map(|line| flag(line, "--cluster-cidr").unwrap_or("10.42.0.0/16").to_owned());
-    let candidates = [(of_manager, "kube-controller-manager"), (of_kubeadm, "kubeadm"), (of_k3s, "k3s")];
-    candidates
-        .into_iter()
-        .find_map(|(text, who)| Some((text?.split(',').map(Node::parse_cidr).collect::<Option<_>>()?, who)))
+    let k3s_cidr = server.map(|line| flag(line, "--cluster-cidr").unwrap_or("10.42.0.0/16").to_owned());
+    let candidates =
+        [(manager_cidr, "kube-controller-manager"), (kubeadm_cidr, "kubeadm"), (k3s_cidr, "k3s")];
+    candidates.into_iter().find_map(|(text, source)| {
+        Some((text?.split(',').map(Node::parse_cidr).collect::<Option<_>>()?, source))
+    })
 }
 
 /// Checks that every Node has a podCIDR in each of the `networks`.
 pub(super) fn check_pod_cidrs(networks: &[Subnet], nodes: &[KubeNode]) -> Result<()> {
     let nodes = || nodes.iter().filter(|node| node.is_linux);
-    let without: Vec<&str> =
+    let without_cidr: Vec<&str> =
         nodes().filter(|node| node.pod_cidrs.is_empty()).map(|node| &*node.name).collect();
     ensure!(
-        without.is_empty(),
+        without_cidr.is_empty(),
         "there is no podCIDR for {}: start kube-controller-manager with --allocate-node-cidrs and --cluster-cidr (kubeadm: podSubnet)",
-        several(without.iter().copied())
+        english_list(without_cidr.iter().copied())
     );
     for network in networks {
         let is_inside = |cidr: &String| Node::parse_cidr(cidr).is_some_and(|it| network.contains_subnet(it));
@@ -118,9 +120,9 @@ pub(super) fn additive_patch(existing: &Value, wanted: &Value) -> Option<Value> 
         return Some(json!({"data": data}));
     }
     let key = ["rules", "subjects"].into_iter().find(|key| wanted.get(key).is_some())?;
-    let has = items(&existing[key]);
-    let needs = items(&wanted[key]);
-    let all: Vec<&Value> = has.iter().chain(needs.iter().filter(|it| !has.contains(it))).collect();
+    let current = items(&existing[key]);
+    let required = items(&wanted[key]);
+    let all: Vec<&Value> = current.iter().chain(required.iter().filter(|it| !current.contains(it))).collect();
     let metadata = json!({"resourceVersion": existing["metadata"]["resourceVersion"]});
-    (all.len() > has.len()).then(|| json!({"metadata": metadata, key: all}))
+    (all.len() > current.len()).then(|| json!({"metadata": metadata, key: all}))
 }

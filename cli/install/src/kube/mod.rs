@@ -138,8 +138,8 @@ struct CommonArgs {
 /// Validates an image name. It must be safe in a shell, because it appears in commands that are printed for
 /// the user.
 fn parse_image(text: &str) -> Result<String, &'static str> {
-    let is_plain = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
-    if is_plain && text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
+    let is_shell_safe = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
+    if is_shell_safe && text.starts_with(|first: char| first.is_ascii_alphanumeric()) {
         Ok(text.to_owned())
     } else {
         Err("write it as REGISTRY/NAME:TAG")
@@ -200,8 +200,9 @@ fn collection(object: &Value) -> String {
     let version = text(&object["apiVersion"]);
     let namespace = text(&object["metadata"]["namespace"]);
     let root = if version.contains('/') { "apis" } else { "api" };
-    let within = if namespace.is_empty() { String::new() } else { format!("/namespaces/{namespace}") };
-    format!("/{root}/{version}{within}/{}s", text(&object["kind"]).to_lowercase())
+    let namespace_path =
+        if namespace.is_empty() { String::new() } else { format!("/namespaces/{namespace}") };
+    format!("/{root}/{version}{namespace_path}/{}s", text(&object["kind"]).to_lowercase())
 }
 
 fn path(object: &Value) -> String {

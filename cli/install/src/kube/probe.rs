@@ -48,7 +48,7 @@ const FATAL_WAIT_REASONS: [&str; 4] =
 /// Runs the TCP echo server inside an echo pod.
 pub(super) async fn run_echo_server() -> io::Result<Infallible> {
     let listener = match TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT)).await {
-        Ok(both) => both,
+        Ok(dual_stack) => dual_stack,
         Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?,
     };
     loop {
@@ -63,7 +63,7 @@ pub(super) async fn run_echo_server() -> io::Result<Infallible> {
 
 /// Runs the client inside a probe pod, retrying each address for `retry_for`. Returns the pod's exit code.
 pub(super) async fn run_client(addresses: &[IpAddr], retry_for: Duration) -> u8 {
-    let end = Instant::now() + retry_for;
+    let deadline = Instant::now() + retry_for;
     let exchange = async |address: IpAddr| {
         let mut stream = TcpStream::connect((address, PORT)).await?;
         let mut data = vec![0; PAYLOAD_BYTES];
@@ -72,7 +72,7 @@ pub(super) async fn run_client(addresses: &[IpAddr], retry_for: Duration) -> u8 
     };
     let is_lost = async |address: &IpAddr| loop {
         let is_reached = matches!(timeout(ATTEMPT_TIMEOUT, exchange(*address)).await, Ok(Ok(_)));
-        if is_reached || Instant::now() > end {
+        if is_reached || Instant::now() > deadline {
             return !is_reached;
         }
         sleep(POLL_INTERVAL).await;
@@ -116,13 +116,14 @@ pub(super) fn describe_status(state: &Value) -> String {
 fn failure(pod: &Value) -> Option<Outcome> {
     let status = &pod["status"];
     let container = &pod["status"]["containerStatuses"][0];
-    let ended = &container["state"]["terminated"];
-    match ended["exitCode"].as_u64() {
+    let terminated = &container["state"]["terminated"];
+    match terminated["exitCode"].as_u64() {
         // The container was killed by a signal, for example during an eviction.
-        Some(129..) => Some(Outcome::NoPod(format!("its pod was killed: {}", describe_status(ended)))),
-        Some(_) => {
-            Some(Outcome::NoImage(format!("`cli kube probe` does not run in it: {}", describe_status(ended))))
-        }
+        Some(129..) => Some(Outcome::NoPod(format!("its pod was killed: {}", describe_status(terminated)))),
+        Some(_) => Some(Outcome::NoImage(format!(
+            "`cli kube probe` does not run in it: {}",
+            describe_status(terminated)
+        ))),
         None if status["phase"] == "Failed" => {
             Some(Outcome::NoPod(format!("it rejected the pod: {}", describe_status(status))))
         }
@@ -134,16 +135,16 @@ fn failure(pod: &Value) -> Option<Outcome> {
 pub(super) struct Probes<'a> {
     api: &'a Api,
     pod: Value,
-    limit: Duration,
+    pod_timeout: Duration,
     peers: Vec<Peer>,
 }
 
 impl<'a> Probes<'a> {
     /// Prepares a pod template with the image of the container at index `daemon` in `set`. `pod_timeout` is the
     /// startup timeout of each pod.
-    pub(super) fn new(api: &'a Api, set: &Value, daemon: usize, limit: Duration) -> Self {
+    pub(super) fn new(api: &'a Api, set: &Value, daemon: usize, pod_timeout: Duration) -> Self {
         let spec = &set["spec"]["template"]["spec"];
-        let like = &spec["containers"][daemon];
+        let daemon_container = &spec["containers"][daemon];
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod",
             "metadata": {"generateName": "weft-probe-", "namespace": set["metadata"]["namespace"], "labels": {LABEL: ""}},
@@ -154,13 +155,13 @@ impl<'a> Probes<'a> {
                 // This stops pods that an interrupted command leaves behind.
                 "activeDeadlineSeconds": 24 * 3600,
                 "containers": [{
-                    "name": "probe", "image": like["image"], "imagePullPolicy": like["imagePullPolicy"],
+                    "name": "probe", "image": daemon_container["image"], "imagePullPolicy": daemon_container["imagePullPolicy"],
                     "terminationMessagePolicy": "FallbackToLogsOnError",
                     "securityContext": {"runAsUser": 65534, "allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}},
                 }],
             },
         });
-        Self { api, pod, limit, peers: Vec::new() }
+        Self { api, pod, pod_timeout, peers: Vec::new() }
     }
 
     /// Starts echo pods on the first [`PEERS`] of `nodes`, and tries the next group if none of them starts.
@@ -212,7 +213,7 @@ impl<'a> Probes<'a> {
         };
         let _ = self.api.send(Method::DELETE, &path(&pod), None).await;
         let bits = lost_bits(&pod).unwrap_or_default();
-        let with = |bit| {
+        let peers_with_bit = |bit| {
             peers
                 .iter()
                 .zip(0..)
@@ -220,7 +221,7 @@ impl<'a> Probes<'a> {
                 .map(|(it, _)| (*it).clone())
                 .collect()
         };
-        Ok(Outcome::Ran { reached: with(0), lost: with(1) })
+        Ok(Outcome::Ran { reached: peers_with_bit(0), lost: peers_with_bit(1) })
     }
 
     /// Starts a pod on `node`, and waits until `is_done` returns true for it. `run_time` is added to the
@@ -238,7 +239,7 @@ impl<'a> Probes<'a> {
         container["command"] = json!(["cli", "kube", "probe"]);
         container["args"] = args.into();
         pod = self.api.send(Method::POST, &collection(&pod), Some(&pod)).await?;
-        let end = Instant::now() + self.limit + run_time;
+        let deadline = Instant::now() + self.pod_timeout + run_time;
         loop {
             if is_done(&pod) {
                 return Ok(Ok(pod));
@@ -246,16 +247,16 @@ impl<'a> Probes<'a> {
             if let Some(outcome) = failure(&pod) {
                 return Ok(Err(outcome));
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 let why = self.last_event(&pod).await.map(|why| format!(": {why}")).unwrap_or_default();
                 return Ok(Err(Outcome::NoPod(format!(
                     "a new pod has not run there within {} s{why}",
-                    self.limit.as_secs()
+                    self.pod_timeout.as_secs()
                 ))));
             }
             sleep(POLL_INTERVAL).await;
             match self.api.find(&path(&pod)).await? {
-                Some(now) => pod = now,
+                Some(latest) => pod = latest,
                 None => {
                     return Ok(Err(Outcome::NoPod("the probe pod was deleted".to_owned())));
                 }

@@ -15,7 +15,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     kube::{Api, KubeError, condition, items, text},
     output::{last_line, quoted},
-    section::{count, several},
+    section::{count, english_list},
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use hyper::Method;
@@ -34,7 +34,7 @@ use crate::cluster::screen::Screen;
 pub(super) const MAX_CONCURRENCY: usize = 50;
 /// How long a probe retries before the switch (index 0) and after it (index 1).
 const PROBE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(20)];
-const REVISION: &str = "controller-revision-hash";
+const REVISION_LABEL: &str = "controller-revision-hash";
 /// The maximum number of Nodes whose faults are printed.
 const MAX_REPORTED_FAULTS: usize = 5;
 
@@ -47,8 +47,8 @@ fn max_batch_size(nodes: usize) -> usize {
 
 /// Returns the batch sizes, which start at one and double up to [`max_batch_size`].
 pub(super) fn batch_sizes(nodes: usize) -> impl Iterator<Item = usize> {
-    let most = max_batch_size(nodes);
-    std::iter::successors(Some(1), move |size| Some(most.min(2 * size)))
+    let max_size = max_batch_size(nodes);
+    std::iter::successors(Some(1), move |size| Some(max_size.min(2 * size)))
 }
 
 /// The probe results of each Node before the switch, against which later results are compared.
@@ -67,9 +67,9 @@ impl<'a> Baseline<'a> {
         let mut outcomes = BTreeMap::from_iter(known);
         let probe =
             async |node: &&str| anyhow::Ok(((*node).to_owned(), probes.run(node, PROBE_TIMEOUTS[0]).await?));
-        let due = nodes.iter().filter(|node| probes.has_peers() && !outcomes.contains_key(**node));
+        let pending = nodes.iter().filter(|node| probes.has_peers() && !outcomes.contains_key(**node));
         let found: Vec<_> =
-            stream::iter(due.map(probe)).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
+            stream::iter(pending.map(probe)).buffer_unordered(MAX_CONCURRENCY).try_collect().await?;
         outcomes.extend(found);
         Ok(Self { probes, outcomes })
     }
@@ -92,8 +92,8 @@ impl<'a> Baseline<'a> {
     }
 
     /// Returns a line for each failed Node whose outcome satisfies `predicate`, up to [`MAX_REPORTED_FAULTS`].
-    pub(super) fn faults(&self, wanted: impl Fn(&Outcome) -> bool) -> Vec<String> {
-        let outcomes = self.outcomes.iter().filter(|(_, outcome)| wanted(outcome));
+    pub(super) fn faults(&self, predicate: impl Fn(&Outcome) -> bool) -> Vec<String> {
+        let outcomes = self.outcomes.iter().filter(|(_, outcome)| predicate(outcome));
         let mut lines: Vec<String> =
             outcomes.filter_map(|(node, it)| Some(format!("{node}: {}", fault(it)?))).collect();
         if lines.len() > MAX_REPORTED_FAULTS {
@@ -109,11 +109,11 @@ impl<'a> Baseline<'a> {
         else {
             return Ok(None);
         };
-        let mut now = self.probes.run(node, PROBE_TIMEOUTS[1]).await?;
-        if let Outcome::Ran { lost, .. } = &mut now {
+        let mut outcome = self.probes.run(node, PROBE_TIMEOUTS[1]).await?;
+        if let Outcome::Ran { lost, .. } = &mut outcome {
             lost.retain(|peer| before.contains(peer));
         }
-        Ok(fault(&now))
+        Ok(fault(&outcome))
     }
 }
 
@@ -147,13 +147,13 @@ pub(super) struct Rollout<'a> {
     pub(super) api: &'a Api,
     pub(super) screen: &'a Screen,
     /// The DaemonSet as it was last read or written.
-    pub(super) set: RefCell<Value>,
+    pub(super) daemon_set: RefCell<Value>,
     /// The name of the daemon's container.
     pub(super) container: String,
     /// Whether the daemon sets its Node's condition `NetworkUnavailable` when it has started.
     pub(super) sets_condition: bool,
     /// How long a pod may take to start.
-    pub(super) limit: Duration,
+    pub(super) pod_timeout: Duration,
 }
 
 impl Rollout<'_> {
@@ -167,7 +167,7 @@ impl Rollout<'_> {
                 written => {
                     let written = written?;
                     self.release_field_ownership(&written).await;
-                    *self.set.borrow_mut() = written;
+                    *self.daemon_set.borrow_mut() = written;
                     return Ok(());
                 }
             }
@@ -191,13 +191,13 @@ impl Rollout<'_> {
 
     /// Fetches the DaemonSet, and fails if another client has deleted it or changed its spec.
     async fn fetch_unchanged(&self) -> Result<Value> {
-        let last = self.set.borrow().clone();
-        let now = self.api.find(&path(&last)).await?.context("the DaemonSet was deleted")?;
+        let last = self.daemon_set.borrow().clone();
+        let current = self.api.find(&path(&last)).await?.context("the DaemonSet was deleted")?;
         ensure!(
-            now["spec"] == last["spec"],
+            current["spec"] == last["spec"],
             "another client has changed the DaemonSet in the meantime. If that is a controller, set the image there"
         );
-        Ok(now)
+        Ok(current)
     }
 
     /// Lists the objects of `kind` that the DaemonSet owns.
@@ -208,7 +208,7 @@ impl Rollout<'_> {
         fields: &str,
         read: impl Fn(&Value) -> T,
     ) -> Result<Vec<T>> {
-        let set = self.set.borrow().clone();
+        let set = self.daemon_set.borrow().clone();
         let labels = set["spec"]["selector"]["matchLabels"].as_object().into_iter().flatten();
         let labels =
             labels.map(|(key, value)| format!("{key}={}", text(value))).collect::<Vec<_>>().join(",");
@@ -223,7 +223,10 @@ impl Rollout<'_> {
     /// Returns the Nodes that have a pod of the DaemonSet, each with the pod's revision.
     pub(super) async fn nodes(&self) -> Result<BTreeMap<String, String>> {
         let read = |pod: &Value| {
-            (text(&pod["spec"]["nodeName"]).to_owned(), text(&pod["metadata"]["labels"][REVISION]).to_owned())
+            (
+                text(&pod["spec"]["nodeName"]).to_owned(),
+                text(&pod["metadata"]["labels"][REVISION_LABEL]).to_owned(),
+            )
         };
         Ok(self
             .list_owned("/api/v1", "pods", "", read)
@@ -235,12 +238,12 @@ impl Rollout<'_> {
 
     /// Waits until the DaemonSet controller has observed the current template, and returns its revision hash.
     pub(super) async fn revision(&self) -> Result<String> {
-        let end = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.pod_timeout;
         loop {
             let set = self.fetch_unchanged().await?;
             if set["status"]["observedGeneration"] == set["metadata"]["generation"] {
                 let read = |it: &Value| {
-                    (it["revision"].as_u64(), text(&it["metadata"]["labels"][REVISION]).to_owned())
+                    (it["revision"].as_u64(), text(&it["metadata"]["labels"][REVISION_LABEL]).to_owned())
                 };
                 if let Some((_, newest)) =
                     self.list_owned("/apis/apps/v1", "controllerrevisions", "", read).await?.into_iter().max()
@@ -249,7 +252,7 @@ impl Rollout<'_> {
                 }
             }
             ensure!(
-                Instant::now() < end,
+                Instant::now() < deadline,
                 "kube-controller-manager does not act on the DaemonSet: check that it is running"
             );
             sleep(POLL_INTERVAL / 2).await;
@@ -284,15 +287,15 @@ impl Rollout<'_> {
         let mut sizes = batch_sizes(nodes.len());
         let mut down = BTreeSet::new();
         while let Some(size) = sizes.next().filter(|_| !rest.is_empty()) {
-            let (group, later) = rest.split_at(size.min(rest.len()));
+            let (batch, later) = rest.split_at(size.min(rest.len()));
             self.fetch_unchanged().await?;
-            self.screen.progress(&format!("switching {}", several(group.iter().copied())));
+            self.screen.progress(&format!("switching {}", english_list(batch.iter().copied())));
             let switch = async |node: &&str| match (self.replace(node, &revision).await?, baseline) {
                 (None, Some(baseline)) => baseline.regression(node).await,
                 (fault, _) => Ok(fault),
             };
             let mut faults = Vec::new();
-            for (node, fault) in group.iter().zip(join_all(group.iter().map(switch)).await) {
+            for (node, fault) in batch.iter().zip(join_all(batch.iter().map(switch)).await) {
                 match fault? {
                     // Tolerate a Node that has gone down, unless it is the first or one of many: then the
                     // switch may be the cause.
@@ -313,8 +316,8 @@ impl Rollout<'_> {
                 return Ok(faults);
             }
             rest = later;
-            let done: Vec<&str> = group.iter().copied().filter(|node| !down.contains(node)).collect();
-            let seen = match baseline.filter(|it| done.iter().all(|node| it.works(node))) {
+            let done: Vec<&str> = batch.iter().copied().filter(|node| !down.contains(node)).collect();
+            let status = match baseline.filter(|it| done.iter().all(|node| it.works(node))) {
                 Some(baseline) => {
                     format!("the daemon runs, and a new pod reaches {}", baseline.describe_reached(&done))
                 }
@@ -322,8 +325,8 @@ impl Rollout<'_> {
             };
             if !done.is_empty() {
                 self.screen.step(&format!(
-                    "{}: {seen} ({} of {})",
-                    several(done.iter().copied()),
+                    "{}: {status} ({} of {})",
+                    english_list(done.iter().copied()),
                     nodes.len() - rest.len(),
                     nodes.len()
                 ));
@@ -336,11 +339,11 @@ impl Rollout<'_> {
     async fn roll_back(&self, before: &State, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<()> {
         self.write(before, Some(before)).await?;
         let revision = self.revision().await?;
-        let now = self.nodes().await?;
+        let revisions = self.nodes().await?;
         // Start with the most recently switched Nodes, because they are the ones that fail.
-        let due: Vec<&str> =
-            nodes.iter().rev().copied().filter(|node| now.get(*node) != Some(&revision)).collect();
-        let faults = self.ensure_revision(&due, &revision, max_batch_size(nodes.len())).await?;
+        let switched: Vec<&str> =
+            nodes.iter().rev().copied().filter(|node| revisions.get(*node) != Some(&revision)).collect();
+        let faults = self.ensure_revision(&switched, &revision, max_batch_size(nodes.len())).await?;
         self.write(before, None).await?;
         if !faults.is_empty() {
             bail!(
@@ -348,9 +351,10 @@ impl Rollout<'_> {
                 faults.join("\n  ")
             );
         }
-        self.screen.step(&format!("the previous daemon is running again on {}", count(due.len(), "Node")));
+        self.screen
+            .step(&format!("the previous daemon is running again on {}", count(switched.len(), "Node")));
         let probed: Vec<&str> =
-            due.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
+            switched.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
         let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
         // Probe only after all Nodes are rolled back, because a probe also fails if its peer's Node is still
         // broken.
@@ -395,7 +399,7 @@ impl Rollout<'_> {
     /// Deletes the Node's pod unless it already has `revision`, and waits for the new daemon to start.
     /// Returns `None` on success, or else the reason for the failure.
     async fn replace(&self, node: &str, revision: &str) -> Result<Option<String>> {
-        let end = Instant::now() + self.limit;
+        let deadline = Instant::now() + self.pod_timeout;
         let on_node = format!("spec.nodeName={node}");
         let mut earlier_start = Value::Null;
         let mut is_replaced = false;
@@ -406,7 +410,7 @@ impl Rollout<'_> {
                     format!("/api/v1/namespaces/{}/pods/{}", text(&pod["metadata"]["namespace"]), name(&pod));
                 if pod["metadata"]["deletionTimestamp"].is_string() {
                     "its previous pod has not terminated".clone_into(&mut why);
-                } else if pod["metadata"]["labels"][REVISION] != revision {
+                } else if pod["metadata"]["labels"][REVISION_LABEL] != revision {
                     earlier_start = self.last_start(node).await?;
                     is_replaced = true;
                     match self.api.send(Method::DELETE, &path, None).await {
@@ -426,13 +430,13 @@ impl Rollout<'_> {
                             return Ok(Some(why + &self.log_tail(&path, &container).await));
                         }
                     }
-                    if Instant::now() > end {
+                    if Instant::now() > deadline {
                         why += &self.log_tail(&path, &self.container).await;
                     }
                 }
             }
-            if Instant::now() > end {
-                return Ok(Some(format!("after {} s, {why}", self.limit.as_secs())));
+            if Instant::now() > deadline {
+                return Ok(Some(format!("after {} s, {why}", self.pod_timeout.as_secs())));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -470,28 +474,36 @@ pub(super) enum Progress {
 /// `is_new` is set, a single restart is a failure.
 pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
     let status = &pod["status"];
-    let own = items(&status["containerStatuses"]).iter().find(|it| it["name"] == daemon);
-    if own.is_some_and(|own| own["ready"] == true && (!is_new || own["restartCount"] == 0)) {
+    let daemon_status = items(&status["containerStatuses"]).iter().find(|it| it["name"] == daemon);
+    if daemon_status.is_some_and(|daemon_status| {
+        daemon_status["ready"] == true && (!is_new || daemon_status["restartCount"] == 0)
+    }) {
         return Progress::Ready;
     }
-    for container in items(&status["initContainerStatuses"]).iter().chain(own) {
+    for container in items(&status["initContainerStatuses"]).iter().chain(daemon_status) {
         let name = text(&container["name"]);
-        let ends = ["state", "lastState"].map(|when| &container[when]["terminated"]);
-        let failure = ends
+        let terminations = ["state", "lastState"].map(|when| &container[when]["terminated"]);
+        let failure = terminations
             .into_iter()
             .find(|it| it["exitCode"].as_u64().is_some_and(|code| code != 0 || name == daemon));
         if let Some(why) = fatal_wait_reason(container) {
             return Progress::Failed(name.to_owned(), format!("{name} does not start: {why}"));
         }
-        if let Some(end) = failure.filter(|_| container["ready"] != true || name == daemon) {
+        if let Some(terminated) = failure.filter(|_| container["ready"] != true || name == daemon) {
             return Progress::Failed(
                 name.to_owned(),
-                format!("{name} exited with code {}: {}", end["exitCode"], describe_status(end)),
+                format!(
+                    "{name} exited with code {}: {}",
+                    terminated["exitCode"],
+                    describe_status(terminated)
+                ),
             );
         }
     }
-    Progress::Waiting(match own {
-        Some(own) if own["state"]["running"].is_object() => "the daemon is not ready".to_owned(),
+    Progress::Waiting(match daemon_status {
+        Some(daemon_status) if daemon_status["state"]["running"].is_object() => {
+            "the daemon is not ready".to_owned()
+        }
         _ => format!("its pod is {}", quoted(text(&status["phase"]))),
     })
 }

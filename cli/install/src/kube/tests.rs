@@ -11,7 +11,7 @@ use super::{
     rollout::{Progress, batch_sizes, progress},
 };
 
-fn set(name: &str, containers: &Value) -> Value {
+fn daemon_set(name: &str, containers: &Value) -> Value {
     let plugin = json!({"name": "install-cni-plugin", "image": "flannel-cni-plugin:1", "command": ["cp"]});
     let own = json!({"name": "own", "image": "flannel:1", "command": ["ethtool"]});
     let spec = json!({"initContainers": [plugin, own], "containers": containers});
@@ -27,7 +27,7 @@ proptest! {
     /// in between.
     #[test]
     fn uninstall_leaves_flannel_with_the_users_changes(steps in prop::collection::vec(0u8..6, 0..10)) {
-        let mut stored = set("a", &json!([{"name": "policies"}, flanneld(&[])]));
+        let mut stored = daemon_set("a", &json!([{"name": "policies"}, flanneld(&[])]));
         let mut expected = stored["spec"]["template"].clone();
         for (number, step) in [0].into_iter().chain(steps).enumerate() {
             let mut state = State::from_daemon_set(&stored);
@@ -54,20 +54,25 @@ proptest! {
 
 #[test]
 fn unsupported_pod_networks_are_rejected_with_a_reason() {
-    let flannel = |name| set(name, &json!([flanneld(&[])]));
+    let flannel = |name| daemon_set(name, &json!([flanneld(&[])]));
     let mut idle = flannel("arm");
     idle["status"] = json!({"observedGeneration": 1, "desiredNumberScheduled": 0});
-    let k3s = |line: &str| KubeNode { k3s: Some(line.split(' ').map(Into::into).collect()), ..announced() };
+    let k3s =
+        |line: &str| KubeNode { k3s: Some(line.split(' ').map(Into::into).collect()), ..announced_node() };
     let verdict = |sets: &[Value], nodes: &[KubeNode], chosen| match detect::daemon_set(sets, nodes, chosen) {
         Ok(found) => found.map_or("none".to_owned(), detect::full_name),
         Err(error) => error.to_string(),
     };
     for (sets, nodes, expected) in [
-        (vec![idle, flannel("a"), flannel("a-windows")], vec![announced()], "n/a"),
+        (vec![idle, flannel("a"), flannel("a-windows")], vec![announced_node()], "n/a"),
         (vec![flannel("a"), flannel("b")], vec![], "several DaemonSets run flannel: n/a, n/b"),
-        (vec![set("canal", &json!([{"name": "calico-node"}, flanneld(&[])]))], vec![], "n/canal is Canal"),
-        (vec![set("c", &json!([{"name": "cilium-agent"}]))], vec![], "the pod network is Cilium"),
-        (vec![], vec![announced()], "it has announced a."),
+        (
+            vec![daemon_set("canal", &json!([{"name": "calico-node"}, flanneld(&[])]))],
+            vec![],
+            "n/canal is Canal",
+        ),
+        (vec![daemon_set("c", &json!([{"name": "cilium-agent"}]))], vec![], "the pod network is Cilium"),
+        (vec![], vec![announced_node()], "it has announced a."),
         (vec![], vec![k3s("server")], "--flannel-backend=none"),
         (vec![], vec![k3s("server --flannel-backend none"), k3s("agent")], "none"),
     ] {
@@ -77,7 +82,7 @@ fn unsupported_pod_networks_are_rejected_with_a_reason() {
     assert_eq!(verdict(&[flannel("a"), flannel("b")], &[], Some("n/b")), "n/b");
 }
 
-fn announced() -> KubeNode {
+fn announced_node() -> KubeNode {
     KubeNode { name: "a".into(), is_linux: true, is_announced: true, ..KubeNode::default() }
 }
 
@@ -97,7 +102,7 @@ fn flag_check_skips_values_that_the_kubelet_expands() {
 
 #[test]
 fn controller_takes_precedence_over_helm_and_images_become_values() {
-    let mut set = set("a", &json!([flanneld(&[])]));
+    let mut set = daemon_set("a", &json!([flanneld(&[])]));
     set["metadata"]["annotations"] =
         json!({"meta.helm.sh/release-name": "r", "meta.helm.sh/release-namespace": "n"});
     assert_eq!(Manager::detect(&set), Manager::Helm { namespace: "n".into(), release: "r".into() });
@@ -122,12 +127,14 @@ fn cluster_cidr_must_contain_every_pod_cidr() {
     let manager =
         json!({"spec": {"containers": [{"command": ["manager", "--cluster-cidr=10.9.0.1/16,fd00::/56"]}]}});
     let (networks, _) = manifest::pod_range(&[manager], &Value::Null, &[]).unwrap();
-    let with = |cidrs: &[&str]| {
-        [KubeNode { pod_cidrs: cidrs.iter().map(|it| (*it).into()).collect(), ..announced() }]
+    let nodes_with = |cidrs: &[&str]| {
+        [KubeNode { pod_cidrs: cidrs.iter().map(|it| (*it).into()).collect(), ..announced_node() }]
     };
-    manifest::check_pod_cidrs(&networks, &with(&["10.9.1.0/24", "fd00::/64"])).unwrap();
+    manifest::check_pod_cidrs(&networks, &nodes_with(&["10.9.1.0/24", "fd00::/64"])).unwrap();
     for (cidrs, why) in [(&["10.9.1.0/24"][..], "nothing inside fd00::/56"), (&[], "--allocate-node-cidrs")] {
-        assert!(manifest::check_pod_cidrs(&networks, &with(cidrs)).unwrap_err().to_string().contains(why));
+        assert!(
+            manifest::check_pod_cidrs(&networks, &nodes_with(cidrs)).unwrap_err().to_string().contains(why)
+        );
     }
     let config = manifest::objects("i", &networks[1..], "rust", false).unwrap()[1]["data"]["net-conf.json"]
         .to_string();

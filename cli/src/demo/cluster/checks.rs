@@ -77,14 +77,14 @@ impl DemoCluster {
     /// Pings an address outside the overlay from every container. It has no route back to a container, so it
     /// answers only if the host masquerades the request.
     pub(super) fn ping_outside(&self) -> Result<()> {
-        for node in &self.network.hosts {
+        for host_network in &self.network.hosts {
             // 56 bytes is the default payload size of `ping`.
-            let median = ping_until_complete(&node.container, GATEWAY.address, 56)
-                .with_context(|| format!("{} to {}", node.container.name(), GATEWAY.address))?;
+            let median = ping_until_complete(&host_network.container, GATEWAY.address, 56)
+                .with_context(|| format!("{} to {}", host_network.container.name(), GATEWAY.address))?;
             let ms = median.as_secs_f64() * 1e3;
             self.progress.detail(&format!(
                 "{} -> {}  {ECHO_COUNT}/{ECHO_COUNT}  {ms:.3} ms",
-                node.container.name(),
+                host_network.container.name(),
                 GATEWAY.address
             ));
         }
@@ -119,7 +119,7 @@ fn ping_until_complete(from: &DemoNamespace, target: Ipv4Addr, payload_len: usiz
     retry_for(TRAFFIC_TIMEOUT, || {
         let echoes: Echoes = from.run(|| ping(target, ECHO_COUNT, payload_len, ECHO_TIMEOUT))??;
         ensure!(
-            echoes.complete(),
+            echoes.is_complete(),
             "{} of {} echo requests of {payload_len} bytes were answered within {} s",
             echoes.round_trips.len(),
             echoes.sent,

@@ -45,11 +45,11 @@ fn search_path() -> String {
 /// Appends the matching `sbin` directory for each `bin` in `path`. `iptables` and `nft` are installed there,
 /// and a non-root user's `PATH` may lack it.
 fn with_sbin(path: &str) -> String {
-    let given: Vec<&str> = path.split(':').collect();
-    let beside =
-        given.iter().filter_map(|dir| dir.strip_suffix("/bin")).map(|parent| format!("{parent}/sbin"));
-    let added: Vec<String> = beside.filter(|dir| !given.contains(&dir.as_str())).collect();
-    given.into_iter().map(str::to_owned).chain(added).collect::<Vec<_>>().join(":")
+    let dirs: Vec<&str> = path.split(':').collect();
+    let sbin_dirs =
+        dirs.iter().filter_map(|dir| dir.strip_suffix("/bin")).map(|parent| format!("{parent}/sbin"));
+    let added: Vec<String> = sbin_dirs.filter(|dir| !dirs.contains(&dir.as_str())).collect();
+    dirs.into_iter().map(str::to_owned).chain(added).collect::<Vec<_>>().join(":")
 }
 
 #[cfg(test)]

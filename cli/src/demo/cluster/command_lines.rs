@@ -76,8 +76,8 @@ pub(crate) fn store_options(paths: &Paths) -> [String; 4] {
 }
 
 /// Joins arguments into a shell-quoted command line for display.
-pub(crate) fn shell_line(words: &[String]) -> String {
-    words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
+pub(crate) fn shell_line(args: &[String]) -> String {
+    args.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
 }
 
 /// Quotes an argument for the shell if it is empty or contains special characters.
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_store_gets_the_tutorials_flags() {
+    fn store_args_use_the_hosts_name_urls_and_files() {
         let args = store_args(&HOSTS[1], &Paths::new(Path::new("/d"))).join(" ");
         for flag in [
             "--name=etcd02",

@@ -19,8 +19,8 @@ impl DemoCluster {
     /// Writes each host's container list, as `cli watch-containers` does on a host with a real container
     /// runtime.
     pub(super) fn list_containers(&mut self, bridges: &[DockerBridge]) -> Result<()> {
-        for (index, node) in self.network.hosts.iter().enumerate() {
-            let file = self.paths.containers(&node.host);
+        for (index, host_network) in self.network.hosts.iter().enumerate() {
+            let file = self.paths.containers(&host_network.host);
             let mut writer = Writer::new(&file).with_context(|| file.display().to_string())?;
             writer.write(&self.list(index, bridges, None)).with_context(|| file.display().to_string())?;
             self.lists.push(writer);

@@ -48,7 +48,7 @@ impl Rounds {
 
 /// The overlayd of one of the two hosts.
 struct Overlayd<'a> {
-    node: &'a HostNetwork,
+    network: &'a HostNetwork,
     client: Client,
     runtime: &'a Runtime,
 }
@@ -59,7 +59,7 @@ impl Overlayd<'_> {
     }
 
     fn fast_path(&self) -> Result<FastPathReport> {
-        self.report()?.fast_path.with_context(|| format!("{} reports no fast path", self.node.host.name))
+        self.report()?.fast_path.with_context(|| format!("{} reports no fast path", self.network.host.name))
     }
 
     /// Returns why the host has no fast path, or `None` if it is on or is only off because the host is busy.
@@ -75,8 +75,12 @@ impl Overlayd<'_> {
     fn switch(&self, on: bool) -> Result<()> {
         self.runtime.block_on(self.client.pause_fast_path(if on { Duration::ZERO } else { PAUSE }))?;
         retry_for(TRAFFIC_TIMEOUT, || {
-            let now = self.fast_path()?;
-            ensure!(now.on == on, "the fast path of {} ignores the pause: {now:?}", self.node.host.name);
+            let status = self.fast_path()?;
+            ensure!(
+                status.on == on,
+                "the fast path of {} ignores the pause: {status:?}",
+                self.network.host.name
+            );
             Ok(())
         })
     }
@@ -96,27 +100,27 @@ impl DemoCluster {
         }
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let last = self.network.hosts.len() - 1;
-        let hosts = [0, last].map(|at| &self.network.hosts[at]).map(|node| Overlayd {
-            node,
-            client: Client::new(&self.paths.status_socket(&node.host)),
+        let hosts = [0, last].map(|at| &self.network.hosts[at]).map(|network| Overlayd {
+            network,
+            client: Client::new(&self.paths.status_socket(&network.host)),
             runtime: &runtime,
         });
         for host in &hosts {
             if let Some(why) = host.unavailable_reason()? {
-                return Ok(unmeasured(&format!("{} has none: {why}", host.node.host.name)));
+                return Ok(unmeasured(&format!("{} has none: {why}", host.network.host.name)));
             }
         }
-        let client = &hosts[0].node.container;
-        let server = &hosts[1].node.container;
+        let client = &hosts[0].network.container;
+        let server = &hosts[1].network.container;
         let connection = Connection::new(server, client, bridges[last].container().address, TRAFFIC_TIMEOUT)?;
         // On older kernels the fast path attaches to a bridge port only some time after its container begins
         // to send.
         let attached = retry_for(TRAFFIC_TIMEOUT, || {
             connection.round_trips(Duration::ZERO)?;
             hosts.iter().try_for_each(|host| {
-                let port = host.node.host.container;
+                let port = host.network.host.container;
                 ensure!(
-                    host.fast_path()?.ports.iter().any(|has| has == port),
+                    host.fast_path()?.ports.iter().any(|attached_port| attached_port == port),
                     "it was not attached to the port of {port}"
                 );
                 Ok(())
@@ -125,14 +129,14 @@ impl DemoCluster {
         if let Err(why) = attached {
             return Ok(unmeasured(&format!("{why:#}")));
         }
-        let mut with = Rounds::default();
-        let mut without = Rounds::default();
+        let mut fast = Rounds::default();
+        let mut slow = Rounds::default();
         for _ in 0..ROUNDS {
             // This order leaves the fast path on at the end.
-            round(&hosts, &connection, false, &mut without)?;
-            round(&hosts, &connection, true, &mut with)?;
+            round(&hosts, &connection, false, &mut slow)?;
+            round(&hosts, &connection, true, &mut fast)?;
         }
-        Ok(format_result(&with, &without))
+        Ok(format_result(&fast, &slow))
     }
 }
 
@@ -160,17 +164,17 @@ fn unmeasured(why: &str) -> String {
 }
 
 /// Formats the result, provided that the hosts' counters confirm that the packets took the intended paths.
-fn format_result(with: &Rounds, without: &Rounds) -> String {
-    let on = with.percent_by_fast_path();
-    let off = without.percent_by_fast_path();
+fn format_result(fast: &Rounds, slow: &Rounds) -> String {
+    let on = fast.percent_by_fast_path();
+    let off = slow.percent_by_fast_path();
     if on < 90 || off > 0 {
         return unmeasured(&format!("{on}% of the packets took it, and {off}% while it was paused"));
     }
-    let with = with.median();
-    let without = without.median();
-    let tenths = (with * 10 + without / 2) / without.max(1);
+    let fast = fast.median();
+    let slow = slow.median();
+    let tenths = (fast * 10 + slow / 2) / slow.max(1);
     format!(
-        "TCP round trips per second between two hosts' containers: {with} with the fast path, {without} without ({}.{} times).",
+        "TCP round trips per second between two hosts' containers: {fast} with the fast path, {slow} without ({}.{} times).",
         tenths / 10,
         tenths % 10
     )

@@ -65,8 +65,8 @@ impl DemoCluster {
         progress.step("three stores, with TLS for members and clients", || self.start_stores())?;
         progress
             .step("the network configuration", || with_logs(self.write_network_config(), &self.stores))?;
-        let masquerade = self.find_firewall_tool();
-        progress.step("overlayd on every host", || self.start_overlayds(&masquerade))?;
+        let firewall_tool = self.find_firewall_tool();
+        progress.step("overlayd on every host", || self.start_overlayds(&firewall_tool))?;
         let bridges = progress.step("a container behind docker0 on every host", || {
             let bridges = self.connect_containers()?;
             self.list_containers(&bridges).map(|()| bridges)
@@ -84,7 +84,7 @@ impl DemoCluster {
         progress.step("TCP from container to container, 1 MiB there and back", || {
             with_logs(self.exchange_over_tcp(&bridges), &self.overlayds)
         })?;
-        match masquerade {
+        match firewall_tool {
             Ok(_) => {
                 progress.step("ping from the containers to the outside, masqueraded", || {
                     with_logs(self.ping_outside(), &self.overlayds)

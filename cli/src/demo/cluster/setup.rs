@@ -125,18 +125,18 @@ impl DemoCluster {
     /// Connects every container to its host's `docker0`, with the addresses and the MTU of overlayd's `subnet.env`.
     pub(super) fn connect_containers(&self) -> Result<Vec<DockerBridge>> {
         let mut bridges = Vec::new();
-        for node in &self.network.hosts {
-            let file = self.paths.subnet_env(&node.host);
+        for host_network in &self.network.hosts {
+            let file = self.paths.subnet_env(&host_network.host);
             let text = fs::read_to_string(&file).with_context(|| format!("{}", file.display()))?;
             let bridge =
                 DockerBridge::from_subnet_env(&text).with_context(|| format!("{}", file.display()))?;
-            node.connect_container(&bridge)?;
+            host_network.connect_container(&bridge)?;
             self.progress.detail(&format!(
                 "{}  docker0 {}  mtu {}  {} {}",
-                node.host.name,
+                host_network.host.name,
                 bridge.address,
                 bridge.mtu,
-                node.container.name(),
+                host_network.container.name(),
                 bridge.container()
             ));
             bridges.push(bridge);
@@ -147,7 +147,7 @@ impl DemoCluster {
     /// Runs `work` in a host's namespace with a client of that host's store.
     fn with_client<T: Send>(
         &self,
-        node: &HostNetwork,
+        host_network: &HostNetwork,
         work: impl AsyncFnOnce(Client) -> Result<T> + Send,
     ) -> Result<T> {
         let tls = TlsFiles {
@@ -156,12 +156,12 @@ impl DemoCluster {
             key: Some(self.paths.key("admin")),
         };
         let config = Config {
-            endpoints: vec![node.host.client_url()],
+            endpoints: vec![host_network.host.client_url()],
             tls,
             request_timeout: Some(STORE_TIMEOUT),
             ..Config::default()
         };
-        node.namespace.run(|| {
+        host_network.namespace.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async { work(Client::new(config)?).await })
         })?

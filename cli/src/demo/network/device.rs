@@ -68,22 +68,26 @@ impl DemoNamespace {
     pub(crate) fn add_veth(
         &self,
         bridge: &str,
-        near: &str,
+        port_name: &str,
         other: &DemoNamespace,
-        far: &str,
+        peer_name: &str,
         mtu: u32,
     ) -> Result<()> {
         let fd = other.raw_fd();
         self.netlink(async |handle| {
             let controller = index_of(&handle, bridge).await?;
-            handle.link().add(veth(near, far, fd, mtu)).execute().await?;
-            let attach = LinkUnspec::new_with_name(near).controller(controller).up().build();
+            handle.link().add(veth(port_name, peer_name, fd, mtu)).execute().await?;
+            let attach = LinkUnspec::new_with_name(port_name).controller(controller).up().build();
             Ok(handle.link().set(attach).execute().await?)
         })
         .with_context(|| {
-            format!("{}: cannot connect {bridge} to {} by the veth pair {near}", self.name(), other.name())
+            format!(
+                "{}: cannot connect {bridge} to {} by the veth pair {port_name}",
+                self.name(),
+                other.name()
+            )
         })?;
-        other.set_up(far)
+        other.set_up(peer_name)
     }
 
     /// Brings a device up.
@@ -130,13 +134,13 @@ impl DemoNamespace {
 
 /// Builds the netlink request for a veth pair. The kernel creates the peer directly in the other namespace,
 /// so its name cannot collide with a device in this one.
-fn veth(near: &str, far: &str, far_namespace: RawFd, mtu: u32) -> LinkMessage {
+fn veth(port_name: &str, peer_name: &str, peer_namespace: RawFd, mtu: u32) -> LinkMessage {
     let end = |name: &str| {
         let builder = LinkUnspec::new_with_name(name);
         if mtu == 0 { builder } else { builder.mtu(mtu) }
     };
-    let peer = end(far).setns_by_fd(far_namespace).build();
-    let mut message = end(near).build();
+    let peer = end(peer_name).setns_by_fd(peer_namespace).build();
+    let mut message = end(port_name).build();
     message.attributes.push(LinkAttribute::LinkInfo(vec![
         LinkInfo::Kind(InfoKind::Veth),
         LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),

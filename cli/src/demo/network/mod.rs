@@ -61,8 +61,8 @@ impl DemoNetwork {
     /// # Errors
     /// When a namespace's file cannot be read.
     pub(super) fn namespaces(&self) -> Result<Vec<NamespaceRef>> {
-        let of_hosts = self.hosts.iter().flat_map(|host| [&host.namespace, &host.container]);
-        std::iter::once(&self.fabric).chain(of_hosts).map(DemoNamespace::to_ref).collect()
+        let host_namespaces = self.hosts.iter().flat_map(|host| [&host.namespace, &host.container]);
+        std::iter::once(&self.fabric).chain(host_namespaces).map(DemoNamespace::to_ref).collect()
     }
 }
 

@@ -46,11 +46,11 @@ impl DemoNamespace {
     /// # Errors
     /// When the kernel does not allow it; the message names the namespace.
     pub(crate) fn new(name: &str) -> Result<Self> {
-        let made = in_thread(|| -> io::Result<File> {
+        let created = in_thread(|| -> io::Result<File> {
             unshare(CloneFlags::CLONE_NEWNET)?;
             File::open("/proc/thread-self/ns/net")
         });
-        let file = made.with_context(|| format!("{name}: cannot create a network namespace"))?;
+        let file = created.with_context(|| format!("{name}: cannot create a network namespace"))?;
         let namespace = Self { name: name.to_owned(), file };
         namespace
             .netlink(async |handle| {

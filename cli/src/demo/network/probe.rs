@@ -34,7 +34,7 @@ impl Echoes {
     }
 
     /// Whether every request was answered.
-    pub(crate) fn complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.round_trips.len() == usize::from(self.sent)
     }
 }
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_an_echo_request_with_a_right_checksum() {
+    fn echo_request_has_a_valid_checksum() {
         let bytes = echo_request(7, 9, 33);
         let icmp = Icmpv4Slice::from_slice(&bytes).unwrap();
         assert_eq!(icmp.icmp_type(), Icmpv4Type::EchoRequest(IcmpEchoHeader { id: 7, seq: 9 }));
@@ -259,6 +259,6 @@ mod tests {
         assert_eq!(Echoes::default().median(), None);
         let echoes = Echoes { sent: 4, round_trips: vec![ms(9), ms(1), ms(2)] };
         assert_eq!(echoes.median(), Some(ms(2)));
-        assert!(!echoes.complete());
+        assert!(!echoes.is_complete());
     }
 }

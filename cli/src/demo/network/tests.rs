@@ -27,8 +27,8 @@ const A: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 1);
 const B: Ipv4Addr = Ipv4Addr::new(10, 9, 0, 2);
 
 /// Waits until echoes come back: a bridge forwards to a new port only after a moment.
-fn reach(net: &DemoNamespace, to: Ipv4Addr) {
-    let answers = || net.run(|| ping(to, 1, 8, ONE_TRY)).unwrap().unwrap().complete();
+fn wait_until_reachable(net: &DemoNamespace, to: Ipv4Addr) {
+    let answers = || net.run(|| ping(to, 1, 8, ONE_TRY)).unwrap().unwrap().is_complete();
     eventually(&format!("an echo from {to}"), TIMEOUT, || answers().then_some(()));
 }
 
@@ -38,8 +38,8 @@ fn pair() -> (DemoNamespace, DemoNamespace, DemoNamespace) {
     let a = DemoNamespace::new("a").unwrap();
     let b = DemoNamespace::new("b").unwrap();
     hub.add_bridge("br0", 1400).unwrap();
-    for (net, near, address) in [(&a, "near-a", A), (&b, "near-b", B)] {
-        hub.add_veth("br0", near, net, "eth0", 1400).unwrap();
+    for (net, port_name, address) in [(&a, "near-a", A), (&b, "near-b", B)] {
+        hub.add_veth("br0", port_name, net, "eth0", 1400).unwrap();
         net.add_address("eth0", Cidr { address, prefix_len: 24 }).unwrap();
     }
     (hub, a, b)
@@ -51,10 +51,10 @@ fn bridged_namespaces_communicate_without_adding_host_devices() {
     let before = host_devices();
     let (hub, a, b) = pair();
     // The largest payload is the MTU minus the IPv4 and ICMP headers.
-    let full = usize::from(1400_u16 - 28);
-    reach(&a, B);
-    let echoes = a.run(|| ping(B, 3, full, TIMEOUT)).unwrap().unwrap();
-    assert!(echoes.complete(), "{echoes:?}");
+    let max_payload = usize::from(1400_u16 - 28);
+    wait_until_reachable(&a, B);
+    let echoes = a.run(|| ping(B, 3, max_payload, TIMEOUT)).unwrap().unwrap();
+    assert!(echoes.is_complete(), "{echoes:?}");
     tcp_exchange(&b, &a, B, 300_000, TIMEOUT).unwrap();
     let device = device(&a, "eth0");
     assert_eq!((device.mtu, device.addresses), (1400, vec![Cidr { address: A, prefix_len: 24 }]));
@@ -113,7 +113,7 @@ fn demo_network_connects_hosts_to_the_fabric_and_containers_to_hosts() {
     assert_eq!(network.namespaces().unwrap().len(), 7);
     let first = &network.hosts[0];
     let second = &network.hosts[1];
-    reach(&first.namespace, second.host.address);
+    wait_until_reachable(&first.namespace, second.host.address);
     let text = "FLANNEL_SUBNET=172.17.71.1/24\nFLANNEL_MTU=1450\n";
     let bridge = DockerBridge::from_subnet_env(text).unwrap();
     first.connect_container(&bridge).unwrap();
@@ -121,7 +121,7 @@ fn demo_network_connects_hosts_to_the_fabric_and_containers_to_hosts() {
     assert_eq!((inside.mtu, inside.addresses), (1450, vec![bridge.container()]));
     // The container reaches its host's fabric address through docker0.
     let uplink = first.host.address;
-    reach(&first.container, uplink);
+    wait_until_reachable(&first.container, uplink);
     // Without an overlay, the fabric has no return route to a container.
     let lost = first.container.run(|| ping(GATEWAY.address, 1, 8, SILENCE)).unwrap().unwrap();
     assert_eq!(lost.median(), None);

@@ -30,20 +30,20 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         source_check: parsed.bool("datapath-source-check"),
         fast_path: parsed.bool("datapath-fast-path"),
         fast_path_external: parsed.bool("datapath-fast-path-external"),
-        obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.given(name).is_some()).collect(),
+        obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
     })
 }
 
-fn cpus(given: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
-    let Some(given) = given else { return Ok(Vec::new()) };
-    let wrong = |why: &str| invalid_value("datapath-cpus", given, why);
+fn cpus(value: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
+    let Some(value) = value else { return Ok(Vec::new()) };
+    let invalid = |why: &str| invalid_value("datapath-cpus", value, why);
     let number = |word: &str| word.trim().parse().ok().filter(|cpu| *cpu <= MAX_CPU);
-    let cpus: Option<Vec<usize>> = given.split(',').map(number).collect();
-    let cpus = cpus.ok_or_else(|| wrong("must be a comma-separated list of CPU numbers from 0 to 1023"))?;
+    let cpus: Option<Vec<usize>> = value.split(',').map(number).collect();
+    let cpus = cpus.ok_or_else(|| invalid("must be a comma-separated list of CPU numbers from 0 to 1023"))?;
     if cpus.len() != queues {
         let why =
             format!("lists {} CPUs, but -datapath-queues is {queues}: pass one CPU per queue", cpus.len());
-        return Err(wrong(&why));
+        return Err(invalid(&why));
     }
     Ok(cpus)
 }

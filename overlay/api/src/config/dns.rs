@@ -21,24 +21,24 @@ pub struct DnsOptions {
 /// Parses the DNS options. Returns `None` without `-dns`.
 pub(super) fn options(parsed: &Parsed) -> Result<Option<DnsOptions>, UsageError> {
     const UPSTREAM: &str = "dns-upstream";
-    let server = |given: &str| {
-        let server = given.parse().or_else(|_| given.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
+    let server = |value: &str| {
+        let server = value.parse().or_else(|_| value.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT)));
         let server = server.ok().filter(|server| server.port() != 0 && !server.ip().is_unspecified());
         server.ok_or_else(|| {
             invalid_value(
                 UPSTREAM,
-                given,
+                value,
                 "must be the address of a name server, such as 10.0.0.2 or 10.0.0.2:5353",
             )
         })
     };
-    let given = parsed.values(UPSTREAM);
-    let servers = given.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|it| !it.is_empty());
+    let value = parsed.values(UPSTREAM);
+    let servers = value.iter().flat_map(|list| list.split(',')).map(str::trim).filter(|it| !it.is_empty());
     let upstream = servers.map(server).collect::<Result<Vec<_>, _>>()?;
     if upstream.len() > MAX_SERVERS {
         return Err(invalid_value(
             UPSTREAM,
-            &given.join(","),
+            &value.join(","),
             &format!("takes at most {MAX_SERVERS} name servers"),
         ));
     }

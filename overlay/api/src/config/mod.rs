@@ -202,13 +202,13 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
         .collect();
     // The systemd units of the partial modes share the daemon's environment variables. An error in a variable
     // that they do not use must not leave the host without firewall rules or DNS.
-    let needs = flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, &|_| None)
-        .map_or(&[][..], |given| {
-            PARTIAL_MODES.iter().find(|(job, _)| given.bool(job)).map_or(&[], |(_, needs)| needs)
+    let mode_flags =
+        flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, &|_| None).map_or(&[][..], |given| {
+            PARTIAL_MODES.iter().find(|(mode, _)| given.bool(mode)).map_or(&[], |(_, mode_flags)| mode_flags)
         });
-    let needed_flags = known.iter().filter(|flag| needs.contains(&flag.name));
+    let needed_flags = known.iter().filter(|flag| mode_flags.contains(&flag.name));
     let used: Vec<String> = needed_flags.flat_map(|flag| flag.variables(ENV_PREFIX, ALIASES)).collect();
-    let is_used = |variable: &str| needs.is_empty() || used.iter().any(|name| name == variable);
+    let is_used = |variable: &str| mode_flags.is_empty() || used.iter().any(|name| name == variable);
     let env = &|variable: &str| env(variable).filter(|_| is_used(variable));
     let parsed = match flags::parse_with_aliases(&known, ALIASES, ENV_PREFIX, args, env) {
         Err(FlagError::Help) => return Ok(Command::Help),
@@ -220,8 +220,8 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
     if let Some((name, _, instead)) = UNSUPPORTED.iter().find(|(name, ..)| !has_no_effect(&parsed, name)) {
         return Err(UsageError::Refused { name, instead });
     }
-    if let Some(word) = parsed.rest().first() {
-        return Err(UsageError::Argument(word.clone()));
+    if let Some(argument) = parsed.rest().first() {
+        return Err(UsageError::Argument(argument.clone()));
     }
     let command = if parsed.bool("firewall-only") {
         Command::FirewallOnly
@@ -234,8 +234,8 @@ pub fn parse(args: &[String], env: &dyn Fn(&str) -> Option<String>) -> Result<Co
 }
 
 fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, UsageError> {
-    let given = text(parsed, "etcd-endpoints").split(',').map(str::trim);
-    let endpoints: Vec<String> = given.filter(|s| !s.is_empty()).map(str::to_owned).collect();
+    let raw = text(parsed, "etcd-endpoints").split(',').map(str::trim);
+    let endpoints: Vec<String> = raw.filter(|s| !s.is_empty()).map(str::to_owned).collect();
     if endpoints.is_empty() && kube.is_none() {
         return Err(invalid_value(
             "etcd-endpoints",
@@ -258,17 +258,17 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
             "every endpoint must be a URL that starts with http:// or https://",
         ));
     }
-    let margin_min = number(parsed, "subnet-lease-renew-margin", u64::MAX)?;
-    if !(1..=1439).contains(&margin_min) {
-        return Err(UsageError::RenewMargin(margin_min));
+    let margin_minutes = number(parsed, "subnet-lease-renew-margin", u64::MAX)?;
+    if !(1..=1439).contains(&margin_minutes) {
+        return Err(UsageError::RenewMargin(margin_minutes));
     }
     let public_ip = |family| {
-        let given = parsed.value(public_ip_flag(family).trim_start_matches('-'));
-        let read = given.map(|text| {
+        let raw = parsed.value(public_ip_flag(family).trim_start_matches('-'));
+        let parsed_ip = raw.map(|text| {
             let address = text.parse().ok().filter(|address| Family::of(*address) == family);
             address.ok_or_else(|| UsageError::PublicIp { given: text.to_owned(), family })
         });
-        read.transpose()
+        parsed_ip.transpose()
     };
     let interval = |flag| match number(parsed, flag, 86_400)? {
         0 => Err(invalid_value(flag, "0", "must be 1 to 86400 seconds")),
@@ -300,7 +300,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
             .map(|file| saved_subnet_file(file, Path::new(text(parsed, "subnet-file")))),
         cni_conf: cni_conf(parsed)?,
         cni_state_dir: parsed.value("cni-state-dir").map(PathBuf::from),
-        renew_margin: Duration::from_secs(margin_min * 60),
+        renew_margin: Duration::from_secs(margin_minutes * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
         dns: dns::options(parsed)?,
@@ -344,10 +344,10 @@ impl Config {
 
 /// Resolves `-saved-subnet-file`. A `value` that ends with a slash is a directory, in which each network's
 /// file has the same name as its `subnet.env`.
-fn saved_subnet_file(given: &str, subnet_file: &Path) -> PathBuf {
+fn saved_subnet_file(value: &str, subnet_file: &Path) -> PathBuf {
     match subnet_file.file_name() {
-        Some(name) if given.ends_with('/') => Path::new(given).join(name),
-        _ => PathBuf::from(given),
+        Some(name) if value.ends_with('/') => Path::new(value).join(name),
+        _ => PathBuf::from(value),
     }
 }
 
@@ -373,12 +373,12 @@ fn invalid_value(name: &'static str, value: &str, why: &str) -> UsageError {
 }
 
 fn number(parsed: &Parsed, name: &'static str, max: u64) -> Result<u64, UsageError> {
-    let given = text(parsed, name);
-    match given.parse() {
+    let value = text(parsed, name);
+    match value.parse() {
         Ok(n) if n <= max => Ok(n),
-        Ok(_) => Err(invalid_value(name, given, &format!("must be at most {max}"))),
+        Ok(_) => Err(invalid_value(name, value, &format!("must be at most {max}"))),
         // Use Go's error message, which flanneld's users know.
-        Err(_) => Err(FlagError::invalid_number(name, given).into()),
+        Err(_) => Err(FlagError::invalid_number(name, value).into()),
     }
 }
 
@@ -442,14 +442,14 @@ fn logging(parsed: &Parsed) -> Result<(tracing::Level, LogFormat), UsageError> {
 
 /// Formats all settings except the password for the startup log line.
 fn settings(parsed: &Parsed) -> String {
-    let shown = FLAGS
+    let logged_flags = FLAGS
         .iter()
         .filter(|flag| !["etcd-password", "firewall-only", "dns-only", "version"].contains(&flag.name));
     let setting = |flag: &Flag| match flag.kind {
         Kind::List => format!("{}={}", flag.name, parsed.values(flag.name).join(",")),
         Kind::Bool | Kind::Value => format!("{}={}", flag.name, text(parsed, flag.name)),
     };
-    shown.map(setting).collect::<Vec<_>>().join(" ")
+    logged_flags.map(setting).collect::<Vec<_>>().join(" ")
 }
 
 impl fmt::Display for Config {

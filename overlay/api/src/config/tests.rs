@@ -24,10 +24,10 @@ fn error(line: &str) -> String {
 
 #[test]
 fn firewall_only_and_dns_only_ignore_invalid_unrelated_variables() {
-    for wrong in
+    for invalid_variable in
         [("FLANNELD_IP_MASQ", "yes"), ("FLANNELD_ETCD_ENDPOINTS", "web1"), ("FLANNELD_KUBE_SUBNET_MGR", "1")]
     {
-        let env = [wrong, ("FLANNELD_NAMES", "true"), ("FLANNELD_SAVED_SUBNET_FILE", "/saved/")];
+        let env = [invalid_variable, ("FLANNELD_NAMES", "true"), ("FLANNELD_SAVED_SUBNET_FILE", "/saved/")];
         let is_saved = |config: &Config| config.persistent_file("json").starts_with("/saved");
         assert!(run("", &env).is_err());
         assert!(matches!(run("-filter-only", &env), Ok(Command::FirewallOnly(config)) if is_saved(&config)));
@@ -38,7 +38,7 @@ fn firewall_only_and_dns_only_ignore_invalid_unrelated_variables() {
 }
 
 #[test]
-fn the_defaults_are_flannelds() {
+fn defaults_match_flanneld() {
     let c = config("", &[]);
     assert_eq!(c.endpoints, ["http://127.0.0.1:4001", "http://127.0.0.1:2379"]);
     assert_eq!((c.prefix.as_str(), c.ip_masq, c.forward_rules), ("/coreos.com/network", false, true));
@@ -48,7 +48,7 @@ fn the_defaults_are_flannelds() {
 }
 
 #[test]
-fn tutorial_command_line_is_accepted() {
+fn typical_flanneld_tls_command_line_is_accepted() {
     let c = config(
         "--ip-masq --etcd-endpoints=https://192.168.31.63:2379,https://192.168.31.65:2379 -etcd-cafile=/opt/etcd/ssl/ca.pem -etcd-certfile=/opt/etcd/ssl/server.pem -etcd-keyfile=/opt/etcd/ssl/server-key.pem",
         &[],
@@ -144,9 +144,9 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         obsolete_flags: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);
-    let words =
+    let expected_settings =
         "datapath=rust datapath-spin-us=0 datapath-queues=2 datapath-cpus=0, 2 datapath-source-check=false";
-    assert!(c.to_string().contains(words), "{c}");
+    assert!(c.to_string().contains(expected_settings), "{c}");
     assert_eq!(config("-status-socket off", &[]).status_socket, None);
     assert_eq!(config("-status-socket /s", &[]).status_socket.unwrap().to_str(), Some("/s"));
 }
@@ -167,14 +167,14 @@ fn runtime_files_are_named_after_the_subnet_file() {
 
 #[test]
 fn docker_forward_rules_require_iptables_forward_rules() {
-    let passes = |line: &str| config(line, &[]).docker_forward_rules;
-    assert!(passes(""));
-    assert!(!passes("-docker-forward-rules=false") && !passes("-iptables-forward-rules=false"));
+    let is_enabled = |line: &str| config(line, &[]).docker_forward_rules;
+    assert!(is_enabled(""));
+    assert!(!is_enabled("-docker-forward-rules=false") && !is_enabled("-iptables-forward-rules=false"));
 }
 
 #[test]
 fn errors_name_the_flag_and_the_value() {
-    for (line, words) in [
+    for (line, expected) in [
         ("-bogus", "flag provided but not defined: -bogus"),
         (
             "-subnet-lease-renew-margin=abc",
@@ -208,7 +208,7 @@ fn errors_name_the_flag_and_the_value() {
         ("-iface", "flag needs an argument: -iface"),
     ] {
         let error = error(line);
-        assert!(error.contains(words), "{line}: {error}");
+        assert!(error.contains(expected), "{line}: {error}");
     }
 }
 
@@ -241,17 +241,17 @@ fn each_network_has_a_saved_subnet_of_its_own_in_a_directory() {
         [subnet, network].map(|file| file.to_str().unwrap().to_owned())
     };
     let directory = "-saved-subnet-file=/var/lib/overlay/";
-    let first = ["/var/lib/overlay/subnet.env", "/var/lib/overlay/overlayd.config.json"];
-    assert_eq!(saved(directory), first);
-    let second = ["/var/lib/overlay/blue.env", "/var/lib/overlay/overlayd-blue.config.json"];
-    assert_eq!(saved(&format!("{directory} -subnet-file=/run/flannel/blue.env")), second);
+    let default_files = ["/var/lib/overlay/subnet.env", "/var/lib/overlay/overlayd.config.json"];
+    assert_eq!(saved(directory), default_files);
+    let blue_files = ["/var/lib/overlay/blue.env", "/var/lib/overlay/overlayd-blue.config.json"];
+    assert_eq!(saved(&format!("{directory} -subnet-file=/run/flannel/blue.env")), blue_files);
     assert_eq!(saved("-saved-subnet-file=/a/subnet.env")[0], "/a/subnet.env");
 }
 
 #[test]
-fn released_spellings_set_the_renamed_flags() {
+fn flag_names_of_0_3_0_set_the_renamed_flags() {
     let defaults = config("", &[]).settings;
-    for (released, current, value) in [
+    for (alias, current, value) in [
         ("names", "dns", "true"),
         ("names-upstream", "dns-upstream", "10.0.0.2"),
         ("names-resolv-conf", "dns-resolv-conf", "/dev/null"),
@@ -260,7 +260,7 @@ fn released_spellings_set_the_renamed_flags() {
     ] {
         let expected = config(&format!("-{current}={value}"), &[]).settings;
         assert_ne!(expected, defaults, "{current}");
-        for name in [released, current] {
+        for name in [alias, current] {
             let variable = flag(name, Kind::Value, "", "").variable(ENV_PREFIX);
             assert_eq!(config(&format!("-{name}={value}"), &[]).settings, expected);
             assert_eq!(config("", &[(&variable, value)]).settings, expected);

@@ -43,7 +43,7 @@ pub fn parse(label: &Label) -> Result<Vec<(ClientSelector, Ports)>, InvalidLabel
     let entry = |text: &str| {
         let (name, ports) = text.split_once(':').map_or((text, None), |(name, ports)| (name, Some(ports)));
         let name = name.strip_suffix(ZONE).and_then(|name| name.strip_suffix('.')).unwrap_or(name);
-        let who = match name {
+        let selector = match name {
             "*" => ClientSelector::Everybody,
             "hosts" => ClientSelector::Hosts,
             _ if name.parse::<IpAddr>().is_ok() => return Err(InvalidLabel::Name(name.to_owned())),
@@ -51,7 +51,7 @@ pub fn parse(label: &Label) -> Result<Vec<(ClientSelector, Ports)>, InvalidLabel
         };
         let ports =
             ports.map_or(Some(Ports::All), range).ok_or_else(|| InvalidLabel::Port(text.to_owned()))?;
-        Ok((who, ports))
+        Ok((selector, ports))
     };
     if label.as_str().len() > Label::MAX_LEN {
         return Err(InvalidLabel::TooLong);
@@ -60,7 +60,7 @@ pub fn parse(label: &Label) -> Result<Vec<(ClientSelector, Ports)>, InvalidLabel
 }
 
 /// Returns whether this value of the label can be parsed.
-pub fn is_readable(label: &Label) -> bool {
+pub fn is_valid(label: &Label) -> bool {
     parse(label).is_ok()
 }
 

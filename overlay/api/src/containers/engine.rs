@@ -130,8 +130,9 @@ pub fn created_services(line: &[u8]) -> Vec<Name> {
 fn services(labels: &BTreeMap<String, String>) -> Vec<Name> {
     let Some(Compose { project, service, .. }) = compose(labels) else { return Vec::new() };
     // The label looks like `db:service_started:false,cache:service_healthy:false`.
-    let needs = labels.get("com.docker.compose.depends_on").into_iter().flat_map(|list| list.split(','));
-    let all = needs.filter_map(|need| need.split(':').next()).chain([service.as_str()]);
+    let dependencies =
+        labels.get("com.docker.compose.depends_on").into_iter().flat_map(|list| list.split(','));
+    let all = dependencies.filter_map(|need| need.split(':').next()).chain([service.as_str()]);
     all.filter_map(|service| format!("{service}.{project}").parse().ok()).collect()
 }
 
@@ -355,10 +356,10 @@ impl Endpoint {
     /// then the hostname to those aliases.
     fn network(self, name: &str, automatic: &[&str], id: &str, hostname: Option<&str>) -> Network {
         let aliases = self.aliases.as_deref().unwrap_or_default();
-        let (given, added) =
+        let (user_aliases, added) =
             aliases.split_at(aliases.iter().position(|alias| alias == id).unwrap_or(aliases.len()));
         let added = added.iter().filter(|alias| Some(alias.as_str()) != hostname);
-        let chosen = given.iter().chain(added).filter(|alias| !automatic.contains(&alias.as_str()));
+        let chosen = user_aliases.iter().chain(added).filter(|alias| !automatic.contains(&alias.as_str()));
         Network {
             name: Text::lossy(name),
             addresses: self.addresses().collect(),

@@ -22,11 +22,11 @@ const PODMAN_5: &str = include_str!("../../../tests/engines/podman-5.8.txt");
 
 fn responses<'a>(recorded: &'a str, kind: &str) -> Vec<&'a [u8]> {
     let lines = recorded.lines().filter_map(|line| line.split_once(' '));
-    lines.filter(|(of, _)| *of == kind).map(|(_, answer)| answer.as_bytes()).collect()
+    lines.filter(|(line_kind, _)| *line_kind == kind).map(|(_, response)| response.as_bytes()).collect()
 }
 
-fn summary(answer: &[u8]) -> String {
-    let Some(Running { container, pid, .. }) = parse_inspect(answer, Runtime::Docker).unwrap() else {
+fn summary(response: &[u8]) -> String {
+    let Some(Running { container, pid, .. }) = parse_inspect(response, Runtime::Docker).unwrap() else {
         return "stopped".to_owned();
     };
     assert!(pid > 1);
@@ -37,11 +37,11 @@ fn summary(answer: &[u8]) -> String {
 
 #[test]
 fn all_runtimes_yield_the_same_container_entries() {
-    for (recorded, first, count) in
+    for (recorded, bridge_prefix, count) in
         [(DOCKER_20, "172.17", 6), (DOCKER_28, "172.17", 6), (PODMAN_4, "10.88", 5), (PODMAN_5, "10.88", 5)]
     {
         let wanted = [
-            &format!("my_app.v2 at [{first}.0.2] Unchecked"),
+            &format!("my_app.v2 at [{bridge_prefix}.0.2] Unchecked"),
             "cache kv at [10.1.2.130] Unchecked",
             "onhost at [] Unchecked",
             "side at [] Unchecked",
@@ -73,15 +73,15 @@ fn services_are_known_before_they_run() {
 
 #[test]
 fn only_a_containers_own_stop_signal_stops_it() {
-    let mut answer: Value = serde_json::from_slice(responses(DOCKER_20, "inspect")[0]).unwrap();
-    let id = answer["Id"].clone();
-    let sent = |action: &str, signal: i32| {
+    let mut response: Value = serde_json::from_slice(responses(DOCKER_20, "inspect")[0]).unwrap();
+    let id = response["Id"].clone();
+    let parse_event = |action: &str, signal: i32| {
         let actor = json!({"ID": id, "Attributes": {"signal": signal.to_string()}});
         parse_kill_event(
             json!({"Type": "container", "Action": action, "Actor": actor}).to_string().as_bytes(),
         )
     };
-    assert_eq!(sent("start", 15), None);
+    assert_eq!(parse_event("start", 15), None);
     for (setting, stopping) in [
         (json!(null), [9, 15]),
         (json!("SIGQUIT"), [3, 9]),
@@ -89,10 +89,11 @@ fn only_a_containers_own_stop_signal_stops_it() {
         (json!("SIGRTMIN+3"), [9, 37]),
         (json!(3), [3, 9]),
     ] {
-        answer["Config"]["StopSignal"] = setting.clone();
-        let running = parse_inspect(answer.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
-        let found = (1..64).filter(|signal| running.is_stopped_by(sent("kill", *signal).unwrap().1));
-        assert_eq!(found.collect::<Vec<_>>(), stopping, "{setting}");
+        response["Config"]["StopSignal"] = setting.clone();
+        let running = parse_inspect(response.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
+        let stop_signals =
+            (1..64).filter(|signal| running.is_stopped_by(parse_event("kill", *signal).unwrap().1));
+        assert_eq!(stop_signals.collect::<Vec<_>>(), stopping, "{setting}");
     }
 }
 
@@ -114,7 +115,7 @@ fn events_yield_the_container_id_and_never_the_network_id() {
 }
 
 #[test]
-fn the_version_is_the_nearest_that_the_server_has() {
+fn negotiation_picks_the_closest_supported_version() {
     let version = |json: &[u8]| negotiate(json).unwrap().to_string();
     assert_eq!(version(responses(DOCKER_20, "version")[0]), "1.41");
     assert_eq!(version(responses(DOCKER_28, "version")[0]), "1.51");
@@ -125,69 +126,78 @@ fn the_version_is_the_nearest_that_the_server_has() {
 }
 
 /// Returns the recorded inspect response of the Compose container, after applying `change`.
-fn changed(change: impl FnOnce(&mut Value)) -> Vec<u8> {
-    let mut answer: Value = serde_json::from_slice(responses(DOCKER_28, "inspect")[5]).unwrap();
-    change(&mut answer);
-    answer.to_string().into_bytes()
+fn modified_response(change: impl FnOnce(&mut Value)) -> Vec<u8> {
+    let mut response: Value = serde_json::from_slice(responses(DOCKER_28, "inspect")[5]).unwrap();
+    change(&mut response);
+    response.to_string().into_bytes()
 }
 
 #[test]
 fn only_a_replica_has_the_name_of_its_service() {
-    let of_the_image = json!({"com.docker.compose.project": "shop", "com.docker.compose.service": "db"});
-    let run_by_hand = changed(|answer| answer["Config"]["Labels"] = of_the_image);
-    let one_off = changed(|answer| answer["Config"]["Labels"]["com.docker.compose.oneoff"] = json!("True"));
-    for answer in [run_by_hand, one_off] {
-        assert!(!summary(&answer).contains("db.shop"));
+    let image_labels = json!({"com.docker.compose.project": "shop", "com.docker.compose.service": "db"});
+    let started_manually = modified_response(|response| response["Config"]["Labels"] = image_labels);
+    let one_off = modified_response(|response| {
+        response["Config"]["Labels"]["com.docker.compose.oneoff"] = json!("True");
+    });
+    for response in [started_manually, one_off] {
+        assert!(!summary(&response).contains("db.shop"));
     }
 }
 
 #[test]
 fn only_explicit_hostnames_and_links_become_local_names() {
-    let local = |answer: &[u8]| {
+    let local = |response: &[u8]| {
         json!(
-            parse_inspect(answer, Runtime::Docker).unwrap().map(|it| it.container.local).unwrap_or_default()
+            parse_inspect(response, Runtime::Docker)
+                .unwrap()
+                .map(|it| it.container.local)
+                .unwrap_or_default()
         )
     };
-    for answer in
+    for response in
         [DOCKER_20, DOCKER_28, PODMAN_4, PODMAN_5].into_iter().flat_map(|it| responses(it, "inspect"))
     {
-        assert_eq!(local(answer), json!({}));
+        assert_eq!(local(response), json!({}));
     }
-    let given = changed(|answer| {
-        answer["Config"]["Hostname"] = json!("Rabbit1");
-        answer["NetworkSettings"]["Networks"]["weft"]["Links"] =
+    let explicit = modified_response(|response| {
+        response["Config"]["Hostname"] = json!("Rabbit1");
+        response["NetworkSettings"]["Networks"]["weft"]["Links"] =
             json!(["a:b", "/c:/web/d", "e", "f:f", "g:$(h)", ":"]);
     });
-    assert_eq!(local(&given), json!({"hostname": "rabbit1", "links": [["b", "a"], ["d", "c"]]}));
+    assert_eq!(local(&explicit), json!({"hostname": "rabbit1", "links": [["b", "a"], ["d", "c"]]}));
 }
 
 #[test]
 fn a_host_name_is_an_alias_only_if_it_was_given_as_one() {
-    for (place, is_alias) in [(0, true), (2, false)] {
-        let answer = changed(|answer| {
-            let mut aliases = vec!["db", &answer["Id"].as_str().unwrap()[..12]];
-            aliases.insert(place, "pg");
-            answer["NetworkSettings"]["Networks"]["weft"]["Aliases"] = json!(aliases);
-            answer["Config"]["Hostname"] = json!("pg");
+    for (index, is_alias) in [(0, true), (2, false)] {
+        let response = modified_response(|response| {
+            let mut aliases = vec!["db", &response["Id"].as_str().unwrap()[..12]];
+            aliases.insert(index, "pg");
+            response["NetworkSettings"]["Networks"]["weft"]["Aliases"] = json!(aliases);
+            response["Config"]["Hostname"] = json!("pg");
         });
-        assert_eq!(summary(&answer).contains(" pg "), is_alias);
+        assert_eq!(summary(&response).contains(" pg "), is_alias);
     }
 }
 
 #[test]
 fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
     for hostile in ["$(reboot)\u{1b}[2J", "../../../config", "a\nb", "*", "", &"x".repeat(100_000)] {
-        let answer = changed(|answer| {
-            answer["Config"]["Labels"]["com.docker.compose.project"] = json!(hostile);
+        let response = modified_response(|response| {
+            response["Config"]["Labels"]["com.docker.compose.project"] = json!(hostile);
             let weft = json!({"IPAddress": "10.1.2.131", "GlobalIPv6Address": hostile, "Aliases": [hostile]});
-            answer["NetworkSettings"]["Networks"] = json!({hostile: weft});
+            response["NetworkSettings"]["Networks"] = json!({hostile: weft});
         });
-        assert_eq!(summary(&answer), "shop-db-1 at [10.1.2.131] Healthy");
-        let container = parse_inspect(&answer, Runtime::Docker).unwrap().unwrap().container;
+        assert_eq!(summary(&response), "shop-db-1 at [10.1.2.131] Healthy");
+        let container = parse_inspect(&response, Runtime::Docker).unwrap().unwrap().container;
         let json = serde_json::to_string(&container).unwrap();
         assert!(json.len() < 1000 && !json.contains(['\\', '$', '/', '*']), "{json}");
     }
     assert!(
-        parse_inspect(&changed(|answer| answer["Id"] = json!("../../../info")), Runtime::Docker).is_err()
+        parse_inspect(
+            &modified_response(|response| response["Id"] = json!("../../../info")),
+            Runtime::Docker
+        )
+        .is_err()
     );
 }

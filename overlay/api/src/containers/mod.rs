@@ -193,7 +193,7 @@ impl List {
     /// Creates a list that is truncated to the limits and sorted, so that the runtime's order does not
     /// matter.
     pub fn new(mut containers: Vec<Container>, unreachable: Vec<Runtime>) -> Self {
-        let all = containers.len();
+        let total = containers.len();
         containers.iter_mut().for_each(Container::truncate_to_limits);
         containers.sort();
         containers.truncate(MAX_CONTAINERS);
@@ -203,7 +203,7 @@ impl List {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
             remaining_bytes.checked_sub(size).inspect(|left| remaining_bytes = *left).is_some()
         });
-        Self { left_out: all - containers.len(), containers, unreachable, ..Self::default() }
+        Self { left_out: total - containers.len(), containers, unreachable, ..Self::default() }
     }
 
     /// Sets the services, up to the list's limits.
@@ -295,12 +295,12 @@ impl Container {
     /// Returns a copy with only the addresses that match `is_wanted`, and only the networks that have such an
     /// address. Returns `None` if no address matches.
     pub fn filter_addresses(&self, is_wanted: impl Fn(IpAddr) -> bool) -> Option<Self> {
-        let mut inside = self.clone();
-        inside.networks.retain_mut(|network| {
+        let mut filtered = self.clone();
+        filtered.networks.retain_mut(|network| {
             network.addresses.retain(|address| is_wanted(*address));
             !network.addresses.is_empty()
         });
-        (!inside.networks.is_empty()).then_some(inside)
+        (!filtered.networks.is_empty()).then_some(filtered)
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -403,8 +403,8 @@ fn looks_generated(name: &str) -> bool {
     name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second) && second.len() > 2)
 }
 
-fn at_most(count: usize, most: usize, what: &'static str) -> Result<(), InvalidList> {
-    if count > most { Err(InvalidList::TooMany(most, what)) } else { Ok(()) }
+fn at_most(count: usize, max: usize, what: &'static str) -> Result<(), InvalidList> {
+    if count > max { Err(InvalidList::TooMany(max, what)) } else { Ok(()) }
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {

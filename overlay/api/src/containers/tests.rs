@@ -26,8 +26,8 @@ fn names(container: &Container) -> Vec<String> {
 
 #[test]
 fn a_replica_has_its_own_names_and_shares_those_of_its_service_and_its_overlay_network() {
-    let inside = database().filter_addresses(|address| address.to_string().starts_with("10.")).unwrap();
-    assert_eq!(names(&inside), ["1.db.shop Own", "db.shop Shared", "orders Shared", "shop_db_1 Own"]);
+    let in_overlay = database().filter_addresses(|address| address.to_string().starts_with("10.")).unwrap();
+    assert_eq!(names(&in_overlay), ["1.db.shop Own", "db.shop Shared", "orders Shared", "shop_db_1 Own"]);
     assert_eq!(database().filter_addresses(|_| false), None);
 }
 
@@ -43,8 +43,8 @@ fn container_without_a_valid_dns_name_uses_its_id() {
 #[test]
 fn list_with_unsafe_text_is_rejected_without_quoting_it() {
     let json = List::new(vec![database()], vec![]).to_json();
-    for word in ["0123456789ab", "Shop_db_1", "shop", "weft", "orders", "10.1.2.130"] {
-        let hostile = json.replace(&format!("\"{word}\""), r#""\u001b[2J$(reboot)""#);
+    for field_value in ["0123456789ab", "Shop_db_1", "shop", "weft", "orders", "10.1.2.130"] {
+        let hostile = json.replace(&format!("\"{field_value}\""), r#""\u001b[2J$(reboot)""#);
         let error = List::parse(hostile.as_bytes()).unwrap_err().to_string();
         assert!(
             error.starts_with("it is not a valid container list") && !error.contains("reboot"),

@@ -77,10 +77,10 @@ fn is_text_char(character: char) -> bool {
     is_dns_label_char(character) || matches!(character, '.' | '?')
 }
 
-fn check(text: &str, longest: usize, is_allowed: fn(char) -> bool) -> Result<(), InvalidText> {
+fn check(text: &str, max_len: usize, is_allowed: fn(char) -> bool) -> Result<(), InvalidText> {
     match text.len() {
         0 => Err(InvalidText::Empty),
-        length if length > longest => Err(InvalidText::TooLong(longest)),
+        length if length > max_len => Err(InvalidText::TooLong(max_len)),
         _ if !text.chars().all(is_allowed) => Err(InvalidText::Character),
         _ => Ok(()),
     }

@@ -10,15 +10,15 @@ pub struct Counts(BTreeMap<String, usize>);
 
 impl Counts {
     /// Increments the count of `name` if `is_added` is set, and otherwise decrements it.
-    pub fn count(&mut self, name: &str, is_added: bool) {
+    pub fn update(&mut self, name: &str, is_added: bool) {
         let before = self.0.remove(name).unwrap_or(0);
         let now = if is_added { before + 1 } else { before.saturating_sub(1) };
         self.0.extend((now > 0).then(|| (name.to_owned(), now)));
     }
 
     /// Updates the counts of all parent domains of `name`: for `1.db.shop`, these are `db.shop` and `shop`.
-    pub fn count_parents(&mut self, name: &str, is_added: bool) {
-        name.match_indices('.').for_each(|(dot, _)| self.count(&name[dot + 1..], is_added));
+    pub fn update_parents(&mut self, name: &str, is_added: bool) {
+        name.match_indices('.').for_each(|(dot, _)| self.update(&name[dot + 1..], is_added));
     }
 
     pub fn has(&self, name: &str) -> bool {

@@ -90,18 +90,18 @@ impl HostServices {
     /// is in the host's overlay subnets.
     #[must_use]
     pub fn updated(&self, list: &List, is_own: impl Fn(IpAddr) -> bool, known: &KnownNames) -> Self {
-        let inside: Vec<Container> =
+        let in_overlay: Vec<Container> =
             list.containers.iter().filter_map(|it| it.filter_addresses(&is_own)).collect();
         let running: BTreeSet<Name> =
-            inside.iter().filter_map(|it| it.compose.as_ref()?.service_name()).collect();
+            in_overlay.iter().filter_map(|it| it.compose.as_ref()?.service_name()).collect();
         let is_complete = list.unreachable.is_empty() && self.runtimes.is_subset(&list.answered);
-        let is_there = |name: &&Name| {
+        let exists = |name: &&Name| {
             list.services.contains(*name)
                 || running.contains(*name)
                 || !is_complete && self.services.contains(*name)
         };
         let (mut services, mut former): (BTreeSet<Name>, BTreeSet<Name>) =
-            self.all_services().cloned().partition(|name| is_there(&name));
+            self.all_services().cloned().partition(|name| exists(&name));
         // At the limit, known services take precedence over new ones.
         let new: Vec<Name> =
             running.difference(&services).take(MAX_SERVICES - services.len()).cloned().collect();
@@ -110,22 +110,21 @@ impl HostServices {
         let former: BTreeSet<Name> = former.into_iter().take(MAX_SERVICES - services.len()).collect();
 
         let is_service = |owner: &Name| services.contains(owner) || former.contains(owner);
-        let mut names: BTreeMap<Name, Name> = inside.iter().flat_map(persistent_names).collect();
+        let mut names: BTreeMap<Name, Name> = in_overlay.iter().flat_map(persistent_names).collect();
         names.retain(|_, owner| is_single_label(owner) || is_service(owner));
         let active: BTreeSet<&Name> = names.values().chain(&running).collect();
         // A running owner keeps only its current names and the names of its stopped containers.
         let stays = |(name, owner): &(&Name, &Name)| {
-            let is_there = if is_single_label(owner) {
+            let exists = if is_single_label(owner) {
                 !is_complete || list.stopped.contains(*owner)
             } else {
                 is_service(owner)
             };
-            !names.contains_key(*name)
-                && (list.stopped.contains(*name) || is_there && !active.contains(owner))
+            !names.contains_key(*name) && (list.stopped.contains(*name) || exists && !active.contains(owner))
         };
-        let earlier: Vec<_> =
+        let retained: Vec<_> =
             self.names.iter().filter(stays).map(|it| (it.0.clone(), it.1.clone())).collect();
-        let names = names.into_iter().chain(earlier).take(MAX_SERVICES).collect();
+        let names = names.into_iter().chain(retained).take(MAX_SERVICES).collect();
         let runtimes = &self.runtimes | &list.answered;
         Self { hostname: self.hostname.clone(), services, former, names, runtimes }
     }
@@ -147,8 +146,8 @@ fn persistent_names(container: &Container) -> Vec<(Name, Name)> {
     };
     let hostname = container.local.hostname.as_ref().zip(container.compose.as_ref());
     let hostname = hostname.and_then(|(name, compose)| format!("{name}.{}", compose.project).parse().ok());
-    let words = container.names().into_keys().filter(is_single_label);
-    words.chain(hostname).map(|name| (name, owner.clone())).collect()
+    let short_names = container.names().into_keys().filter(is_single_label);
+    short_names.chain(hostname).map(|name| (name, owner.clone())).collect()
 }
 
 /// An index of the names in all hosts' persistent records.
@@ -162,16 +161,16 @@ pub struct KnownNames {
 
 impl KnownNames {
     /// Adds a host's record to the index if `is_added` is set, and otherwise removes it.
-    pub fn count(&mut self, host: &HostServices, is_added: bool) {
-        host.all_services().for_each(|name| self.services.count(name.as_str(), is_added));
-        host.services.iter().for_each(|name| self.projects.count(project_of(name.as_str()), is_added));
-        host.names.keys().for_each(|name| self.names.count(name.as_str(), is_added));
+    pub fn update(&mut self, host: &HostServices, is_added: bool) {
+        host.all_services().for_each(|name| self.services.update(name.as_str(), is_added));
+        host.services.iter().for_each(|name| self.projects.update(project_of(name.as_str()), is_added));
+        host.names.keys().for_each(|name| self.names.update(name.as_str(), is_added));
     }
 
     /// Whether this is a service, or one of its replicas: `db.shop` or `1.db.shop`.
     pub fn has(&self, name: &str) -> bool {
-        let of_replica = name.split_once('.').filter(|(number, _)| number.parse::<u32>().is_ok());
-        self.services.has(name) || of_replica.is_some_and(|(_, name)| self.services.has(name))
+        let replica_parts = name.split_once('.').filter(|(number, _)| number.parse::<u32>().is_ok());
+        self.services.has(name) || replica_parts.is_some_and(|(_, name)| self.services.has(name))
     }
 
     pub fn has_any(&self, range: (Bound<&str>, Bound<&str>)) -> bool {

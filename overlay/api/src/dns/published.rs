@@ -144,12 +144,12 @@ pub async fn list(client: &Client, dir: &str) -> Result<(Records, i64), ClientEr
         RangeRequest { key: dir.to_owned().into(), range_end, limit: PAGE_SIZE, ..RangeRequest::default() };
     let mut records = Records::new();
     loop {
-        let answer = client.range(page.clone()).await?;
+        let response = client.range(page.clone()).await?;
         if page.revision == 0 {
-            page.revision = answer.header.map_or(0, |header| header.revision);
+            page.revision = response.header.map_or(0, |header| header.revision);
         }
-        records.extend(answer.kvs.iter().filter_map(|kv| record(dir, kv)));
-        let Some(last) = answer.kvs.last().filter(|_| answer.more) else {
+        records.extend(response.kvs.iter().filter_map(|kv| record(dir, kv)));
+        let Some(last) = response.kvs.last().filter(|_| response.more) else {
             return Ok((records, page.revision));
         };
         page.key = [&last.key[..], &[0]].concat().into();

@@ -90,8 +90,9 @@ pub fn is_persistent(key: &str) -> bool {
 pub fn published_by(lease: &LeaseName, records: &Records) -> Records {
     let lease = lease.to_string();
     // `0` is the next ASCII character after `/`, so the range covers all keys below the lease name.
-    let near = records.range(lease.clone()..format!("{lease}0"));
-    let own = near.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !is_persistent(key));
+    let candidates = records.range(lease.clone()..format!("{lease}0"));
+    let own =
+        candidates.filter(|(key, _)| key.split('/').next() == Some(lease.as_str()) && !is_persistent(key));
     own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }
 

@@ -32,7 +32,7 @@ impl Resolvers {
     /// maps an interface name to its index.
     pub fn parse(
         file: &[u8],
-        given: &[SocketAddr],
+        upstream: &[SocketAddr],
         own: Option<SocketAddr>,
         index_of: impl Fn(&str) -> Option<u32>,
     ) -> Self {
@@ -44,7 +44,7 @@ impl Resolvers {
                 SocketAddrV6::new(address, PORT, 0, scope.unwrap_or(0)).into()
             }
         };
-        let mut servers = given.to_vec();
+        let mut servers = upstream.to_vec();
         if servers.is_empty() {
             servers.extend(config.get_nameservers_or_local().into_iter().map(address));
         }

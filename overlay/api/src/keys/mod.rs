@@ -122,9 +122,9 @@ impl Keys {
     ///
     /// # Errors
     /// Fails if the store rejects the request or does not respond.
-    pub async fn make_dir(&self, dir: &str, ttl_s: u64) -> Result<(), ClientError> {
+    pub async fn create_dir(&self, dir: &str, ttl_s: u64) -> Result<(), ClientError> {
         match self {
-            Self::V2(client) => v2::make_dir(client, dir, ttl_s).await,
+            Self::V2(client) => v2::create_dir(client, dir, ttl_s).await,
             Self::V3(_) => Ok(()),
         }
     }

@@ -75,14 +75,14 @@ pub fn find<'a>(
 
 /// Returns whether the v3 keyspace has a network config, and the prefix to use: `prefix`, or `rooted` (which
 /// has a leading slash) if the config exists only there.
-async fn config_in_v3(v3: &Keys, given: &str, rooted: &str) -> (Result<bool, ClientError>, String) {
-    let given = given.trim_end_matches('/');
-    let found = exists(v3.get(&format!("{given}/config")).await);
-    if found == Ok(false) && given != rooted && exists(v3.get(&format!("{rooted}/config")).await) == Ok(true)
+async fn config_in_v3(v3: &Keys, prefix: &str, rooted: &str) -> (Result<bool, ClientError>, String) {
+    let prefix = prefix.trim_end_matches('/');
+    let found = exists(v3.get(&format!("{prefix}/config")).await);
+    if found == Ok(false) && prefix != rooted && exists(v3.get(&format!("{rooted}/config")).await) == Ok(true)
     {
         return (Ok(true), rooted.to_owned());
     }
-    (found, given.to_owned())
+    (found, prefix.to_owned())
 }
 
 /// Returns whether the network is in v2, when the location of the config is not conclusive. `leases` tells
@@ -110,14 +110,14 @@ fn combine(
     v2: Result<bool, ClientError>,
     v3: Result<bool, ClientError>,
 ) -> Result<(bool, bool), ClientError> {
-    let refuses = |error: &ClientError| !error.is_unavailable();
+    let is_denied = |error: &ClientError| !error.is_unavailable();
     match (v2, v3) {
         (Ok(v2), Ok(v3)) => Ok((v2, v3)),
-        (Ok(v2), Err(error)) if refuses(&error) => {
+        (Ok(v2), Err(error)) if is_denied(&error) => {
             debug!("skipping the v3 keyspace: {error}");
             Ok((v2, false))
         }
-        (Err(error), Ok(v3)) if refuses(&error) => {
+        (Err(error), Ok(v3)) if is_denied(&error) => {
             debug!("skipping the v2 keyspace: {error}");
             Ok((false, v3))
         }
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leases_decide_where_the_config_does_not() {
+    fn leases_select_the_keyspace_when_the_config_is_inconclusive() {
         for (is_in_both, leases, is_v2) in [
             (true, (true, false), true),
             (true, (false, true), false),

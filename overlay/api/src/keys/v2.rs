@@ -37,7 +37,7 @@ pub(super) async fn put(
     Ok(client.put(key, options).await?.node.unwrap_or_default())
 }
 
-pub(super) async fn make_dir(client: &Client, dir: &str, ttl_s: u64) -> Result<(), ClientError> {
+pub(super) async fn create_dir(client: &Client, dir: &str, ttl_s: u64) -> Result<(), ClientError> {
     let options = PutOptions { dir: true, ttl: Some(ttl_s), ..PutOptions::default() };
     client.put(dir, options).await.map(drop)
 }

@@ -33,9 +33,9 @@ const TTL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn get(client: &Client, key: &str) -> Result<Response, ClientError> {
     let request = RangeRequest { key: bytes(key), ..RangeRequest::default() };
-    let answer = client.range(request).await?;
-    let index = index(answer.header.as_ref());
-    let Some(kv) = answer.kvs.into_iter().next() else { return Err(error(100, key, index)) };
+    let reply = client.range(request).await?;
+    let index = index(reply.header.as_ref());
+    let Some(kv) = reply.kvs.into_iter().next() else { return Err(error(100, key, index)) };
     let ttl = if kv.lease == 0 { None } else { Some(seconds_left(client, kv.lease).await?) };
     Ok(Response { node: Some(node(&kv, ttl)), ..response("get", index) })
 }
@@ -47,14 +47,14 @@ pub(super) async fn list(client: &Client, dir: &str, with_ttls: bool) -> Result<
         range_end: bytes(&format!("{dir}0")),
         ..RangeRequest::default()
     };
-    let answer = client.range(range).await?;
-    let index = index(answer.header.as_ref());
-    if answer.kvs.is_empty() {
+    let reply = client.range(range).await?;
+    let index = index(reply.header.as_ref());
+    if reply.kvs.is_empty() {
         return Err(error(100, dir, index));
     }
-    let left = if with_ttls { remaining_ttls(client, &answer.kvs).await } else { BTreeMap::new() };
-    let nodes = answer.kvs.iter().map(|kv| {
-        let ttl = (kv.lease != 0).then(|| left.get(&kv.lease).copied().unwrap_or(FULL_TTL_S));
+    let ttls = if with_ttls { remaining_ttls(client, &reply.kvs).await } else { BTreeMap::new() };
+    let nodes = reply.kvs.iter().map(|kv| {
+        let ttl = (kv.lease != 0).then(|| ttls.get(&kv.lease).copied().unwrap_or(FULL_TTL_S));
         node(kv, ttl)
     });
     let nodes = nest(dir, nodes.collect());
@@ -79,7 +79,7 @@ pub(super) async fn put(
     };
     let put = PutRequest { key: bytes(key), value: value.into(), lease, ..PutRequest::default() };
     // Read the key back, because a put does not return the create revision.
-    let success = vec![op(Request::RequestPut(put)), read(key)];
+    let success = vec![op(Request::RequestPut(put)), read_op(key)];
     let written = commit(client, key, condition, success).await;
     // Revoke the lease only if the write was definitely rejected. After any other error the key may have been
     // written, and revoking would delete it.
@@ -146,12 +146,12 @@ async fn commit(
             vec![equal(CompareTarget::Mod, TargetUnion::ModRevision(revision))]
         }
     };
-    let answer = client.txn(TxnRequest { compare, success, failure: vec![read(key)] }).await?;
-    let last = answer.responses.into_iter().last().and_then(found);
-    if answer.succeeded {
+    let reply = client.txn(TxnRequest { compare, success, failure: vec![read_op(key)] }).await?;
+    let last = reply.responses.into_iter().last().and_then(first_key_value);
+    if reply.succeeded {
         return Ok(last);
     }
-    let index = index(answer.header.as_ref());
+    let index = index(reply.header.as_ref());
     Err(match (condition, last) {
         (Condition::Unchanged(_), None) => error(100, key, index),
         (Condition::Unchanged(_), Some(_)) => error(101, key, index),
@@ -192,8 +192,8 @@ impl StreamedChanges {
                 self.index = change.etcd_index;
                 return Ok(change);
             }
-            let answer = self.watch.next().await?;
-            for event in &answer.events {
+            let reply = self.watch.next().await?;
+            for event in &reply.events {
                 let Some(change) = change(event) else { continue };
                 let name = change.node.as_ref().and_then(|node| node.key.strip_prefix(&self.key));
                 if name.is_some_and(|rest| rest.is_empty() || rest.starts_with('/')) {
@@ -222,16 +222,16 @@ const FULL_TTL_S: i64 = TTL_S.cast_signed();
 /// [`TTL_LOOKUP_TIMEOUT`].
 async fn remaining_ttls(client: &Client, kvs: &[KeyValue]) -> BTreeMap<i64, i64> {
     let leases: BTreeSet<i64> = kvs.iter().map(|kv| kv.lease).filter(|lease| *lease != 0).collect();
-    let asked = leases.into_iter().map(|lease| async move { (lease, seconds_left(client, lease).await) });
-    let mut asked = stream::iter(asked).buffer_unordered(MAX_CONCURRENT_TTL_REQUESTS);
-    let mut left = BTreeMap::new();
-    let all = async {
-        while let Some((lease, answer)) = asked.next().await {
-            left.extend(answer.ok().map(|seconds| (lease, seconds)));
+    let requests = leases.into_iter().map(|lease| async move { (lease, seconds_left(client, lease).await) });
+    let mut requests = stream::iter(requests).buffer_unordered(MAX_CONCURRENT_TTL_REQUESTS);
+    let mut ttls = BTreeMap::new();
+    let collect_all = async {
+        while let Some((lease, result)) = requests.next().await {
+            ttls.extend(result.ok().map(|seconds| (lease, seconds)));
         }
     };
-    let _ = tokio::time::timeout(TTL_LOOKUP_TIMEOUT, all).await;
-    left
+    let _ = tokio::time::timeout(TTL_LOOKUP_TIMEOUT, collect_all).await;
+    ttls
 }
 
 /// Returns the remaining TTL of a lease, or 0 if it has just expired.
@@ -294,11 +294,11 @@ fn op(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-fn read(key: &str) -> RequestOp {
+fn read_op(key: &str) -> RequestOp {
     op(Request::RequestRange(RangeRequest { key: bytes(key), ..RangeRequest::default() }))
 }
 
-fn found(response: ResponseOp) -> Option<KeyValue> {
+fn first_key_value(response: ResponseOp) -> Option<KeyValue> {
     match response.response? {
         response_op::Response::ResponseRange(range) => range.kvs.into_iter().next(),
         _ => None,

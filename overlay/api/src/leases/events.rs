@@ -109,8 +109,8 @@ pub fn event(prefix: &str, response: &Response) -> LeaseEvent {
 }
 
 /// Parses the result of listing the subnet leases. A missing directory (error 100) yields an empty listing.
-pub fn listing_or_empty(answer: Result<Response, ClientError>) -> Result<Listing, ClientError> {
-    match answer {
+pub fn listing_or_empty(result: Result<Response, ClientError>) -> Result<Listing, ClientError> {
+    match result {
         Ok(response) => Ok(listing(&response)),
         Err(ClientError::Api { code: 100, index, .. }) => Ok(Listing { index, ..Listing::default() }),
         Err(error) => Err(error),
@@ -129,7 +129,7 @@ mod tests {
         Node { key: key.into(), value: value.map(Into::into), ttl, modified_index: 9, ..Node::default() }
     }
 
-    fn seen(action: &str, key: &str, value: Option<&str>) -> LeaseEvent {
+    fn parse_event(action: &str, key: &str, value: Option<&str>) -> LeaseEvent {
         event(
             PREFIX,
             &Response { action: action.into(), node: Some(node(key, value)), ..Response::default() },
@@ -143,27 +143,27 @@ mod tests {
         let value = r#"{"PublicIP":"10.99.0.3"}"#;
         for action in ["set", "create", "update", "compareAndSwap"] {
             assert!(
-                matches!(seen(action, key, Some(value)), LeaseEvent::Put(l) if l.subnet == subnet && l.modified_index == 9)
+                matches!(parse_event(action, key, Some(value)), LeaseEvent::Put(l) if l.subnet == subnet && l.modified_index == 9)
             );
         }
         for action in ["delete", "expire", "compareAndDelete"] {
-            assert_eq!(seen(action, key, None), LeaseEvent::Removed(subnet.into()));
+            assert_eq!(parse_event(action, key, None), LeaseEvent::Removed(subnet.into()));
         }
         assert!(
-            matches!(seen("set", key, Some("{")), LeaseEvent::Invalid(o) if o.name == Some(subnet.into()) && o.index == 9)
+            matches!(parse_event("set", key, Some("{")), LeaseEvent::Invalid(o) if o.name == Some(subnet.into()) && o.index == 9)
         );
     }
 
     #[test]
     fn events_that_hang_flannel_are_handled() {
-        assert_eq!(seen("delete", "/coreos.com/network/subnets", None), LeaseEvent::AllRemoved);
-        assert_eq!(seen("expire", "/coreos.com", None), LeaseEvent::AllRemoved);
+        assert_eq!(parse_event("delete", "/coreos.com/network/subnets", None), LeaseEvent::AllRemoved);
+        assert_eq!(parse_event("expire", "/coreos.com", None), LeaseEvent::AllRemoved);
         assert!(
-            matches!(seen("set", "/coreos.com/network/subnets/README", Some("x")), LeaseEvent::Invalid(o) if o.name.is_none())
+            matches!(parse_event("set", "/coreos.com/network/subnets/README", Some("x")), LeaseEvent::Invalid(o) if o.name.is_none())
         );
-        assert_eq!(seen("delete", "/coreos.com/network/subnets/README", None), LeaseEvent::Unrelated);
+        assert_eq!(parse_event("delete", "/coreos.com/network/subnets/README", None), LeaseEvent::Unrelated);
         assert_eq!(
-            seen("set", "/coreos.com/network/subnets/a/172.17.1.0-24", Some("{}")),
+            parse_event("set", "/coreos.com/network/subnets/a/172.17.1.0-24", Some("{}")),
             LeaseEvent::Unrelated
         );
         assert_eq!(event(PREFIX, &Response::default()), LeaseEvent::Unrelated);

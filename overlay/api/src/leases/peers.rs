@@ -196,7 +196,7 @@ impl PeerSelector {
                 match self.this_host.as_ref().and_then(|us| us.networks.conflict_with_peer(subnet, &peer)) {
                     None => drop(self.selection.peers.insert(subnet, peer)),
                     Some(why) => {
-                        self.selection.local_conflicts.push(Skipped { subnet, why, is_our_original: false })
+                        self.selection.local_conflicts.push(Skipped { subnet, why, is_our_original: false });
                     }
                 }
             }
@@ -218,7 +218,7 @@ impl PeerSelector {
 
 /// Returns whether a host could have leased `subnet` under some configuration of `network`. The subnet must
 /// lie inside the network, be at most a quarter of it, and have at least four addresses.
-pub fn is_possible(subnet: Subnet, network: Subnet) -> bool {
+pub fn is_leasable(subnet: Subnet, network: Subnet) -> bool {
     network.contains_subnet(subnet)
         && (min_prefix_len(network)..=max_prefix_len(network)).contains(&subnet.len())
 }
@@ -328,13 +328,13 @@ impl Accepted {
             );
         }
         if let Some(other) = self.ids.get(&id).filter(|other| other.public_ip != Some(public_ip)) {
-            let whose = match other.public_ip {
+            let duplicate_id = match other.public_ip {
                 _ if other.is_self => format!("this host's own {id}"),
                 Some(ip) => format!("the {id} of {} at {ip}", other.subnet),
                 None => format!("the {id} of {}", other.subnet),
             };
             bail!(
-                "carries {whose}: one of the two hosts is a copy of the other; restart overlayd on {public_ip} so that it generates a new one"
+                "carries {duplicate_id}: one of the two hosts is a copy of the other; restart overlayd on {public_ip} so that it generates a new one"
             );
         }
         // A route to a subnet that contains a host's public IP would send underlay traffic into the overlay

@@ -12,8 +12,8 @@ pub(crate) fn mac(n: u8) -> VtepMac {
 
 /// Returns a lease of the host 10.0.0.`host`, created at the store index `created`. `mac_byte` is the last
 /// byte of its VTEP MAC address.
-pub(crate) fn vxlan(subnet: &str, host: u8, mac_of: u8, created: u64) -> Lease {
-    let value = LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_of));
+pub(crate) fn vxlan(subnet: &str, host: u8, mac_byte: u8, created: u64) -> Lease {
+    let value = LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_byte));
     let subnet = subnet.parse().unwrap();
     let rest = String::new();
     Lease { subnet, rest, value, ttl_s: Some(1), modified_index: created + 100, created_index: created }
@@ -24,7 +24,7 @@ fn network() -> Subnet {
 }
 
 /// Returns the local host of these tests, 10.0.0.1.
-pub(crate) fn us() -> ThisHost {
+pub(crate) fn local_host() -> ThisHost {
     ThisHost {
         min_prefix_len: 18,
         name: "172.17.1.0/24".parse::<Subnet>().unwrap().into(),
@@ -37,10 +37,10 @@ pub(crate) fn us() -> ThisHost {
 
 /// Evaluates `others` together with the lease of the host 10.0.0.1, from that host's point of view. Returns
 /// the peers' subnets and the reasons for the skipped leases.
-fn seen_by_first(others: Vec<Lease>) -> (Vec<String>, Vec<String>) {
+fn select_from_local_host(others: Vec<Lease>) -> (Vec<String>, Vec<String>) {
     let mut leases = others;
     leases.push(vxlan("172.17.1.0/24", 1, 1, 10));
-    let PeerSelection { peers, skipped, .. } = PeerSelector::new(&leases, us()).selection;
+    let PeerSelection { peers, skipped, .. } = PeerSelector::new(&leases, local_host()).selection;
     let subnets = peers.keys().map(ToString::to_string).collect();
     (subnets, skipped.into_iter().map(|s| format!("{} {}", s.subnet, s.why)).collect())
 }
@@ -89,7 +89,7 @@ fn invalid_lease_is_skipped_with_a_reason() {
         ),
         (other_type, "172.17.9.0/24 does not use the vxlan backend: its BackendType is \"\""),
     ] {
-        assert_eq!(seen_by_first(vec![lease]), (vec![], vec![why.to_owned()]));
+        assert_eq!(select_from_local_host(vec![lease]), (vec![], vec![why.to_owned()]));
     }
 }
 
@@ -108,18 +108,19 @@ fn leases_that_flannel_accepts_become_peers() {
         reservation,
         link_local,
     ];
-    let (peers, skipped) = seen_by_first(leases);
+    let (peers, skipped) = select_from_local_host(leases);
     assert_eq!((peers.len(), skipped), (6, vec![]));
 }
 
 #[test]
 fn overlapping_lease_of_another_size_is_skipped_even_if_older() {
-    for inside in ["172.17.6.0/25", "172.17.6.128/25", "172.17.6.4/30", "172.17.4.0/22"] {
-        let (peers, skipped) = seen_by_first(vec![vxlan("172.17.6.0/24", 6, 6, 20), vxlan(inside, 9, 9, 1)]);
+    for overlapping in ["172.17.6.0/25", "172.17.6.128/25", "172.17.6.4/30", "172.17.4.0/22"] {
+        let (peers, skipped) =
+            select_from_local_host(vec![vxlan("172.17.6.0/24", 6, 6, 20), vxlan(overlapping, 9, 9, 1)]);
         assert_eq!(peers, ["172.17.6.0/24"]);
-        assert_eq!(skipped, [format!("{inside} overlaps 172.17.6.0/24 of 10.0.0.6")]);
+        assert_eq!(skipped, [format!("{overlapping} overlaps 172.17.6.0/24 of 10.0.0.6")]);
     }
-    let (peers, skipped) = seen_by_first(vec![vxlan("172.17.1.128/25", 9, 9, 1)]);
+    let (peers, skipped) = select_from_local_host(vec![vxlan("172.17.1.128/25", 9, 9, 1)]);
     assert_eq!(
         (peers.len(), skipped),
         (0, vec!["172.17.1.128/25 overlaps this host's own subnet 172.17.1.0/24".into()])
@@ -140,7 +141,7 @@ fn older_lease_wins_a_vtep_address_conflict() {
     let old = vxlan("172.17.9.0/24", 9, 6, 5);
     let new = vxlan("172.17.6.0/24", 6, 6, 20);
     for leases in [vec![old.clone(), new.clone()], vec![new, old]] {
-        let (peers, skipped) = seen_by_first(leases);
+        let (peers, skipped) = select_from_local_host(leases);
         assert_eq!(peers, ["172.17.9.0/24"]);
         assert_eq!(
             skipped,
@@ -157,7 +158,8 @@ fn host_detects_that_it_is_a_clone() {
     let own = vxlan("172.17.1.0/24", 1, 1, 10);
     for (created, is_our_original) in [(9, true), (11, false)] {
         let twin = vxlan("172.17.9.0/24", 9, 1, created);
-        let PeerSelection { peers, skipped, .. } = PeerSelector::new(&[own.clone(), twin], us()).selection;
+        let PeerSelection { peers, skipped, .. } =
+            PeerSelector::new(&[own.clone(), twin], local_host()).selection;
         assert_eq!((peers.len(), skipped.len()), (0, 1));
         assert!(skipped[0].why.starts_with("carries this host's own VTEP address 02:00:00:00:00:01:"));
         assert_eq!(skipped[0].is_our_original, is_our_original, "{created}");
@@ -171,13 +173,13 @@ fn host_detects_that_it_is_a_clone() {
         (vxlan("10.3.0.0/24", 8, 8, 3), "is outside"),
     ] {
         let PeerSelection { skipped, .. } =
-            PeerSelector::new(&[own.clone(), lease, elsewhere.clone()], us()).selection;
+            PeerSelector::new(&[own.clone(), lease, elsewhere.clone()], local_host()).selection;
         assert!(skipped.len() == 1 && skipped[0].why.starts_with(why), "{skipped:?}");
         assert!(!skipped[0].is_our_original);
     }
     // Until this host's lease is listed, no lease is considered older than it.
     earlier.value.public_ip = [10, 0, 0, 9].into();
-    let PeerSelection { skipped, .. } = PeerSelector::new(&[earlier], us()).selection;
+    let PeerSelection { skipped, .. } = PeerSelector::new(&[earlier], local_host()).selection;
     assert!(!skipped[0].is_our_original);
 }
 
@@ -207,7 +209,7 @@ proptest! {
         let by_name: BTreeMap<LeaseName, Lease> = leases.into_iter().map(|l| (l.name(), l)).collect();
         let own: Subnet = "172.17.1.0/24".parse().unwrap();
         let mut others = by_name.values().filter(|l| l.name() != own.into());
-        let PeerSelection { peers, skipped, .. } = PeerSelector::new(by_name.values(), us()).selection;
+        let PeerSelection { peers, skipped, .. } = PeerSelector::new(by_name.values(), local_host()).selection;
         prop_assert!(others.all(|l| peers.contains_key(&l.subnet) || skipped.iter().any(|s| s.subnet == l.subnet)));
         for (subnet, peer) in &peers {
             prop_assert!(network().contains_subnet(*subnet) && !subnet.overlaps(own) && peer.id != HostId::Vtep(mac(1)));
@@ -229,10 +231,10 @@ proptest! {
     fn incremental_evaluation_matches_full_evaluation(leases in prop::collection::vec(any_lease(), 1..12)) {
         let own: Subnet = "172.17.1.0/24".parse().unwrap();
         let mut known = BTreeMap::new();
-        let mut selector = PeerSelector::new([], us());
+        let mut selector = PeerSelector::new([], local_host());
         for lease in leases {
             known.insert(lease.name(), lease.clone());
-            let anew = PeerSelector::new(known.values(), us());
+            let anew = PeerSelector::new(known.values(), local_host());
             if !selector.add(&lease) {
                 let is_last = known.values().all(|l| priority(l, 24) <= priority(&lease, 24));
                 prop_assert!(!is_last || lease.name() == own.into() || selector.knows(lease.subnet));

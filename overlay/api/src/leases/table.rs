@@ -30,9 +30,9 @@ pub enum SelectionChange {
 
 impl LeaseTable {
     /// Creates an empty table.
-    pub fn new(us: ThisHost) -> Self {
+    pub fn new(this_host: ThisHost) -> Self {
         // Start as outdated, so that the first evaluation is reported even if there are no peers.
-        let selector = PeerSelector::new([], us);
+        let selector = PeerSelector::new([], this_host);
         let is_outdated = true;
         Self { leases: BTreeMap::new(), selector, is_outdated, new: Vec::new() }
     }
@@ -84,12 +84,12 @@ impl LeaseTable {
 
     /// Updates the selection of peers, and returns `None` if there was nothing to do. If leases were only
     /// added, the existing ones are normally not re-evaluated.
-    pub fn evaluate(&mut self, us: &ThisHost) -> Option<SelectionChange> {
-        let is_valid = !self.is_outdated && self.selector.this_host() == Some(us);
+    pub fn evaluate(&mut self, this_host: &ThisHost) -> Option<SelectionChange> {
+        let is_valid = !self.is_outdated && self.selector.this_host() == Some(this_host);
         if is_valid && self.new.is_empty() {
             return None;
         }
-        let left_out = self.selection().all_skipped().count();
+        let skipped_before = self.selection().all_skipped().count();
         let mut added = Vec::new();
         let new = std::mem::take(&mut self.new);
         let is_incremental = is_valid
@@ -99,12 +99,12 @@ impl LeaseTable {
                 is_added
             });
         if !is_incremental {
-            let anew = PeerSelector::new(self.leases.values(), us.clone());
+            let rebuilt = PeerSelector::new(self.leases.values(), this_host.clone());
             self.is_outdated = false;
-            let before = std::mem::replace(&mut self.selector, anew).into_selection();
+            let before = std::mem::replace(&mut self.selector, rebuilt).into_selection();
             return Some(SelectionChange::Other(before.without(&added)));
         }
-        if self.selection().all_skipped().count() > left_out {
+        if self.selection().all_skipped().count() > skipped_before {
             return Some(SelectionChange::Other(self.selection().clone().without(&added)));
         }
         let peers = &self.selection().peers;
@@ -122,43 +122,43 @@ mod tests {
 
     use super::*;
     use crate::host_networks::{HostNetworks, ReachableNetwork, ReachedBy};
-    use crate::leases::peers::tests::{any_lease, mac, us, vxlan};
+    use crate::leases::peers::tests::{any_lease, local_host, mac, vxlan};
 
     #[test]
     fn invalid_lease_does_not_replace_a_valid_one() {
         let good = vxlan("172.17.6.0/24", 6, 6, 3);
         let mut bad = good.clone();
         bad.value.public_ip = [127, 0, 0, 1].into();
-        let mut table = LeaseTable::new(us());
+        let mut table = LeaseTable::new(local_host());
         assert!(table.upsert(bad.clone()) && table.upsert(good.clone()) && !table.upsert(bad));
         assert_eq!(table.leases().collect::<Vec<_>>(), [&good]);
-        assert_eq!(table.evaluate(&us()), Some(SelectionChange::Other(PeerSelection::default())));
+        assert_eq!(table.evaluate(&local_host()), Some(SelectionChange::Other(PeerSelection::default())));
         assert_eq!(table.selection().peers.len(), 1);
         let renewed = Lease { modified_index: 900, ..good };
         assert!(
-            table.upsert(renewed) && table.evaluate(&us()).is_none(),
+            table.upsert(renewed) && table.evaluate(&local_host()).is_none(),
             "a renewal must not change the selection"
         );
     }
 
     #[test]
     fn new_peer_is_reported_incrementally() {
-        let mut table = LeaseTable::new(us());
-        let mut news_of = |lease| {
+        let mut table = LeaseTable::new(local_host());
+        let mut change_after = |lease| {
             assert!(table.upsert(lease));
-            table.evaluate(&us())
+            table.evaluate(&local_host())
         };
         assert_eq!(
-            news_of(vxlan("172.17.6.0/24", 6, 6, 3)),
+            change_after(vxlan("172.17.6.0/24", 6, 6, 3)),
             Some(SelectionChange::Other(PeerSelection::default()))
         );
         let peer = Peer { id: HostId::Vtep(mac(7)), public_ip: [10, 0, 0, 7].into(), port: None };
         let added = [("172.17.7.0/24".parse().unwrap(), peer)].into();
-        assert_eq!(news_of(vxlan("172.17.7.0/24", 7, 7, 4)), Some(SelectionChange::Added(added)));
+        assert_eq!(change_after(vxlan("172.17.7.0/24", 7, 7, 4)), Some(SelectionChange::Added(added)));
         // A skipped lease is reported too.
-        let news = news_of(vxlan("172.17.7.128/25", 8, 8, 5));
+        let change = change_after(vxlan("172.17.7.128/25", 8, 8, 5));
         assert!(
-            matches!(news, Some(SelectionChange::Other(before)) if before.peers.len() == 2 && before.skipped.is_empty())
+            matches!(change, Some(SelectionChange::Other(before)) if before.peers.len() == 2 && before.skipped.is_empty())
         );
     }
 
@@ -167,22 +167,22 @@ mod tests {
         // Two hosts with one VTEP address.
         let first = vxlan("172.17.6.0/24", 6, 6, 3);
         let second = vxlan("172.17.7.0/24", 7, 6, 4);
-        let mut table = LeaseTable::new(us());
-        let anew = Lease { created_index: 5, ..first.clone() };
-        for (lease, peer) in [(&first, &first), (&second, &first), (&anew, &second)] {
-            assert!(table.upsert(lease.clone()) && table.evaluate(&us()).is_some());
+        let mut table = LeaseTable::new(local_host());
+        let recreated = Lease { created_index: 5, ..first.clone() };
+        for (lease, peer) in [(&first, &first), (&second, &first), (&recreated, &second)] {
+            assert!(table.upsert(lease.clone()) && table.evaluate(&local_host()).is_some());
             assert_eq!(table.selection().peers.keys().collect::<Vec<_>>(), [&peer.subnet]);
         }
     }
 
     #[test]
-    fn a_host_that_has_lost_its_address_is_no_peer_until_it_has_one() {
+    fn host_without_an_address_is_not_a_peer_until_it_has_one() {
         let lease = vxlan("172.17.6.0/24", 6, 6, 3);
-        let away = Lease { value: lease.value.without_address(), ..lease.clone() };
-        let mut table = LeaseTable::new(us());
-        for (lease, peers) in [(&lease, 1), (&away, 0), (&lease, 1)] {
+        let without_address = Lease { value: lease.value.without_address(), ..lease.clone() };
+        let mut table = LeaseTable::new(local_host());
+        for (lease, peers) in [(&lease, 1), (&without_address, 0), (&lease, 1)] {
             assert!(table.upsert(lease.clone()));
-            assert!(table.evaluate(&us()).is_some());
+            assert!(table.evaluate(&local_host()).is_some());
             assert_eq!(table.selection().peers.len(), peers);
         }
         // A value that another host wrote by mistake has a different VTEP address, or none.
@@ -195,14 +195,14 @@ mod tests {
         // flannel makes a host dual-stack by writing the value under the new key and then deleting the old
         // key.
         let ipv4 = vxlan("172.17.6.0/24", 6, 6, 3);
-        let both = Lease { rest: "&fd00::-64".to_owned(), created_index: 4, ..ipv4.clone() };
-        let mut table = LeaseTable::new(us());
-        for lease in [&ipv4, &both] {
-            assert!(table.upsert(lease.clone()) && table.evaluate(&us()).is_some());
+        let dual_stack = Lease { rest: "&fd00::-64".to_owned(), created_index: 4, ..ipv4.clone() };
+        let mut table = LeaseTable::new(local_host());
+        for lease in [&ipv4, &dual_stack] {
+            assert!(table.upsert(lease.clone()) && table.evaluate(&local_host()).is_some());
             assert_eq!(table.selection().peers.len(), 1);
         }
         table.remove(&ipv4.name());
-        assert!(table.evaluate(&us()).is_some());
+        assert!(table.evaluate(&local_host()).is_some());
         assert_eq!((table.selection().peers.len(), table.selection().skipped.len()), (1, 0));
     }
 
@@ -229,7 +229,7 @@ mod tests {
         fn selection_is_independent_of_update_history(steps in prop::collection::vec(any_step(), 1..30)) {
             let by = ReachedBy::Address { is_gateway: false };
             let uplink = ReachableNetwork { network: "172.17.3.0/25".parse().unwrap(), interface: "eth1".into(), by };
-            let us = ThisHost { networks: HostNetworks::new(us().network, [uplink]), ..us() };
+            let us = ThisHost { networks: HostNetworks::new(local_host().network, [uplink]), ..local_host() };
             let mut table = LeaseTable::new(us.clone());
             let mut leases = BTreeMap::new();
             for step in steps {

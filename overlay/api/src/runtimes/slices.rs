@@ -135,17 +135,17 @@ impl ContainerBridge {
 pub fn faults(
     subnet: Subnet,
     mtu: u16,
-    first: &ContainerBridge,
+    primary: &ContainerBridge,
     named: &[Option<ContainerBridge>; 2],
 ) -> Vec<(Code, String)> {
     const SHOW_ADVICE: &str = "run `cli network show` there, which says why";
     // If `primary` has a different subnet, that is reported elsewhere, and the runtime must be restarted
     // anyway.
-    let Some(first_network) = first.network_in(subnet) else { return Vec::new() };
+    let Some(primary_network) = primary.network_in(subnet) else { return Vec::new() };
     let mut found = Vec::new();
-    if first.name.is_none() && first_network != subnet && named[0].is_none() {
+    if primary.name.is_none() && primary_network != subnet && named[0].is_none() {
         let text = format!(
-            "docker0 has only {first_network} of {subnet}, and Docker has no weft network: {SHOW_ADVICE}"
+            "docker0 has only {primary_network} of {subnet}, and Docker has no weft network: {SHOW_ADVICE}"
         );
         found.push((Code::BridgeAddress, text));
     }
@@ -158,9 +158,9 @@ pub fn faults(
                 "{name} has no address in {subnet}, so other hosts cannot reach the containers in the weft network: {fix}"
             );
             found.push((Code::BridgeAddress, text));
-        } else if let Some(longer) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
+        } else if let Some(container_mtu) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
             let text = format!(
-                "containers in the weft network have an MTU of {longer} and the overlay has {mtu}, so large datagrams can be lost: {}",
+                "containers in the weft network have an MTU of {container_mtu} and the overlay has {mtu}, so large datagrams can be lost: {}",
                 runtime.new_subnet_advice()
             );
             found.push((Code::ContainerMtu, text));
@@ -184,10 +184,10 @@ mod tests {
 
     #[test]
     fn each_runtime_has_slices_of_its_own() {
-        let of = |runtimes| divided("10.1.9.0/24", runtimes).unwrap();
-        assert_eq!(of(Runtimes { podman: false, ..BOTH }), ["10.1.9.0/25", "10.1.9.128/25", ""]);
-        assert_eq!(of(Runtimes { docker: false, ..BOTH }), ["", "", "10.1.9.128/25"]);
-        assert_eq!(of(BOTH), ["10.1.9.0/26", "10.1.9.128/25", "10.1.9.64/26"]);
+        let slices_for = |runtimes| divided("10.1.9.0/24", runtimes).unwrap();
+        assert_eq!(slices_for(Runtimes { podman: false, ..BOTH }), ["10.1.9.0/25", "10.1.9.128/25", ""]);
+        assert_eq!(slices_for(Runtimes { docker: false, ..BOTH }), ["", "", "10.1.9.128/25"]);
+        assert_eq!(slices_for(BOTH), ["10.1.9.0/26", "10.1.9.128/25", "10.1.9.64/26"]);
         let ipv6 = divided("fd00:0:0:9::/64", BOTH).unwrap();
         assert_eq!(ipv6, ["fd00:0:0:9::/66", "fd00:0:0:9:8000::/65", "fd00:0:0:9:4000::/66"]);
     }
@@ -208,17 +208,20 @@ mod tests {
             addresses: vec![address.to_owned()],
             containers_mtu: Some(mtu),
         };
-        let found = |first, named| {
+        let fault_messages = |first, named| {
             let all = faults("10.1.9.0/24".parse().unwrap(), 1450, &bridge(first, 1450), &named);
             all.iter().map(|(code, text)| format!("{code}: {text}")).collect::<Vec<_>>().join("\n")
         };
-        let right = || Some(bridge("10.1.9.129/25", 1450));
-        assert_eq!(found("10.1.9.1/24", [None, None]), "");
-        assert_eq!(found("10.1.9.1/25", [right(), None]), "");
-        assert!(found("10.1.9.1/25", [None, None]).contains("Docker has no weft network"));
-        let longer = found("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]);
-        assert!(longer.starts_with("container-mtu: ") && longer.ends_with("restart Docker"), "{longer}");
-        let moved = found("10.1.9.1/26", [right(), Some(bridge("10.1.8.65/26", 1450))]);
+        let valid_bridge = || Some(bridge("10.1.9.129/25", 1450));
+        assert_eq!(fault_messages("10.1.9.1/24", [None, None]), "");
+        assert_eq!(fault_messages("10.1.9.1/25", [valid_bridge(), None]), "");
+        assert!(fault_messages("10.1.9.1/25", [None, None]).contains("Docker has no weft network"));
+        let mtu_fault = fault_messages("10.1.9.1/25", [Some(bridge("10.1.9.129/25", 1500)), None]);
+        assert!(
+            mtu_fault.starts_with("container-mtu: ") && mtu_fault.ends_with("restart Docker"),
+            "{mtu_fault}"
+        );
+        let moved = fault_messages("10.1.9.1/26", [valid_bridge(), Some(bridge("10.1.8.65/26", 1450))]);
         assert!(
             moved.starts_with("bridge-address: weft1 has no address")
                 && moved.contains("podman's containers"),

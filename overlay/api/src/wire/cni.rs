@@ -169,24 +169,24 @@ mod tests {
 
     #[test]
     fn containers_of_a_dual_stack_host_get_two_addresses() {
-        let both =
+        let dual_stack =
             CniNetwork { ipv6: Some("fd00:17:0:58::/64".parse().unwrap()), ..network("172.17.43.0/24", 1) };
-        let list: Value = serde_json::from_str(&both.render()).unwrap();
+        let list: Value = serde_json::from_str(&dual_stack.render()).unwrap();
         let ipv4 = json!([{"subnet": "172.17.43.0/24", "rangeEnd": "172.17.43.253"}]);
         assert_eq!(list["plugins"][0]["ipam"]["ranges"], json!([ipv4, [{"subnet": "fd00:17:0:58::/64"}]]));
-        let alone: Value = serde_json::from_str(&network("fd00:17:0:58::/64", 1).render()).unwrap();
-        assert_eq!(alone["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "fd00:17:0:58::/64"}]]));
+        let ipv6_only: Value = serde_json::from_str(&network("fd00:17:0:58::/64", 1).render()).unwrap();
+        assert_eq!(ipv6_only["plugins"][0]["ipam"]["ranges"], json!([[{"subnet": "fd00:17:0:58::/64"}]]));
     }
 
     #[test]
     fn subnet_env_has_all_that_the_list_needs() {
         let ipv6 = "FLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\nFLANNEL_MTU=1450\n";
-        let of = |text: &str| CniNetwork::from_subnet_env(text, Vni::DEFAULT);
-        let alone = network("fd00:17:0:58::/64", 1);
-        assert_eq!(of(ipv6), Some(alone));
-        let both = CniNetwork { ipv6: Some(alone.subnet), ..network("172.17.43.0/24", 1) };
-        assert_eq!(of(&format!("FLANNEL_SUBNET=172.17.43.1/24\n{ipv6}")), Some(both));
-        assert_eq!(of("DOCKER_OPT_BIP=--bip=172.17.43.1/24\n"), None);
+        let parse = |text: &str| CniNetwork::from_subnet_env(text, Vni::DEFAULT);
+        let ipv6_only = network("fd00:17:0:58::/64", 1);
+        assert_eq!(parse(ipv6), Some(ipv6_only));
+        let dual_stack = CniNetwork { ipv6: Some(ipv6_only.subnet), ..network("172.17.43.0/24", 1) };
+        assert_eq!(parse(&format!("FLANNEL_SUBNET=172.17.43.1/24\n{ipv6}")), Some(dual_stack));
+        assert_eq!(parse("DOCKER_OPT_BIP=--bip=172.17.43.1/24\n"), None);
     }
 
     #[test]

@@ -106,10 +106,10 @@ impl fmt::Display for UnknownKey {
 pub fn unknown_keys(text: &str) -> Vec<UnknownKey> {
     let Ok(top) = gojson::object(text) else { return Vec::new() };
     let mut found = ignored(&top, TOP_LEVEL_KEYS, false, |key| {
-        let of_any = BACKEND_KEYS.iter().flat_map(|(_, keys)| keys.iter()).chain(COMMON_BACKEND_KEYS);
-        let of_any: Vec<&str> = of_any.copied().collect();
-        let here = closest(key, TOP_LEVEL_KEYS).map(Hint::Misspelt);
-        here.or_else(|| closest(key, &of_any).map(Hint::InBackend))
+        let backend_keys = BACKEND_KEYS.iter().flat_map(|(_, keys)| keys.iter()).chain(COMMON_BACKEND_KEYS);
+        let backend_keys: Vec<&str> = backend_keys.copied().collect();
+        let misspelling = closest(key, TOP_LEVEL_KEYS).map(Hint::Misspelt);
+        misspelling.or_else(|| closest(key, &backend_keys).map(Hint::InBackend))
     });
     if let Some(Value::Object(backend)) = gojson::field(&top, "Backend") {
         let kind = gojson::field(backend, "Type").and_then(Value::as_str).unwrap_or_default();
@@ -160,22 +160,22 @@ fn normalize(text: &str) -> String {
 }
 
 /// Returns the entry of `names` that `input` most likely stands for.
-fn closest(given: &str, names: &[&'static str]) -> Option<&'static str> {
-    let given = normalize(given);
-    let near = names.iter().map(|name| (strsim::osa_distance(&given, &normalize(name)), *name));
+fn closest(input: &str, names: &[&'static str]) -> Option<&'static str> {
+    let input = normalize(input);
+    let best_match = names.iter().map(|name| (strsim::osa_distance(&input, &normalize(name)), *name));
     // Allow one edit per four characters, but at least one and at most three.
-    let near = near.filter(|(distance, name)| *distance <= (name.len() / 4).clamp(1, 3)).min();
-    let synonym = SYNONYMS.iter().find(|(word, name)| *word == given && names.contains(name));
-    near.map(|(_, name)| name).or(synonym.map(|(_, name)| *name))
+    let best_match = best_match.filter(|(distance, name)| *distance <= (name.len() / 4).clamp(1, 3)).min();
+    let synonym = SYNONYMS.iter().find(|(word, name)| *word == input && names.contains(name));
+    best_match.map(|(_, name)| name).or(synonym.map(|(_, name)| *name))
 }
 
 /// Returns the `Backend.Type` that an unknown type most likely stands for, such as `wireguard` for k3s's
 /// `wireguard-native`.
-pub(crate) fn likely_backend(given: &str) -> Option<&'static str> {
-    let given = normalize(given.get(..MAX_KEY_LEN).unwrap_or(given));
+pub(crate) fn likely_backend(input: &str) -> Option<&'static str> {
+    let input = normalize(input.get(..MAX_KEY_LEN).unwrap_or(input));
     let kinds = BACKEND_KEYS.map(|(kind, _)| kind);
-    let named = kinds.into_iter().find(|kind| given.contains(&normalize(kind)));
-    named.or_else(|| closest(&given, &kinds)).or((given == "wg").then_some("wireguard"))
+    let named = kinds.into_iter().find(|kind| input.contains(&normalize(kind)));
+    named.or_else(|| closest(&input, &kinds)).or((input == "wg").then_some("wireguard"))
 }
 
 #[cfg(test)]
@@ -199,7 +199,7 @@ mod tests {
             messages(r#""Backends":{"Type":"wireguard"}"#),
             r#"the key "Backends" at the top of the network config is ignored: did you mean "Backend"?"#
         );
-        for (rest, words) in [
+        for (rest, expected) in [
             (r#""Type":"wireguard""#, r#""Backend": {"Type": ...}?"#),
             (r#""BackendType":"wireguard""#, r#""Backend": {"Type": ...}?"#),
             (r#""subnet_len":26"#, r#""SubnetLen"?"#),
@@ -216,7 +216,7 @@ mod tests {
             (r#""a\u001b\nb":1"#, "no such key. Remove it"),
         ] {
             let message = messages(rest);
-            assert!(message.ends_with(words) && !message.contains(char::is_control), "{rest}: {message}");
+            assert!(message.ends_with(expected) && !message.contains(char::is_control), "{rest}: {message}");
         }
     }
 
@@ -230,14 +230,14 @@ mod tests {
 
     #[test]
     fn unknown_backend_error_suggests_the_closest_type() {
-        for (given, likely) in [
+        for (backend_type, expected) in [
             ("wireguard-native", r#"to "wireguard""#),
             ("wiregaurd", r#"to "wireguard""#),
             ("hostgw", r#"to "host-gw""#),
             ("tls", r#"to "vxlan", or to "wireguard" for encryption"#),
         ] {
-            let parsed = NetworkConfig::parse(&config(&format!(r#""Backend":{{"Type":"{given}"}}"#)));
-            assert!(parsed.is_err_and(|error| error.to_string().ends_with(likely)), "{given}");
+            let parsed = NetworkConfig::parse(&config(&format!(r#""Backend":{{"Type":"{backend_type}"}}"#)));
+            assert!(parsed.is_err_and(|error| error.to_string().ends_with(expected)), "{backend_type}");
         }
     }
 
@@ -253,12 +253,12 @@ mod tests {
             r#""Backends":{"Type":"wireguard","PSK":"<PSK>"}"#,
             r#""Backend":{"Type":"wireguard","PSK":"<PSK>",}"#,
         ] {
-            let shown = match NetworkConfig::parse(&config(rest)) {
+            let output = match NetworkConfig::parse(&config(rest)) {
                 Ok(parsed) => format!("{parsed:?}"),
                 Err(error) => error.to_string(),
             } + &messages(rest);
             // "115, 101, 99" is how `Debug` would print the first bytes of the decoded key.
-            assert!(!shown.contains(&PSK[..8]) && !shown.contains("115, 101, 99"), "{shown}");
+            assert!(!output.contains(&PSK[..8]) && !output.contains("115, 101, 99"), "{output}");
         }
     }
 }

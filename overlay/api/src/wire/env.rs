@@ -45,9 +45,9 @@ impl SubnetEnv {
     pub fn render(&self) -> String {
         let mut text = String::new();
         for (network, subnet) in std::iter::once((self.network, self.subnet)).chain(self.ipv6) {
-            let [of_network, of_subnet] = variable_names(network.family());
-            let _ = writeln!(text, "{of_network}={network}");
-            let _ = writeln!(text, "{of_subnet}={}/{}", subnet.first_host(), subnet.len());
+            let [network_variable, subnet_variable] = variable_names(network.family());
+            let _ = writeln!(text, "{network_variable}={network}");
+            let _ = writeln!(text, "{subnet_variable}={}/{}", subnet.first_host(), subnet.len());
         }
         let _ = writeln!(text, "{MTU}={}", self.mtu);
         let _ = writeln!(text, "{IP_MASQ}={}", self.ip_masq);
@@ -185,15 +185,15 @@ mod tests {
         assert_eq!(Previous::parse(text), Previous { network: Some(env.network), subnet: Some(env.subnet) });
 
         let ipv6 = ("fd00:17::/48".parse().unwrap(), "fd00:17:0:58::/64".parse().unwrap());
-        let both = SubnetEnv { ipv6: Some(ipv6), ..env }.render();
+        let dual_stack = SubnetEnv { ipv6: Some(ipv6), ..env }.render();
         let two_lines = "FLANNEL_IPV6_NETWORK=fd00:17::/48\nFLANNEL_IPV6_SUBNET=fd00:17:0:58::1/64\n";
-        assert_eq!(both, text.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU")));
+        assert_eq!(dual_stack, text.replace("FLANNEL_MTU", &format!("{two_lines}FLANNEL_MTU")));
         assert_eq!(
-            Previous::parse_family(Family::V6, &both),
+            Previous::parse_family(Family::V6, &dual_stack),
             Previous { network: Some(ipv6.0), subnet: Some(ipv6.1) }
         );
-        let alone = SubnetEnv { network: ipv6.0, subnet: ipv6.1, ..env }.render();
-        assert_eq!(alone, format!("{two_lines}FLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"));
+        let ipv6_only = SubnetEnv { network: ipv6.0, subnet: ipv6.1, ..env }.render();
+        assert_eq!(ipv6_only, format!("{two_lines}FLANNEL_MTU=1450\nFLANNEL_IPMASQ=true\n"));
     }
 
     #[test]

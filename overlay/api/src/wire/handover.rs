@@ -71,20 +71,20 @@ impl Handover {
     /// # Errors
     /// Fails if the file is malformed or has another format version.
     pub fn parse(text: &str) -> Result<Self, HandoverError> {
-        let form: HandoverJson = serde_json::from_str(text)?;
-        if form.version != VERSION {
-            return Err(HandoverError::Version(form.version));
+        let json: HandoverJson = serde_json::from_str(text)?;
+        if json.version != VERSION {
+            return Err(HandoverError::Version(json.version));
         }
         let peer = |p: PeerJson| Ok((p.subnet, VxlanPeer { mac: p.mac.parse()?, public_ip: p.public_ip }));
         Ok(Self {
-            device: form.device,
-            vni: form.vni.try_into()?,
-            port: form.port,
-            local: form.local,
-            mac: form.mac.parse()?,
-            mtu: form.mtu.try_into()?,
-            subnet: form.subnet,
-            peers: form.peers.into_iter().map(peer).collect::<Result<_, TypeError>>()?,
+            device: json.device,
+            vni: json.vni.try_into()?,
+            port: json.port,
+            local: json.local,
+            mac: json.mac.parse()?,
+            mtu: json.mtu.try_into()?,
+            subnet: json.subnet,
+            peers: json.peers.into_iter().map(peer).collect::<Result<_, TypeError>>()?,
         })
     }
 
@@ -94,7 +94,7 @@ impl Handover {
             mac: peer.mac.to_string(),
             public_ip: peer.public_ip,
         };
-        let form = HandoverJson {
+        let json = HandoverJson {
             version: VERSION,
             device: self.device.clone(),
             vni: self.vni.get().into(),
@@ -105,7 +105,7 @@ impl Handover {
             subnet: self.subnet,
             peers: self.peers.iter().map(peer).collect(),
         };
-        serde_json::to_string(&form).expect("strings and numbers are always serializable")
+        serde_json::to_string(&json).expect("strings and numbers are always serializable")
     }
 }
 

@@ -44,12 +44,12 @@ pub struct LeaseValue {
     /// WireGuard.
     pub backend_data: Option<Value>,
     /// The IPv6 address and backend data of a dual-stack host.
-    pub ipv6: Option<Ipv6Half>,
+    pub ipv6: Option<Ipv6Endpoint>,
 }
 
 /// How to reach a dual-stack host by IPv6.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ipv6Half {
+pub struct Ipv6Endpoint {
     /// The host's IPv6 underlay address, or `None` if IPv6 is tunnelled over IPv4, which WireGuard supports.
     pub public_ip: Option<IpAddr>,
     pub backend_data: Option<Value>,
@@ -136,20 +136,23 @@ impl LeaseValue {
         let ipv6 = if is_unset { None } else { gojson::ipv6(&map, "PublicIPv6")? };
         let backend_type = gojson::string(&map, "BackendType")?.unwrap_or_default();
         let backend_data = data("BackendData");
-        let half = Ipv6Half { public_ip: ipv6.map(IpAddr::from), backend_data: data("BackendV6Data") };
-        let half =
-            (ipv6.is_some() || backend_type == WIREGUARD && half.backend_data.is_some()).then_some(half);
-        if let Some(Ipv6Half { public_ip: Some(public_ip), backend_data }) =
-            half.clone().filter(|_| backend_data.is_none() && ipv4.is_none_or(|ip| ip.is_unspecified()))
+        let ipv6_endpoint =
+            Ipv6Endpoint { public_ip: ipv6.map(IpAddr::from), backend_data: data("BackendV6Data") };
+        let ipv6_endpoint = (ipv6.is_some()
+            || backend_type == WIREGUARD && ipv6_endpoint.backend_data.is_some())
+        .then_some(ipv6_endpoint);
+        if let Some(Ipv6Endpoint { public_ip: Some(public_ip), backend_data }) = ipv6_endpoint
+            .clone()
+            .filter(|_| backend_data.is_none() && ipv4.is_none_or(|ip| ip.is_unspecified()))
         {
             return Ok(Self { public_ip, backend_type, backend_data, ipv6: None });
         }
         let public_ip = ipv4.ok_or(LeaseValueError::NoPublicIp)?.into();
-        Ok(Self { public_ip, backend_type, backend_data, ipv6: half })
+        Ok(Self { public_ip, backend_type, backend_data, ipv6: ipv6_endpoint })
     }
 
     pub fn to_json(&self) -> String {
-        let own = self.backend_data.as_ref();
+        let primary_data = self.backend_data.as_ref();
         let backend_type = self.backend_type.as_str();
         let written = if self.public_ip.is_ipv6() {
             LeaseJson {
@@ -157,14 +160,14 @@ impl LeaseValue {
                 public_ipv6: Some(self.public_ip),
                 backend_type,
                 backend_data: None,
-                backend_v6_data: own,
+                backend_v6_data: primary_data,
             }
         } else {
             LeaseJson {
                 public_ip: self.public_ip,
                 public_ipv6: self.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip),
                 backend_type,
-                backend_data: own,
+                backend_data: primary_data,
                 backend_v6_data: self.ipv6.as_ref().and_then(|ipv6| ipv6.backend_data.as_ref()),
             }
         };
@@ -235,9 +238,9 @@ impl Lease {
     }
 
     /// Returns the IPv6 part of a dual-stack host's lease as a separate lease.
-    pub fn ipv6_half(&self) -> Option<Self> {
-        let LeaseName { subnet, rest } = self.name().ipv6_half()?;
-        let Ipv6Half { public_ip, backend_data } = self.value.ipv6.clone()?;
+    pub fn ipv6_lease(&self) -> Option<Self> {
+        let LeaseName { subnet, rest } = self.name().ipv6_name()?;
+        let Ipv6Endpoint { public_ip, backend_data } = self.value.ipv6.clone()?;
         let public_ip = public_ip.unwrap_or(self.value.public_ip);
         let value = LeaseValue { public_ip, backend_data, ipv6: None, ..self.value.clone() };
         Some(Self { subnet, rest, value, ..self.clone() })
@@ -279,35 +282,35 @@ mod tests {
     /// The values are those that flannel v0.20 writes to etcd, without the VNI.
     #[test]
     fn dual_stack_and_ipv6_only_values_round_trip() {
-        let both = r#"{"PublicIP":"10.99.0.2","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendData":{"VtepMAC":"b6:68:dc:13:1a:1d"},"BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
-        let value = LeaseValue::parse(both).unwrap();
-        assert_eq!(value.to_json(), both);
+        let dual_stack = r#"{"PublicIP":"10.99.0.2","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendData":{"VtepMAC":"b6:68:dc:13:1a:1d"},"BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
+        let value = LeaseValue::parse(dual_stack).unwrap();
+        assert_eq!(value.to_json(), dual_stack);
         let name = LeaseName::parse("172.17.43.0-24&fd00:17:0:58::-64").unwrap();
         let LeaseName { subnet, rest } = name;
         let lease = Lease { subnet, rest, value, ttl_s: None, modified_index: 1, created_index: 1 };
-        let half = lease.ipv6_half().unwrap();
+        let ipv6_lease = lease.ipv6_lease().unwrap();
         assert_eq!(
-            (half.subnet.to_string().as_str(), half.value.public_ip),
+            (ipv6_lease.subnet.to_string().as_str(), ipv6_lease.value.public_ip),
             ("fd00:17:0:58::/64", "fd99::2".parse().unwrap())
         );
-        assert_eq!(half.value.vtep_mac().unwrap().to_string(), "22:a6:45:a8:a1:2f");
+        assert_eq!(ipv6_lease.value.vtep_mac().unwrap().to_string(), "22:a6:45:a8:a1:2f");
 
         // A single WireGuard tunnel carries both families, so the host needs no IPv6 address.
         let key = r#"{"PublicKey":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8="}"#;
-        let one = format!(
+        let single_tunnel = format!(
             r#"{{"PublicIP":"10.99.0.2","BackendType":"wireguard","BackendData":{key},"BackendV6Data":{key}}}"#
         );
-        let value = LeaseValue::parse(&one).unwrap();
-        assert_eq!(value.to_json(), one);
-        let half = Lease { value, ..lease }.ipv6_half().unwrap();
-        assert_eq!(half.value.public_ip.to_string(), "10.99.0.2");
+        let value = LeaseValue::parse(&single_tunnel).unwrap();
+        assert_eq!(value.to_json(), single_tunnel);
+        let ipv6_lease = Lease { value, ..lease }.ipv6_lease().unwrap();
+        assert_eq!(ipv6_lease.value.public_ip.to_string(), "10.99.0.2");
 
-        let alone = r#"{"PublicIP":"0.0.0.0","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
-        let value = LeaseValue::parse(alone).unwrap();
-        assert_eq!((value.public_ip, value.to_json().as_str()), ("fd99::2".parse().unwrap(), alone));
-        let away = value.without_address();
-        assert_eq!(LeaseValue::parse(&away.to_json()), Ok(away.clone()));
-        assert_eq!(away.lost_address(), Some(value.public_ip));
+        let ipv6_only = r#"{"PublicIP":"0.0.0.0","PublicIPv6":"fd99::2","BackendType":"vxlan","BackendV6Data":{"VtepMAC":"22:a6:45:a8:a1:2f"}}"#;
+        let value = LeaseValue::parse(ipv6_only).unwrap();
+        assert_eq!((value.public_ip, value.to_json().as_str()), ("fd99::2".parse().unwrap(), ipv6_only));
+        let without_address = value.without_address();
+        assert_eq!(LeaseValue::parse(&without_address.to_json()), Ok(without_address.clone()));
+        assert_eq!(without_address.lost_address(), Some(value.public_ip));
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl LeaseName {
 
     /// Returns a name that identifies the IPv6 part of a dual-stack lease: the IPv6 subnet, with the IPv4
     /// subnet as the suffix.
-    pub fn ipv6_half(&self) -> Option<Self> {
+    pub fn ipv6_name(&self) -> Option<Self> {
         Some(Self { subnet: self.ipv6()?, rest: format!("&{}", subnet_key(self.subnet)) })
     }
 }
@@ -124,7 +124,7 @@ mod tests {
     fn only_whole_canonical_names_are_leases() {
         let lease = "/coreos.com/network/subnets/172.17.71.0-24";
         assert_eq!(parse_subnet_key(lease), Some("172.17.71.0/24".parse().unwrap()));
-        for odd in [
+        for invalid in [
             "README",
             "172.17.71.0-33",
             "172.17.71.5-24",
@@ -135,7 +135,7 @@ mod tests {
             "fd00::-64",
             "",
         ] {
-            assert_eq!(LeaseName::parse(odd), None, "{odd}");
+            assert_eq!(LeaseName::parse(invalid), None, "{invalid}");
         }
     }
 
@@ -160,12 +160,12 @@ mod tests {
             (subnet.into(), "0.0.0.0-0&fd00:17:0:36::-64".to_owned())
         );
         assert_eq!(LeaseName::parse("0.0.0.0-0").unwrap().subnet, Subnet::ANY);
-        let both = LeaseName::new("172.17.71.0/24".parse().unwrap(), Some(subnet));
+        let dual_stack = LeaseName::new("172.17.71.0/24".parse().unwrap(), Some(subnet));
         assert_eq!(
-            (both.to_string().as_str(), both.ipv6()),
+            (dual_stack.to_string().as_str(), dual_stack.ipv6()),
             ("172.17.71.0-24&fd00:17:0:36::-64", Some(subnet))
         );
-        assert_eq!(both.ipv6_half().unwrap().subnet, subnet);
+        assert_eq!(dual_stack.ipv6_name().unwrap().subnet, subnet);
         assert_eq!(parse_subnet_key(&format!("/mesh/nodes/{}", subnet_key(subnet))), Some(subnet));
     }
 

@@ -5,6 +5,7 @@
 //! Files and keys that flannel also uses follow its format byte for byte. Each module lists its differences
 //! from flannel.
 
+pub mod address_conflict;
 pub mod cni;
 pub mod config_keys;
 pub mod dns;
@@ -15,6 +16,5 @@ pub mod lease;
 mod lease_key;
 pub mod mesh;
 pub mod problem;
-pub mod refusal;
 pub mod saved_subnet;
 pub mod shell;

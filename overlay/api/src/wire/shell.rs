@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// A rejected line. The message says what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {why}")]
-pub struct Refused {
+pub struct RejectedLine {
     /// The line number, starting at 1.
     pub line: usize,
     pub why: Reason,
@@ -44,7 +44,7 @@ pub struct Sourced {
     /// The variables that the file sets. The last assignment wins.
     pub variables: BTreeMap<String, String>,
     /// The lines that were skipped.
-    pub refused: Vec<Refused>,
+    pub refused: Vec<RejectedLine>,
 }
 
 /// Parses a file. `environment` holds the variables that are already set.
@@ -53,7 +53,7 @@ pub fn source(text: &str, environment: &BTreeMap<String, String>) -> Sourced {
     while reader.peek().is_some() {
         let Err((at, why)) = reader.command() else { continue };
         let line = text[..at].matches('\n').count() + 1;
-        reader.sourced.refused.push(Refused { line, why });
+        reader.sourced.refused.push(RejectedLine { line, why });
         reader.at = text[at..].find('\n').map_or(text.len(), |end| at + end);
     }
     reader.sourced
@@ -278,10 +278,10 @@ mod tests {
             ("B='1", Reason::Quote),
             ("B=\"1", Reason::Quote),
         ] {
-            let read = sourced(&format!("# first\nA=1\n{line}\nC=3\n"));
-            assert_eq!(read.refused, [Refused { line: 3, why }], "{line}");
+            let parsed = sourced(&format!("# first\nA=1\n{line}\nC=3\n"));
+            assert_eq!(parsed.refused, [RejectedLine { line: 3, why }], "{line}");
             assert_eq!(
-                (&*read.variables["A"], &*read.variables["C"]),
+                (&*parsed.variables["A"], &*parsed.variables["C"]),
                 ("1", "3"),
                 "{line}: the other lines must still be parsed"
             );
@@ -290,10 +290,10 @@ mod tests {
 
     #[test]
     fn exported_variables_are_set() {
-        let read = sourced("export A=1 \"B=2 3\" C\nexport HOME\n");
-        assert_eq!(read.refused, []);
+        let parsed = sourced("export A=1 \"B=2 3\" C\nexport HOME\n");
+        assert_eq!(parsed.refused, []);
         let found: Vec<(&str, &str)> =
-            read.variables.iter().map(|(name, value)| (&**name, &**value)).collect();
+            parsed.variables.iter().map(|(name, value)| (&**name, &**value)).collect();
         assert_eq!(found, [("A", "1"), ("B", "2 3")]);
     }
 

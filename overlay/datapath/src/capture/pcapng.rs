@@ -219,8 +219,8 @@ impl Scanner {
     ///
     /// # Errors
     /// Fails if the stream is not valid pcapng. The complete blocks before the error are in `out`.
-    pub fn feed(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Result<(), ScanError> {
-        self.pending.extend_from_slice(piece);
+    pub fn feed(&mut self, chunk: &[u8], out: &mut Vec<u8>) -> Result<(), ScanError> {
+        self.pending.extend_from_slice(chunk);
         let mut done = 0;
         let outcome = loop {
             match self.next(&self.pending[done..]) {
@@ -249,8 +249,8 @@ impl Scanner {
         }
         match read_u32(bytes, length - 4) {
             None => Ok(None),
-            Some(again) if again == stated => Ok(Some(length)),
-            Some(again) => Err(ScanError::Length(again)),
+            Some(trailing) if trailing == stated => Ok(Some(length)),
+            Some(trailing) => Err(ScanError::Length(trailing)),
         }
     }
 
@@ -305,7 +305,7 @@ mod tests {
 
     use super::*;
 
-    fn small() -> Vec<u8> {
+    fn sample_file() -> Vec<u8> {
         let mut out = Vec::new();
         begin(&mut out, "overlayd", "flannel.1", "VXLAN 1", 262_144);
         packet(&mut out, Direction::Outbound, Duration::new(1, 2), 60, &[0xaa; 5], 0, "");
@@ -339,7 +339,7 @@ mod tests {
                 0, 0,
             ],
         ];
-        assert_eq!(small(), expected.concat());
+        assert_eq!(sample_file(), expected.concat());
     }
 
     #[test]
@@ -361,27 +361,27 @@ mod tests {
     fn the_scanner_counts_what_was_written() {
         let mut scanner = Scanner::default();
         let mut out = Vec::new();
-        scanner.feed(&small(), &mut out).unwrap();
+        scanner.feed(&sample_file(), &mut out).unwrap();
         assert_eq!((scanner.packets, scanner.missing, scanner.complete), (2, 11, true));
-        assert_eq!(out, small());
-        let mut broken_off = Scanner::default();
-        broken_off.feed(&small()[..216], &mut Vec::new()).unwrap();
-        assert_eq!((broken_off.packets, broken_off.missing, broken_off.complete), (2, 7, false));
+        assert_eq!(out, sample_file());
+        let mut truncated = Scanner::default();
+        truncated.feed(&sample_file()[..216], &mut Vec::new()).unwrap();
+        assert_eq!((truncated.packets, truncated.missing, truncated.complete), (2, 7, false));
     }
 
     #[test]
     fn foreign_and_damaged_streams_are_refused() {
         let scan = |bytes: &[u8]| Scanner::default().feed(bytes, &mut Vec::new());
         assert_eq!(scan(b"HTTP/1.1 200 OK"), Err(ScanError::NotPcapng));
-        let mut damaged = small();
+        let mut damaged = sample_file();
         damaged[4] = 45;
         assert_eq!(scan(&damaged), Err(ScanError::Length(45)));
-        let mut damaged = small();
+        let mut damaged = sample_file();
         damaged[40] = 48;
         assert_eq!(scan(&damaged), Err(ScanError::Length(48)));
-        let mut endless = small();
-        endless[4..8].copy_from_slice(&0x8000_0000u32.to_le_bytes());
-        assert_eq!(scan(&endless), Err(ScanError::Length(0x8000_0000)));
+        let mut oversized = sample_file();
+        oversized[4..8].copy_from_slice(&0x8000_0000u32.to_le_bytes());
+        assert_eq!(scan(&oversized), Err(ScanError::Length(0x8000_0000)));
     }
 
     #[test]
@@ -399,7 +399,7 @@ mod tests {
     proptest! {
         #[test]
         fn scanner_emits_only_complete_blocks_for_any_chunk_size(cuts in proptest::collection::vec(1usize..40, 0..20)) {
-            let bytes = small();
+            let bytes = sample_file();
             let mut scanner = Scanner::default();
             let mut out = Vec::new();
             let mut rest = &bytes[..];
@@ -416,13 +416,13 @@ mod tests {
         #[test]
         fn random_input_never_panics(noise: Vec<u8>, at in 0usize..268, value: u8) {
             let _ = Scanner::default().feed(&noise, &mut Vec::new());
-            let mut bytes = small();
+            let mut bytes = sample_file();
             bytes[at] = value;
             let _ = Scanner::default().feed(&bytes, &mut Vec::new());
         }
 
         #[test]
-        fn lengths_are_known_beforehand(data in proptest::collection::vec(any::<u8>(), 0..200), missing in 0u64..3, comment in ".{0,300}") {
+        fn predicted_block_lengths_match_the_output(data in proptest::collection::vec(any::<u8>(), 0..200), missing in 0u64..3, comment in ".{0,300}") {
             let mut out = Vec::new();
             packet(&mut out, Direction::Inbound, Duration::MAX, 9, &data, missing, &comment);
             prop_assert_eq!(out.len(), packet_bytes(data.len(), missing, &comment));

@@ -28,15 +28,15 @@ pub struct Limits {
 struct Limit {
     name: &'static str,
     default: u64,
-    least: u64,
-    most: u64,
+    min: u64,
+    max: u64,
 }
 
 const LIMITS: [Limit; 4] = [
-    Limit { name: "packets", default: 1000, least: 1, most: 1_000_000 },
-    Limit { name: "bytes", default: 16 << 20, least: 4096, most: 1 << 30 },
-    Limit { name: "seconds", default: 10, least: 1, most: 3600 },
-    Limit { name: "snaplen", default: 262_144, least: 14, most: 262_144 },
+    Limit { name: "packets", default: 1000, min: 1, max: 1_000_000 },
+    Limit { name: "bytes", default: 16 << 20, min: 4096, max: 1 << 30 },
+    Limit { name: "seconds", default: 10, min: 1, max: 3600 },
+    Limit { name: "snaplen", default: 262_144, min: 14, max: 262_144 },
 ];
 
 /// Why the query string of a capture request is invalid.
@@ -47,12 +47,12 @@ pub enum LimitError {
     #[error("{0} is given more than once")]
     Twice(&'static str),
     /// The value is not a number, or is out of range.
-    #[error("{name}={value}: must be a number from {least} to {most} (default {default})")]
+    #[error("{name}={value}: must be a number from {min} to {max} (default {default})")]
     Value {
         name: &'static str,
         value: String,
-        least: u64,
-        most: u64,
+        min: u64,
+        max: u64,
         /// The value that applies if the parameter is omitted.
         default: u64,
     },
@@ -88,8 +88,8 @@ impl Limits {
                 return Err(LimitError::Twice(limit.name));
             }
         }
-        let mut given = values.iter().zip(&LIMITS).map(|(value, limit)| value.unwrap_or(limit.default));
-        Ok(Self::from(std::array::from_fn(|_| given.next().unwrap_or_default())))
+        let mut effective = values.iter().zip(&LIMITS).map(|(value, limit)| value.unwrap_or(limit.default));
+        Ok(Self::from(std::array::from_fn(|_| effective.next().unwrap_or_default())))
     }
 
     /// Parses the value of the query parameter `name`.
@@ -111,10 +111,10 @@ impl Limits {
 impl Limit {
     fn parse(&self, value: &str) -> Result<u64, LimitError> {
         let digits = !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_digit());
-        let number = value.parse().ok().filter(|n| digits && (self.least..=self.most).contains(n));
+        let number = value.parse().ok().filter(|n| digits && (self.min..=self.max).contains(n));
         number.ok_or_else(|| {
-            let &Self { name, default, least, most } = self;
-            LimitError::Value { name, value: value.to_owned(), least, most, default }
+            let &Self { name, default, min, max } = self;
+            LimitError::Value { name, value: value.to_owned(), min, max, default }
         })
     }
 }
@@ -206,17 +206,17 @@ impl Recording {
             return Some(header);
         }
         self.fetch().await;
-        let mut piece = Vec::new();
+        let mut chunk = Vec::new();
         let file = &mut self.file;
         let drained = self.frames.is_empty();
-        let all_fit = self.frames.drain(..).all(|frame| file.packet(&frame, &mut piece));
+        let all_fit = self.frames.drain(..).all(|frame| file.packet(&frame, &mut chunk));
         if drained || !all_fit || file.is_full() {
             self.finished = true;
             // Frames that arrive after the file is full were not requested, so they do not count as lost.
             let missing = if drained { self.reader.missing() } else { 0 };
-            file.end(now(), missing, &mut piece);
+            file.end(now(), missing, &mut chunk);
         }
-        Some(piece)
+        Some(chunk)
     }
 
     /// Waits for frames. `self.frames` stays empty only if the deadline has passed and the queue is drained.
@@ -263,8 +263,8 @@ mod tests {
 
     async fn read_to_end(mut recording: Recording) -> Vec<u8> {
         let mut bytes = Vec::new();
-        while let Some(piece) = recording.next().await {
-            bytes.extend(piece);
+        while let Some(chunk) = recording.next().await {
+            bytes.extend(chunk);
         }
         bytes
     }
@@ -278,8 +278,8 @@ mod tests {
         let defaults = Limits { packets: 1000, bytes: 16_777_216, seconds: 10, snaplen: 262_144 };
         assert_eq!(Limits::parse(""), Ok(defaults));
         assert_eq!(Limits::parse("&seconds=3600"), Ok(Limits { seconds: 3600, ..defaults }));
-        let given = Limits { packets: 1, bytes: 4096, seconds: 2, snaplen: 96 };
-        assert_eq!(Limits::parse(&given.query()), Ok(given));
+        let custom = Limits { packets: 1, bytes: 4096, seconds: 2, snaplen: 96 };
+        assert_eq!(Limits::parse(&custom.query()), Ok(custom));
     }
 
     #[test]

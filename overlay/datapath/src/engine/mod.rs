@@ -124,8 +124,8 @@ impl Engine {
             let thread = thread::Builder::new().name(name).spawn(move || {
                 pin(number, cpu);
                 // Create the worker on its own thread, so that its memory is local to its CPU.
-                let ports = (queue.tap, queue.sockets);
-                let worker = Worker::new(ports, encap, decap, (spin, port), common, shared);
+                let tap_and_sockets = (queue.tap, queue.sockets);
+                let worker = Worker::new(tap_and_sockets, encap, decap, (spin, port), common, shared);
                 match worker.run() {
                     // The engine may already have been dropped.
                     Ok((tap, sockets)) => drop(return_queue.send(Queue { tap, sockets })),

@@ -45,7 +45,7 @@ const RECEIVE_MAX: usize = 32;
 /// The maximum number of "fragmentation needed" messages that a worker sends per second.
 const TOO_BIG_PER_S: u32 = 200;
 /// A busy worker reads the socket's drop counter after this many receives. It also does so before it sleeps.
-const OVERFLOW_CHECK: u32 = 256;
+const OVERFLOW_CHECK_INTERVAL: u32 = 256;
 /// Delay before a socket that failed is used again.
 const RECEIVE_RETRY: Duration = Duration::from_millis(10);
 /// Consecutive read errors after which the device counts as broken.
@@ -203,7 +203,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
             let length = match self.tap.read(&mut self.frames[frames]) {
                 Ok(Some(length)) => length,
                 Ok(None) => break,
-                Err(error) if self.concerns_one_frame(&error) => {
+                Err(error) if self.record_read_error(&error) => {
                     lost = true;
                     break;
                 }
@@ -224,7 +224,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     /// Counts a read error, and returns whether it is recoverable because only one frame was lost. The kernel
     /// returns `EINVAL` for a GSO frame that the virtio-net header cannot express
     /// (`virtio_net_hdr_from_skb`).
-    fn concerns_one_frame(&mut self, error: &io::Error) -> bool {
+    fn record_read_error(&mut self, error: &io::Error) -> bool {
         self.read_errors += 1;
         let is_recoverable = error.raw_os_error() == Some(libc::EINVAL) && self.read_errors < MAX_READ_ERRORS;
         if is_recoverable {
@@ -252,7 +252,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
                 self.count_peer_drops(destination, 1);
                 if self.too_big.take(Instant::now()) {
                     bump(&self.counters.too_big_signalled, 1);
-                    self.reply();
+                    self.write_too_big_reply();
                 }
             }
         }
@@ -291,7 +291,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
     }
 
     /// Writes the ICMP "too big" error that the encapsulator has prepared to the device.
-    fn reply(&mut self) {
+    fn write_too_big_reply(&mut self) {
         bump(&self.counters.tap_writes, 1);
         let header = Vnet::default().encode();
         let parts = [IoSlice::new(&header), IoSlice::new(self.encap.reply())];
@@ -325,7 +325,7 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
             return false;
         }
         self.receives_unchecked += 1;
-        if self.receives_unchecked >= OVERFLOW_CHECK {
+        if self.receives_unchecked >= OVERFLOW_CHECK_INTERVAL {
             self.count_overflows();
         }
         self.counters.receive_batch.record(count);
@@ -365,9 +365,9 @@ impl<T: Sleep<U>, U: Underlay> Worker<T, U> {
             self.capture_dropped();
         }
         // Consecutive frames from one peer are counted with one addition.
-        for run in self.decap.received().chunk_by(|a, b| a.peer == b.peer) {
-            let (packets, bytes) = run.iter().fold((0, 0), |(p, b), a| (p + a.packets, b + a.bytes));
-            self.table.entry(run[0].peer).counters.received(packets as u64, bytes as u64);
+        for same_peer in self.decap.received().chunk_by(|a, b| a.peer == b.peer) {
+            let (packets, bytes) = same_peer.iter().fold((0, 0), |(p, b), a| (p + a.packets, b + a.bytes));
+            self.table.entry(same_peer[0].peer).counters.received(packets as u64, bytes as u64);
         }
         let mut slices = recycle(std::mem::take(&mut self.slices));
         for write in self.decap.writes() {

@@ -46,8 +46,8 @@ struct Kernel {
     sent: Vec<Sent>,
     /// Whether the worker sleeps, having found nothing to do.
     asleep: bool,
-    refuse: FaultHook<Sent>,
-    refuse_write: FaultHook<[u8]>,
+    send_fault: FaultHook<Sent>,
+    write_fault: FaultHook<[u8]>,
     overflows: u32,
 }
 
@@ -87,7 +87,7 @@ impl TapQueue for FakeIo {
     fn write(&mut self, parts: &[IoSlice<'_>]) -> io::Result<()> {
         let bytes: Vec<u8> = parts.iter().flat_map(|part| part.iter().copied()).collect();
         self.0.with(|kernel| {
-            if let Some(errno) = kernel.refuse_write.and_then(|refuse| refuse(&bytes)) {
+            if let Some(errno) = kernel.write_fault.and_then(|refuse| refuse(&bytes)) {
                 return Err(errno.into());
             }
             kernel.written.push(bytes);
@@ -123,7 +123,7 @@ impl Underlay for FakeIo {
             for (n, message) in messages.iter().enumerate() {
                 let bytes = message.parts.iter().flat_map(|part| part.iter().copied()).collect();
                 let sent = Sent { socket, to: message.to, segment: message.segment, ecn: message.ecn, bytes };
-                if let Some(errno) = kernel.refuse.and_then(|refuse| refuse(&sent)) {
+                if let Some(errno) = kernel.send_fault.and_then(|refuse| refuse(&sent)) {
                     return (n, Some(errno.into()));
                 }
                 kernel.sent.push(sent);
@@ -202,10 +202,10 @@ impl Harness {
         let encap = EncapSettings { vni: Vni::DEFAULT, mtu, mac, sockets: 4, segments: 64 };
         let decap = DecapSettings { vni: Vni::DEFAULT, mtu, mac, source_check: true, udp_super_frames: true };
         let common = Common { table: table.clone(), capture: capture.clone(), stop: stop.clone() };
-        let ends = (FakeIo(fake.clone()), FakeIo(fake.clone()));
+        let fake_io = (FakeIo(fake.clone()), FakeIo(fake.clone()));
         let handles = (counters.clone(), wake.clone());
         let thread = std::thread::spawn(move || {
-            Worker::new(ends, encap, decap, (spin, 8472), common, handles).run().map(drop)
+            Worker::new(fake_io, encap, decap, (spin, 8472), common, handles).run().map(drop)
         });
         Self { fake, table, capture, stop, wake, counters, thread: Some(thread) }
     }
@@ -329,9 +329,9 @@ fn every_flow_keeps_its_order_through_many_batches_both_ways() {
     let mut outgoing = Vec::new();
     let mut incoming = Vec::new();
     for id in 0..600 {
-        let one = Packet { id, port: id % 7, ..udp(usize::from(id % 3) * 50 + 10) };
-        outgoing.push(outbound(one.clone()));
-        incoming.push(Packet { dont_fragment: false, ..inbound(one) });
+        let packet = Packet { id, port: id % 7, ..udp(usize::from(id % 3) * 50 + 10) };
+        outgoing.push(outbound(packet.clone()));
+        incoming.push(Packet { dont_fragment: false, ..inbound(packet) });
     }
     for (outgoing, incoming) in outgoing.chunks(150).zip(incoming.chunks(150)) {
         harness.host_sends(outgoing.iter().map(Packet::partial));
@@ -371,7 +371,7 @@ fn oversized_packet_is_dropped_and_answered_with_icmp() {
     assert_eq!(harness.table.current().entry(0).counters.snapshot().dropped, 1);
 }
 
-mod refusals {
+mod io_errors {
     use super::*;
 
     fn reject_gso(sent: &Sent) -> Option<Errno> {
@@ -381,7 +381,7 @@ mod refusals {
     #[test]
     fn burst_is_sent_as_single_datagrams_if_gso_fails() {
         let harness = Harness::new(Duration::ZERO);
-        harness.fake.with(|kernel| kernel.refuse = Some(reject_gso));
+        harness.fake.with(|kernel| kernel.send_fault = Some(reject_gso));
         let packet = outbound(tcp(10_000));
         harness.host_sends([packet.super_frame(1400), outbound(udp(5)).partial()]);
         let sent = harness.sent();
@@ -400,7 +400,7 @@ mod refusals {
         let harness = Harness::new(Duration::ZERO);
         // Sending fails from the third segment on.
         harness.fake.with(|kernel| {
-            kernel.refuse =
+            kernel.send_fault =
                 Some(|sent| reject_gso(sent).or((sent.bytes[8 + 40] >= 10).then_some(Errno::EAGAIN)));
         });
         harness.host_sends([outbound(tcp(10_000)).super_frame(1400)]);
@@ -411,10 +411,10 @@ mod refusals {
     }
 
     #[test]
-    fn one_message_refused_does_not_hold_up_the_others() {
+    fn failed_message_does_not_block_the_others() {
         let harness = Harness::new(Duration::ZERO);
         harness.fake.with(|kernel| {
-            kernel.refuse = Some(|sent| match sent.bytes[8 + 35] {
+            kernel.send_fault = Some(|sent| match sent.bytes[8 + 35] {
                 1 => Some(Errno::EPERM),
                 2 => Some(Errno::ENOBUFS),
                 _ => None,
@@ -432,7 +432,7 @@ mod refusals {
     fn tap_write_errors_are_counted() {
         let harness = Harness::new(Duration::ZERO);
         harness.fake.with(|kernel| {
-            kernel.refuse_write = Some(|bytes| match bytes[VNET_BYTES + 35] {
+            kernel.write_fault = Some(|bytes| match bytes[VNET_BYTES + 35] {
                 1 => Some(Errno::EIO),
                 2 => Some(Errno::EAGAIN),
                 3 => Some(Errno::ENOMEM),
@@ -590,7 +590,7 @@ fn spin_time_excludes_the_time_spent_forwarding() {
     harness.fake.wait("the first is sent", |kernel| kernel.sent.len() == 1);
     eventually("the worker to spin", TIMEOUT, || (harness.counters.snapshot().spins > 1).then_some(()));
     harness.fake.with(|kernel| {
-        kernel.refuse = Some(|_| {
+        kernel.send_fault = Some(|_| {
             std::thread::sleep(SILENCE);
             None
         });
@@ -599,8 +599,8 @@ fn spin_time_excludes_the_time_spent_forwarding() {
     harness.fake.wait("the second is sent", |kernel| kernel.sent.len() == 2);
     harness.stop().unwrap().unwrap();
     let spun = Duration::from_nanos(harness.counters.snapshot().spin_ns);
-    let all = start.elapsed();
-    assert!(!spun.is_zero() && spun + SILENCE <= all, "{spun:?} of {all:?}");
+    let elapsed = start.elapsed();
+    assert!(!spun.is_zero() && spun + SILENCE <= elapsed, "{spun:?} of {elapsed:?}");
 }
 
 #[test]

@@ -123,8 +123,8 @@ impl Programs {
     /// and then forgets them. Returns `None` if there are none. Until `report` returns, the programs block
     /// new connections between the same addresses.
     pub fn drain_resets<T>(&self, report: impl FnOnce(&[[SocketAddr; 2]]) -> T) -> Option<T> {
-        let ends = |flow: &Flow| {
-            let end = |address: Address, port: [u8; 2]| {
+        let socket_addresses = |flow: &Flow| {
+            let socket_address = |address: Address, port: [u8; 2]| {
                 let bytes = address.map(u32::to_ne_bytes);
                 let ipv6 = || IpAddr::from(std::array::from_fn::<u8, 16, _>(|n| bytes[n / 4][n % 4]));
                 SocketAddr::new(
@@ -134,12 +134,12 @@ impl Programs {
             };
             let [from @ .., _, _] = flow.ports;
             let [_, _, to @ ..] = flow.ports;
-            [end(flow.source, from), end(flow.destination, to)]
+            [socket_address(flow.source, from), socket_address(flow.destination, to)]
         };
         let first = self.resets.next_key(None).ok()?;
         let all = std::iter::successors(Some(first), |last| self.resets.next_key(Some(last)).ok());
         let flows: Vec<Flow> = all.take(MAX_RESETS as usize).collect();
-        let result = report(&flows.iter().map(ends).collect::<Vec<_>>());
+        let result = report(&flows.iter().map(socket_addresses).collect::<Vec<_>>());
         for flow in flows {
             // The programs may have removed the entry already.
             let _ = self.resets.remove(flow);

@@ -120,14 +120,14 @@ impl SharedPort {
     /// takes a moment to remove it from a closed map, so this retries on `EBUSY`.
     fn insert_socket(&self, index: u32, socket: u32) -> io::Result<()> {
         let put = || self.sockets.set_new(index, socket);
-        let is_decided = |outcome: &io::Result<()>| {
+        let is_final = |outcome: &io::Result<()>| {
             let is_busy = matches!(outcome, Err(error) if error.kind() == ErrorKind::ResourceBusy);
             if is_busy {
                 thread::sleep(REMOVAL_TIMEOUT / 500);
             }
             !is_busy
         };
-        (0..500).map(|_| put()).find(is_decided).unwrap_or_else(|| Err(ErrorKind::ResourceBusy.into()))
+        (0..500).map(|_| put()).find(is_final).unwrap_or_else(|| Err(ErrorKind::ResourceBusy.into()))
     }
 
     /// Spreads the datagrams of this VNI over the given sockets, and offers the maps to other processes.
@@ -214,10 +214,10 @@ mod tests {
     #[test]
     #[ignore = "needs root: tests/run"]
     fn descriptors_of_the_wrong_type_are_rejected() {
-        let made = SharedPort::create((Family::V4, 8472)).expect("BPF (these tests need root)");
-        let [numbers, sockets] = made.maps();
-        let files = |of: [BorrowedFd<'_>; 2]| {
-            Vec::from(of.map(|file| file.try_clone_to_owned().expect("cannot duplicate the descriptor")))
+        let created = SharedPort::create((Family::V4, 8472)).expect("BPF (these tests need root)");
+        let [numbers, sockets] = created.maps();
+        let files = |fds: [BorrowedFd<'_>; 2]| {
+            Vec::from(fds.map(|file| file.try_clone_to_owned().expect("cannot duplicate the descriptor")))
         };
         assert!(SharedPort::validate_maps(files([numbers, sockets])).is_ok());
         assert!(SharedPort::validate_maps(files([sockets, numbers])).is_err());

@@ -42,7 +42,7 @@ impl SharedFiles {
             loop {
                 match acceptor.accept() {
                     // Ignore errors, because a client that has disconnected no longer needs the descriptors.
-                    Ok((asking, _)) if is_trusted(&asking) => drop(send_files(&asking, &files)),
+                    Ok((client, _)) if is_trusted(&client) => drop(send_files(&client, &files)),
                     Ok(_) => {}
                     // The listener was shut down.
                     Err(error) if error.kind() == ErrorKind::InvalidInput => return,
@@ -82,7 +82,7 @@ pub fn close_later(mut files: Vec<OwnedFd>) {
     let Ok((sender, holder)) = UnixStream::pair() else { return };
     files.push(holder.into());
     // Descriptors that cannot be sent are closed synchronously by the `drop` below.
-    let _ = files.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|some| send_files(&sender, some).map(drop));
+    let _ = files.chunks(MAX_FDS_PER_MESSAGE).try_for_each(|chunk| send_files(&sender, chunk).map(drop));
     drop(files);
     // Closing a Unix socket starts the garbage collector.
     drop(sender);
@@ -140,11 +140,11 @@ mod tests {
         file.write_all(b"here").unwrap();
         let offered = SharedFiles::offer(&name, vec![file.into()]).unwrap();
         for _ in 0..2 {
-            let [given] = <[OwnedFd; 1]>::try_from(fetch(&name, TIMEOUT).unwrap()).unwrap();
-            let mut given = File::from(given);
+            let [received] = <[OwnedFd; 1]>::try_from(fetch(&name, TIMEOUT).unwrap()).unwrap();
+            let mut received = File::from(received);
             let mut text = String::new();
-            given.rewind().unwrap();
-            given.read_to_string(&mut text).unwrap();
+            received.rewind().unwrap();
+            received.read_to_string(&mut text).unwrap();
             assert_eq!(text, "here");
         }
         assert_eq!(SharedFiles::offer(&name, Vec::new()).unwrap_err().kind(), ErrorKind::AddrInUse);

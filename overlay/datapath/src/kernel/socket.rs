@@ -99,7 +99,7 @@ impl SendFailure {
 pub struct TransmitSocket {
     socket: Socket,
     sender: sys::Sender,
-    segmentation: bool,
+    supports_gso: bool,
     /// An allocation that [`Self::send_without_gso`] reuses. It is empty between calls.
     slices: Vec<IoSlice<'static>>,
 }
@@ -120,14 +120,14 @@ impl TransmitSocket {
             socket.set_send_buffer_size(SEND_QUEUE_BYTES).map_err(failed("SO_SNDBUF"))?;
         }
         // Only tests whether the kernel has the option; 0 is its default.
-        let segmentation = setsockopt(&socket, sockopt::UdpGsoSegment, &0).is_ok();
-        Ok(Self { socket, sender: sys::Sender::new(), segmentation, slices: Vec::new() })
+        let supports_gso = setsockopt(&socket, sockopt::UdpGsoSegment, &0).is_ok();
+        Ok(Self { socket, sender: sys::Sender::new(), supports_gso, slices: Vec::new() })
     }
 
     /// Returns whether the kernel supports UDP GSO ([`Message::segment`]). It may still reject individual
     /// messages: see [`SendFailure`].
-    pub fn segmentation(&self) -> bool {
-        self.segmentation
+    pub fn supports_gso(&self) -> bool {
+        self.supports_gso
     }
 
     /// The outer source address and port.
@@ -198,7 +198,7 @@ impl AsFd for TransmitSocket {
 pub struct ReceiveSocket {
     socket: Socket,
     receiver: sys::Receiver,
-    coalescing: bool,
+    supports_gro: bool,
     queue_bytes: usize,
     /// The socket's drop counter when this data path started.
     dropped_before: u32,
@@ -234,10 +234,10 @@ impl ReceiveSocket {
     fn from_bound(socket: Socket) -> io::Result<Self> {
         // The kernel doubles the requested size, and reports the doubled value.
         let queue_bytes = socket.recv_buffer_size()? / 2;
-        let coalescing = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
+        let supports_gro = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
         let dropped_before = sys::drop_count(socket.as_fd()).unwrap_or(0);
         let receiver = sys::Receiver::new();
-        Ok(Self { socket, receiver, coalescing, queue_bytes, dropped_before, shared: None })
+        Ok(Self { socket, receiver, supports_gro, queue_bytes, dropped_before, shared: None })
     }
 
     /// Returns the descriptors that the next process needs to read the queued datagrams: the socket, and the
@@ -253,8 +253,8 @@ impl ReceiveSocket {
     }
 
     /// Returns whether the kernel supports UDP GRO ([`Received::segment`]).
-    pub fn coalescing(&self) -> bool {
-        self.coalescing
+    pub fn supports_gro(&self) -> bool {
+        self.supports_gro
     }
 
     /// Returns the size of the receive buffer in bytes of kernel memory. The requested size is 8 MiB.
@@ -358,18 +358,18 @@ pub fn adopt(
 ) -> Result<Vec<(ReceiveSocket, Vec<TransmitSocket>)>, SocketError> {
     let local = local.into();
     let address = SocketAddr::new(local, port);
-    let at = (Family::of(local), port);
+    let family_and_port = (Family::of(local), port);
     let failed = |call| move |source| SocketError::Kernel { address, call, source };
     let receive =
         sockets.into_iter().map(|socket| ReceiveSocket::from_bound(socket.into())).collect::<io::Result<_>>();
     let mut receive: Vec<ReceiveSocket> = receive.map_err(failed("SO_RCVBUF"))?;
-    let shared = if let Some(mut shared) = SharedPort::adopt(at, maps) {
+    let shared = if let Some(mut shared) = SharedPort::adopt(family_and_port, maps) {
         shared.offer(vni).map_err(failed("sharing the port"))?;
         Some(shared)
     } else {
         // systemd before 246 does not keep the maps across a restart.
-        let found = SharedPort::find(at, RESPONSE_TIMEOUT)
-            .and_then(|found| found.map_or_else(|| SharedPort::create(at), Ok));
+        let found = SharedPort::find(family_and_port, RESPONSE_TIMEOUT)
+            .and_then(|found| found.map_or_else(|| SharedPort::create(family_and_port), Ok));
         let registered = found.and_then(|shared| register(shared, vni, &receive));
         registered.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port")).ok()
     };
@@ -401,11 +401,11 @@ fn register(mut shared: SharedPort, vni: Vni, sockets: &[ReceiveSocket]) -> io::
 
 /// Opens the receiving sockets, and shares the port if that is possible.
 fn open_port(
-    at: (Family, u16),
+    family_and_port: (Family, u16),
     vni: Vni,
     queues: usize,
 ) -> Result<(Vec<ReceiveSocket>, Option<SharedPort>), SocketError> {
-    let (family, port) = at;
+    let (family, port) = family_and_port;
     let address = SocketAddr::new(family.unspecified(), port);
     let open_remaining = |sockets: &mut Vec<ReceiveSocket>| {
         while sockets.len() < queues {
@@ -423,14 +423,15 @@ fn open_port(
             // The kernel creates the reuseport group only when a second socket is bound. That socket can be
             // closed again afterwards.
             let second = if queues == 1 { Some(ReceiveSocket::open(family, port, true)?) } else { None };
-            let shared = SharedPort::create(at).and_then(|shared| register(shared, vni, &sockets));
+            let shared =
+                SharedPort::create(family_and_port).and_then(|shared| register(shared, vni, &sockets));
             drop(second);
             let shared =
                 shared.inspect_err(|error| debug!(port, %error, "no other network can share the UDP port"));
             Ok((sockets, shared.ok()))
         }
         Err(taken @ SocketError::PortTaken { .. }) => {
-            let found = SharedPort::find(at, RESPONSE_TIMEOUT).unwrap_or_else(|error| {
+            let found = SharedPort::find(family_and_port, RESPONSE_TIMEOUT).unwrap_or_else(|error| {
                 debug!(port, %error, "the UDP port cannot be shared");
                 None
             });

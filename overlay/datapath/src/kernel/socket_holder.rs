@@ -79,12 +79,12 @@ pub fn of_inode(inode: u64) -> SocketHolder {
     let target = format!("socket:[{inode}]");
     let Ok(processes) = fs::read_dir("/proc") else { return SocketHolder::Unknown };
     let ids = processes.flatten().filter_map(|process| process.file_name().to_str()?.parse::<u32>().ok());
-    let has = |id: &u32| {
+    let holds_socket = |id: &u32| {
         let mut files = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().flatten();
         files.any(|file| fs::read_link(file.path()).is_ok_and(|link| link.as_os_str() == target.as_str()))
     };
     // Prefer the highest PID, because the service manager also holds the descriptors of its services.
-    ids.filter(has).max().map_or(SocketHolder::Kernel, |id| {
+    ids.filter(holds_socket).max().map_or(SocketHolder::Kernel, |id| {
         let name = fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
         SocketHolder::Process { id, name: name.trim().to_owned() }
     })

@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn errors_name_the_fix() {
-        for (code, words) in [
+        for (code, expected) in [
             (libc::EPERM, "CAP_NET_ADMIN"),
             (libc::EACCES, "CAP_NET_ADMIN"),
             (libc::EINVAL, "ip link del flannel.1"),
@@ -418,7 +418,7 @@ mod tests {
             (libc::ENFILE, "attaching a queue: "),
         ] {
             let text = attach_error("flannel.1", io::Error::from_raw_os_error(code)).to_string();
-            assert!(text.contains("flannel.1") && text.contains(words), "{text}");
+            assert!(text.contains("flannel.1") && text.contains(expected), "{text}");
         }
         // `CAP_NET_ADMIN` does not grant access to a file with mode 0600, so the message must not suggest it.
         let text = open_error("flannel.1", io::Error::from_raw_os_error(libc::EACCES)).to_string();

@@ -216,8 +216,8 @@ mod tests {
         let mut tunnel = TunnelCounters::load().unwrap();
         tunnel.update(&[peer(7), peer(8)].into()).unwrap();
         let [egress, ingress] = tunnel.programs().unwrap();
-        for ends in [[7, 1], [7, 1], [9, 8]] {
-            assert_eq!(run(&egress, ends), TC_ACT_UNSPEC);
+        for mac_suffixes in [[7, 1], [7, 1], [9, 8]] {
+            assert_eq!(run(&egress, mac_suffixes), TC_ACT_UNSPEC);
         }
         assert_eq!(run(&ingress, [7, 8]), TC_ACT_UNSPEC);
         tunnel.add(&[peer(9)].into()).unwrap();

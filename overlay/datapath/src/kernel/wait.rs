@@ -74,8 +74,8 @@ pub fn wait(
         Err(error) => return Err(error.into()),
     }
     // Errors count as ready too: the read that follows returns them.
-    let any = |file: &PollFd<'_>| file.revents().is_none_or(|events| !events.is_empty());
-    Ok(Ready { tap: any(&files[0]), socket: any(&files[1]), woken: any(&files[2]) })
+    let is_ready = |file: &PollFd<'_>| file.revents().is_none_or(|events| !events.is_empty());
+    Ok(Ready { tap: is_ready(&files[0]), socket: is_ready(&files[1]), woken: is_ready(&files[2]) })
 }
 
 /// Sleeps until one of the files is readable, or `timeout` expires.

@@ -108,7 +108,7 @@ impl FrameAssembler {
         buffers: &[B],
         at: BufferRange,
         layout: &Frame,
-        inner: Option<u16>,
+        udp_gso_size: Option<u16>,
     ) -> usize {
         let frame = at.slice(buffers);
         if layout.transport == Transport::Other {
@@ -122,7 +122,7 @@ impl FrameAssembler {
         let state = coalesce::checksum(frame, layout);
         let is_partial = state == Checksum::Partial;
         if is_partial || state == Checksum::Valid {
-            if let Some(size) = self.super_frame_size(frame, layout, inner) {
+            if let Some(size) = self.super_frame_size(frame, layout, udp_gso_size) {
                 self.flush_flow(buffers, frame, layout);
                 self.write_unsegmented(buffers, at, layout, size);
                 return layout.payload_bytes().div_ceil(size);
@@ -138,12 +138,12 @@ impl FrameAssembler {
     }
 
     /// Returns the segment size of a super-frame, or `None` if the frame is a single packet.
-    fn super_frame_size(&self, frame: &[u8], layout: &Frame, inner: Option<u16>) -> Option<usize> {
+    fn super_frame_size(&self, frame: &[u8], layout: &Frame, udp_gso_size: Option<u16>) -> Option<usize> {
         match layout.transport {
             // New headers must not turn a damaged frame into a valid one.
             _ if !coalesce::headers_are_valid(frame, layout) => None,
             Transport::Udp => {
-                inner.map(usize::from).filter(|size| (1..layout.payload_bytes()).contains(size))
+                udp_gso_size.map(usize::from).filter(|size| (1..layout.payload_bytes()).contains(size))
             }
             // The original segment size is unknown, but is no more than the device's MTU allows.
             Transport::Tcp if layout.network_bytes() > self.mtu_bytes => {
@@ -234,8 +234,9 @@ impl FrameAssembler {
         let payload = layout.payload_bytes();
         let mut chain = Chain::EMPTY;
         self.chains.push(&mut chain, SliceSource::Buffer(at.buffer), at.start + layout.payload_at, payload);
-        let fitting = if layout.transport == Transport::Tcp { safe_segment_size(layout, size) } else { size };
-        self.write_super_frame(headers, layout, fitting, false, chain, payload.div_ceil(size));
+        let gso_size =
+            if layout.transport == Transport::Tcp { safe_segment_size(layout, size) } else { size };
+        self.write_super_frame(headers, layout, gso_size, false, chain, payload.div_ceil(size));
     }
 
     /// Writes many packets as one super-frame. It has the headers of the first packet with the total length,

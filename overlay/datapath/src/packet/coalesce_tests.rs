@@ -44,7 +44,7 @@ fn checksum_is_classified_as_valid_partial_absent_or_bad() {
 }
 
 #[test]
-fn padding_behind_the_packet_is_not_summed() {
+fn padding_after_the_packet_is_not_summed() {
     let mut frame = udp().frame();
     frame.extend([0xff; 9]);
     assert_eq!(checksum(&frame, &Frame::parse(&frame).unwrap()), Checksum::Valid);

@@ -146,14 +146,14 @@ impl Decap {
             .unwrap_or(received.bytes)
             .max(1);
         // For an inner super-frame `UDP_GRO` gives the inner segment size, because there is no outer one.
-        let inner = received.segment.filter(|_| is_single);
+        let udp_gso_size = received.segment.filter(|_| is_single);
         if bytes.is_empty() {
             self.drops.push((DropReason::BadVxlan, None));
             self.dropped_ranges.push(BufferRange { buffer: received.buffer, start: 0, bytes: 0 });
         }
         for start in (0..received.bytes).step_by(size) {
             let at = BufferRange { buffer: received.buffer, start, bytes: size.min(received.bytes - start) };
-            if let Err(dropped) = self.decapsulate(table, buffers, at, &received, inner) {
+            if let Err(dropped) = self.decapsulate(table, buffers, at, &received, udp_gso_size) {
                 self.drops.push(dropped);
                 self.dropped_ranges.push(at);
             }
@@ -171,7 +171,7 @@ impl Decap {
         buffers: &mut [B],
         at: BufferRange,
         received: &Datagram,
-        inner: Option<u16>,
+        udp_gso_size: Option<u16>,
     ) -> Result<(), (DropReason, Option<u32>)> {
         let frame = match vxlan::decode(at.slice(buffers)) {
             Ok((vni, frame)) if vni == self.settings.vni => frame,
@@ -188,7 +188,7 @@ impl Decap {
             let frame = &mut buffers[at.buffer as usize].as_mut()[at.start..at.start + bytes];
             set_tos(frame, &layout, tos);
         }
-        let packets = self.assembler.push_frame(buffers, at, &Frame { tos, ..layout }, inner);
+        let packets = self.assembler.push_frame(buffers, at, &Frame { tos, ..layout }, udp_gso_size);
         if let Some(peer) = peer {
             let bytes = bytes + (packets - 1) * layout.payload_at;
             self.received.push(AcceptedFrame { peer, packets, bytes });

@@ -133,7 +133,7 @@ fn frames(packets: &[Packet]) -> Vec<Vec<u8>> {
 }
 
 /// Returns the offsets of the transport header and of its checksum field.
-fn transport(packet: &Packet) -> (usize, usize) {
+fn transport_offsets(packet: &Packet) -> (usize, usize) {
     let (_, start, offset) = packet.with_partial_checksum();
     (start, start + offset)
 }
@@ -277,7 +277,7 @@ mod offloads {
     fn udp_without_a_checksum_is_never_coalesced() {
         let without_checksum = |mut packet: Packet| {
             packet.payload[0] = 1;
-            let field = transport(&packet).1;
+            let field = transport_offsets(&packet).1;
             let mut frame = packet.frame();
             frame[field..field + 2].fill(0);
             frame
@@ -316,7 +316,7 @@ mod offloads {
 mod passes_untouched {
     use super::*;
 
-    fn check(frame: &[u8]) {
+    fn assert_passes_unchanged(frame: &[u8]) {
         let mut harness = Harness::new(settings());
         harness.datagram(&tcp(100).frame());
         harness.datagram(frame);
@@ -332,24 +332,24 @@ mod passes_untouched {
         let mut frame = udp(20).frame();
         for ethertype in [0x0806, 0x8847, 0x88cc, 0, 46, 0xffff] {
             frame[12..14].copy_from_slice(&u16::to_be_bytes(ethertype));
-            check(&frame);
+            assert_passes_unchanged(&frame);
         }
-        check(&frame[..14]);
+        assert_passes_unchanged(&frame[..14]);
     }
 
     #[test]
     fn wrong_checksums() {
         for packet in [tcp(100), udp(100), Packet { v6: true, ..tcp(100) }, Packet { v6: true, ..udp(100) }] {
             let mut frame = packet.frame();
-            frame[transport(&packet).1 + 1] ^= 1;
-            check(&frame);
+            frame[transport_offsets(&packet).1 + 1] ^= 1;
+            assert_passes_unchanged(&frame);
             let mut frame = packet.frame();
             *frame.last_mut().unwrap() ^= 0x80;
-            check(&frame);
+            assert_passes_unchanged(&frame);
         }
         let mut frame = tcp(100).frame();
         frame[24] ^= 1; // the IPv4 header checksum
-        check(&frame);
+        assert_passes_unchanged(&frame);
     }
 
     #[test]
@@ -358,7 +358,7 @@ mod passes_untouched {
             let mut frame = udp(1400).frame();
             frame[20..22].copy_from_slice(&fragment.to_be_bytes());
             header_checksum(&mut frame, 14);
-            check(&frame);
+            assert_passes_unchanged(&frame);
         }
     }
 
@@ -368,14 +368,14 @@ mod passes_untouched {
         let packet = udp(100);
         let mut frame = packet.frame();
         frame[38..40].copy_from_slice(&50u16.to_be_bytes());
-        check(&frame);
+        assert_passes_unchanged(&frame);
     }
 
     #[test]
     fn padding_of_single_packets() {
         let mut frame = Packet { flags: SYN, ..tcp(1) }.frame();
         frame.resize(60, 0);
-        check(&frame);
+        assert_passes_unchanged(&frame);
         let mut frame = udp(1).frame();
         frame.resize(60, 0);
         let mut harness = Harness::new(settings());
@@ -406,7 +406,7 @@ mod ecn {
                             assert!(harness.writes().is_empty());
                         }
                         ecn => {
-                            assert_eq!(harness.writes(), [packet(ecn).without_offloads()], "{inner} {outer}")
+                            assert_eq!(harness.writes(), [packet(ecn).without_offloads()], "{inner} {outer}");
                         }
                     }
                 }
@@ -416,14 +416,14 @@ mod ecn {
 
     #[test]
     fn ecn_marking_preserves_a_header_checksum_error() {
-        let mut found = Packet { tos: 2, ..udp(9) }.frame();
+        let mut input = Packet { tos: 2, ..udp(9) }.frame();
         let mut expected = Packet { tos: 3, ..udp(9) }.frame();
-        for frame in [&mut found, &mut expected] {
+        for frame in [&mut input, &mut expected] {
             let wrong = be16(frame, 24).wrapping_add(0x101);
             frame[24..26].copy_from_slice(&wrong.to_be_bytes());
         }
         let mut harness = Harness::new(settings());
-        harness.push(vxlan(&found), None, underlay(1), CE);
+        harness.push(vxlan(&input), None, underlay(1), CE);
         assert_eq!(harness.frames(), [expected]);
     }
 
@@ -452,11 +452,11 @@ mod sources {
 
     type Drops = Vec<(DropReason, Option<u32>)>;
 
-    const ARRIVED: AcceptedFrame = AcceptedFrame { peer: 1, packets: 1, bytes: 52 };
+    const ACCEPTED: AcceptedFrame = AcceptedFrame { peer: 1, packets: 1, bytes: 52 };
 
     /// Feeds one frame with this source MAC and underlay sender. Returns the drops, the number of writes, and
     /// the frames counted for peers.
-    fn pushed(settings: DecapSettings, mac: u8, from: u8) -> (Drops, usize, Vec<AcceptedFrame>) {
+    fn push_from(settings: DecapSettings, mac: u8, from: u8) -> (Drops, usize, Vec<AcceptedFrame>) {
         let mut harness = Harness::new(settings);
         let mut packet = udp(10);
         packet.source[5] = mac;
@@ -468,17 +468,17 @@ mod sources {
 
     #[test]
     fn only_known_vteps_at_their_own_address_are_accepted() {
-        assert_eq!(pushed(settings(), 2, 2), (vec![], 1, vec![ARRIVED]));
-        assert_eq!(pushed(settings(), 3, 3), (vec![], 1, vec![AcceptedFrame { peer: 2, ..ARRIVED }]));
-        assert_eq!(pushed(settings(), 9, 2), (vec![(DropReason::UnknownSource, None)], 0, vec![]));
-        assert_eq!(pushed(settings(), 2, 3), (vec![(DropReason::SpoofedSource, Some(1))], 0, vec![]));
+        assert_eq!(push_from(settings(), 2, 2), (vec![], 1, vec![ACCEPTED]));
+        assert_eq!(push_from(settings(), 3, 3), (vec![], 1, vec![AcceptedFrame { peer: 2, ..ACCEPTED }]));
+        assert_eq!(push_from(settings(), 9, 2), (vec![(DropReason::UnknownSource, None)], 0, vec![]));
+        assert_eq!(push_from(settings(), 2, 3), (vec![(DropReason::SpoofedSource, Some(1))], 0, vec![]));
     }
 
     #[test]
     fn unknown_senders_are_accepted_without_the_source_check() {
         let settings = DecapSettings { source_check: false, ..settings() };
-        assert_eq!(pushed(settings, 2, 3), (vec![], 1, vec![ARRIVED]));
-        assert_eq!(pushed(settings, 9, 2), (vec![], 1, vec![]));
+        assert_eq!(push_from(settings, 2, 3), (vec![], 1, vec![ACCEPTED]));
+        assert_eq!(push_from(settings, 9, 2), (vec![], 1, vec![]));
     }
 
     #[test]
@@ -505,7 +505,7 @@ mod sources {
             harness.push(vxlan(&frame), None, underlay(from), 0);
         }
         assert_eq!(harness.drops(), [(DropReason::SpoofedSource, Some(0))]);
-        assert_eq!(harness.decap.received(), [AcceptedFrame { peer: 0, ..ARRIVED }; 2]);
+        assert_eq!(harness.decap.received(), [AcceptedFrame { peer: 0, ..ACCEPTED }; 2]);
     }
 
     #[test]
@@ -642,7 +642,7 @@ fn next_packet(next: &mut Packet, bytes: usize, variation: Variation) -> (Vec<u8
     next.sequence = packet.sequence.wrapping_add(u32::try_from(bytes).unwrap());
     next.id = packet.id.wrapping_add(1);
     let at = packet.network_at();
-    let (start, field) = transport(&packet);
+    let (start, field) = transport_offsets(&packet);
     let mut frame = packet.frame();
     match variation {
         Variation::PartialChecksum => return (packet.with_partial_checksum().0, frame),
@@ -666,7 +666,7 @@ fn next_packet(next: &mut Packet, bytes: usize, variation: Variation) -> (Vec<u8
     (frame.clone(), frame)
 }
 
-fn normal_frames(frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+fn normalize_all(frames: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
     frames.into_iter().map(|frame| normalize(&frame)).collect()
 }
 
@@ -730,29 +730,29 @@ proptest! {
         steps in prop::collection::vec(
             (0usize..6, prop_oneof![Just(0usize), Just(100), Just(1000), Just(1370), 1usize..60], 1usize..12, variation()), 1..40,
         ),
-        most in 1usize..65, batch in 1usize..20, udp_super_frames: bool,
+        gro_limit in 1usize..65, batch in 1usize..20, udp_super_frames: bool,
     ) {
         let mut harness = Harness::new(DecapSettings { udp_super_frames, ..settings() });
         let mut datagrams = Vec::new();
         let mut expected = Vec::new();
         let mut found = Vec::new();
         for (flow, bytes, times, variation) in steps {
-            let among = flows.len();
-            let flow = &mut flows[flow % among];
+            let flow_count = flows.len();
+            let flow = &mut flows[flow % flow_count];
             for n in 0..times {
                 let (wire, device) = next_packet(flow, bytes, if n == 0 { variation } else { Variation::None });
                 datagrams.push((flow.source[5], vxlan(&wire)));
                 expected.push(device);
             }
         }
-        for runs in udp_gro(&datagrams, most).chunks(batch) {
+        for runs in udp_gro(&datagrams, gro_limit).chunks(batch) {
             for (from, bytes, segment) in runs {
                 harness.push(bytes.clone(), *segment, underlay(*from), 0);
             }
             prop_assert_eq!(harness.drops(), []);
             found.extend(harness.frames());
         }
-        let [found, expected] = [found, expected].map(normal_frames);
+        let [found, expected] = [found, expected].map(normalize_all);
         packets::assert_same_flows(&found, &expected);
     }
 
@@ -809,7 +809,7 @@ fn coalescing_preserves_every_header_bit() {
         let run =
             flow(&Packet { options: if first.tcp { vec![1; 4] } else { vec![] }, ..first }, &[64, 64, 64]);
         let at = run[1].network_at();
-        let (start, field) = transport(&run[1]);
+        let (start, field) = transport_offsets(&run[1]);
         // Skip the multicast bit of the source MAC, because such frames are dropped.
         for bit in (0..run[1].headers_bytes() * 8).filter(|bit| *bit != 6 * 8) {
             let mut changed = frames(&run);
@@ -829,7 +829,7 @@ fn coalescing_preserves_every_header_bit() {
             for changed in [damaged, changed] {
                 let mut harness = Harness::new(DecapSettings { source_check: false, ..settings() });
                 harness.push_coalesced(&changed);
-                let [found, expected] = [harness.frames(), changed].map(normal_frames);
+                let [found, expected] = [harness.frames(), changed].map(normalize_all);
                 packets::assert_same_flows(&found, &expected);
             }
         }

@@ -264,7 +264,7 @@ impl Encap {
             chain: Chain::EMPTY,
             closed: false,
         };
-        let (burst, new) = match last {
+        let (burst, is_new) = match last {
             Some(burst) => (burst, false),
             None => (&mut fresh, true),
         };
@@ -272,7 +272,7 @@ impl Encap {
         self.chains.push(&mut burst.chain, SliceSource::Buffer(body.0), body.1, body.2);
         burst.datagrams += 1;
         burst.closed = bytes < usize::from(burst.segment);
-        if new {
+        if is_new {
             self.bursts.push(fresh);
         }
     }

@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::packets::{self, ACK, CWR, FIN, PSH, Packet, be16, payload, tcp, udp};
 
-const VXLAN_OF_NETWORK_1: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
+const VXLAN_HEADER: [u8; 8] = [8, 0, 0, 0, 0, 0, 1, 0];
 
 fn settings() -> EncapSettings {
     EncapSettings {
@@ -68,7 +68,7 @@ impl Harness {
                 "only the last datagram of a burst may be shorter"
             );
             let inner = datagrams.iter().map(|datagram| {
-                assert_eq!(datagram[..8], VXLAN_OF_NETWORK_1);
+                assert_eq!(datagram[..8], VXLAN_HEADER);
                 datagram[8..].to_vec()
             });
             (*burst, inner.collect())
@@ -310,7 +310,7 @@ fn sends_without_segmentation_hold_one_datagram() {
 }
 
 #[test]
-fn packets_with_another_ecn_mark_leave_in_another_send_but_in_order() {
+fn different_ecn_mark_starts_a_new_burst_and_keeps_the_order() {
     let mut harness = Harness::new(settings());
     for tos in [2, 2, 3, 0, 1] {
         harness.push(&Packet { tos, ..udp(64) }.partial());

@@ -111,7 +111,7 @@ impl ForwardingTable {
 
     /// Returns a copy of the table with these entries appended.
     #[must_use]
-    pub fn with_more(&self, entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
+    pub fn with_appended(&self, entries: impl IntoIterator<Item = Entry>) -> ForwardingTable {
         let mut table = self.clone();
         for entry in entries {
             table.recent.add(table.len(), entry);

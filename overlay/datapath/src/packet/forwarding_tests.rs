@@ -64,7 +64,7 @@ fn appending_entries_equals_building_the_table_at_once() {
             break;
         }
         let (more, after) = rest.split_at(step.min(rest.len()));
-        grown = grown.with_more(more.iter().map(|(n, peer)| Entry::new(subnet(*n), *peer)));
+        grown = grown.with_appended(more.iter().map(|(n, peer)| Entry::new(subnet(*n), *peer)));
         rest = after;
     }
 }

@@ -88,7 +88,7 @@ impl Frame {
     /// Parses the headers. Returns `None` if the frame is shorter than an Ethernet header.
     pub fn parse(frame: &[u8]) -> Option<Frame> {
         let (ethertype, network_at) = ethernet(frame)?;
-        let mut found = Frame {
+        let mut layout = Frame {
             network: Network::Other,
             ethertype,
             network_at,
@@ -102,17 +102,17 @@ impl Frame {
             flow_hash: 0,
         };
         let ip = match ethertype {
-            TYPE_IPV4 => found.ipv4(frame),
-            TYPE_IPV6 => found.ipv6(frame),
+            TYPE_IPV4 => layout.ipv4(frame),
+            TYPE_IPV6 => layout.ipv6(frame),
             _ => None,
         };
         if let Some(addresses) = ip {
-            found.transport(frame);
-            found.flow_hash = found.hash(frame, addresses);
+            layout.transport(frame);
+            layout.flow_hash = layout.hash(frame, addresses);
         } else {
-            found.flow_hash = hash(0, &frame[..12]);
+            layout.flow_hash = hash(0, &frame[..12]);
         }
-        Some(found)
+        Some(layout)
     }
 
     /// Parses an IPv4 header, and returns the bytes of its two addresses.

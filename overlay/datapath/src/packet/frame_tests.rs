@@ -17,7 +17,7 @@ fn udp(payload: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn padding_behind_the_packet_is_not_part_of_it() {
+fn padding_after_the_packet_is_not_part_of_it() {
     let mut frame = udp(b"hi");
     let end = frame.len();
     frame.resize(60, 0);

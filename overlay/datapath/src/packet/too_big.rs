@@ -149,7 +149,7 @@ fn may_be_icmp_v6_error(packet: &[u8]) -> bool {
             _ => return false,
         };
         next = head[0];
-        at = at + length;
+        at += length;
     }
     true
 }

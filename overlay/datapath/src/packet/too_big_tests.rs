@@ -47,14 +47,14 @@ fn icmp_error(frame: &[u8]) -> Option<Vec<u8>> {
 }
 
 const HOST4: [u8; 4] = [172, 17, 1, 9];
-const FAR4: [u8; 4] = [172, 17, 2, 5];
+const REMOTE4: [u8; 4] = [172, 17, 2, 5];
 const HOST6: [u8; 16] = [0xfd, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 9];
-const FAR6: [u8; 16] = [0xfd, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
+const REMOTE6: [u8; 16] = [0xfd, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 5];
 
 /// An IPv4 packet with DF in a frame to the peer; `change` may alter the header before its checksum is computed.
 fn v4(protocol: u8, payload: &[u8], change: impl FnOnce(&mut Ipv4Header)) -> Vec<u8> {
     let length = u16::try_from(payload.len()).unwrap();
-    let mut header = Ipv4Header::new(length, 64, IpNumber(protocol), HOST4, FAR4).unwrap();
+    let mut header = Ipv4Header::new(length, 64, IpNumber(protocol), HOST4, REMOTE4).unwrap();
     header.dont_fragment = true;
     change(&mut header);
     header.set_payload_len(payload.len()).unwrap();
@@ -127,7 +127,7 @@ fn icmpv4_error_quotes_the_packet_and_keeps_its_vlan_tags() {
 fn icmpv6_error_quotes_the_packet_and_keeps_its_vlan_tags() {
     for tags in TAGS {
         for length in [0, 8, 1191, 1192, 1193, 1461] {
-            let frame = v6(17, &vec![7; length], HOST6, FAR6);
+            let frame = v6(17, &vec![7; length], HOST6, REMOTE6);
             let reply = untagged(&icmp_error(&tagged(&frame, tags)).unwrap(), tags);
             let quote = check_v6(&frame, &reply, MTU.into());
             assert_eq!(quote, frame[14..][..(40 + length).min(1232)], "{length} bytes");
@@ -137,7 +137,7 @@ fn icmpv6_error_quotes_the_packet_and_keeps_its_vlan_tags() {
 
 #[test]
 fn icmpv6_error_comes_from_the_next_hop_if_that_has_an_ipv6_address() {
-    let frame = v6(17, &[7; 1400], HOST6, FAR6);
+    let frame = v6(17, &[7; 1400], HOST6, REMOTE6);
     let mut reply = vec![];
     assert!(too_big(&frame, MTU, own(), HOP6, &mut reply));
     let source: [u8; 16] = reply[22..38].try_into().unwrap();
@@ -149,7 +149,7 @@ fn icmpv6_error_comes_from_the_next_hop_if_that_has_an_ipv6_address() {
 
 #[test]
 fn reported_ipv6_mtu_is_at_least_1280() {
-    let frame = v6(6, &[0; 1400], HOST6, FAR6);
+    let frame = v6(6, &[0; 1400], HOST6, REMOTE6);
     for (mtu, reported) in [(68, 1280), (1279, 1280), (1280, 1280), (1281, 1281), (u16::MAX, 65_535)] {
         let mut out = vec![];
         assert!(too_big(&frame, mtu, own(), HOP4, &mut out));
@@ -202,8 +202,11 @@ fn no_error_about_these_ipv4_packets() {
     // The first fragment may be answered: it has the ports.
     assert!(icmp_error(&v4(17, &[0; 1400], |h| h.more_fragments = true)).is_some());
     // No error is sent without a usable source address.
-    for none in [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST] {
-        assert!(!too_big(&v4(17, &[0; 1400], |_| ()), MTU, own(), none.into(), &mut vec![]), "from {none}");
+    for unusable_source in [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST, Ipv4Addr::BROADCAST] {
+        assert!(
+            !too_big(&v4(17, &[0; 1400], |_| ()), MTU, own(), unusable_source.into(), &mut vec![]),
+            "from {unusable_source}"
+        );
     }
     assert!(!too_big(&v4(17, &[0; 1400], |_| ()), MTU, own(), HOP6, &mut vec![]));
 }
@@ -221,7 +224,7 @@ fn no_error_about_an_icmp_error() {
         );
 
         let informational = kind >= 128 && kind != 137;
-        let frame = v6(58, &[&[kind][..], &[0; 1400]].concat(), HOST6, FAR6);
+        let frame = v6(58, &[&[kind][..], &[0; 1400]].concat(), HOST6, REMOTE6);
         assert_eq!(icmp_error(&frame).is_some(), informational, "ICMPv6 type {kind}");
     }
 }
@@ -230,20 +233,20 @@ fn no_error_about_an_icmp_error() {
 #[test]
 fn no_error_about_these_ipv6_packets() {
     let udp = |source, destination| v6(17, &[0; 1400], source, destination);
-    assert!(icmp_error(&udp(HOST6, FAR6)).is_some());
+    assert!(icmp_error(&udp(HOST6, REMOTE6)).is_some());
     let group = [0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1];
     let loopback = Ipv6Addr::LOCALHOST.octets();
-    let to_mac = |mac: [u8; 6]| [&mac, &udp(HOST6, FAR6)[6..]].concat();
+    let to_mac = |mac: [u8; 6]| [&mac, &udp(HOST6, REMOTE6)[6..]].concat();
     let cases = [
         ("to a multicast address", udp(HOST6, group)),
         ("sent to a link-layer multicast address", to_mac([0x33, 0x33, 0, 0, 0, 1])),
         ("sent to the link-layer broadcast address", to_mac(BROADCAST)),
-        ("from the unspecified address", udp([0; 16], FAR6)),
-        ("from a multicast address", udp(group, FAR6)),
-        ("from the loopback address", udp(loopback, FAR6)),
-        ("ICMPv6 without a type", v6(58, &[], HOST6, FAR6)),
-        ("an extension header that is cut off", v6(60, &[58, 1, 0, 0, 0, 0, 0, 0], HOST6, FAR6)),
-        ("an extension header that is not there", v6(0, &[], HOST6, FAR6)),
+        ("from the unspecified address", udp([0; 16], REMOTE6)),
+        ("from a multicast address", udp(group, REMOTE6)),
+        ("from the loopback address", udp(loopback, REMOTE6)),
+        ("ICMPv6 without a type", v6(58, &[], HOST6, REMOTE6)),
+        ("an extension header that is cut off", v6(60, &[58, 1, 0, 0, 0, 0, 0, 0], HOST6, REMOTE6)),
+        ("an extension header that is not there", v6(0, &[], HOST6, REMOTE6)),
     ];
     for (what, frame) in cases {
         assert_eq!(icmp_error(&frame), None, "{what}");
@@ -275,7 +278,7 @@ fn errors_are_found_behind_extension_headers() {
         }),
     ];
     for (what, next, chain) in chains {
-        let behind = |upper: u8, message: &[u8]| v6(next, &[&chain(upper), message].concat(), HOST6, FAR6);
+        let behind = |upper: u8, message: &[u8]| v6(next, &[&chain(upper), message].concat(), HOST6, REMOTE6);
         assert_eq!(icmp_error(&behind(58, &[2; 1400])), None, "an error behind {what}");
         assert_eq!(icmp_error(&behind(58, &[137; 1400])), None, "a redirect behind {what}");
         assert!(icmp_error(&behind(58, &[128; 1400])).is_some(), "an echo request behind {what}");
@@ -283,11 +286,11 @@ fn errors_are_found_behind_extension_headers() {
     }
     // A later fragment does not show whether it is part of an ICMP error.
     for upper in [58, 17] {
-        assert_eq!(icmp_error(&v6(44, &[later(upper), vec![200; 1400]].concat(), HOST6, FAR6)), None);
+        assert_eq!(icmp_error(&v6(44, &[later(upper), vec![200; 1400]].concat(), HOST6, REMOTE6)), None);
     }
     // Protocol 59 is "no next header", and 50 is ESP.
     for next in [59, 50] {
-        assert!(icmp_error(&v6(next, &[0; 1400], HOST6, FAR6)).is_some());
+        assert!(icmp_error(&v6(next, &[0; 1400], HOST6, REMOTE6)).is_some());
     }
 }
 
@@ -321,17 +324,17 @@ fn check(frame: &[u8]) -> bool {
 }
 
 fn examples() -> Vec<Vec<u8>> {
-    let mut builder = vec![];
+    let mut echo_request = vec![];
     PacketBuilder::ethernet2(OWN, PEER)
-        .ipv6(HOST6, FAR6, 64)
+        .ipv6(HOST6, REMOTE6, 64)
         .icmpv6(Icmpv6Type::EchoRequest(etherparse::IcmpEchoHeader { id: 1, seq: 2 }))
-        .write(&mut builder, &[0; 100])
+        .write(&mut echo_request, &[0; 100])
         .unwrap();
     vec![
         v4(17, &[0; 100], |_| ()),
         v4(1, &[8; 100], |h| h.options = [1u8; 12].into()),
-        v6(44, &[&[60, 0, 0, 1, 0, 0, 0, 9, 17, 0][..], &[0; 90]].concat(), HOST6, FAR6),
-        builder,
+        v6(44, &[&[60, 0, 0, 1, 0, 0, 0, 9, 17, 0][..], &[0; 90]].concat(), HOST6, REMOTE6),
+        echo_request,
     ]
 }
 

@@ -131,7 +131,7 @@ mod tests {
     fn layout_matches_a_header_from_the_kernel() {
         // As recorded from a TAP: a TCP super-frame over IPv4, 12 bytes of TCP options.
         let bytes = [1, 1, 0x42, 0, 0x82, 0x05, 0x22, 0, 0x10, 0];
-        let meaning = Vnet {
+        let header = Vnet {
             needs_csum: true,
             data_valid: false,
             gso: Gso::TcpV4,
@@ -141,8 +141,8 @@ mod tests {
             csum_start: 34,
             csum_offset: 16,
         };
-        assert_eq!(Vnet::decode(&bytes), Ok(meaning));
-        assert_eq!(meaning.encode(), bytes);
+        assert_eq!(Vnet::decode(&bytes), Ok(header));
+        assert_eq!(header.encode(), bytes);
         assert_eq!(Vnet::default().encode(), [0; LEN]);
     }
 

@@ -117,9 +117,9 @@ fn decapsulated(sent: &[Sent], gro_limit: usize) -> Vec<Vec<u8>> {
     let table = table(SENDER);
     let from = SocketAddr::new(SENDER.1.into(), 40_000);
     let mut buffers: Vec<Vec<u8>> = Vec::new();
-    let mut described: Vec<Datagram> = Vec::new();
+    let mut metadata: Vec<Datagram> = Vec::new();
     for Sent { tos, bytes } in sent {
-        if let (Some(buffer), Some(last)) = (buffers.last_mut(), described.last_mut()) {
+        if let (Some(buffer), Some(last)) = (buffers.last_mut(), metadata.last_mut()) {
             let length = last.segment.map_or(last.bytes, usize::from);
             let whole = last.bytes.is_multiple_of(length);
             if whole && bytes.len() <= length && last.ecn == *tos && last.bytes / length < gro_limit {
@@ -130,10 +130,10 @@ fn decapsulated(sent: &[Sent], gro_limit: usize) -> Vec<Vec<u8>> {
             }
         }
         let buffer = u32::try_from(buffers.len()).unwrap();
-        described.push(Datagram { buffer, bytes: bytes.len(), from, segment: None, ecn: *tos });
+        metadata.push(Datagram { buffer, bytes: bytes.len(), from, segment: None, ecn: *tos });
         buffers.push(bytes.to_vec());
     }
-    for datagram in described {
+    for datagram in metadata {
         decap.push(&table, &mut buffers, datagram);
     }
     decap.finish(&buffers);

@@ -6,7 +6,7 @@ mod properties;
 use std::fs;
 
 use proptest::prelude::*;
-use weft_test_support::corpus::{folder, inputs};
+use weft_test_support::corpus::{directory, inputs};
 
 use crate::packets::{ACK, FIN, PSH, Packet};
 
@@ -77,8 +77,11 @@ fn write_seeds() {
         let out = [kind.without_offloads(), kind.partial(), kind.super_frame(50)];
         let entries: Vec<u8> = out.iter().flat_map(|bytes| entry(1, &[], bytes, 0)).collect();
         let long = entry(3, &[], &kind.super_frame(1000), 100);
-        fs::write(folder("encap").join(format!("seed-{n:02}")), [&[7, 1, 3], &entries[..], &long].concat())
-            .unwrap();
+        fs::write(
+            directory("encap").join(format!("seed-{n:02}")),
+            [&[7, 1, 3], &entries[..], &long].concat(),
+        )
+        .unwrap();
 
         let next = Packet { sequence: kind.sequence + 120, id: kind.id + 1, ..kind.clone() };
         let vxlan = |frame: &[u8]| [&[8, 0, 0, 0, 0, 0, 1, 0], frame].concat();
@@ -88,9 +91,12 @@ fn write_seeds() {
         let single =
             entry(1, &[u8::try_from(n % 4).unwrap(), 0, 0], &vxlan(&kind.with_partial_checksum().0), 0);
         let giant = entry(1 | 2 | 4 | 16, &[0, 100, 0], &first, 60);
-        fs::write(folder("decap").join(format!("seed-{n:02}")), [&[3, 3], &run[..], &giant].concat())
+        fs::write(directory("decap").join(format!("seed-{n:02}")), [&[3, 3], &run[..], &giant].concat())
             .unwrap();
-        fs::write(folder("decap").join(format!("seed-{n:02}-ecn")), [&[0, 1], &single[..], &giant].concat())
-            .unwrap();
+        fs::write(
+            directory("decap").join(format!("seed-{n:02}-ecn")),
+            [&[0, 1], &single[..], &giant].concat(),
+        )
+        .unwrap();
     }
 }

@@ -274,7 +274,7 @@ fn last_next_header(ip: &[u8], transport_at: usize) -> u8 {
     while at < transport_at {
         let bytes = if next == 44 { 8 } else { (usize::from(ip[at + 1]) + 1) * 8 };
         next = ip[at];
-        at = at + bytes;
+        at += bytes;
     }
     next
 }
@@ -519,9 +519,12 @@ pub fn header_checksum(frame: &mut [u8], at: usize) {
 pub fn assert_counted(write: &[u8], packets: usize, bytes: usize) {
     let wire = on_the_wire(write);
     let is_lowered = matches!(write[1] & 0x7f, 1 | 4) && wire[0].len() - network_at(&wire[0]) == 1280;
-    let more = if is_lowered { wire.len() - packets } else { 0 };
+    let extra_segments = if is_lowered { wire.len() - packets } else { 0 };
     let headers = usize::from(u16::from_le_bytes([write[2], write[3]]));
-    assert_eq!((wire.len() - more, wire.concat().len() - more * headers), (packets, bytes));
+    assert_eq!(
+        (wire.len() - extra_segments, wire.concat().len() - extra_segments * headers),
+        (packets, bytes)
+    );
 }
 
 /// Panics unless both lists hold the same packets, with each flow in the same order. Fragments must keep

@@ -93,17 +93,17 @@ pub fn encap(mut data: &[u8]) {
         if kind & 2 == 2 && bytes.len() > VNET_BYTES {
             fix_lengths(&mut bytes[VNET_BYTES..]);
         }
-        let given = bytes.clone();
+        let input = bytes.clone();
         let length = bytes.len();
         bytes.resize(encap::BUFFER_BYTES, 0xee);
         let index = u32::try_from(buffers.len()).unwrap();
         let pushed = engine.push(&table, &mut bytes, index, length);
         buffers.push(bytes);
         if pushed == PushOutcome::Queued {
-            let frame = &given[VNET_BYTES..];
+            let frame = &input[VNET_BYTES..];
             let peer = table.by_mac(frame[..6].try_into().unwrap()).unwrap();
             let destination = (peer, Frame::parse(frame).unwrap().flow_hash % sockets);
-            expected.entry(destination).or_default().extend(sent(&given));
+            expected.entry(destination).or_default().extend(expected_wire_frames(&input));
         } else if !matches!(pushed, PushOutcome::Dropped(_)) {
             assert!(Frame::parse(engine.reply()).is_some(), "the ICMP error must be a valid frame");
         }
@@ -133,14 +133,14 @@ pub fn encap(mut data: &[u8]) {
 
 /// Returns the expected wire frames for a frame with a virtio-net header. For a super-frame only the GSO type
 /// and size are taken from that header, and the offsets come from the frame itself.
-fn sent(given: &[u8]) -> Vec<Vec<u8>> {
-    let layout = Frame::parse(&given[VNET_BYTES..]).unwrap();
-    if given[1] == 0 || layout.payload_bytes() == 0 {
-        let mut single = given.to_vec();
+fn expected_wire_frames(input: &[u8]) -> Vec<Vec<u8>> {
+    let layout = Frame::parse(&input[VNET_BYTES..]).unwrap();
+    if input[1] == 0 || layout.payload_bytes() == 0 {
+        let mut single = input.to_vec();
         single[1..4].fill(0);
         return packets::on_the_wire(&single);
     }
-    kernel_segments(&given[VNET_BYTES..], &layout, be16(&[given[5], given[4]], 0).into())
+    kernel_segments(&input[VNET_BYTES..], &layout, be16(&[input[5], input[4]], 0).into())
 }
 
 /// Returns the segments into which the kernel would split the frame.
@@ -241,7 +241,7 @@ pub fn decap(mut data: &[u8]) {
     let mut engine = Decap::new(settings);
     let table = table();
     let mut buffers: Vec<Vec<u8>> = Vec::new();
-    let mut described: Vec<Datagram> = Vec::new();
+    let mut metadata: Vec<Datagram> = Vec::new();
     for _ in 0..ENTRIES {
         let [kind, ecn, low, high, length @ ..] = take::<7>(&mut data);
         let mut bytes = body(&mut data, length);
@@ -256,7 +256,7 @@ pub fn decap(mut data: &[u8]) {
             }
             fix_checksums(&mut bytes[8..], kind & 4 == 4);
         }
-        if let (8, Some(buffer), Some(last)) = (kind & 8, buffers.last_mut(), described.last_mut())
+        if let (8, Some(buffer), Some(last)) = (kind & 8, buffers.last_mut(), metadata.last_mut())
             && buffer.len() + bytes.len() <= decap::BUFFER_BYTES
         {
             last.segment = last.segment.or(u16::try_from(buffer.len()).ok());
@@ -266,18 +266,18 @@ pub fn decap(mut data: &[u8]) {
             let segment = Some(u16::from_le_bytes([low, high])).filter(|_| kind & 16 == 16);
             let from = SocketAddr::new(underlay(2 + (kind >> 7)), 5000);
             let buffer = u32::try_from(buffers.len()).unwrap();
-            described.push(Datagram { buffer, bytes: bytes.len(), from, segment, ecn: ecn & 3 });
+            metadata.push(Datagram { buffer, bytes: bytes.len(), from, segment, ecn: ecn & 3 });
             buffers.push(bytes);
         }
         if data.is_empty() {
             break;
         }
     }
-    let expected: Vec<Vec<u8>> = described
+    let expected: Vec<Vec<u8>> = metadata
         .iter()
-        .flat_map(|got| received(settings, &table, &buffers[got.buffer as usize], got))
+        .flat_map(|got| expected_packets(settings, &table, &buffers[got.buffer as usize], got))
         .collect();
-    for got in &described {
+    for got in &metadata {
         engine.push(&table, &mut buffers, *got);
     }
     engine.finish(&buffers);
@@ -289,7 +289,7 @@ pub fn decap(mut data: &[u8]) {
         packets::assert_counted(&bytes, write.packets, write.bytes);
         found.extend(packets::on_the_wire(&bytes));
     }
-    if described.iter().all(|got| got.ecn == 0) {
+    if metadata.iter().all(|got| got.ecn == 0) {
         let normal = |frames: &[Vec<u8>]| frames.iter().map(|f| packets::normalize(f)).collect::<Vec<_>>();
         packets::assert_same_flows(&normal(&found), &normal(&expected));
     } else {
@@ -298,15 +298,20 @@ pub fn decap(mut data: &[u8]) {
 }
 
 /// Returns the packets of a receive buffer that should be accepted, as the TAP device should deliver them.
-fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got: &Datagram) -> Vec<Vec<u8>> {
+fn expected_packets(
+    settings: DecapSettings,
+    table: &ForwardingTable,
+    buffer: &[u8],
+    metadata: &Datagram,
+) -> Vec<Vec<u8>> {
     let is_single = buffer.get(8..).and_then(Frame::parse).is_some_and(|layout| {
         buffer[0] & 8 == 8 && layout.network != Network::Other && layout.end == buffer.len() - 8
     });
-    let size = got.segment.map_or(0, usize::from);
+    let size = metadata.segment.map_or(0, usize::from);
     let datagrams = buffer.chunks(if is_single || size == 0 { buffer.len().max(1) } else { size });
     let ours = datagrams.filter(|datagram| {
         let peer = datagram.get(14..20).and_then(|mac| table.by_mac(mac.try_into().unwrap()));
-        let known = peer.is_some_and(|peer| table.entry(peer).underlay == got.from.ip());
+        let known = peer.is_some_and(|peer| table.entry(peer).underlay == metadata.from.ip());
         datagram.len() >= 22
             && datagram[0] & 8 == 8
             && datagram[4..7] == [0, 0, 1]
@@ -318,7 +323,7 @@ fn received(settings: DecapSettings, table: &ForwardingTable, buffer: &[u8], got
 }
 
 /// Returns the wire packets that a frame represents. `udp_gso_size` is its segment size if it is a UDP super-frame.
-fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8>> {
+fn packets_in(settings: DecapSettings, frame: &[u8], udp_gso_size: usize) -> Vec<Vec<u8>> {
     let layout = Frame::parse(frame).unwrap();
     if layout.transport == Transport::Other {
         return vec![frame.to_vec()];
@@ -341,7 +346,7 @@ fn packets_in(settings: DecapSettings, frame: &[u8], inner: usize) -> Vec<Vec<u8
         mtu if tcp && layout.network_bytes() > mtu => {
             if headers_bytes < 1280 { mtu.min(1280) } else { mtu }.saturating_sub(headers_bytes)
         }
-        _ if !tcp && inner < layout.payload_bytes() => inner,
+        _ if !tcp && udp_gso_size < layout.payload_bytes() => udp_gso_size,
         _ => 0,
     };
     if is_valid && size > 0 {

@@ -77,11 +77,11 @@ impl ForeignConfig {
             (device.has_xdp, Conflict::Xdp),
             (is_lowered(0) || is_lowered(1), Conflict::GsoLimit),
         ];
-        let filters = device.filters.iter().map(|(side, slot)| (!slot.is_ours(), Conflict::TcFilter(*side)));
+        let filters = device.filters.iter().map(|(hook, slot)| (!slot.is_ours(), Conflict::TcFilter(*hook)));
         let programs = TcHook::BOTH
-            .map(|side| (self.tcx_links.contains(&(device.index, side)), Conflict::TcxProgram(side)));
-        let chains = TcHook::BOTH.map(|side| {
-            (self.rules.hooked.contains(&(device.name.clone(), side)), Conflict::NetdevChain(side))
+            .map(|hook| (self.tcx_links.contains(&(device.index, hook)), Conflict::TcxProgram(hook)));
+        let chains = TcHook::BOTH.map(|hook| {
+            (self.rules.hooked.contains(&(device.name.clone(), hook)), Conflict::NetdevChain(hook))
         });
         let found = facts
             .into_iter()
@@ -108,7 +108,7 @@ impl ForeignConfig {
                 Effect::Helper(None) => {
                     "assigns a conntrack helper without matching a single destination port"
                 }
-                Effect::Copies => "copies packets",
+                Effect::Mirror => "copies packets",
             };
             anyhow::bail!("a rule {what}: see `nft list chain {}`", chain.escape_debug());
         }

@@ -141,16 +141,16 @@ async fn prepare(support: FastPathSupport) -> anyhow::Result<(Arc<Programs>, Opt
 pub(crate) async fn remove(netlink: Netlink, vni: Vni) {
     let slot = Slot::fast_path(vni);
     let devices = netlink.topology().await.unwrap_or_default();
-    for (device, side) in filters_in(&devices, slot) {
-        let _ = netlink.remove_filter(device, side, slot).await;
+    for (device, hook) in filters_in(&devices, slot) {
+        let _ = netlink.remove_filter(device, hook, slot).await;
     }
 }
 
 /// Returns the devices and directions that have a tc filter with the priority and handle of `slot`.
 fn filters_in(devices: &[LinkInfo], slot: Slot) -> BTreeSet<(u32, TcHook)> {
     let device_filters = |device: &LinkInfo| {
-        let sides = device.filters.iter().filter(|(_, found)| *found == slot);
-        sides.map(|(side, _)| (device.index, *side)).collect::<Vec<_>>()
+        let in_slot = device.filters.iter().filter(|(_, found)| *found == slot);
+        in_slot.map(|(hook, _)| (device.index, *hook)).collect::<Vec<_>>()
     };
     devices.iter().flat_map(device_filters).collect()
 }

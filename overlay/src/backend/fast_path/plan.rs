@@ -129,8 +129,8 @@ impl AttachPlan {
     fn add_port(&mut self, port: &LinkInfo, inputs: &PlanInputs<'_>) {
         let is_container = port.kind == "veth" && port.has_peer_in_other_netns;
         // A NIC in the bridge gets no programs, because it carries the host's other traffic.
-        let is_guest = port.is_ethernet && ["veth", "tap"].contains(&port.kind.as_str());
-        if is_guest {
+        let is_veth_or_tap = port.is_ethernet && ["veth", "tap"].contains(&port.kind.as_str());
+        if is_veth_or_tap {
             self.ports.insert(port.index, port.name.clone());
         }
         let conflicts = inputs.foreign.conflicts(port, &[]);
@@ -149,7 +149,7 @@ impl AttachPlan {
             self.is_waiting = true;
             return;
         }
-        if !is_guest {
+        if !is_veth_or_tap {
             return;
         }
         let mode = if inputs.has_tcx { AttachMode::Tcx } else { AttachMode::Filter };

@@ -38,7 +38,7 @@ fn host() -> Vec<LinkInfo> {
     };
     let mut devices: Vec<LinkInfo> = (0..).zip(kinds).map(link_info).collect();
     devices[BRIDGE].addresses.push([172, 20, 1, 1].into());
-    devices[DEVICE].filters = TcHook::BOTH.map(|side| (side, Slot::TUNNEL)).to_vec();
+    devices[DEVICE].filters = TcHook::BOTH.map(|hook| (hook, Slot::TUNNEL)).to_vec();
     devices
 }
 
@@ -55,13 +55,13 @@ fn plan_for(has_tcx: bool, foreign: &ForeignConfig, change: impl FnOnce(&mut [Li
 
 /// Returns the programs that are planned for a device, as `[ingress, egress]`.
 fn programs_at(plan: &AttachPlan, device: usize) -> [Option<(Program, AttachMode)>; 2] {
-    TcHook::BOTH.map(|side| plan.programs.get(&(device.try_into().unwrap(), side)).copied())
+    TcHook::BOTH.map(|hook| plan.programs.get(&(device.try_into().unwrap(), hook)).copied())
 }
 
 #[test]
 fn each_device_of_this_network_gets_its_programs() {
     use {AttachMode::*, Program::*};
-    let found = plan_for(true, &ForeignConfig::default(), |devices| {
+    let plan = plan_for(true, &ForeignConfig::default(), |devices| {
         devices[PORT].filters.push((TcHook::Egress, Slot::fast_path(Vni::DEFAULT)));
     });
     let wanted = [
@@ -73,10 +73,10 @@ fn each_device_of_this_network_gets_its_programs() {
         [None, None],
         [None, None],
     ];
-    assert_eq!(std::array::from_fn(|device| programs_at(&found, device)), wanted);
+    assert_eq!(std::array::from_fn(|device| programs_at(&plan, device)), wanted);
     assert!(
-        found.tunnel_device.is_some() && found.blocker.is_none() && found.limitations.is_empty(),
-        "{found:?}"
+        plan.tunnel_device.is_some() && plan.blocker.is_none() && plan.limitations.is_empty(),
+        "{plan:?}"
     );
 
     // The kernel drops packets that `bpf_redirect_peer` sends to a veth peer in the same namespace.
@@ -94,7 +94,7 @@ fn each_device_of_this_network_gets_its_programs() {
         devices[DEVICE].filters.clear();
     });
     assert_eq!(programs_at(&ipip, DEVICE), [Some((IngressL3, Tcx)), Some((EgressL3, Tcx))]);
-    assert!(ipip.needs_route && !found.needs_route);
+    assert!(ipip.needs_route && !plan.needs_route);
     assert_eq!(
         programs_at(
             &plan_for(true, &ForeignConfig::default(), |devices| devices[UPLINK].is_ethernet = false),
@@ -137,36 +137,44 @@ fn plan_with_foreign(change: impl FnOnce(&mut ForeignConfig)) -> AttachPlan {
 
 #[test]
 fn foreign_bpf_programs_and_netdev_chains_are_not_bypassed() {
-    let linked = |device: usize, side| {
-        plan_with_foreign(|it| it.tcx_links.extend([(device.try_into().unwrap(), side)]))
+    let with_tcx_link = |device: usize, hook| {
+        plan_with_foreign(|it| it.tcx_links.extend([(device.try_into().unwrap(), hook)]))
     };
-    let hooked = |device: usize| {
+    let with_netdev_chain = |device: usize| {
         plan_with_foreign(|it| {
-            it.rules.hooked.extend(TcHook::BOTH.map(|side| (host()[device].name.clone(), side)))
+            it.rules.hooked.extend(TcHook::BOTH.map(|hook| (host()[device].name.clone(), hook)));
         })
     };
-    let each = |device| [linked(device, TcHook::Ingress), linked(device, TcHook::Egress), hooked(device)];
-    assert!(each(PORT).iter().all(|found| found.shaped_ports == ["veth1"]));
-    assert!(each(BRIDGE).iter().all(|found| found.blocker.is_some()));
-    assert!(each(DEVICE).iter().all(|found| found.tunnel_device.is_none()));
-    let hooks = each(UPLINK).map(|found| programs_at(&found, UPLINK)[0].map(|(_, mode)| mode));
-    assert_eq!(hooks, [Some(AttachMode::Filter), Some(AttachMode::Tcx), None]);
-    assert_eq!([DEVICE, UPLINK].map(|end| programs_at(&hooked(end), end)), [[None, None]; 2]);
+    let each = |device| {
+        [
+            with_tcx_link(device, TcHook::Ingress),
+            with_tcx_link(device, TcHook::Egress),
+            with_netdev_chain(device),
+        ]
+    };
+    assert!(each(PORT).iter().all(|plan| plan.shaped_ports == ["veth1"]));
+    assert!(each(BRIDGE).iter().all(|plan| plan.blocker.is_some()));
+    assert!(each(DEVICE).iter().all(|plan| plan.tunnel_device.is_none()));
+    let modes = each(UPLINK).map(|plan| programs_at(&plan, UPLINK)[0].map(|(_, mode)| mode));
+    assert_eq!(modes, [Some(AttachMode::Filter), Some(AttachMode::Tcx), None]);
+    assert_eq!([DEVICE, UPLINK].map(|end| programs_at(&with_netdev_chain(end), end)), [[None, None]; 2]);
 }
 
 #[test]
 fn device_with_disabled_offloads_or_lowered_gso_limits_is_not_bypassed() {
-    let without =
+    let without_tso =
         |device: usize| plan_with_foreign(|it| it.offloads_off.extend([(device.try_into().unwrap(), "tso")]));
-    assert!(without(DEVICE).limitations.contains(
+    assert!(without_tso(DEVICE).limitations.contains(
         "packets cannot bypass flannel.1, because it has tso turned off: see `ethtool -k flannel.1`"
     ));
-    assert!(without(BRIDGE).blocker.is_some());
-    assert_eq!(programs_at(&without(PORT), PORT)[1], Some((Program::ToPort, AttachMode::Tcx)));
-    assert_eq!(without(UPLINK), plan_with_foreign(|_| {}));
-    let limited = |some: &[usize]| {
+    assert!(without_tso(BRIDGE).blocker.is_some());
+    assert_eq!(programs_at(&without_tso(PORT), PORT)[1], Some((Program::ToPort, AttachMode::Tcx)));
+    assert_eq!(without_tso(UPLINK), plan_with_foreign(|_| {}));
+    let limited = |indexes: &[usize]| {
         plan_for(true, &ForeignConfig::default(), |all| {
-            some.iter().for_each(|device| all[*device].gso_limits[0] = 9000)
+            for device in indexes {
+                all[*device].gso_limits[0] = 9000;
+            }
         })
     };
     assert!(limited(&[DEVICE]).tunnel_device.is_none() && limited(&[BRIDGE]).blocker.is_some());
@@ -187,8 +195,8 @@ fn helper_and_mirror_rules_exclude_their_ports_or_block_the_fast_path() {
     let helpers = |count: u16| with((0..count).map(|n| Effect::Helper(Some(2100 + n))).collect());
     // The 12 default ports leave space for 12 more.
     assert!(helpers(12).blocker.is_none() && helpers(12).helper_ports != helpers(11).helper_ports);
-    for found in [helpers(13), with(vec![Effect::Helper(None)]), with(vec![Effect::Copies])] {
-        assert!(found.blocker.is_some_and(|why| why.ends_with("`nft list chain ip raw OUTPUT`")));
+    for plan in [helpers(13), with(vec![Effect::Helper(None)]), with(vec![Effect::Mirror])] {
+        assert!(plan.blocker.is_some_and(|why| why.ends_with("`nft list chain ip raw OUTPUT`")));
     }
 }
 

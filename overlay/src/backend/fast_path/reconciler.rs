@@ -119,16 +119,19 @@ impl Reconciler {
 
     /// Polls for other programs' TCX links and for firewall rules. Returns whether either has changed.
     async fn poll(&mut self) -> io::Result<bool> {
-        let points = self.polled.devices.iter().flat_map(|device| TcHook::BOTH.map(|side| (*device, side)));
+        let points = self.polled.devices.iter().flat_map(|device| TcHook::BOTH.map(|hook| (*device, hook)));
         let is_ours = |point| matches!(self.attached.get(&point), Some((_, Some(_))));
         // Pair each attach point with the number of our own TCX links there.
         let ours: Vec<_> = points.map(|point| (point, u32::from(is_ours(point)))).collect();
         // These queries block while any device is being reconfigured.
         let query = spawn_blocking(move || {
-            let has_more = |((device, side), ours): &((u32, TcHook), u32)| {
-                count_tcx_programs(*device, *side == TcHook::Egress) > Some(*ours)
+            let has_foreign_link = |((device, hook), ours): &((u32, TcHook), u32)| {
+                count_tcx_programs(*device, *hook == TcHook::Egress) > Some(*ours)
             };
-            (ours.into_iter().filter(has_more).map(|(point, _)| point).collect(), rule_effects::generation())
+            (
+                ours.into_iter().filter(has_foreign_link).map(|(point, _)| point).collect(),
+                rule_effects::generation(),
+            )
         });
         let (tcx_links, generation): (BTreeSet<_>, _) = query.await?;
         let polled = &mut self.polled;
@@ -159,7 +162,7 @@ impl Reconciler {
         self.polled.devices = devices.iter().filter(is_on_path).map(|device| device.index).collect();
         self.poll().await?;
         self.polled.foreign.offloads_off =
-            spawn_blocking(offloads::turned_off).await.map_err(io::Error::from)??;
+            spawn_blocking(offloads::disabled_offloads).await.map_err(io::Error::from)??;
         let has_tcx = count_tcx_programs(LOOPBACK, true).is_some();
         let has_tunnel = self.tunnel.is_some();
         self.plan = AttachPlan::new(
@@ -169,11 +172,11 @@ impl Reconciler {
         self.remove_outdated(&devices).await;
         let mut is_complete = !self.plan.is_waiting;
         let before = self.attached.len();
-        for (point, (program, hook)) in self.plan.programs.clone() {
+        for (point, (program, mode)) in self.plan.programs.clone() {
             if self.attached.contains_key(&point) {
                 continue;
             }
-            match self.attach(point, program, hook).await {
+            match self.attach(point, program, mode).await {
                 Ok(link) => drop(self.attached.insert(point, (program, link))),
                 // The device has just been deleted, and the kernel will report that.
                 Err(_) if !self.netlink.has_link(point.0).await? => {}
@@ -208,11 +211,11 @@ impl Reconciler {
         };
         let outdated: BTreeMap<_, _>;
         (self.attached, outdated) = std::mem::take(&mut self.attached).into_iter().partition(stays);
-        for (device, side) in
+        for (device, hook) in
             filters.iter().filter(|point| !matches!(wanted.get(point), Some((_, AttachMode::Filter))))
         {
             // A failure means that the device has just been removed.
-            let _ = self.netlink.remove_filter(*device, *side, self.slot).await;
+            let _ = self.netlink.remove_filter(*device, *hook, self.slot).await;
         }
         if !outdated.is_empty() {
             let _ = spawn_blocking(move || drop(outdated)).await;
@@ -223,16 +226,18 @@ impl Reconciler {
     /// Attaches a program. Returns its TCX link, or `None` for a tc filter.
     async fn attach(
         &self,
-        (device, side): (u32, TcHook),
+        (device, tc_hook): (u32, TcHook),
         program: Program,
-        hook: AttachMode,
+        mode: AttachMode,
     ) -> anyhow::Result<Option<OwnedFd>> {
-        if hook == AttachMode::Filter {
-            self.netlink.add_filter(device, side, self.slot, self.programs.fd(program)).await?;
+        if mode == AttachMode::Filter {
+            self.netlink.add_filter(device, tc_hook, self.slot, self.programs.fd(program)).await?;
             return Ok(None);
         }
         let programs = Arc::clone(&self.programs);
-        Ok(Some(spawn_blocking(move || programs.attach_tcx(program, device, side == TcHook::Egress)).await??))
+        Ok(Some(
+            spawn_blocking(move || programs.attach_tcx(program, device, tc_hook == TcHook::Egress)).await??,
+        ))
     }
 
     /// Publishes the current settings to the programs and to the status report. This is also the heartbeat.
@@ -246,7 +251,7 @@ impl Reconciler {
             Err(why) => limitations.push(format!("TCP stays on the slow path, because {why}")),
         }
         let is_attached =
-            |port: &u32| TcHook::BOTH.iter().all(|side| self.attached.contains_key(&(*port, *side)));
+            |port: &u32| TcHook::BOTH.iter().all(|hook| self.attached.contains_key(&(*port, *hook)));
         let names = |with_programs: bool| {
             let ports = self.plan.ports.iter().filter(|(port, _)| is_attached(port) == with_programs);
             ports.map(|(_, name)| name.clone()).collect()

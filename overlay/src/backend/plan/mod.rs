@@ -132,16 +132,16 @@ pub(crate) fn additions(
     observed: &Observed,
 ) -> Vec<Change> {
     let neighbours = new.iter().map(|(subnet, peer)| (subnet.base(), peer.mac));
-    let wrong = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
-    let mut changes: Vec<Change> = wrong.map(|(ip, mac)| Change::SetNeighbour(ip, mac)).collect();
+    let outdated = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
+    let mut changes: Vec<Change> = outdated.map(|(ip, mac)| Change::SetNeighbour(ip, mac)).collect();
     if matches!(link.kind, KindSpec::Vxlan(_)) {
         let fdb: BTreeMap<VtepMac, IpAddr> = new.values().map(|peer| (peer.mac, peer.public_ip)).collect();
-        let wrong = fdb.into_iter().filter(|(mac, ip)| observed.fdb.get(mac) != Some(ip));
-        changes.extend(wrong.map(|(mac, ip)| Change::SetFdb(mac, ip)));
+        let outdated = fdb.into_iter().filter(|(mac, ip)| observed.fdb.get(mac) != Some(ip));
+        changes.extend(outdated.map(|(mac, ip)| Change::SetFdb(mac, ip)));
     }
     let is_plain = |route: &&Route| route.is_to_peer() && route.next_hop.is_none();
-    let mut plain = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
-    changes.extend(new.keys().map(|to| missing_route(*to, &mut plain, observed)));
+    let mut plain_count = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
+    changes.extend(new.keys().map(|to| missing_route(*to, &mut plain_count, observed)));
     changes
 }
 
@@ -194,41 +194,44 @@ fn plan_entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change
         observed.routes.iter().filter(|r| r.is_to_peer()).partition(|r| peers.contains_key(&r.to));
     changes.extend(stale.into_iter().map(|r| Change::RemoveRoute(*r)));
 
-    let (wrong, stale_neighbours) = differences(&neighbours, &observed.neighbours);
-    changes.extend(wrong.into_iter().map(|(ip, mac)| Change::SetNeighbour(*ip, *mac)));
-    let (wrong, stale_fdb) = differences(&fdb, &observed.fdb);
-    changes.extend(wrong.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
-    let mut plain = routes.iter().filter(|r| r.next_hop.is_none()).count();
+    let (outdated, stale_neighbours) = differences(&neighbours, &observed.neighbours);
+    changes.extend(outdated.into_iter().map(|(ip, mac)| Change::SetNeighbour(*ip, *mac)));
+    let (outdated, stale_fdb) = differences(&fdb, &observed.fdb);
+    changes.extend(outdated.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
+    let mut plain_count = routes.iter().filter(|r| r.next_hop.is_none()).count();
     let routes: BTreeSet<_> = routes.into_iter().map(|r| r.to).collect();
     let missing = peers.keys().filter(|to| !routes.contains(to));
-    changes.extend(missing.map(|to| missing_route(*to, &mut plain, observed)));
+    changes.extend(missing.map(|to| missing_route(*to, &mut plain_count, observed)));
 
     changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
     changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
 
     // A device that selects the peer itself gets one route for the whole network. Other devices get a route
     // that only reserves the network.
-    let finds_hosts = desired.link.kind.selects_peer_itself();
-    let is_useful = |network: &Subnet| finds_hosts || Route::can_reserve(*network);
-    let Some(network) = desired.network.filter(is_useful) else { return };
-    let network_route = if finds_hosts { Route::to_network(network) } else { Route::reserving(network) };
-    let is_alike =
-        |route: &&Route| route.is_reserving() || finds_hosts && **route == Route::to_network(route.to);
-    let found: Vec<&Route> = observed.routes.iter().filter(is_alike).collect();
-    if !found.contains(&&network_route) {
+    let selects_peer = desired.link.kind.selects_peer_itself();
+    let needs_route = |network: &Subnet| selects_peer || Route::can_reserve(*network);
+    let Some(network) = desired.network.filter(needs_route) else { return };
+    let network_route = if selects_peer { Route::to_network(network) } else { Route::reserving(network) };
+    let is_network_route =
+        |route: &&Route| route.is_reserving() || selects_peer && **route == Route::to_network(route.to);
+    let existing: Vec<&Route> = observed.routes.iter().filter(is_network_route).collect();
+    if !existing.contains(&&network_route) {
         changes.push(Change::SetRoute(network_route));
     }
     changes.extend(
-        found.into_iter().filter(|route| **route != network_route).map(|route| Change::RemoveRoute(*route)),
+        existing
+            .into_iter()
+            .filter(|route| **route != network_route)
+            .map(|route| Change::RemoveRoute(*route)),
     );
 }
 
 /// Returns the change that adds the route to a peer. `plain_count` counts the routes without a nexthop
 /// object.
-fn missing_route(to: Subnet, plain: &mut usize, observed: &Observed) -> Change {
-    let is_plain = *plain < PLAIN_ROUTES || !observed.has_next_hops;
-    *plain += usize::from(is_plain);
-    Change::SetRoute(if is_plain { Route::to_peer(to) } else { Route::by_next_hop(to) })
+fn missing_route(to: Subnet, plain_count: &mut usize, observed: &Observed) -> Change {
+    let is_plain = *plain_count < PLAIN_ROUTES || !observed.has_next_hops;
+    *plain_count += usize::from(is_plain);
+    Change::SetRoute(if is_plain { Route::to_peer(to) } else { Route::with_next_hop(to) })
 }
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
@@ -238,21 +241,21 @@ type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
 /// change.
 fn differences<'a, K: Ord, V: PartialEq>(
     wanted: &'a BTreeMap<K, V>,
-    found: &'a BTreeMap<K, V>,
+    actual: &'a BTreeMap<K, V>,
 ) -> (EntryList<'a, K, V>, EntryList<'a, K, V>) {
-    let mut wrong = Vec::new();
+    let mut outdated = Vec::new();
     let mut stale = Vec::new();
-    let mut found = found.iter().peekable();
+    let mut actual = actual.iter().peekable();
     for (key, value) in wanted {
-        while let Some(other) = found.next_if(|(other, _)| *other < key) {
+        while let Some(other) = actual.next_if(|(other, _)| *other < key) {
             stale.push(other);
         }
-        if found.next_if(|(other, _)| *other == key).is_none_or(|(_, found)| found != value) {
-            wrong.push((key, value));
+        if actual.next_if(|(other, _)| *other == key).is_none_or(|(_, actual)| actual != value) {
+            outdated.push((key, value));
         }
     }
-    stale.extend(found);
-    (wrong, stale)
+    stale.extend(actual);
+    (outdated, stale)
 }
 
 #[cfg(test)]

@@ -185,7 +185,7 @@ fn peer_address_change_needs_no_kernel_change_on_a_tap() {
 }
 
 #[test]
-fn before_there_is_a_lease_only_the_device_is_made() {
+fn only_the_device_is_created_before_there_is_a_lease() {
     let want = Desired { address: None, ..desired(&[]) };
     assert_eq!(plan(&want, &Observed::default()), vec![Change::CreateLink]);
 }
@@ -219,7 +219,7 @@ fn a_departed_peer_loses_its_route_first() {
 }
 
 #[test]
-fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them() {
+fn routes_beyond_the_limit_use_nexthop_objects_if_supported() {
     let mut want = desired(&[]);
     let count = u16::try_from(PLAIN_ROUTES + 2).unwrap();
     want.peers = (0..count)
@@ -232,16 +232,16 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
             )
         })
         .collect();
-    let by_object = |state: &Observed| state.routes.iter().filter(|r| r.has_own_next_hop()).count();
-    assert_eq!(by_object(&converge(&want, Observed::default())), 0);
+    let nexthop_routes = |state: &Observed| state.routes.iter().filter(|r| r.has_own_next_hop()).count();
+    assert_eq!(nexthop_routes(&converge(&want, Observed::default())), 0);
     let mut state = converge(&want, Observed { has_next_hops: true, ..Observed::default() });
-    assert_eq!((state.routes.len(), by_object(&state)), (PLAIN_ROUTES + 2, 2));
+    assert_eq!((state.routes.len(), nexthop_routes(&state)), (PLAIN_ROUTES + 2, 2));
     assert_eq!(state.next_hops.len(), 2, "each route must have its own nexthop object");
 
     // An unused nexthop object, as flanneld leaves behind, is removed.
-    let mut left = state.clone();
-    left.next_hops.insert(7);
-    assert_eq!(plan(&want, &left), [Change::RemoveNextHop(7)]);
+    let mut with_unused = state.clone();
+    with_unused.next_hops.insert(7);
+    assert_eq!(plan(&want, &with_unused), [Change::RemoveNextHop(7)]);
 
     // A peer that replaces a peer with a plain route also gets a plain route.
     let (first, peer) = want.peers.pop_first().unwrap();
@@ -252,7 +252,7 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
     for change in &changes {
         state.record(change);
     }
-    assert_eq!((plan(&want, &state), by_object(&state)), (vec![], 2));
+    assert_eq!((plan(&want, &state), nexthop_routes(&state)), (vec![], 2));
 
     // A freed slot for a plain route is also reused by a peer that is added later.
     let (gone, peer) = want.peers.pop_first().unwrap();
@@ -264,7 +264,7 @@ fn beyond_the_plain_routes_next_hop_objects_are_used_where_the_kernel_has_them()
 }
 
 #[test]
-fn routes_of_another_form_are_left_alone() {
+fn foreign_routes_are_left_alone() {
     let mut state = converge(&desired(&[3]), Observed::default());
     let manual = Route { gateway: None, onlink: false, ..Route::to_peer(subnet(200)) };
     state.routes.insert(manual);
@@ -309,7 +309,7 @@ fn incompatibilities_use_flannels_wording() {
     let state = |kind| LinkState { index: 9, kind, mac: None, mtu: 1450, up: true, promiscuous: false };
     assert_eq!(incompatibility(&spec, &state(KindState::Vxlan(good.clone()))), None);
     let other = IpAddr::from([239, 1, 1, 1]);
-    for (kind, words) in [
+    for (kind, expected) in [
         (VxlanState { vni: 2, ..good.clone() }, "vni: 1 vs 2"),
         (VxlanState { external: true, ..good.clone() }, "external: false vs true"),
         (VxlanState { parent: 3, ..good.clone() }, "vtep (external) interface: 2 vs 3"),
@@ -320,23 +320,23 @@ fn incompatibilities_use_flannels_wording() {
         (VxlanState { gbp: true, ..good.clone() }, "gbp: false vs true"),
         (VxlanState { learning: true, ..good.clone() }, "learning: false vs true"),
     ] {
-        assert_eq!(incompatibility(&spec, &state(KindState::Vxlan(kind))).as_deref(), Some(words));
+        assert_eq!(incompatibility(&spec, &state(KindState::Vxlan(kind))).as_deref(), Some(expected));
     }
     let any_port = link(KindSpec::Vxlan(vxlan_spec()));
-    let elsewhere = KindState::Vxlan(VxlanState { port: 4789, ..good.clone() });
-    assert_eq!(incompatibility(&any_port, &state(elsewhere)), None);
+    let other_port = KindState::Vxlan(VxlanState { port: 4789, ..good.clone() });
+    assert_eq!(incompatibility(&any_port, &state(other_port)), None);
 
     let tap = link(KindSpec::Tap);
-    let unfit = KindState::Tap(TapState { multi_queue: false, ..TAP });
+    let single_queue = KindState::Tap(TapState { multi_queue: false, ..TAP });
     let dummy = || KindState::Other("dummy".to_owned());
-    for (spec, kind, words) in [
+    for (spec, kind, expected) in [
         (&spec, dummy(), "link type: vxlan vs dummy"),
         (&spec, KindState::Tap(TAP), "link type: vxlan vs tap"),
         (&tap, dummy(), "link type: tap vs dummy"),
         (&tap, KindState::Vxlan(good), "link type: tap vs vxlan"),
-        (&tap, unfit, "multi_queue: true vs false"),
+        (&tap, single_queue, "multi_queue: true vs false"),
     ] {
-        assert_eq!(incompatibility(spec, &state(kind)).as_deref(), Some(words));
+        assert_eq!(incompatibility(spec, &state(kind)).as_deref(), Some(expected));
     }
     // These flags are set whenever the TAP is opened, so they do not affect compatibility.
     let idle = KindState::Tap(TapState { persist: false, vnet_hdr: false, ..TAP });
@@ -367,7 +367,7 @@ fn observed() -> impl Strategy<Value = Observed> {
             let gateway = |to: u8, how: u8| match how {
                 0 => Route::to_peer(subnet(to)),
                 1 => Route { gateway: Some([172, 17, 99, 0].into()), ..Route::to_peer(subnet(to)) },
-                2 => Route::by_next_hop(subnet(to)),
+                2 => Route::with_next_hop(subnet(to)),
                 _ => Route { gateway: None, onlink: false, ..Route::to_peer(subnet(to)) },
             };
             Observed {

@@ -59,7 +59,7 @@ pub struct FdStore(Arc<Mutex<FdStoreState>>);
 struct FdStoreState {
     parked: Option<Parked>,
     /// The name under which the service manager currently stores the descriptors.
-    kept_as: Option<String>,
+    stored_name: Option<String>,
     names: FdNames,
 }
 
@@ -81,17 +81,18 @@ impl FdStore {
     fn extract(names: FdNames, files: &mut Vec<(OwnedFd, String)>) -> Self {
         let now = SystemTime::now();
         let mut state = FdStoreState { names, ..FdStoreState::default() };
-        let found = files.iter().find_map(|(_, name)| Some((name.clone(), names.since(name, now)?)));
+        let found =
+            files.iter().find_map(|(_, name)| Some((name.clone(), names.parse_stop_time(name, now)?)));
         if let Some((name, since)) = found {
-            let files = files.extract_if(.., |(_, of)| *of == name).map(|(file, _)| file).collect();
+            let files = files.extract_if(.., |(_, fd_name)| *fd_name == name).map(|(file, _)| file).collect();
             state.parked = Some(Parked { files, since });
-            state.kept_as = Some(name);
+            state.stored_name = Some(name);
             // After a crash, add a timestamp to the name. This process may also crash before it adopts the
             // descriptors, and the next one needs their age.
             state.hand_over();
         }
         // Close expired descriptors now, because this process may never open the device.
-        if state.parked.as_ref().is_some_and(|left| left.is_too_old(SystemTime::now())) {
+        if state.parked.as_ref().is_some_and(|parked| parked.is_too_old(SystemTime::now())) {
             state.close();
         }
         Self(Arc::new(Mutex::new(state)))
@@ -101,7 +102,7 @@ impl FdStore {
     pub(super) fn store_running(&self, files: &[BorrowedFd<'_>]) {
         let mut state = lock(&self.0);
         let running = state.names.running.to_owned();
-        state.keep(running, files);
+        state.store(running, files);
     }
 
     /// Keeps `files` open for the next data path.
@@ -123,7 +124,8 @@ impl FdStore {
         adopt: impl FnOnce(Vec<OwnedFd>) -> anyhow::Result<T>,
     ) -> Option<T> {
         let mut state = lock(&self.0);
-        let adopted = state.parked.take_if(|left| !left.is_too_old(now)).map(|left| adopt(left.files));
+        let adopted =
+            state.parked.take_if(|parked| !parked.is_too_old(now)).map(|parked| adopt(parked.files));
         match adopted {
             Some(Ok(adopted)) => {
                 info!("forwarding the packets that were queued during the restart");
@@ -145,11 +147,11 @@ impl FdStore {
     /// Closes the currently parked descriptors unless they are adopted in time, because other networks on
     /// this host may need the port.
     pub async fn close_when_too_old(self) {
-        let Some(since) = lock(&self.0).parked.as_ref().map(|left| left.since) else { return };
+        let Some(since) = lock(&self.0).parked.as_ref().map(|parked| parked.since) else { return };
         tokio::time::sleep(MAX_AGE).await;
         let mut state = lock(&self.0);
         // A data path of this process may have parked newer descriptors in the meantime.
-        if state.parked.as_ref().is_some_and(|left| left.since == since) {
+        if state.parked.as_ref().is_some_and(|parked| parked.since == since) {
             state.close();
         }
     }
@@ -163,20 +165,20 @@ impl FdStore {
 
 impl FdStoreState {
     /// Replaces the descriptors that the service manager stores with `files`.
-    fn keep(&mut self, name: String, files: &[BorrowedFd<'_>]) {
+    fn store(&mut self, name: String, files: &[BorrowedFd<'_>]) {
         // Remove the old entry first, because systemd ignores a descriptor that it already stores.
-        if let Some(before) = &self.kept_as {
+        if let Some(before) = &self.stored_name {
             service_manager::remove_stored_fds(before);
         }
         service_manager::store_fds(&name, files);
-        self.kept_as = Some(name);
+        self.stored_name = Some(name);
     }
 
     fn hand_over(&mut self) {
         let Some(Parked { files, since }) = self.parked.take() else { return self.close() };
-        let name = self.names.waiting_since(since);
-        if self.kept_as.as_ref() != Some(&name) {
-            self.keep(name, &files.iter().map(AsFd::as_fd).collect::<Vec<_>>());
+        let name = self.names.parked_name(since);
+        if self.stored_name.as_ref() != Some(&name) {
+            self.store(name, &files.iter().map(AsFd::as_fd).collect::<Vec<_>>());
         }
         self.parked = Some(Parked { files, since });
     }
@@ -185,7 +187,7 @@ impl FdStoreState {
         self.parked = None;
         // The barrier waits for completion: the service manager closes the pipe after it has handled all
         // earlier messages.
-        let Some(name) = self.kept_as.take().filter(|_| service_manager::is_present()) else { return };
+        let Some(name) = self.stored_name.take().filter(|_| service_manager::is_present()) else { return };
         service_manager::remove_stored_fds(&name);
         let waited = pipe().and_then(|(reader, writer)| {
             notify(&[Custom("BARRIER=1")], &[writer.as_fd()])?;
@@ -206,14 +208,14 @@ impl Parked {
 }
 
 impl FdNames {
-    fn waiting_since(self, since: SystemTime) -> String {
+    fn parked_name(self, since: SystemTime) -> String {
         let since = since.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         format!("{}{}", self.waiting, since.as_millis())
     }
 
     /// Parses the data path's stop time from a descriptor name. After a crash the name has no timestamp, so
     /// this returns `now`: this process was started soon after the crash.
-    fn since(self, name: &str, now: SystemTime) -> Option<SystemTime> {
+    fn parse_stop_time(self, name: &str, now: SystemTime) -> Option<SystemTime> {
         if name == self.running {
             return Some(now);
         }
@@ -231,36 +233,36 @@ mod tests {
         let [then, now] = [1_700_000_000_123, 1_800_000_000_456]
             .map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
         for (names, others) in [(NAMES[0], NAMES[1]), (NAMES[1], NAMES[0])] {
-            assert_eq!(names.since(&names.waiting_since(then), now), Some(then));
-            assert_eq!(names.since(names.running, now), Some(now));
+            assert_eq!(names.parse_stop_time(&names.parked_name(then), now), Some(then));
+            assert_eq!(names.parse_stop_time(names.running, now), Some(now));
             for other in ["weft", names.waiting, "weft-waiting-x", "stored", "", others.running] {
-                assert_eq!(names.since(other, now), None, "{other:?}");
+                assert_eq!(names.parse_stop_time(other, now), None, "{other:?}");
             }
-            assert_eq!(names.since(&others.waiting_since(then), now), None);
+            assert_eq!(names.parse_stop_time(&others.parked_name(then), now), None);
         }
     }
 
     #[test]
     fn expired_or_rejected_descriptors_are_closed() {
-        let waiting = FdStore::default();
+        let store = FdStore::default();
         let now = SystemTime::now();
-        let leave = |age| {
+        let park = |age| {
             let (read, write) = pipe().expect("a pipe");
-            lock(&waiting.0).parked = Some(Parked { files: vec![write.into()], since: now - age });
+            lock(&store.0).parked = Some(Parked { files: vec![write.into()], since: now - age });
             read
         };
-        let _fresh = leave(Duration::from_secs(1));
-        assert_eq!(waiting.take_at(now, |files| Ok(files.len())), Some(1));
+        let _fresh = park(Duration::from_secs(1));
+        assert_eq!(store.take_at(now, |files| Ok(files.len())), Some(1));
         assert_eq!(
-            waiting.take_at(now, |files| Ok(files.len())),
+            store.take_at(now, |files| Ok(files.len())),
             None,
             "the descriptors must be adopted only once"
         );
         for (age, adopted) in
             [(MAX_AGE * 2, Ok(())), (Duration::ZERO, Err(anyhow::anyhow!("it does not fit")))]
         {
-            let mut read = leave(age);
-            assert_eq!(waiting.take_at(now, |_| adopted), None);
+            let mut read = park(age);
+            assert_eq!(store.take_at(now, |_| adopted), None);
             let end = std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe");
             assert_eq!(end, 0, "the descriptor is still open");
         }
@@ -269,10 +271,10 @@ mod tests {
     /// Another network of the host may need the port.
     #[tokio::test(start_paused = true)]
     async fn unadopted_descriptors_are_closed_after_the_timeout() {
-        let waiting = FdStore::default();
+        let store = FdStore::default();
         let (mut read, write) = pipe().expect("a pipe");
-        waiting.park(vec![write.into()]);
-        waiting.clone().close_when_too_old().await;
+        store.park(vec![write.into()]);
+        store.clone().close_when_too_old().await;
         assert_eq!(std::io::Read::read(&mut read, &mut [0]).expect("the end of the pipe"), 0);
     }
 
@@ -280,14 +282,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timeout_does_not_close_descriptors_parked_later() {
         for was_inherited in [false, true] {
-            let waiting = FdStore::default();
-            lock(&waiting.0).parked =
+            let store = FdStore::default();
+            lock(&store.0).parked =
                 was_inherited.then_some(Parked { files: vec![], since: SystemTime::UNIX_EPOCH });
-            tokio::join!(waiting.clone().close_when_too_old(), async {
+            tokio::join!(store.clone().close_when_too_old(), async {
                 tokio::time::sleep(MAX_AGE / 2).await;
-                waiting.park(vec![pipe().expect("a pipe").1.into()]);
+                store.park(vec![pipe().expect("a pipe").1.into()]);
             });
-            assert!(lock(&waiting.0).parked.is_some(), "{was_inherited}");
+            assert!(lock(&store.0).parked.is_some(), "{was_inherited}");
         }
     }
 }

@@ -62,7 +62,7 @@ struct KernelStatus {
     tunnel: Mutex<Option<TunnelCounters>>,
     kind: Kind,
     capture: Arc<Capture>,
-    since: Instant,
+    started_at: Instant,
 }
 
 impl Source for KernelStatus {
@@ -78,7 +78,7 @@ impl Source for KernelStatus {
         let engine = Engine {
             running: true,
             capturing: self.capture.is_on(),
-            uptime_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             tier: status::Tier { name: "ebpf".to_owned(), reason: String::new() },
             peers,
             ..Engine::default()
@@ -117,12 +117,12 @@ impl KernelVxlan {
         netlink: Netlink,
         config: &VxlanConfig,
         external: &External,
-        random: [u8; 6],
+        mac_seed: [u8; 6],
     ) -> Result<Self, DeviceError> {
         let tunnel = TunnelCounters::load()
             .inspect_err(|error| info!("per-peer packet counters are unavailable: {error}"))
             .ok();
-        Self::open_inner(netlink, config, external, random, tunnel, Kind::Kernel).await
+        Self::open_inner(netlink, config, external, mac_seed, tunnel, Kind::Kernel).await
     }
 
     /// Loads the eBPF programs for [`Self::open_with`].
@@ -148,11 +148,12 @@ impl KernelVxlan {
         netlink: Netlink,
         config: &VxlanConfig,
         external: &External,
-        random: [u8; 6],
+        mac_seed: [u8; 6],
         options: &DatapathOptions,
     ) -> Result<Self, DeviceError> {
-        super::check(config)?;
-        let opened = Self::open_inner(netlink, config, external, random, Some(programs), Kind::Rust).await?;
+        super::check_rust_supports(config)?;
+        let opened =
+            Self::open_inner(netlink, config, external, mac_seed, Some(programs), Kind::Rust).await?;
         Ok(Self { checks_source: options.source_check, ..opened })
     }
 
@@ -160,7 +161,7 @@ impl KernelVxlan {
         netlink: Netlink,
         config: &VxlanConfig,
         external: &External,
-        random: [u8; 6],
+        mac_seed: [u8; 6],
         tunnel: Option<TunnelCounters>,
         kind: Kind,
     ) -> Result<Self, DeviceError> {
@@ -176,7 +177,7 @@ impl KernelVxlan {
             name: device_name(config.vni, Family::of(external.address)),
             kind: KindSpec::Vxlan(options.clone()),
             mtu: inner_mtu(config.mtu, external, overhead(Family::of(external.address)))?,
-            mac: VtepMac::locally_administered(random),
+            mac: VtepMac::locally_administered(mac_seed),
         };
         // Devices can share a port with each other, but not with a process. The kernel would report that only when the
         // device comes up.
@@ -190,7 +191,7 @@ impl KernelVxlan {
             tunnel: Mutex::new(tunnel),
             kind,
             capture: Arc::default(),
-            since: Instant::now(),
+            started_at: Instant::now(),
         };
         let parent = external.name.clone();
         let status = Arc::new(status);
@@ -256,7 +257,7 @@ impl DataPath for KernelVxlan {
         self.device.name()
     }
 
-    fn reach(&self) -> FastPathSupport {
+    fn fast_path_support(&self) -> FastPathSupport {
         let VxlanSpec { vni, port, local, .. } = self.options;
         let peers = lock(&self.status.tunnel).as_ref().map(TunnelCounters::peer_map);
         match (local, peers) {
@@ -284,7 +285,7 @@ impl DataPath for KernelVxlan {
         self.device.reserve(network);
     }
 
-    fn source(&self) -> Arc<dyn Source> {
+    fn status_source(&self) -> Arc<dyn Source> {
         Arc::clone(&self.status) as Arc<dyn Source>
     }
 
@@ -296,7 +297,7 @@ impl DataPath for KernelVxlan {
         })
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,
@@ -310,7 +311,7 @@ impl DataPath for KernelVxlan {
                 // Update the map before adding the routes.
                 self.write_peers(new);
             }
-            let made = self.device.program(new).await?;
+            let applied = self.device.program(new).await?;
             if new.is_none()
                 && let Some(index) = self.device.index()
                 && !(self.attached_index == Some(index) && self.has_programs(index).await)
@@ -318,7 +319,7 @@ impl DataPath for KernelVxlan {
                 self.attach_programs(index).await;
             }
             self.device.mark_synced();
-            Ok(made)
+            Ok(applied)
         })
     }
 }

@@ -27,7 +27,7 @@ use tracing::{info, warn};
 use self::kernel::KernelVxlan;
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
-use super::{Backend, BackendContext, BothFamilies, DataPath, DeviceError, HostSetup, open_each};
+use super::{Backend, BackendContext, DataPath, DeviceError, DualStackPaths, HostSetup, open_each};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState};
 use crate::host::system::{file, service_manager};
@@ -60,11 +60,11 @@ impl Backend for Vxlan {
         Box::pin(async {
             // The resumed data path still uses the old MAC address.
             host.resumed = None;
-            host.random = rand::random();
+            host.mac_seed = rand::random();
             let netlink = &host.context.netlink;
             let name = device_name(self.config.vni, host.context.network.family());
             let Some(link) = netlink.link(&name).await? else { return Ok(()) };
-            let mac = VtepMac::locally_administered(host.random);
+            let mac = VtepMac::locally_administered(host.mac_seed);
             let mtu = u64::from(link.mtu).try_into().unwrap_or(Mtu::MIN);
             // This change uses only the name from the spec.
             let spec = LinkSpec { name, kind: KindSpec::Tap, mtu, mac };
@@ -74,8 +74,8 @@ impl Backend for Vxlan {
 
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
-            let HostSetup { context, local, random, resumed, .. } = host;
-            let tunnel = open(&context, self, local, random, resumed).await?;
+            let HostSetup { context, host_options, mac_seed, resumed, .. } = host;
+            let tunnel = open(&context, self, host_options, mac_seed, resumed).await?;
             let mode = if self.config.direct_routing { RouteMode::DirectOrTunnel } else { RouteMode::Tunnel };
             Ok(Box::new(Routed::new(context, self.config.vni, mode, Some(tunnel))) as Box<dyn DataPath>)
         })
@@ -85,14 +85,15 @@ impl Backend for Vxlan {
         &self,
         ipv4: HostSetup,
         mut ipv6: HostSetup,
-    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+    ) -> BoxFuture<'_, Result<DualStackPaths, DeviceError>> {
         Box::pin(async move {
             // Stop a resumed IPv6 user-space data path first if it will be replaced. Otherwise it would hold
             // the UDP port that the kernel's IPv4 device needs.
             if ipv6.resumed.is_some()
-                && let (_, None | Some(Ok(_))) = choose(&ipv6.context, &self.config, &ipv6.local).await?
+                && let (_, None | Some(Ok(_))) =
+                    choose_datapath(&ipv6.context, &self.config, &ipv6.host_options).await?
             {
-                stop_userspace(ipv6.resumed.take(), &ipv6.local);
+                stop_userspace(ipv6.resumed.take(), &ipv6.host_options);
             }
             open_each(self, ipv4, ipv6).await
         })
@@ -101,19 +102,23 @@ impl Backend for Vxlan {
 
 /// Stops a resumed user-space data path and discards its saved state, so that another data path can replace
 /// it.
-pub(crate) fn stop_userspace(resumed: Option<UserspaceVxlan>, local: &HostOptions) {
+pub(crate) fn stop_userspace(resumed: Option<UserspaceVxlan>, host_options: &HostOptions) {
     // Dropping the data path is needed to release its UDP port.
     drop(resumed);
-    local.fd_store.close();
-    remove_handover_file(&local.handover);
+    host_options.fd_store.close();
+    remove_handover_file(&host_options.handover);
 }
 
 /// Resumes the user-space data path of the previous run, before the network config is known. Returns `None`
 /// if there was none, or with `-datapath=kernel`.
-pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions) -> Option<UserspaceVxlan> {
-    match local.options.choice {
+pub async fn resume(
+    netlink: &Netlink,
+    external: &External,
+    host_options: &HostOptions,
+) -> Option<UserspaceVxlan> {
+    match host_options.options.choice {
         Some(DatapathChoice::Kernel) => None,
-        _ => UserspaceVxlan::resume(netlink.clone(), external, local.clone()).await,
+        _ => UserspaceVxlan::resume(netlink.clone(), external, host_options.clone()).await,
     }
 }
 
@@ -125,38 +130,44 @@ pub async fn resume(netlink: &Netlink, external: &External, local: &HostOptions)
 pub async fn open(
     context: &BackendContext,
     vxlan: &Vxlan,
-    local: HostOptions,
-    random: [u8; 6],
+    host_options: HostOptions,
+    mac_seed: [u8; 6],
     resumed: Option<UserspaceVxlan>,
 ) -> Result<Box<dyn DataPath>, DeviceError> {
     let netlink = context.netlink.clone();
     let external = &context.external;
     let config = &vxlan.config;
-    for flag in &local.options.obsolete_flags {
+    for flag in &host_options.options.obsolete_flags {
         log_persistent(Code::Setting, &format!("the flag -{flag} has no effect any more: remove it"));
     }
     // Earlier releases attached programs to the uplinks, and left their descriptors with systemd.
     service_manager::remove_stored_fds("weft");
-    let (wanted, programs) = choose(context, config, &local).await?;
+    let (wanted, programs) = choose_datapath(context, config, &host_options).await?;
     free_port(&netlink, config.vni).await?;
     if let Some(Err(why)) = programs {
         log_persistent(
             Code::SlowPath,
             &format!("overlayd forwards packets in user space, which takes more CPU time: {why}"),
         );
-        let vxlan =
-            UserspaceVxlan::open(netlink, config, external, local, random, (resumed, why.to_string()))
-                .await?;
+        let vxlan = UserspaceVxlan::open(
+            netlink,
+            config,
+            external,
+            host_options,
+            mac_seed,
+            (resumed, why.to_string()),
+        )
+        .await?;
         info!(device = vxlan.device(), "using the rust data path (requested: {wanted})");
         return Ok(Box::new(vxlan));
     }
-    stop_userspace(resumed, &local);
+    stop_userspace(resumed, &host_options);
     let (name, vxlan) = match programs {
         Some(Ok(programs)) => {
-            let options = &local.options;
-            ("rust", KernelVxlan::open_with(programs, netlink, config, external, random, options).await?)
+            let options = &host_options.options;
+            ("rust", KernelVxlan::open_with(programs, netlink, config, external, mac_seed, options).await?)
         }
-        _ => ("kernel", KernelVxlan::open(netlink, config, external, random).await?),
+        _ => ("kernel", KernelVxlan::open(netlink, config, external, mac_seed).await?),
     };
     info!(device = vxlan.device(), "using the {name} data path (requested: {wanted})");
     Ok(Box::new(vxlan))
@@ -164,12 +175,12 @@ pub async fn open(
 
 /// Returns the requested data path and the one to use: `None` for `kernel`, `Some(Ok(_))` with the loaded
 /// eBPF programs for `rust`, or `Some(Err(_))` with the reason for falling back to the user-space data path.
-async fn choose(
+async fn choose_datapath(
     context: &BackendContext,
     config: &VxlanConfig,
-    local: &HostOptions,
+    host_options: &HostOptions,
 ) -> Result<(DatapathChoice, Option<anyhow::Result<TunnelCounters>>), DeviceError> {
-    let wanted = local.options.choice.or(config.datapath).unwrap_or_default();
+    let wanted = host_options.options.choice.or(config.datapath).unwrap_or_default();
     let programs = match wanted {
         DatapathChoice::Kernel => None,
         DatapathChoice::Rust => match (KernelVxlan::load_programs(context).await, tap::usable()) {
@@ -204,7 +215,7 @@ async fn free_port(netlink: &Netlink, vni: Vni) -> Result<(), DeviceError> {
 }
 
 /// Checks that `-datapath=rust` supports the config's options.
-fn check(config: &VxlanConfig) -> Result<(), DeviceError> {
+fn check_rust_supports(config: &VxlanConfig) -> Result<(), DeviceError> {
     for (key, on) in [("GBP", config.gbp), ("Learning", config.learning)] {
         if on {
             return Err(DeviceError::KernelOnly(key));

@@ -59,7 +59,7 @@ impl OpenQueues {
 
     /// Returns whether the sockets support segmentation offload (`UDP_SEGMENT`).
     pub(super) fn sockets_support_gso(&self) -> bool {
-        self.queues.iter().flat_map(|q| &q.sockets.transmit).all(socket::TransmitSocket::segmentation)
+        self.queues.iter().flat_map(|q| &q.sockets.transmit).all(socket::TransmitSocket::supports_gso)
     }
 
     /// Returns whether the TAP device accepts UDP GSO frames.
@@ -70,10 +70,11 @@ impl OpenQueues {
     /// Lists the offloads that the kernel and the device support, for the status report.
     pub(super) fn features(&self) -> Vec<Feature> {
         let receive = self.queues.first().map(|q| &q.sockets.receive);
-        let coalescing = receive.is_some_and(socket::ReceiveSocket::coalescing);
+        let coalescing = receive.is_some_and(socket::ReceiveSocket::supports_gro);
         let queue_kib = receive.map_or(0, socket::ReceiveSocket::queue_bytes) / 1024;
-        let feature = |name, on: bool, without: &str| Feature::new(name, on, if on { "" } else { without });
-        let tap = |name, level, without| feature(name, self.offloads >= level, without);
+        let feature =
+            |name, on: bool, note_if_off: &str| Feature::new(name, on, if on { "" } else { note_if_off });
+        let tap = |name, level, note_if_off| feature(name, self.offloads >= level, note_if_off);
         vec![
             tap("tap_checksum", TapOffloads::Checksum, "the kernel fills in checksums"),
             tap("tap_tcp", TapOffloads::Tcp, "the kernel segments TCP"),

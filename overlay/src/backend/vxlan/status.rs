@@ -23,7 +23,7 @@ pub(super) struct EngineStatus {
     pub(super) table: Arc<SharedTable>,
     pub(super) capture: Arc<Capture>,
     settings: status::Settings,
-    since: Instant,
+    started_at: Instant,
     workers: Mutex<Workers>,
 }
 
@@ -47,9 +47,9 @@ struct QueueDrops {
 
 impl QueueDrops {
     /// Adds the counter's increase. The counter restarts at zero when the device is replaced.
-    fn update(&mut self, now: u64) -> u64 {
-        self.sum += now.checked_sub(self.last).unwrap_or(now);
-        self.last = now;
+    fn update(&mut self, counter: u64) -> u64 {
+        self.sum += counter.checked_sub(self.last).unwrap_or(counter);
+        self.last = counter;
         self.sum
     }
 }
@@ -82,7 +82,7 @@ impl EngineStatus {
                 source_check: options.source_check,
                 ..status::Settings::default()
             },
-            since: Instant::now(),
+            started_at: Instant::now(),
             workers: Mutex::new(Workers { queue_drops, ..Workers::default() }),
         }
     }
@@ -125,7 +125,7 @@ impl Source for EngineStatus {
         };
         let engine = status::Engine {
             running: self.is_running(),
-            uptime_ms: u64::try_from(self.since.elapsed().as_millis()).unwrap_or(u64::MAX),
+            uptime_ms: u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
             capturing: self.capture.is_on(),
             settings: self.settings.clone(),
             tier,

@@ -50,7 +50,7 @@ pub struct UserspaceVxlan {
     device: Device,
     vtep: Vtep,
     local: HostOptions,
-    own: Option<Subnet>,
+    own_subnet: Option<Subnet>,
     opened: Option<OpenQueues>,
     /// The interface index of the device that the engine reads.
     index: u32,
@@ -80,7 +80,7 @@ impl UserspaceVxlan {
         random: [u8; 6],
         (resumed, reason): (Option<Self>, String),
     ) -> Result<Self, DeviceError> {
-        super::check(config)?;
+        super::check_rust_supports(config)?;
         let vtep = Vtep { vni: config.vni, port: config.udp_port(), local: external.address };
         let link = LinkSpec {
             name: device_name(config.vni, Family::of(external.address)),
@@ -160,7 +160,17 @@ impl UserspaceVxlan {
     fn new(device: Device, vtep: Vtep, local: HostOptions, reason: String) -> Self {
         let status = DeviceStatus::new(Kind::Rust, &device.desired.link, vtep.vni, vtep.port, vtep.local);
         let status = Arc::new(EngineStatus::new(status, &local.options));
-        Self { device, vtep, local, own: None, opened: None, index: 0, reason, handed_over: None, status }
+        Self {
+            device,
+            vtep,
+            local,
+            own_subnet: None,
+            opened: None,
+            index: 0,
+            reason,
+            handed_over: None,
+            status,
+        }
     }
 
     /// Opens the queues of the existing device, and their sockets.
@@ -207,7 +217,7 @@ impl UserspaceVxlan {
     }
 
     fn set_subnet(&mut self, own: Subnet) {
-        self.own = Some(own);
+        self.own_subnet = Some(own);
         self.status.device.set_subnet(own);
     }
 
@@ -216,7 +226,7 @@ impl UserspaceVxlan {
         let state = self.device.state().await?;
         let reason = restart_reason(state.as_ref(), self.index, self.status.is_running());
         let Some(reason) = reason else { return Ok(0) };
-        if self.own.is_none() {
+        if self.own_subnet.is_none() {
             return Ok(0);
         }
         stats::count_repair("device");
@@ -244,13 +254,15 @@ impl UserspaceVxlan {
     /// Adds new peers to the forwarding table.
     fn add(&mut self, new: &BTreeMap<Subnet, VxlanPeer>) {
         let table = &self.status.table;
-        table.publish(table.current().with_more(new.iter().map(|(subnet, peer)| Entry::new(*subnet, *peer))));
+        table.publish(
+            table.current().with_appended(new.iter().map(|(subnet, peer)| Entry::new(*subnet, *peer))),
+        );
         self.status.device.set_peers(self.device.desired.peers.len());
     }
 
     /// Writes the handover file if its content has changed.
     fn save_handover(&mut self) {
-        let Some(subnet) = self.own else { return };
+        let Some(subnet) = self.own_subnet else { return };
         let link = &self.device.desired.link;
         let handover = Handover {
             device: link.name.clone(),
@@ -321,7 +333,7 @@ impl DataPath for UserspaceVxlan {
         self.device.reserve(network);
     }
 
-    fn source(&self) -> Arc<dyn Source> {
+    fn status_source(&self) -> Arc<dyn Source> {
         Arc::clone(&self.status) as Arc<dyn Source>
     }
 
@@ -343,7 +355,7 @@ impl DataPath for UserspaceVxlan {
         })
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         new: Option<&'a BTreeMap<Subnet, Peer>>,

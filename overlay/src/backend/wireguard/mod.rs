@@ -33,7 +33,7 @@ use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
-use super::{Backend, BackendContext, BothFamilies, DataPath, HostSetup, open_each, vxlan};
+use super::{Backend, BackendContext, DataPath, DualStackPaths, HostSetup, open_each, vxlan};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
 use crate::host::kernel::wireguard::{self, DeviceChange};
@@ -59,8 +59,8 @@ impl WireGuard {
         role: Role,
         mtu: Mtu,
     ) -> Result<Box<dyn DataPath>, DeviceError> {
-        let HostSetup { context, local, resumed, has_moved, .. } = host;
-        vxlan::stop_userspace(resumed, &local);
+        let HostSetup { context, host_options, resumed, has_moved, .. } = host;
+        vxlan::stop_userspace(resumed, &host_options);
         let key = OwnKey::load_or_create(&context.key_file)?;
         let family = context.network.family();
         let (name, port) = self.config.device(family);
@@ -86,8 +86,9 @@ impl WireGuard {
         // The host's IPv6 prefix may have changed while overlayd was down.
         let may_have_moved = context.external.address.is_ipv6()
             && !context.netlink.host_state(None, None).await?.deprecated.is_empty();
-        let moves = AddressChanges::new(has_moved || may_have_moved);
-        let data_path = WireGuardDataPath { tunnel, config, key, role, applied: Hosts::new(), moves, status };
+        let address_changes = AddressChanges::new(has_moved || may_have_moved);
+        let data_path =
+            WireGuardDataPath { tunnel, config, key, role, applied: Hosts::new(), address_changes, status };
         Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(data_path)))))
     }
 }
@@ -107,7 +108,7 @@ impl Backend for WireGuard {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
             let mtu = self.mtu(&host.context)?;
-            self.open_for(host, Role::Alone, mtu).await
+            self.open_for(host, Role::Dedicated, mtu).await
         })
     }
 
@@ -115,17 +116,17 @@ impl Backend for WireGuard {
         &self,
         ipv4: HostSetup,
         ipv6: HostSetup,
-    ) -> BoxFuture<'_, Result<BothFamilies, DeviceError>> {
+    ) -> BoxFuture<'_, Result<DualStackPaths, DeviceError>> {
         if self.config.mode == Mode::Separate {
             return open_each(self, ipv4, ipv6);
         }
         Box::pin(async move {
             let mtu = self.mtu(&ipv4.context)?.min(self.mtu(&ipv6.context)?);
             let (sender, ipv4_peers) = watch::channel(None);
-            let second = Role::Second { ipv4_peers, own: ipv6.context.external.address };
+            let ipv6_role = Role::SharedIpv6 { ipv4_peers, own: ipv6.context.external.address };
             Ok([
-                self.open_for(ipv4, Role::First(sender), mtu).await?,
-                self.open_for(ipv6, second, mtu).await?,
+                self.open_for(ipv4, Role::SharedIpv4(sender), mtu).await?,
+                self.open_for(ipv6, ipv6_role, mtu).await?,
             ])
         })
     }
@@ -139,7 +140,7 @@ struct WireGuardDataPath {
     role: Role,
     /// The peers as they were last written to the device.
     applied: Hosts,
-    moves: AddressChanges,
+    address_changes: AddressChanges,
     status: Arc<Status>,
 }
 
@@ -147,12 +148,12 @@ struct WireGuardDataPath {
 /// but a peer must be set with both of its subnets at once.
 enum Role {
     /// The device carries this family alone.
-    Alone,
+    Dedicated,
     /// The IPv4 data path of a shared device. It passes its peers to the IPv6 data path.
-    First(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
+    SharedIpv4(watch::Sender<Option<BTreeMap<Subnet, Peer>>>),
     /// The IPv6 data path of a shared device. It writes the peers of both families. `own` is this host's
     /// underlay address: its IPv6 address, if it uses one.
-    Second { ipv4_peers: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
+    SharedIpv6 { ipv4_peers: watch::Receiver<Option<BTreeMap<Subnet, Peer>>>, own: IpAddr },
 }
 
 /// The WireGuard device's status and per-peer counters, as reported on the status socket.
@@ -193,12 +194,12 @@ impl WireGuardDataPath {
     fn write_peers(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
         let port = self.config.port;
         let hosts = match &self.role {
-            Role::Alone => peers::single_stack_hosts(peers, port),
-            Role::First(second) => {
-                second.send_replace(Some(peers.clone()));
+            Role::Dedicated => peers::single_stack_hosts(peers, port),
+            Role::SharedIpv4(sender) => {
+                sender.send_replace(Some(peers.clone()));
                 return Ok(0);
             }
-            Role::Second { ipv4_peers, own } => match &*ipv4_peers.borrow() {
+            Role::SharedIpv6 { ipv4_peers, own } => match &*ipv4_peers.borrow() {
                 Some(ipv4_peers) => {
                     peers::dual_stack_hosts([ipv4_peers, peers], port, self.config.mode, *own)
                 }
@@ -206,9 +207,14 @@ impl WireGuardDataPath {
             },
         };
         let state = wireguard::read(self.device())?;
-        self.moves.record(&self.applied, &hosts);
-        let change =
-            peers::changes(&self.config, self.key.private, (&self.applied, &hosts), &self.moves, &state);
+        self.address_changes.record(&self.applied, &hosts);
+        let change = peers::changes(
+            &self.config,
+            self.key.private,
+            (&self.applied, &hosts),
+            &self.address_changes,
+            &state,
+        );
         let count = change.removed_peers.len()
             + change.peers.len()
             + usize::from(change.private_key.is_some() || change.port.is_some());
@@ -227,7 +233,7 @@ async fn ensure_device(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceE
     }
     match netlink.apply(link, 0, &Change::CreateLink).await {
         Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => {}
-        made => return Ok(made?),
+        result => return Ok(result?),
     }
     let started = tokio::process::Command::new("wireguard-go").arg(&link.name).output().await;
     match started {
@@ -259,7 +265,7 @@ impl DataPath for WireGuardDataPath {
         self.tunnel.reserve(network);
     }
 
-    fn source(&self) -> Arc<dyn Source> {
+    fn status_source(&self) -> Arc<dyn Source> {
         Arc::clone(&self.status) as Arc<dyn Source>
     }
 
@@ -267,7 +273,7 @@ impl DataPath for WireGuardDataPath {
         self.tunnel.configure(own)
     }
 
-    fn sync_new<'a>(
+    fn sync_incremental<'a>(
         &'a mut self,
         peers: &'a BTreeMap<Subnet, Peer>,
         _: Option<&'a BTreeMap<Subnet, Peer>>,

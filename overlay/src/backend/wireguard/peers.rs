@@ -29,24 +29,24 @@ pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
 #[derive(Debug, Default)]
 pub(super) struct AddressChanges {
     /// Whether this host's address has changed.
-    own: bool,
+    own_changed: bool,
     /// The previous IPv6 prefix of each peer whose address has changed.
-    former: BTreeMap<WireGuardKey, Subnet>,
+    previous_prefixes: BTreeMap<WireGuardKey, Subnet>,
 }
 
 impl AddressChanges {
-    pub(super) fn new(own: bool) -> Self {
-        Self { own, former: BTreeMap::new() }
+    pub(super) fn new(own_changed: bool) -> Self {
+        Self { own_changed, previous_prefixes: BTreeMap::new() }
     }
 
     /// Records the address changes between the last `applied` peers and the current `hosts`.
     pub(super) fn record(&mut self, applied: &Hosts, hosts: &Hosts) {
-        self.former.retain(|key, _| hosts.contains_key(key));
+        self.previous_prefixes.retain(|key, _| hosts.contains_key(key));
         for (key, host) in hosts {
             let before = applied.get(key).map(|applied| applied.endpoint.ip());
             let before = before.filter(|ip| ip.is_ipv6() && *ip != host.endpoint.ip());
             if let Some(prefix) = before.and_then(|ip| Subnet::containing(ip, 64)) {
-                self.former.insert(*key, prefix);
+                self.previous_prefixes.insert(*key, prefix);
             }
         }
     }
@@ -55,7 +55,7 @@ impl AddressChanges {
     fn is_outdated(&self, key: &WireGuardKey, host: &LeaseHolder, learned: SocketAddr) -> bool {
         let has_left =
             |prefix: &Subnet| prefix.contains(learned.ip()) && !prefix.contains(host.endpoint.ip());
-        self.former.get(key).is_some_and(has_left)
+        self.previous_prefixes.get(key).is_some_and(has_left)
     }
 }
 
@@ -85,10 +85,10 @@ pub(super) fn dual_stack_hosts(
         IpAddr::V6(ip) => !ip.is_unique_local(),
     };
     let mut hosts = single_stack_hosts(ipv4, port);
-    for (key, second) in single_stack_hosts(ipv6, port) {
-        let host = hosts.entry(key).or_insert_with(|| second.clone());
-        host.subnets.extend(second.subnets);
-        let address = second.endpoint.ip();
+    for (key, ipv6_host) in single_stack_hosts(ipv6, port) {
+        let host = hosts.entry(key).or_insert_with(|| ipv6_host.clone());
+        host.subnets.extend(ipv6_host.subnets);
+        let address = ipv6_host.endpoint.ip();
         let is_preferred = match mode {
             Mode::Separate | Mode::Ipv4 => false,
             Mode::Ipv6 => true,
@@ -116,29 +116,30 @@ pub(super) fn changes(
     config: &WireGuardConfig,
     private_key: [u8; 32],
     (applied, hosts): (&Hosts, &Hosts),
-    moves: &AddressChanges,
+    address_changes: &AddressChanges,
     state: &DeviceState,
 ) -> DeviceChange {
     let removed_peers: Vec<WireGuardKey> =
         state.peers.keys().filter(|key| !hosts.contains_key(key)).copied().collect();
-    let holders_before: BTreeMap<Subnet, &WireGuardKey> = removed_peers
+    let previous_owners: BTreeMap<Subnet, &WireGuardKey> = removed_peers
         .iter()
         .flat_map(|key| state.peers[key].allowed.iter().map(move |subnet| (*subnet, key)))
         .collect();
     let changed = hosts.iter().filter_map(|(key, host)| {
         let found = state.peers.get(key);
-        let key_before = host.subnets.iter().find_map(|subnet| holders_before.get(subnet).copied());
-        let key_before = key_before.filter(|_| found.is_none());
-        let known_as = key_before.unwrap_or(key);
+        let previous_key = host.subnets.iter().find_map(|subnet| previous_owners.get(subnet).copied());
+        let previous_key = previous_key.filter(|_| found.is_none());
+        let known_as = previous_key.unwrap_or(key);
         let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION_LIFETIME);
         // If the key is new, only the previous lease shows whether this is still the same host.
-        let has_stayed =
-            applied.get(known_as).map_or(key_before.is_none(), |applied| applied.endpoint == host.endpoint);
+        let is_endpoint_unchanged =
+            applied.get(known_as).map_or(previous_key.is_none(), |applied| applied.endpoint == host.endpoint);
         let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
-        let learned = learned.filter(|learned| has_stayed && !moves.is_outdated(key, host, *learned));
+        let learned = learned
+            .filter(|learned| is_endpoint_unchanged && !address_changes.is_outdated(key, host, *learned));
         let endpoint = learned.unwrap_or(host.endpoint);
         // Setting the endpoint makes the device choose its own source address again.
-        let has_old_source = moves.own && !applied.contains_key(key);
+        let has_old_source = address_changes.own_changed && !applied.contains_key(key);
         let is_up_to_date = found.is_some_and(|found| {
             found.allowed == host.subnets
                 && found.shared_key == config.shared_key
@@ -151,7 +152,7 @@ pub(super) fn changes(
             subnets: host.subnets.clone(),
             shared_key: config.shared_key,
             keepalive_s: config.keepalive_s,
-            initiate_handshake: key_before.is_some(),
+            initiate_handshake: previous_key.is_some(),
         })
     });
     DeviceChange {
@@ -200,13 +201,13 @@ mod tests {
 
     /// Returns a device with two peers. The second is behind NAT, and its last handshake was
     /// `handshake_age_s` seconds ago.
-    fn device(heard_s: u64) -> DeviceState {
+    fn device(handshake_age_s: u64) -> DeviceState {
         let known = |n, endpoint, handshake| {
             let allowed = BTreeSet::from([subnet(n)]);
             (key(n), PeerState { endpoint: Some(endpoint), allowed, handshake, ..PeerState::default() })
         };
-        let heard = Some(Duration::from_secs(heard_s));
-        let peers = [known(1, endpoint(1, 51820), None), known(2, endpoint(99, 1024), heard)];
+        let handshake_age = Some(Duration::from_secs(handshake_age_s));
+        let peers = [known(1, endpoint(1, 51820), None), known(2, endpoint(99, 1024), handshake_age)];
         DeviceState { private_key: Some([9; 32]), port: 51820, peers: peers.into() }
     }
 
@@ -298,7 +299,7 @@ mod tests {
 
     #[test]
     fn mode_selects_the_endpoint_of_a_dual_stack_peer() {
-        let second: Subnet = "fd00:17:0:1::/64".parse().unwrap();
+        let ipv6_subnet: Subnet = "fd00:17:0:1::/64".parse().unwrap();
         for (mode, own, ipv4, ipv6, wanted) in [
             (Mode::Ipv4, "10.0.0.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
             (Mode::Ipv6, "fd99::9", "198.51.100.1", "fd99::1", "[fd99::1]:51820"),
@@ -310,13 +311,15 @@ mod tests {
             (Mode::Auto, "198.51.100.9", "10.0.0.1", "2001:db8::1", "10.0.0.1:51820"),
             (Mode::Ipv6, "fd99::9", "10.0.0.1", "10.0.0.1", "10.0.0.1:51820"),
         ] {
-            let half = |subnet, ip: &str, port| {
+            let one_peer = |subnet, ip: &str, port| {
                 let peer = Peer { id: HostId::WireGuard(key(1)), public_ip: ip.parse().unwrap(), port };
                 BTreeMap::from([(subnet, peer)])
             };
-            let halves = [&half(subnet(1), ipv4, Some(51820)), &half(second, ipv6, Some(51821))];
-            let host = LeaseHolder { endpoint: wanted.parse().unwrap(), subnets: [subnet(1), second].into() };
-            let found = dual_stack_hosts(halves, 1, mode, own.parse().unwrap());
+            let peers_by_family =
+                [&one_peer(subnet(1), ipv4, Some(51820)), &one_peer(ipv6_subnet, ipv6, Some(51821))];
+            let host =
+                LeaseHolder { endpoint: wanted.parse().unwrap(), subnets: [subnet(1), ipv6_subnet].into() };
+            let found = dual_stack_hosts(peers_by_family, 1, mode, own.parse().unwrap());
             assert_eq!(found, Hosts::from([(key(1), host)]), "{mode:?} at {own}");
         }
     }

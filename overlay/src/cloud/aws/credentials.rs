@@ -25,7 +25,7 @@ const UNSUPPORTED_PROVIDERS: [&str; 3] = [
 /// Returns the instance's ID and region.
 pub(super) async fn identity() -> Result<(String, String), CloudError> {
     let metadata = Metadata::open().await?;
-    Ok((metadata.name("instance-id").await?, metadata.name("placement/region").await?))
+    Ok((metadata.get_identifier("instance-id").await?, metadata.get_identifier("placement/region").await?))
 }
 
 /// Provides credentials, and caches those of the instance's role until they expire.
@@ -51,10 +51,10 @@ impl CredentialsProvider {
             )));
         }
         let (credentials, expires) = match self.0.take() {
-            Some(known) if now() < known.1 - REFRESH_MARGIN => known,
-            known => match fetch_role_credentials().await {
+            Some(cached) if now() < cached.1 - REFRESH_MARGIN => cached,
+            cached => match fetch_role_credentials().await {
                 Ok(new) => new,
-                Err(error) => known.filter(|(_, expires)| now() < *expires).ok_or(error)?,
+                Err(error) => cached.filter(|(_, expires)| now() < *expires).ok_or(error)?,
             },
         };
         self.0 = Some((credentials.clone(), expires));
@@ -70,16 +70,16 @@ impl CredentialsProvider {
 /// Reads the shared credentials file. Returns the credentials and a description of their source. A missing or
 /// incomplete profile is an error only if a variable selects the file or the profile.
 fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
-    let named = env_var("AWS_SHARED_CREDENTIALS_FILE");
+    let configured_path = env_var("AWS_SHARED_CREDENTIALS_FILE");
     let profile = env_var("AWS_PROFILE");
-    let is_asked_for = named.is_some() || profile.is_some();
+    let is_explicit = configured_path.is_some() || profile.is_some();
     let in_home = || PathBuf::from(env_var("HOME").unwrap_or_default()).join(".aws/credentials");
-    let path = named.map_or_else(in_home, PathBuf::from);
+    let path = configured_path.map_or_else(in_home, PathBuf::from);
     let profile = profile.as_deref().unwrap_or("default");
     let origin = format!("the profile {profile:?} in {}", path.display());
     let why = match std::fs::read_to_string(&path).map(|text| parse_profile(&text, profile)) {
         Ok(Some(credentials)) => return Ok(Some((credentials, origin))),
-        _ if !is_asked_for => return Ok(None),
+        _ if !is_explicit => return Ok(None),
         Ok(None) => "it lacks aws_access_key_id or aws_secret_access_key".to_owned(),
         Err(error) => error.to_string(),
     };
@@ -87,23 +87,23 @@ fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
 }
 
 fn parse_profile(text: &str, profile: &str) -> Option<Credentials> {
-    let mut found = Credentials::default();
-    let mut is_inside = false;
+    let mut credentials = Credentials::default();
+    let mut is_in_profile = false;
     for line in text.trim_start_matches('\u{feff}').lines().map(str::trim) {
         if let Some((name, _)) = line.strip_prefix('[').and_then(|line| line.split_once(']')) {
-            is_inside = name.trim() == profile;
-        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_inside) {
+            is_in_profile = name.trim() == profile;
+        } else if let Some((key, value)) = line.split_once('=').filter(|_| is_in_profile) {
             let field = match key.trim().to_ascii_lowercase().as_str() {
-                "aws_access_key_id" => &mut found.key_id,
-                "aws_secret_access_key" => &mut found.secret,
-                "aws_session_token" => &mut found.token,
+                "aws_access_key_id" => &mut credentials.key_id,
+                "aws_secret_access_key" => &mut credentials.secret,
+                "aws_session_token" => &mut credentials.token,
                 _ => continue,
             };
             // A comment may follow.
             value.split_whitespace().next().unwrap_or_default().clone_into(field);
         }
     }
-    Some(found).filter(|found| !found.key_id.is_empty() && !found.secret.is_empty())
+    Some(credentials).filter(|credentials| !credentials.key_id.is_empty() && !credentials.secret.is_empty())
 }
 
 async fn fetch_role_credentials() -> Result<(Credentials, OffsetDateTime), CloudError> {
@@ -143,24 +143,24 @@ impl Metadata {
         }
         let endpoint = Endpoint::metadata("AWS_EC2_METADATA_SERVICE_ENDPOINT", "169.254.169.254")?;
         let lifetime = [("x-aws-ec2-metadata-token-ttl-seconds", "300")];
-        let answer = endpoint.request(Method::PUT, "/latest/api/token", &lifetime, String::new()).await?;
-        if answer.status != 200 {
+        let response = endpoint.request(Method::PUT, "/latest/api/token", &lifetime, String::new()).await?;
+        if response.status != 200 {
             let url = &endpoint.url;
-            let status = answer.status;
+            let status = response.status;
             return Err(CloudError::Permanent(format!(
                 "{needed}, but {url} returned HTTP {status}: run `aws ec2 modify-instance-metadata-options --http-endpoint enabled` \
                  for this instance"
             )));
         }
-        Ok(Self { endpoint, token: answer.text.trim().to_owned() })
+        Ok(Self { endpoint, token: response.text.trim().to_owned() })
     }
 
     async fn get(&self, path: &str) -> Result<Option<String>, CloudError> {
         let full = format!("/latest/meta-data/{path}");
         let token = [("x-aws-ec2-metadata-token", self.token.as_str())];
-        let answer = self.endpoint.request(Method::GET, &full, &token, String::new()).await?;
-        match answer.status {
-            200 => Ok(Some(answer.text.trim().to_owned())),
+        let response = self.endpoint.request(Method::GET, &full, &token, String::new()).await?;
+        match response.status {
+            200 => Ok(Some(response.text.trim().to_owned())),
             404 => Ok(None),
             _ => Err(self.endpoint.invalid_response(path)),
         }
@@ -168,11 +168,11 @@ impl Metadata {
 
     /// Reads a value that may contain only letters, digits and hyphens, because the region becomes part of a
     /// host name.
-    async fn name(&self, path: &str) -> Result<String, CloudError> {
-        let is_word = |text: &String| {
+    async fn get_identifier(&self, path: &str) -> Result<String, CloudError> {
+        let is_identifier = |text: &String| {
             is_safe_name(text) && text.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-')
         };
-        self.get(path).await?.filter(is_word).ok_or_else(|| self.endpoint.invalid_response(path))
+        self.get(path).await?.filter(is_identifier).ok_or_else(|| self.endpoint.invalid_response(path))
     }
 }
 

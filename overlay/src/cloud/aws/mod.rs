@@ -18,7 +18,7 @@ use super::{Cloud, CloudError, now};
 /// The maximum number of pages in a paginated response. A longer response is treated as a server error.
 const MAX_PAGES: usize = 1000;
 /// The XML fields of a route that identify a next hop other than an instance.
-const OTHER_HOPS: [&str; 8] = [
+const NON_INSTANCE_HOP_FIELDS: [&str; 8] = [
     "natGatewayId",
     "gatewayId",
     "transitGatewayId",
@@ -36,11 +36,11 @@ pub(super) struct Aws {
     tables: Vec<String>,
     /// This host's underlay address, which identifies its NIC.
     address: IpAddr,
-    login: CredentialsProvider,
+    credentials_provider: CredentialsProvider,
     /// The cached `(instance ID, region)` from the metadata service.
     identity: Option<(String, String)>,
     /// The ID of this host's NIC. [`Cloud::prepare_and_read`] sets it, and it is empty before the first call.
-    nic: String,
+    nic_id: String,
 }
 
 /// The error from a failed EC2 call.
@@ -57,8 +57,8 @@ impl From<CloudError> for Ec2Error {
 }
 
 impl From<Ec2Error> for CloudError {
-    fn from(refusal: Ec2Error) -> Self {
-        refusal.error
+    fn from(ec2_error: Ec2Error) -> Self {
+        ec2_error.error
     }
 }
 
@@ -70,8 +70,8 @@ fn is_forbidden(code: &str) -> bool {
 /// The instance's NIC (ENI) that carries the overlay.
 struct Nic {
     id: String,
-    subnet: String,
-    vpc: String,
+    subnet_id: String,
+    vpc_id: String,
     /// Whether EC2 drops packets that are neither from nor to the NIC's own addresses, such as those of
     /// containers.
     source_dest_check: bool,
@@ -79,19 +79,25 @@ struct Nic {
 
 impl Aws {
     pub(super) fn new(tables: Vec<String>, address: IpAddr) -> Self {
-        Self { tables, address, login: CredentialsProvider::default(), identity: None, nic: String::new() }
+        Self {
+            tables,
+            address,
+            credentials_provider: CredentialsProvider::default(),
+            identity: None,
+            nic_id: String::new(),
+        }
     }
 
     /// Returns the instance's ID and region, which are cached after the first successful call.
     async fn identity(&mut self) -> Result<(String, String), CloudError> {
         match &self.identity {
-            Some(known) => Ok(known.clone()),
+            Some(cached) => Ok(cached.clone()),
             None => Ok(self.identity.insert(credentials::identity().await?).clone()),
         }
     }
 
     /// Calls an EC2 action and returns the response body, which is valid XML.
-    async fn call(&mut self, action: &str, fields: &[(&str, &str)]) -> Result<String, Ec2Error> {
+    async fn call(&mut self, action: &str, params: &[(&str, &str)]) -> Result<String, Ec2Error> {
         let (_, region) = self.identity().await?;
         let default_url = format!(
             "https://ec2.{region}.amazonaws.com{}",
@@ -99,40 +105,41 @@ impl Aws {
         );
         let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &default_url)?;
         let uri: Uri = format!("{}/", api.url).parse().map_err(|_| api.invalid_response("URL"))?;
-        let (credentials, origin) = self.login.credentials().await?;
+        let (credentials, credentials_source) = self.credentials_provider.credentials().await?;
         let body = form_urlencoded::Serializer::new(String::new())
-            .extend_pairs([("Action", action), ("Version", "2016-11-15")].iter().chain(fields))
+            .extend_pairs([("Action", action), ("Version", "2016-11-15")].iter().chain(params))
             .finish();
         let headers = sign::headers(&credentials, (&region, "ec2"), &uri, &body, now());
         let headers: Vec<(&str, &str)> =
             headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-        let answer = api.request(Method::POST, "/", &headers, body).await?;
-        let document = Document::parse(&answer.text)
-            .map_err(|_| api.invalid_response(&format!("XML (status {})", answer.status)))?;
-        if answer.status == 200 && document.root_element().has_tag_name(format!("{action}Response").as_str())
+        let response = api.request(Method::POST, "/", &headers, body).await?;
+        let document = Document::parse(&response.text)
+            .map_err(|_| api.invalid_response(&format!("XML (status {})", response.status)))?;
+        if response.status == 200
+            && document.root_element().has_tag_name(format!("{action}Response").as_str())
         {
-            return Ok(answer.text);
+            return Ok(response.text);
         }
-        let find =
+        let element_text =
             |name| document.descendants().find(|node| node.has_tag_name(name)).and_then(|node| node.text());
         let secrets = [&credentials.token, &credentials.secret, &credentials.key_id].map(String::as_str);
-        let code = sanitize(find("Code").ok_or_else(|| api.invalid_response("result"))?, &secrets);
+        let code = sanitize(element_text("Code").ok_or_else(|| api.invalid_response("result"))?, &secrets);
         let error = match code.as_str() {
             "RequestLimitExceeded" | "Throttling" => api.throttled(),
             // EC2 is eventually consistent, so the last read may have been stale.
             "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Transient(format!("EC2 returned {code}")),
-            code if is_forbidden(code) => CloudError::Permanent(format!("{origin} lacks a permission: allow ec2:{action}")),
+            code if is_forbidden(code) => CloudError::Permanent(format!("{credentials_source} lacks a permission: allow ec2:{action}")),
             "RouteLimitExceeded" => CloudError::Permanent(
                 "the route table is full: raise the \"Routes per route table\" quota, remove hosts that no longer exist, or use the vxlan backend"
                     .to_owned(),
             ),
             "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
-                let text = format!("EC2 rejected {origin} ({code}): check the credentials, and this host's clock");
+                let text = format!("EC2 rejected {credentials_source} ({code}): check the credentials, and this host's clock");
                 // If cached role credentials were used, a retry may fetch new ones.
-                if self.login.invalidate() { CloudError::Transient(text) } else { CloudError::Permanent(text) }
+                if self.credentials_provider.invalidate() { CloudError::Transient(text) } else { CloudError::Permanent(text) }
             }
             _ => {
-                let message = sanitize(find("Message").unwrap_or_default(), &secrets);
+                let message = sanitize(element_text("Message").unwrap_or_default(), &secrets);
                 CloudError::Permanent(format!("EC2 rejected {action} with {code}: {message}"))
             }
         };
@@ -143,8 +150,8 @@ impl Aws {
     /// the operator if the check cannot be disabled.
     async fn prepare_nic(&mut self) -> Result<(Nic, Option<String>), CloudError> {
         let (instance, _) = self.identity().await?;
-        let answer = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
-        let nic = find_nic(&answer, self.address).ok_or_else(|| {
+        let response = self.call("DescribeInstances", &[("InstanceId.1", &instance)]).await?;
+        let nic = find_nic(&response, self.address).ok_or_else(|| {
             CloudError::Permanent(format!(
                 "no NIC of the instance {instance} has the address {}: select the VPC interface with -iface",
                 self.address
@@ -153,9 +160,9 @@ impl Aws {
         if !nic.source_dest_check {
             return Ok((nic, None));
         }
-        let fields = [("NetworkInterfaceId", nic.id.as_str()), ("SourceDestCheck.Value", "false")];
+        let params = [("NetworkInterfaceId", nic.id.as_str()), ("SourceDestCheck.Value", "false")];
         let problem = match self
-            .call("ModifyNetworkInterfaceAttribute", &fields)
+            .call("ModifyNetworkInterfaceAttribute", &params)
             .await
             .map_err(CloudError::from)
         {
@@ -174,23 +181,23 @@ impl Aws {
     async fn read_tables(
         &mut self,
         filters: &[(&str, &[String])],
-        view: &mut CloudState,
+        state: &mut CloudState,
     ) -> Result<(), CloudError> {
-        let mut fields = Vec::new();
+        let mut params = Vec::new();
         for (n, (name, values)) in (1..).zip(filters) {
-            fields.push((format!("Filter.{n}.Name"), *name));
-            fields.extend(
+            params.push((format!("Filter.{n}.Name"), *name));
+            params.extend(
                 (1..).zip(*values).map(|(m, value)| (format!("Filter.{n}.Value.{m}"), value.as_str())),
             );
         }
-        let mut next: Option<String> = None;
+        let mut next_token: Option<String> = None;
         for _ in 0..MAX_PAGES {
-            let page = next.as_deref().map(|token| ("NextToken", token));
-            let fields: Vec<_> =
-                fields.iter().map(|(name, value)| (name.as_str(), *value)).chain(page).collect();
-            let answer = self.call("DescribeRouteTables", &fields).await?;
-            next = add_tables(&answer, &self.nic, view);
-            if next.is_none() {
+            let token_param = next_token.as_deref().map(|token| ("NextToken", token));
+            let params: Vec<_> =
+                params.iter().map(|(name, value)| (name.as_str(), *value)).chain(token_param).collect();
+            let response = self.call("DescribeRouteTables", &params).await?;
+            next_token = add_tables(&response, &self.nic_id, state);
+            if next_token.is_none() {
                 return Ok(());
             }
         }
@@ -199,65 +206,70 @@ impl Aws {
 }
 
 impl Cloud for Aws {
-    async fn read(&mut self) -> Result<CloudState, CloudError> {
+    async fn prepare_and_read(&mut self) -> Result<CloudState, CloudError> {
         let (nic, problem) = self.prepare_nic().await?;
-        self.nic = nic.id;
-        let mut view = CloudState { problems: Vec::from_iter(problem), ..CloudState::default() };
-        let named = self.tables.clone();
-        if named.is_empty() {
-            self.read_tables(&[("association.subnet-id", &[nic.subnet])], &mut view).await?;
-            if view.tables.is_empty() {
+        self.nic_id = nic.id;
+        let mut state = CloudState { problems: Vec::from_iter(problem), ..CloudState::default() };
+        let configured = self.tables.clone();
+        if configured.is_empty() {
+            self.read_tables(&[("association.subnet-id", &[nic.subnet_id])], &mut state).await?;
+            if state.tables.is_empty() {
                 // A VPC subnet without an associated route table uses the VPC's main route table.
-                let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[nic.vpc])];
-                self.read_tables(&filters, &mut view).await?;
+                let filters = [("association.main", &["true".to_owned()][..]), ("vpc-id", &[nic.vpc_id])];
+                self.read_tables(&filters, &mut state).await?;
             }
-            if view.tables.is_empty() {
-                view.problems.push(
+            if state.tables.is_empty() {
+                state.problems.push(
                     "no VPC route table was found for this instance: set Backend.RouteTableID".to_owned(),
                 );
             }
         } else {
             // Use a filter, because a request that lists the IDs directly fails if one of the tables has been
             // deleted.
-            self.read_tables(&[("route-table-id", &named)], &mut view).await?;
-            for missing in named.iter().filter(|table| !view.tables.contains(table)) {
-                view.problems.push(format!(
+            self.read_tables(&[("route-table-id", &configured)], &mut state).await?;
+            for missing in configured.iter().filter(|table| !state.tables.contains(table)) {
+                state.problems.push(format!(
                     "the VPC route table {missing} does not exist: correct Backend.RouteTableID in the network config, \
                      and restart overlayd"
                 ));
             }
         }
-        Ok(view)
+        Ok(state)
     }
 
-    async fn set(&mut self, table: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
+    async fn set_route(
+        &mut self,
+        table: &str,
+        subnet: Subnet,
+        old: Option<&Route>,
+    ) -> Result<(), CloudError> {
         let subnet = subnet.to_string();
-        let nic = self.nic.clone();
-        let fields =
+        let nic = self.nic_id.clone();
+        let params =
             [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &nic)];
         if let Some(old) = old {
-            match self.call("ReplaceRoute", &fields).await {
+            match self.call("ReplaceRoute", &params).await {
                 // flannel's IAM policy does not allow `ReplaceRoute`, so delete and recreate the route.
-                Err(refusal) if is_forbidden(&refusal.code) => self.delete(old).await?,
+                Err(ec2_error) if is_forbidden(&ec2_error.code) => self.delete_route(old).await?,
                 outcome => return Ok(outcome.map(drop)?),
             }
         }
-        Ok(self.call("CreateRoute", &fields).await.map(drop)?)
+        Ok(self.call("CreateRoute", &params).await.map(drop)?)
     }
 
-    async fn delete(&mut self, route: &Route) -> Result<(), CloudError> {
+    async fn delete_route(&mut self, route: &Route) -> Result<(), CloudError> {
         match self
             .call("DeleteRoute", &[("RouteTableId", &route.table), ("DestinationCidrBlock", &route.name)])
             .await
         {
-            Err(refusal) if refusal.code != "InvalidRoute.NotFound" => Err(refusal.error),
+            Err(ec2_error) if ec2_error.code != "InvalidRoute.NotFound" => Err(ec2_error.error),
             _ => Ok(()),
         }
     }
 }
 
 /// Returns the trimmed text of the child element `name`, or `None` if it is missing or empty.
-fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
+fn child_text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
     node.children()
         .find(|child| child.has_tag_name(name))?
         .text()
@@ -267,7 +279,7 @@ fn text<'a>(node: Node<'a, '_>, name: &str) -> Option<&'a str> {
 
 /// Returns the items of every element named `list` below `node`. EC2 encodes a list as an element, such as
 /// `routeSet`, with one child for each item.
-fn items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
+fn list_items<'a, 'x>(node: Node<'a, 'x>, list: &'static str) -> impl Iterator<Item = Node<'a, 'x>> {
     node.descendants()
         .filter(move |it| it.has_tag_name(list))
         .flat_map(|list| list.children())
@@ -279,49 +291,54 @@ fn find_nic(response: &str, address: IpAddr) -> Option<Nic> {
     let document = Document::parse(response).ok()?;
     let address = address.to_string();
     let has_address =
-        |nic: &Node<'_, '_>| nic.descendants().any(|it| text(it, "privateIpAddress") == Some(&address));
-    let nic = items(document.root(), "networkInterfaceSet").find(has_address)?;
-    let field = |name| text(nic, name).map(|value| sanitize(value, &[]));
+        |nic: &Node<'_, '_>| nic.descendants().any(|it| child_text(it, "privateIpAddress") == Some(&address));
+    let nic = list_items(document.root(), "networkInterfaceSet").find(has_address)?;
+    let field = |name| child_text(nic, name).map(|value| sanitize(value, &[]));
     Some(Nic {
         id: field("networkInterfaceId")?,
-        subnet: field("subnetId")?,
-        vpc: field("vpcId")?,
-        source_dest_check: text(nic, "sourceDestCheck") != Some("false"),
+        subnet_id: field("subnetId")?,
+        vpc_id: field("vpcId")?,
+        source_dest_check: child_text(nic, "sourceDestCheck") != Some("false"),
     })
 }
 
 /// Adds the tables and routes of a `DescribeRouteTables` response to `state`. Returns the token of the next
 /// page, if there is one.
-fn add_tables(response: &str, own_nic: &str, view: &mut CloudState) -> Option<String> {
+fn add_tables(response: &str, own_nic: &str, state: &mut CloudState) -> Option<String> {
     let document = Document::parse(response).ok()?;
-    for node in items(document.root(), "routeTableSet") {
-        let Some(table) = text(node, "routeTableId").map(|id| sanitize(id, &[])) else { continue };
-        for route in items(node, "routeSet") {
+    for node in list_items(document.root(), "routeTableSet") {
+        let Some(table) = child_text(node, "routeTableId").map(|id| sanitize(id, &[])) else { continue };
+        for route in list_items(node, "routeSet") {
             // Routes to prefix lists and to IPv6 ranges lack this field.
-            let Some(name) = text(route, "destinationCidrBlock") else { continue };
+            let Some(cidr) = child_text(route, "destinationCidrBlock") else { continue };
             // Skip routes that a virtual private gateway has propagated. They cannot be changed, and a static
             // route takes precedence over them.
-            let is_propagated = text(route, "origin") == Some("EnableVgwRoutePropagation");
-            let Some(to) = name.parse().ok().filter(|_| !is_propagated) else { continue };
-            let other = OTHER_HOPS.into_iter().find_map(|field| text(route, field));
-            let (target, hop) = match (other, text(route, "networkInterfaceId").or(text(route, "instanceId")))
-            {
+            let is_propagated = child_text(route, "origin") == Some("EnableVgwRoutePropagation");
+            let Some(to) = cidr.parse().ok().filter(|_| !is_propagated) else { continue };
+            let non_instance_hop =
+                NON_INSTANCE_HOP_FIELDS.into_iter().find_map(|field| child_text(route, field));
+            let (target, hop) = match (
+                non_instance_hop,
+                child_text(route, "networkInterfaceId").or(child_text(route, "instanceId")),
+            ) {
                 (None, Some(nic)) if nic == own_nic => (nic, Hop::ThisHost),
-                (None, Some(nic)) if text(route, "state") == Some("blackhole") => (nic, Hop::Dead),
+                (None, Some(nic)) if child_text(route, "state") == Some("blackhole") => (nic, Hop::Dead),
                 (None, Some(nic)) => (nic, Hop::Running),
-                (other, _) => (other.unwrap_or("a target that is not an instance"), Hop::NoInstance),
+                (non_instance_hop, _) => {
+                    (non_instance_hop.unwrap_or("a target that is not an instance"), Hop::NotAnInstance)
+                }
             };
-            view.routes.push(Route {
+            state.routes.push(Route {
                 table: table.clone(),
-                name: name.to_owned(),
+                name: cidr.to_owned(),
                 to,
                 target: sanitize(target, &[]),
                 hop,
             });
         }
-        view.tables.push(table);
+        state.tables.push(table);
     }
-    text(document.root_element(), "nextToken").map(str::to_owned)
+    child_text(document.root_element(), "nextToken").map(str::to_owned)
 }
 
 #[cfg(test)]
@@ -329,7 +346,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn routes_without_a_range_are_skipped_and_only_instances_count_as_hosts() {
+    fn routes_without_a_cidr_are_skipped_and_next_hops_are_classified() {
         let route = |fields: &str| {
             format!("<item><destinationCidrBlock>10.5.1.0/24</destinationCidrBlock>{fields}</item>")
         };
@@ -342,15 +359,15 @@ mod tests {
                 "<natGatewayId>nat-1</natGatewayId><networkInterfaceId>eni-3</networkInterfaceId><state>blackhole</state>",
             ),
         ];
-        let answer = format!(
+        let response = format!(
             "<R xmlns='http://ec2.amazonaws.com/doc/2016-11-15/'><routeTableSet> <item><routeTableId>rtb-1</routeTableId>\
              <routeSet>{}</routeSet></item></routeTableSet><nextToken>n</nextToken></R>",
             routes.concat()
         );
-        let mut view = CloudState::default();
-        assert_eq!(add_tables(&answer, "eni-me", &mut view).as_deref(), Some("n"));
-        let hops: Vec<_> = view.routes.iter().map(|route| (route.target.as_str(), route.hop)).collect();
-        assert_eq!(hops, [("eni-me", Hop::ThisHost), ("eni-2", Hop::Dead), ("nat-1", Hop::NoInstance)]);
+        let mut state = CloudState::default();
+        assert_eq!(add_tables(&response, "eni-me", &mut state).as_deref(), Some("n"));
+        let hops: Vec<_> = state.routes.iter().map(|route| (route.target.as_str(), route.hop)).collect();
+        assert_eq!(hops, [("eni-me", Hop::ThisHost), ("eni-2", Hop::Dead), ("nat-1", Hop::NotAnInstance)]);
     }
 
     #[test]
@@ -361,12 +378,12 @@ mod tests {
                  <privateIpAddressesSet><item><privateIpAddress>{address}</privateIpAddress></item></privateIpAddressesSet></item>"
             )
         };
-        let answer = format!(
+        let response = format!(
             "<R><networkInterfaceSet>{}{}</networkInterfaceSet></R>",
             item("a", "10.0.0.11"),
             item("b", "10.0.0.1")
         );
-        let found = |last| find_nic(&answer, IpAddr::from([10, 0, 0, last])).map(|card| card.id);
-        assert_eq!([found(1), found(2)], [Some("b".to_owned()), None]);
+        let nic_id = |last_octet| find_nic(&response, IpAddr::from([10, 0, 0, last_octet])).map(|nic| nic.id);
+        assert_eq!([nic_id(1), nic_id(2)], [Some("b".to_owned()), None]);
     }
 }

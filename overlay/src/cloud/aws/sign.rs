@@ -38,11 +38,11 @@ pub(super) fn headers(
     let lines = headers.iter().map(|(name, value)| format!("{name}:{value}")).collect::<Vec<_>>().join("\n");
     let request = format!("POST\n{}\n\n{lines}\n\n{names}\n{}", uri.path(), sha256(body));
     let scope = format!("{day}/{region}/{service}/aws4_request");
-    let text = format!("AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}", sha256(&request));
+    let string_to_sign = format!("AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}", sha256(&request));
     let chain = |key: Vec<u8>, part: &str| {
         hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes()).as_ref().to_vec()
     };
-    let parts = [day.as_str(), region, service, "aws4_request", &text];
+    let parts = [day.as_str(), region, service, "aws4_request", &string_to_sign];
     let signature = hex(&parts.into_iter().fold(format!("AWS4{}", credentials.secret).into_bytes(), chain));
     let key_id = &credentials.key_id;
     headers.retain(|(name, _)| *name != "host");
@@ -70,7 +70,7 @@ mod tests {
 
     /// The case `post-x-www-form-urlencoded` of AWS's test suite.
     #[test]
-    fn the_signature_is_the_published_one() {
+    fn signature_matches_the_aws_test_vector() {
         let secret = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY".to_owned();
         let credentials = Credentials { key_id: "AKIDEXAMPLE".to_owned(), secret, token: String::new() };
         let uri = Uri::from_static("https://example.amazonaws.com/");

@@ -37,9 +37,9 @@ async fn metadata(path: &str) -> Result<(Endpoint, Option<String>), CloudError> 
     let endpoint = Endpoint::metadata("GCE_METADATA_HOST", "169.254.169.254")?;
     let full = format!("/computeMetadata/v1/{path}");
     let flavor = [("metadata-flavor", "Google")];
-    let answer = endpoint.request(Method::GET, &full, &flavor, String::new()).await?;
-    match answer.status {
-        200 => Ok((endpoint, Some(answer.text))),
+    let response = endpoint.request(Method::GET, &full, &flavor, String::new()).await?;
+    match response.status {
+        200 => Ok((endpoint, Some(response.text))),
         404 => Ok((endpoint, None)),
         _ => Err(endpoint.invalid_response(path)),
     }
@@ -65,8 +65,8 @@ impl TokenProvider {
         })?;
         let json: Value = serde_json::from_str(&text).unwrap_or_default();
         let token = json["access_token"].as_str().ok_or_else(|| endpoint.invalid_response("token"))?;
-        let lasts = Duration::seconds(json["expires_in"].as_i64().unwrap_or_default().clamp(0, 86_400));
-        Ok(self.0.insert((token.to_owned(), now() + lasts)).0.clone())
+        let lifetime = Duration::seconds(json["expires_in"].as_i64().unwrap_or_default().clamp(0, 86_400));
+        Ok(self.0.insert((token.to_owned(), now() + lifetime)).0.clone())
     }
 
     pub(super) fn invalidate(&mut self) {
@@ -77,27 +77,28 @@ impl TokenProvider {
 /// Requests a token with the key of a service account (RFC 7523).
 async fn token_from_key(file: &str) -> Result<(Endpoint, Option<String>), CloudError> {
     // Never print the variable's value, because users sometimes set it to the key instead of a path.
-    let wrong = |why: &str| CloudError::Permanent(format!("the file in {KEY_FILE} cannot be used: {why}"));
-    let text = std::fs::read_to_string(file).map_err(|error| wrong(&error.to_string()))?;
+    let key_error =
+        |why: &str| CloudError::Permanent(format!("the file in {KEY_FILE} cannot be used: {why}"));
+    let text = std::fs::read_to_string(file).map_err(|error| key_error(&error.to_string()))?;
     let key: Value = serde_json::from_str(text.trim_start_matches('\u{feff}')).unwrap_or_default();
     let url = key["token_uri"].as_str().unwrap_or("https://oauth2.googleapis.com/token");
     let assertion = assertion(&key, url, now().unix_timestamp()).ok_or_else(|| {
-        wrong("it must be the JSON key of a service account. Without the variable, overlayd uses the instance's account")
+        key_error("it must be the JSON key of a service account. Without the variable, overlayd uses the instance's account")
     })?;
     let endpoint = Endpoint::api(&[], url)?;
     let body =
         format!("grant_type=urn%3Aietf%3Aparams%3Aoauth%3Agrant-type%3Ajwt-bearer&assertion={assertion}");
     let form = [("content-type", "application/x-www-form-urlencoded")];
-    let answer = endpoint.request(Method::POST, "", &form, body).await?;
-    if answer.status != 200 {
-        let json: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+    let response = endpoint.request(Method::POST, "", &form, body).await?;
+    if response.status != 200 {
+        let json: Value = serde_json::from_str(&response.text).unwrap_or_default();
         let code = sanitize(json["error"].as_str().unwrap_or_default(), &[&assertion]);
-        return Err(wrong(&format!(
+        return Err(key_error(&format!(
             "{url} returned HTTP {} {code}: check the key, and this host's clock",
-            answer.status
+            response.status
         )));
     }
-    Ok((endpoint, Some(answer.text)))
+    Ok((endpoint, Some(response.text)))
 }
 
 /// Builds the signed JWT that is exchanged for an access token. Returns `None` if `key` is invalid.

@@ -29,7 +29,7 @@ const DEAD_HOP_WARNINGS: [&str; 2] = ["NEXT_HOP_INSTANCE_NOT_FOUND", "NEXT_HOP_N
 pub(super) struct Gce {
     /// This host's underlay address, which identifies its NIC.
     address: IpAddr,
-    login: TokenProvider,
+    token_provider: TokenProvider,
     /// The instance's path in the API.
     instance: Option<String>,
     /// The API paths of the instance's network and of that network's project, as of the last read. With
@@ -37,7 +37,7 @@ pub(super) struct Gce {
     network: String,
     project: String,
     /// Route names that other networks of the project use.
-    taken: BTreeSet<String>,
+    taken_names: BTreeSet<String>,
 }
 
 impl Gce {
@@ -46,11 +46,11 @@ impl Gce {
         let project = String::new();
         Self {
             address,
-            login: TokenProvider::default(),
+            token_provider: TokenProvider::default(),
             instance: None,
             network,
             project,
-            taken: BTreeSet::new(),
+            taken_names: BTreeSet::new(),
         }
     }
 
@@ -67,26 +67,26 @@ impl Gce {
             &["CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE"],
             "https://compute.googleapis.com/compute/v1",
         )?;
-        let token = self.login.token().await?;
+        let token = self.token_provider.token().await?;
         let headers = [("authorization", &*format!("Bearer {token}")), ("content-type", "application/json")];
         let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let answer = api.request(method, &format!("/{path}"), &headers, body).await?;
-        let json: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+        let response = api.request(method, &format!("/{path}"), &headers, body).await?;
+        let json: Value = serde_json::from_str(&response.text).unwrap_or_default();
         if !json.is_object() {
-            return Err(api.invalid_response(&format!("JSON (status {})", answer.status)));
+            return Err(api.invalid_response(&format!("JSON (status {})", response.status)));
         }
         // A refused call has a `reason`, and a failed operation a `code`.
-        let first = &json["error"]["errors"][0];
-        let reason = first["reason"].as_str().or(first["code"].as_str()).unwrap_or_default();
+        let first_error = &json["error"]["errors"][0];
+        let reason = first_error["reason"].as_str().or(first_error["code"].as_str()).unwrap_or_default();
         let message = sanitize(
-            first["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or_default(),
+            first_error["message"].as_str().or(json["error"]["message"].as_str()).unwrap_or_default(),
             &[&token],
         );
-        Err(match (answer.status, reason) {
+        Err(match (response.status, reason) {
             (200, "") => return Ok(Some(json)),
             (404, _) | (_, "RESOURCE_NOT_FOUND") => return Ok(None),
             (401, _) => {
-                self.login.invalidate();
+                self.token_provider.invalidate();
                 CloudError::Transient("GCE rejected the token: check the instance's service account".to_owned())
             }
             (_, "rateLimitExceeded" | "userRateLimitExceeded" | "RATE_LIMIT_EXCEEDED") => api.throttled(),
@@ -110,7 +110,7 @@ impl Gce {
 
     /// Changes a route and waits for the operation to finish. Returns `false` if a resource that the request
     /// refers to does not exist.
-    async fn change(
+    async fn run_operation(
         &mut self,
         method: Method,
         path: &str,
@@ -135,7 +135,7 @@ impl Gce {
     /// disabled.
     async fn read_instance(&mut self) -> Result<(String, Option<String>), CloudError> {
         let path = match &self.instance {
-            Some(known) => known.clone(),
+            Some(cached) => cached.clone(),
             None => self.instance.insert(credentials::instance().await?).clone(),
         };
         let instance =
@@ -152,8 +152,8 @@ impl Gce {
                 self.address
             )));
         };
-        self.network = network.to_owned();
-        self.project = project.to_owned();
+        network.clone_into(&mut self.network);
+        project.clone_into(&mut self.project);
         let problem = (instance["canIpForward"] != true).then(|| {
             format!(
                 "the GCE instance {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \
@@ -165,18 +165,18 @@ impl Gce {
 
     /// Adds a listed route to `state` if it is a flannel-style route of this network. Otherwise records that
     /// its name is taken.
-    fn add_route(&mut self, item: &Value, instance: &str, view: &mut CloudState) {
+    fn add_route(&mut self, item: &Value, instance: &str, state: &mut CloudState) {
         let name = item["name"].as_str().filter(|name| is_safe_name(name)).unwrap_or_default().to_owned();
         let to = item["destRange"].as_str().and_then(|range| range.parse().ok());
         let is_ours =
-            |to: &Subnet| path_of(&item["network"]) == self.network && self.names(*to).contains(&name);
+            |to: &Subnet| path_of(&item["network"]) == self.network && self.route_names(*to).contains(&name);
         let Some(to) = to.filter(is_ours) else {
-            self.taken.insert(name);
+            self.taken_names.insert(name);
             return;
         };
         let warnings = || list(&item["warnings"]).filter_map(|warning| warning["code"].as_str());
         let (target, hop) = match path_of(&item["nextHopInstance"]) {
-            "" => ("a target that is not an instance", Hop::NoInstance),
+            "" => ("a target that is not an instance", Hop::NotAnInstance),
             target if target == instance => (target, Hop::ThisHost),
             target if warnings().any(|code| DEAD_HOP_WARNINGS.contains(&code)) => (target, Hop::Dead),
             target => (target, Hop::Running),
@@ -186,13 +186,13 @@ impl Gce {
         let should_report = |code: &&str| {
             hop == Hop::ThisHost && *code != "NEXT_HOP_CANNOT_IP_FORWARD" && !DEAD_HOP_WARNINGS.contains(code)
         };
-        view.problems.extend(warnings().filter(should_report).map(|code| {
+        state.problems.extend(warnings().filter(should_report).map(|code| {
             let code = sanitize(code, &[]);
             format!(
                 "the VPC route {name} has the warning {code}: see `gcloud compute routes describe {name}`"
             )
         }));
-        view.routes.push(Route {
+        state.routes.push(Route {
             table: self.table().to_owned(),
             name,
             to,
@@ -208,62 +208,64 @@ impl Gce {
 
     /// Returns flannel's name for the route, and a fallback for when another network of the project already
     /// uses that name.
-    fn names(&self, subnet: Subnet) -> [String; 2] {
-        let flannels = format!("flannel-{}", subnet.to_string().replace(['.', '/'], "-"));
-        let second = format!("{flannels}-{:08x}", crc32fast::hash(self.table().as_bytes()));
-        [flannels, second]
+    fn route_names(&self, subnet: Subnet) -> [String; 2] {
+        let flannel_name = format!("flannel-{}", subnet.to_string().replace(['.', '/'], "-"));
+        let fallback_name = format!("{flannel_name}-{:08x}", crc32fast::hash(self.table().as_bytes()));
+        [flannel_name, fallback_name]
     }
 }
 
 impl Cloud for Gce {
-    async fn read(&mut self) -> Result<CloudState, CloudError> {
+    async fn prepare_and_read(&mut self) -> Result<CloudState, CloudError> {
         let (instance, problem) = self.read_instance().await?;
-        let mut view = CloudState {
+        let mut state = CloudState {
             tables: vec![self.table().to_owned()],
             problems: Vec::from_iter(problem),
             routes: Vec::new(),
         };
-        self.taken.clear();
-        let first = format!("{}/global/routes?filter=name%20eq%20flannel-.%2A", self.project);
-        let mut path = first.clone();
+        self.taken_names.clear();
+        let first_page = format!("{}/global/routes?filter=name%20eq%20flannel-.%2A", self.project);
+        let mut path = first_page.clone();
         for _ in 0..MAX_PAGES {
             let page = self.call(Method::GET, &path, None, "compute.routes.list").await?;
             let page =
                 page.ok_or_else(|| CloudError::Transient(format!("GCE cannot find {}", self.project)))?;
             for item in list(&page["items"]) {
-                self.add_route(item, &instance, &mut view);
+                self.add_route(item, &instance, &mut state);
             }
             let Some(next) = page["nextPageToken"].as_str().filter(|token| !token.is_empty()) else {
-                return Ok(view);
+                return Ok(state);
             };
-            path = format!("{first}&pageToken={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
+            path = format!("{first_page}&pageToken={}", utf8_percent_encode(next, NON_ALPHANUMERIC));
         }
         Err(CloudError::Transient("GCE returned too many pages of routes".to_owned()))
     }
 
-    async fn set(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
+    async fn set_route(&mut self, _: &str, subnet: Subnet, old: Option<&Route>) -> Result<(), CloudError> {
         // GCE routes are immutable, so delete and recreate the route.
         if let Some(old) = old {
-            self.delete(old).await?;
+            self.delete_route(old).await?;
         }
         // A deterministic name also keeps a retried request from creating a second route.
-        let [flannels, second] = self.names(subnet);
+        let [flannel_name, fallback_name] = self.route_names(subnet);
         let route = json!({
-            "name": if self.taken.contains(&flannels) { second } else { flannels },
+            "name": if self.taken_names.contains(&flannel_name) { fallback_name } else { flannel_name },
             "destRange": subnet.to_string(), "network": self.network, "nextHopInstance": self.instance, "priority": 1000,
         });
-        let needs = "compute.routes.create, compute.networks.updatePolicy and compute.instances.use";
-        let is_made = self.change(Method::POST, "routes", Some(route), needs).await?;
-        if is_made {
+        let permissions = "compute.routes.create, compute.networks.updatePolicy and compute.instances.use";
+        let is_created = self.run_operation(Method::POST, "routes", Some(route), permissions).await?;
+        if is_created {
             Ok(())
         } else {
             Err(CloudError::Transient("GCE cannot find the network or the instance".to_owned()))
         }
     }
 
-    async fn delete(&mut self, route: &Route) -> Result<(), CloudError> {
-        let needs = "compute.routes.delete and compute.networks.updatePolicy";
-        self.change(Method::DELETE, &format!("routes/{}", route.name), None, needs).await.map(drop)
+    async fn delete_route(&mut self, route: &Route) -> Result<(), CloudError> {
+        let permissions = "compute.routes.delete and compute.networks.updatePolicy";
+        self.run_operation(Method::DELETE, &format!("routes/{}", route.name), None, permissions)
+            .await
+            .map(drop)
     }
 }
 

@@ -29,8 +29,8 @@ use crate::problem::Problems;
 const MAX_OPEN: usize = 8;
 /// How many request IDs are remembered to detect duplicates. A request is delivered again with every update
 /// of its Node, until `cli` removes it.
-const REMEMBERED: usize = 256;
-const RETRY: Duration = Duration::from_secs(5);
+const MAX_REMEMBERED_IDS: usize = 256;
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The requests of the last minute, with their answers. This type performs no I/O.
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl Requests {
         let request =
             probes.map_or(Request::Report(id), |probes| Request::Probes { id, text: probes.to_string() });
         self.known.push_front(id);
-        self.known.truncate(REMEMBERED);
+        self.known.truncate(MAX_REMEMBERED_IDS);
         self.open.push_front(OpenRequest {
             id,
             since: now,
@@ -136,18 +136,18 @@ impl Mailbox {
     }
 
     async fn serve(&self) {
-        let mut failing = Problems::new(Code::PortTaken);
+        let mut problems = Problems::new(Code::PortTaken);
         let listener = loop {
             // Fall back to IPv4 on a kernel without IPv6.
             match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {
                 Ok(listener) => break listener,
-                Err(error) => failing.warn(&format!(
+                Err(error) => problems.warn(&format!(
                     "`cli health` and `cli ping-mesh` get no reports from this Node, because its TCP port {PORT} cannot be opened: {error}"
                 )),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         };
-        failing.resolve();
+        problems.resolve();
         let mailbox = self.clone();
         let respond = move |path: String| {
             let answer = mailbox.requests().answer(&path, Instant::now());
@@ -210,11 +210,11 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_requests_takes_no_more_memory() {
+    fn memory_is_bounded_under_a_flood_of_requests() {
         let mut requests = Requests::default();
         for id in 0..1000 {
             requests.add(&format!(r#"{{"id":"{}"}}"#, mesh::format_id(id)), Instant::now());
         }
-        assert_eq!((requests.known.len(), requests.open.len()), (REMEMBERED, MAX_OPEN));
+        assert_eq!((requests.known.len(), requests.open.len()), (MAX_REMEMBERED_IDS, MAX_OPEN));
     }
 }

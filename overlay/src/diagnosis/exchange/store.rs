@@ -16,10 +16,10 @@ use tracing::debug;
 use super::Request;
 use crate::problem::log_warn;
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long a watch may be idle before the requests, which expire after a minute, are listed again. The
 /// listing is a quorum read, so it also detects a member that hangs or is partitioned.
-const RESYNC: Duration = Duration::from_secs(30);
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The v3 lease of this process's reports. The key's existing lease is not reused, because it may belong to
 /// another identity, and a worker host may not renew such a lease.
@@ -35,11 +35,11 @@ pub(crate) struct StoreKeys {
 impl StoreKeys {
     pub(super) async fn receive(&self, received: mpsc::Sender<Request>) {
         let dir = mesh::requests_dir(&self.prefix);
-        let for_nodes = request_key(&self.prefix);
+        let report_request_key = request_key(&self.prefix);
         let mut watch = None;
         // Keep the first timeout short. conntrack starts with overlayd's first firewall rules, and learns of
         // an older connection only when something is sent on it.
-        let mut watch_timeout = RETRY * 2;
+        let mut watch_timeout = RETRY_DELAY * 2;
         loop {
             let nodes = match requests(&self.keys, &dir, &mut watch, &mut watch_timeout).await {
                 Ok(nodes) => nodes,
@@ -47,14 +47,14 @@ impl StoreKeys {
                     debug!("Watch mesh requests: {error}");
                     watch = None;
                     if !is_gap(&error) {
-                        sleep(RETRY).await;
+                        sleep(RETRY_DELAY).await;
                     }
                     continue;
                 }
             };
             for node in nodes {
                 let request = match (mesh::parse_id(&node.key), node.value) {
-                    _ if node.key == for_nodes => Request::Report(node.modified_index),
+                    _ if node.key == report_request_key => Request::Report(node.modified_index),
                     (Some(id), Some(text)) => Request::Probes { id, text },
                     _ => continue,
                 };
@@ -99,7 +99,8 @@ async fn requests(
     watch_timeout: &mut Duration,
 ) -> Result<Vec<Node>, ClientError> {
     let Some(changes) = watch else {
-        let (listing, second) = tokio::join!(keys.list(dir, false), timeout(RETRY, keys.get(dir)));
+        let (listing, second_connection) =
+            tokio::join!(keys.list(dir, false), timeout(RETRY_DELAY, keys.get(dir)));
         let (nodes, index) = match listing {
             Ok(response) => (response.node.unwrap_or_default().nodes, response.etcd_index),
             // Error 100 is "key not found".
@@ -108,14 +109,14 @@ async fn requests(
         };
         // The watch occupies one connection, and reports need a second. If the host's conntrack table is
         // full, a second connection may fail. In that case keep polling instead of watching.
-        match second {
+        match second_connection {
             Err(_) => {}
-            Ok(Err(error)) if error.is_unavailable() => sleep(RETRY).await,
+            Ok(Err(error)) if error.is_unavailable() => sleep(RETRY_DELAY).await,
             Ok(_) => *watch = Some(keys.watch(dir, index)),
         }
         return Ok(nodes);
     };
-    match timeout(std::mem::replace(watch_timeout, RESYNC), changes.next()).await {
+    match timeout(std::mem::replace(watch_timeout, RESYNC_INTERVAL), changes.next()).await {
         Err(_) => {
             *watch = None;
             Ok(vec![])
@@ -133,8 +134,8 @@ async fn write_result(keys: &Keys, prefix: &str, name: &str, key: &str, value: S
     // Skip the write if the request and its results were deleted: a late report would recreate their
     // directory without a TTL.
     let request = mesh::request_key(prefix, name);
-    let asked = keys.get(&request).await;
-    if asked.is_err_and(|error| error.is_key_not_found()) {
+    let lookup = keys.get(&request).await;
+    if lookup.is_err_and(|error| error.is_key_not_found()) {
         return debug!(id = name, "mesh report not written: the request is gone");
     }
     // Never overwrite a result: after a restart the daemon sees the same request again, and the first report

@@ -69,7 +69,7 @@ pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &st
     let fault = |counter: &str, what: &str, fix: &str| {
         after.has_risen(before, counter).then(|| Fault::new(Code::KernelDrops, what, fix))
     };
-    let of_protocols = [
+    let protocol_faults = [
         fault(
             "connections",
             "the kernel drops packets because it cannot keep track of more connections (conntrack)",
@@ -87,12 +87,12 @@ pub(crate) fn explain(before: &Counts, after: &Counts, tunnel: &str, uplink: &st
         ),
         fault("UdpRcvbufErrors", "a queue for UDP packets is full", "raise net.core.rmem_max"),
     ];
-    let of_devices =
+    let device_faults =
         [(tunnel, "in"), (tunnel, "out"), (uplink, "in"), (uplink, "out")].map(|(device, direction)| {
             let what = format!("{device} drops packets on their way {direction}");
             fault(&format!("{direction} {device}"), &what, &format!("look at `ip -s link show {device}`"))
         });
-    of_protocols.into_iter().chain(of_devices).flatten().next()
+    protocol_faults.into_iter().chain(device_faults).flatten().next()
 }
 
 #[cfg(test)]
@@ -115,14 +115,14 @@ mod tests {
     fn increased_counter_is_explained() {
         let before = counts(1, "0a", 1);
         let message = |after: Counts| explain(&before, &after, "flannel.1", "eth0").map(|fault| fault.what);
-        let has = |after, words: &str| message(after).is_some_and(|what| what.contains(words));
+        let mentions = |after, expected: &str| message(after).is_some_and(|what| what.contains(expected));
         assert_eq!(message(before.clone()), None);
-        assert!(has(counts(2, "0a", 2), "(rp_filter)"));
-        assert!(has(counts(2, "0b", 1), "(conntrack)"));
-        assert!(has(counts(1, "0a", 2), "eth0 drops packets on their way out"));
+        assert!(mentions(counts(2, "0a", 2), "(rp_filter)"));
+        assert!(mentions(counts(2, "0b", 1), "(conntrack)"));
+        assert!(mentions(counts(1, "0a", 2), "eth0 drops packets on their way out"));
         let mut by_ipv6 = before.clone();
         by_ipv6.add_ipv6("Ip6InReceives                   \t7\nUdp6InCsumErrors                \t1\n");
-        assert!(has(by_ipv6, "a wrong checksum"));
+        assert!(mentions(by_ipv6, "a wrong checksum"));
         assert!(full_table(5, 5).is_some_and(|fault| fault.fix.ends_with("nf_conntrack_max=10")));
         assert_eq!(full_table(4, 5), None);
     }

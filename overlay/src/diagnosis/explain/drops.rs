@@ -10,11 +10,11 @@ use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacke
 /// A kind of dropped traffic. The variants are ordered so that the most fundamental for containers comes
 /// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Stage {
+pub(crate) enum TrafficKind {
     /// Tunnel packets from other hosts.
-    Arriving,
+    TunnelIngress,
     /// Tunnel packets that this host sends.
-    Leaving,
+    TunnelEgress,
     /// Packets between containers of different hosts.
     Containers,
     /// Packets from other hosts' containers to this particular container.
@@ -34,7 +34,7 @@ pub(crate) struct ProbingHost {
     pub(crate) network: Subnet,
     pub(crate) subnet: Subnet,
     /// The tunnel's encapsulation. `underlay` is the address family of its outer headers.
-    pub(crate) wrapping: Encapsulation,
+    pub(crate) encapsulation: Encapsulation,
     pub(crate) underlay: Family,
     /// The address of the probe endpoint, which emulates a container.
     pub(crate) endpoint: Option<IpAddr>,
@@ -43,18 +43,22 @@ pub(crate) struct ProbingHost {
 impl ProbingHost {
     /// Classifies a packet. Returns `None` for irrelevant traffic, such as that of another overlay or address
     /// family.
-    fn stage(&self, packet: &TracedPacket) -> Option<Stage> {
+    fn classify(&self, packet: &TracedPacket) -> Option<TrafficKind> {
         let Some([from, to]) = packet.ip else {
-            return (packet.family == self.subnet.family()).then_some(Stage::Arp);
+            return (packet.family == self.subnet.family()).then_some(TrafficKind::Arp);
         };
         let own = self.subnet.base();
-        let is_tunnel = match self.wrapping {
+        let is_tunnel = match self.encapsulation {
             Encapsulation::Udp(port) => packet.ports[1] == port,
             Encapsulation::IpInIp => packet.protocol == IP_IN_IP,
             Encapsulation::Direct => false,
         };
         if is_tunnel && packet.family == self.underlay {
-            return Some(if packet.is_outgoing { Stage::Leaving } else { Stage::Arriving });
+            return Some(if packet.is_outgoing {
+                TrafficKind::TunnelEgress
+            } else {
+                TrafficKind::TunnelIngress
+            });
         }
         Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
@@ -63,29 +67,30 @@ impl ProbingHost {
             protocol if [icmp(packet.family), TCP].contains(&protocol) && [from, to].contains(&own) => {
                 return None;
             }
-            TCP => Stage::Tcp,
-            _ if from == own || to == own => Stage::Echoes,
-            _ if self.subnet.contains(to) && self.endpoint != Some(to) => Stage::Container(to),
-            _ => Stage::Containers,
+            TCP => TrafficKind::Tcp,
+            _ if from == own || to == own => TrafficKind::Echoes,
+            _ if self.subnet.contains(to) && self.endpoint != Some(to) => TrafficKind::Container(to),
+            _ => TrafficKind::Containers,
         })
     }
 }
 
 /// Returns the rules that dropped probes, each with the kinds of traffic that it dropped.
-pub(crate) fn drops(here: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<Stage>> {
+pub(crate) fn drops(host: &ProbingHost, events: &[TraceEvent]) -> BTreeMap<RuleId, BTreeSet<TrafficKind>> {
     let mut packets = BTreeMap::new();
-    let mut drops: BTreeMap<RuleId, BTreeSet<Stage>> = BTreeMap::new();
+    let mut drops: BTreeMap<RuleId, BTreeSet<TrafficKind>> = BTreeMap::new();
     for event in events {
         if let Some(packet) = event.packet {
             packets.insert(event.id, packet);
         }
-        let stage = packets.get(&event.id).filter(|_| event.is_dropped).and_then(|packet| here.stage(packet));
-        if let Some(stage) = stage {
-            drops.entry(event.rule.clone()).or_default().insert(stage);
+        let kind =
+            packets.get(&event.id).filter(|_| event.is_dropped).and_then(|packet| host.classify(packet));
+        if let Some(kind) = kind {
+            drops.entry(event.rule.clone()).or_default().insert(kind);
         }
     }
-    for stages in drops.values_mut().filter(|stages| stages.contains(&Stage::Containers)) {
-        stages.retain(|stage| !matches!(stage, Stage::Container(_) | Stage::Tcp));
+    for kinds in drops.values_mut().filter(|kinds| kinds.contains(&TrafficKind::Containers)) {
+        kinds.retain(|kind| !matches!(kind, TrafficKind::Container(_) | TrafficKind::Tcp));
     }
     drops
 }
@@ -113,17 +118,17 @@ mod tests {
         TraceEvent { id, packet, rule, is_dropped }
     }
 
-    fn found(events: &[TraceEvent]) -> Vec<(String, Vec<Stage>)> {
+    fn drops_by_chain(events: &[TraceEvent]) -> Vec<(String, Vec<TrafficKind>)> {
         let [network, subnet] = ["172.17.0.0/16", "172.17.5.0/24"].map(|text| text.parse().unwrap());
-        let here = ProbingHost {
+        let host = ProbingHost {
             network,
             subnet,
-            wrapping: Encapsulation::Udp(8472),
+            encapsulation: Encapsulation::Udp(8472),
             underlay: Family::V4,
             endpoint: Some(ENDPOINT),
         };
-        let drops = drops(&here, events);
-        drops.into_iter().map(|(rule, stages)| (rule.chain, stages.into_iter().collect())).collect()
+        let drops = drops(&host, events);
+        drops.into_iter().map(|(rule, kinds)| (rule.chain, kinds.into_iter().collect())).collect()
     }
 
     #[test]
@@ -131,7 +136,7 @@ mod tests {
         let tcp = |to: IpAddr| {
             let mut event = event(1, Some(([PEER, to], [50_000, 8473])), "any", true);
             event.packet.iter_mut().for_each(|packet| packet.protocol = TCP);
-            found(&[event]).len()
+            drops_by_chain(&[event]).len()
         };
         assert_eq!((tcp([172, 17, 5, 0].into()), tcp(ENDPOINT)), (0, 1));
     }
@@ -163,11 +168,11 @@ mod tests {
             ),
         ];
         let expected = [
-            ("FORWARD".to_owned(), vec![Stage::Containers]),
-            ("INPUT".to_owned(), vec![Stage::Arriving]),
-            ("own".to_owned(), vec![Stage::Container(CONTAINER)]),
+            ("FORWARD".to_owned(), vec![TrafficKind::Containers]),
+            ("INPUT".to_owned(), vec![TrafficKind::TunnelIngress]),
+            ("own".to_owned(), vec![TrafficKind::Container(CONTAINER)]),
         ];
-        assert_eq!(found(&events), expected);
-        assert_eq!(found(&events[..3])[0].1, [Stage::Arriving]);
+        assert_eq!(drops_by_chain(&events), expected);
+        assert_eq!(drops_by_chain(&events[..3])[0].1, [TrafficKind::TunnelIngress]);
     }
 }

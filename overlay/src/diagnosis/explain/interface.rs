@@ -86,7 +86,7 @@ mod tests {
             is_in_uplinks_network: false,
             is_strict: true,
         };
-        for (found, words, is_guess) in [
+        for (interface, expected, is_guess) in [
             (nic, "-iface=eth1", false),
             (OtherInterface { is_bridge_without_peer: true, ..nic }, "give eth1 another network", false),
             (OtherInterface { is_in_uplinks_network: true, ..nic }, "eth0/7.rp_filter=2", false),
@@ -98,8 +98,8 @@ mod tests {
             (OtherInterface { network: None, ..nic }, "eth0/7.rp_filter=2", false),
             (OtherInterface { network: None, is_strict: false, ..nic }, "-iface=eth1", true),
         ] {
-            let fault = found.fault();
-            assert!(fault.fix.contains(words) && fault.is_guess == is_guess, "{found:?}: {fault:?}");
+            let fault = interface.fault();
+            assert!(fault.fix.contains(expected) && fault.is_guess == is_guess, "{interface:?}: {fault:?}");
         }
     }
 }

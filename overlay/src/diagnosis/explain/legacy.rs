@@ -29,9 +29,9 @@ fn rules(saved: &str) -> Vec<(CountedRule, u64)> {
     let mut number = 0;
     let mut found = Vec::new();
     for line in saved.lines() {
-        let mut words = line.splitn(4, ' ');
-        let words = [(); 4].map(|()| words.next().unwrap_or_default());
-        let (place, count) = match words {
+        let mut fields = line.splitn(4, ' ');
+        let fields = [(); 4].map(|()| fields.next().unwrap_or_default());
+        let (parsed, count) = match fields {
             [name, "DROP", count, _] if name.starts_with(':') => ((&name[1..], 0, "policy DROP"), count),
             [count, "-A", name, rule] => {
                 number = if name == chain { number + 1 } else { 1 };
@@ -50,7 +50,7 @@ fn rules(saved: &str) -> Vec<(CountedRule, u64)> {
                 continue;
             }
         };
-        let (chain, number, text) = place;
+        let (chain, number, text) = parsed;
         let count = count.trim_start_matches('[').split(':').next().and_then(|count| count.parse().ok());
         let rule =
             CountedRule { table: table.to_owned(), chain: chain.to_owned(), number, text: text.to_owned() };

@@ -9,7 +9,7 @@ use overlay_api::wire::mesh::{Fault, PORT, UNTIL_BOOT};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Encapsulation, Family, Subnet};
 
-use super::drops::Stage;
+use super::drops::TrafficKind;
 use crate::host::kernel::nftables::SOURCES;
 use crate::netfilter::rules::docker_table::DOCKER_TABLE;
 use crate::netfilter::rules::{FirewallConfig, nftables, tunnel_only};
@@ -31,12 +31,12 @@ const FIX_NETWORK_POLICY: &str =
     "change the network policy that creates this rule, unless it is meant to drop these packets";
 
 /// Up to this many peers get one command each. More peers get a single command for their common network.
-const FEW_HOSTS: usize = 4;
+const MAX_INDIVIDUAL_PEERS: usize = 4;
 
 /// The packets that other hosts send to this one.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Tunnel<'a> {
-    pub(crate) wrapping: Encapsulation,
+    pub(crate) encapsulation: Encapsulation,
     /// The peers' underlay addresses, from their leases.
     pub(crate) peers: &'a [IpAddr],
 }
@@ -49,7 +49,9 @@ impl Tunnel<'_> {
         if let Some(only) = rule.only_sender() {
             peers = [only].into();
         }
-        let (Some(first), Some(last), true) = (peers.first(), peers.last(), peers.len() > FEW_HOSTS) else {
+        let (Some(first), Some(last), true) =
+            (peers.first(), peers.last(), peers.len() > MAX_INDIVIDUAL_PEERS)
+        else {
             return peers.into_iter().map(Subnet::host).collect();
         };
         // Never allow a network larger than one site: /16 for IPv4, or /48 for IPv6.
@@ -91,14 +93,15 @@ enum FirewallManager {
 /// Builds the description and the fix for a rule that dropped these kinds of traffic.
 pub(crate) fn fault(
     rule: &Rule,
-    stages: &BTreeSet<Stage>,
-    wanted: &FirewallConfig,
+    kinds: &BTreeSet<TrafficKind>,
+    config: &FirewallConfig,
     tunnel: Tunnel<'_>,
 ) -> Fault {
     let Rule { program, family, table, chain, text, .. } = rule;
-    let concerns_some = stages.iter().all(|stage| matches!(stage, Stage::Container(_) | Stage::Tcp));
-    let concerns_tunnel = stages.iter().all(|stage| matches!(stage, Stage::Arriving | Stage::Leaving));
-    let traffic = stages.first().map_or_else(String::new, |stage| describe_traffic(*stage, stages.len() - 1));
+    let concerns_some = kinds.iter().all(|kind| matches!(kind, TrafficKind::Container(_) | TrafficKind::Tcp));
+    let concerns_tunnel =
+        kinds.iter().all(|kind| matches!(kind, TrafficKind::TunnelIngress | TrafficKind::TunnelEgress));
+    let traffic = kinds.first().map_or_else(String::new, |kind| describe_traffic(*kind, kinds.len() - 1));
     let what = match (*program, table.as_str()) {
         _ if table.starts_with(SOURCES) => {
             format!("the source check drops {traffic} from an address that is not in the sender's lease")
@@ -110,7 +113,7 @@ pub(crate) fn fault(
     Fault {
         code: Code::PacketFilter,
         what,
-        fix: fix(rule, stages, wanted, tunnel),
+        fix: fix(rule, kinds, config, tunnel),
         concerns_some,
         is_guess: false,
         concerns_tunnel,
@@ -125,40 +128,40 @@ pub(crate) fn fault(
 /// If there is no probe endpoint, `probed` lists the probed addresses, one of which is unused. A rule that
 /// dropped the probes to all of them affects all containers. `kinds` may hold further addresses, because
 /// other hosts send probes too.
-pub(crate) fn relevant_stages(
+pub(crate) fn relevant_drops(
     rule: &Rule,
-    stages: &BTreeSet<Stage>,
-    tried: Option<&[IpAddr]>,
-) -> BTreeSet<Stage> {
-    let is_stopped = |to: &IpAddr| stages.contains(&Stage::Container(*to));
-    let is_against_all = tried.is_some_and(|tried| !tried.is_empty() && tried.iter().all(is_stopped));
-    let names = |to: &IpAddr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
-    let counting = stages.iter().filter_map(|stage| match stage {
-        Stage::Container(to) if names(to) => Some(*stage),
-        Stage::Container(_) => is_against_all.then_some(Stage::Containers),
-        stage => Some(*stage),
+    kinds: &BTreeSet<TrafficKind>,
+    probed: Option<&[IpAddr]>,
+) -> BTreeSet<TrafficKind> {
+    let is_dropped = |to: &IpAddr| kinds.contains(&TrafficKind::Container(*to));
+    let drops_all = probed.is_some_and(|probed| !probed.is_empty() && probed.iter().all(is_dropped));
+    let mentions = |to: &IpAddr| rule.text.split([' ', '/', ',']).any(|word| word == to.to_string());
+    let relevant = kinds.iter().filter_map(|kind| match kind {
+        TrafficKind::Container(to) if mentions(to) => Some(*kind),
+        TrafficKind::Container(_) => drops_all.then_some(TrafficKind::Containers),
+        kind => Some(*kind),
     });
-    counting.collect()
+    relevant.collect()
 }
 
-fn describe_traffic(stage: Stage, more: usize) -> String {
-    match stage {
-        Stage::Arriving => "tunnel packets from other hosts".to_owned(),
-        Stage::Leaving => "tunnel packets from this host".to_owned(),
-        Stage::Tcp => "TCP between containers of different hosts".to_owned(),
-        Stage::Arp => "ARP or neighbour discovery for containers".to_owned(),
-        Stage::Containers => "packets between containers of different hosts".to_owned(),
-        Stage::Container(to) if more == 0 => format!("packets from other hosts' containers to {to}"),
-        Stage::Container(to) => format!("packets from other hosts' containers to {to} and {more} more"),
-        Stage::Echoes => "the probes of other hosts".to_owned(),
+fn describe_traffic(kind: TrafficKind, more: usize) -> String {
+    match kind {
+        TrafficKind::TunnelIngress => "tunnel packets from other hosts".to_owned(),
+        TrafficKind::TunnelEgress => "tunnel packets from this host".to_owned(),
+        TrafficKind::Tcp => "TCP between containers of different hosts".to_owned(),
+        TrafficKind::Arp => "ARP or neighbour discovery for containers".to_owned(),
+        TrafficKind::Containers => "packets between containers of different hosts".to_owned(),
+        TrafficKind::Container(to) if more == 0 => format!("packets from other hosts' containers to {to}"),
+        TrafficKind::Container(to) => format!("packets from other hosts' containers to {to} and {more} more"),
+        TrafficKind::Echoes => "the probes of other hosts".to_owned(),
     }
 }
 
-fn fix(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
+fn fix(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
     let Rule { table, chain, .. } = rule;
-    let is_dockers = table == DOCKER_TABLE
+    let is_docker_rule = table == DOCKER_TABLE
         || (chain.starts_with("DOCKER") && chain != "DOCKER-USER")
-        || stages.iter().all(|stage| matches!(stage, Stage::Container(_)));
+        || kinds.iter().all(|kind| matches!(kind, TrafficKind::Container(_)));
     if tunnel_only::is_ours(table, chain) {
         return FIX_TUNNEL_BYPASS.to_owned();
     }
@@ -168,100 +171,111 @@ fn fix(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: T
     if table.starts_with(SOURCES) {
         return FIX_WRONG_SOURCE.to_owned();
     }
-    if is_dockers && !wanted.docker {
+    if is_docker_rule && !config.docker {
         return FIX_FORWARD_RULES.to_owned();
     }
-    if tunnel.wrapping != Encapsulation::Direct
-        && stages.contains(&Stage::Arriving)
+    if tunnel.encapsulation != Encapsulation::Direct
+        && kinds.contains(&TrafficKind::TunnelIngress)
         && tunnel.senders(rule).is_empty()
     {
-        let packets = match tunnel.wrapping {
+        let packets = match tunnel.encapsulation {
             Encapsulation::Udp(port) => format!("UDP port {port}"),
             _ => "IP protocol 4".to_owned(),
         };
         return format!("before that rule, allow {packets} from the address of each other host");
     }
-    command_for(rule, stages, wanted, tunnel)
+    command_for(rule, kinds, config, tunnel)
 }
 
 /// Returns the commands that let the traffic past the rule, preceded by advice on whether they persist.
-fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, tunnel: Tunnel<'_>) -> String {
+fn command_for(
+    rule: &Rule,
+    kinds: &BTreeSet<TrafficKind>,
+    config: &FirewallConfig,
+    tunnel: Tunnel<'_>,
+) -> String {
     let Rule { program, family, table, chain, number, .. } = rule;
-    let network = wanted.network;
-    let is_discovery = |stage: &Stage| *stage == Stage::Arp && network.family() == Family::V6;
-    let wrapping = |stage: &Stage| match stage {
-        Stage::Arriving | Stage::Leaving => tunnel.wrapping,
-        Stage::Echoes => Encapsulation::Udp(PORT),
+    let network = config.network;
+    let is_discovery = |kind: &TrafficKind| *kind == TrafficKind::Arp && network.family() == Family::V6;
+    let encapsulation = |kind: &TrafficKind| match kind {
+        TrafficKind::TunnelIngress | TrafficKind::TunnelEgress => tunnel.encapsulation,
+        TrafficKind::Echoes => Encapsulation::Udp(PORT),
         _ => Encapsulation::Direct,
     };
     let (manager, file) = match rule.manager() {
         // ufw's commands do not support IP-in-IP.
-        Some(FirewallManager::Ufw) if stages.iter().any(|stage| wrapping(stage) == Encapsulation::IpInIp) => {
+        Some(FirewallManager::Ufw)
+            if kinds.iter().any(|kind| encapsulation(kind) == Encapsulation::IpInIp) =>
+        {
             (None, Some("/etc/ufw/before.rules"))
         }
         manager => (manager, rule.file),
     };
-    let senders = |stage: Stage| match (stage, tunnel.wrapping) {
-        (Stage::Arriving, Encapsulation::Udp(_) | Encapsulation::IpInIp) => {
+    let senders = |kind: TrafficKind| match (kind, tunnel.encapsulation) {
+        (TrafficKind::TunnelIngress, Encapsulation::Udp(_) | Encapsulation::IpInIp) => {
             tunnel.senders(rule).into_iter().map(Some).collect()
         }
-        (Stage::Echoes, _) => vec![Some(network)],
+        (TrafficKind::Echoes, _) => vec![Some(network)],
         _ => vec![None],
     };
-    let command = |(stage, from): (&Stage, Option<Subnet>)| match (manager, *program, wrapping(stage)) {
-        (Some(FirewallManager::Firewalld), _, wrapping @ (Encapsulation::Udp(_) | Encapsulation::IpInIp)) => {
-            firewalld(from, wrapping)
-        }
-        (Some(FirewallManager::Firewalld), ..) => {
-            format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
-        }
-        (Some(FirewallManager::Ufw), _, Encapsulation::Udp(port)) => {
-            let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
-            rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
-        }
-        (Some(FirewallManager::Ufw), ..)
-            if wanted.uplink.is_none() && is_overlay_device(wanted.device.as_str()) =>
-        {
-            ["in", "out"]
-                .map(|direction| rule.ufw(" route", &format!("{direction} on {}", wanted.device)))
-                .join(" && ")
-        }
-        // The interface also carries other traffic, so match by network.
-        (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
-        (None, "nft", wrapping) => {
-            let packets = match wrapping {
-                Encapsulation::Udp(port) => format!("udp dport {port}"),
-                Encapsulation::IpInIp => "meta l4proto 4".to_owned(),
-                _ if is_discovery(stage) => "meta l4proto ipv6-icmp".to_owned(),
-                _ if *stage == Stage::Arp && *family == "arp" => "arp ptype ip".to_owned(),
-                _ if *stage == Stage::Arp => "ether type arp".to_owned(),
-                Encapsulation::Direct => {
-                    format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
-                }
-            };
-            // Insert the new rule as late as possible, so that earlier rules still drop what they are meant
-            // to.
-            let verb = if *number == 0 { "add" } else { "insert" };
-            let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
-            let from =
-                from.map(|it| format!(" {} saddr {it}", nftables::family(it.family()))).unwrap_or_default();
-            format!("nft {verb} rule {family} {table} {chain}{position}{from} {packets} accept")
-        }
-        (None, _, wrapping) => {
-            let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
-            let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
-            let packets = match wrapping {
-                Encapsulation::Udp(port) => format!("-p udp --dport {port}"),
-                Encapsulation::IpInIp => "-p 4".to_owned(),
-                _ if is_discovery(stage) => "-p ipv6-icmp".to_owned(),
-                Encapsulation::Direct => format!("-s {network} -d {network}"),
-            };
-            let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
-            format!("{program}{table} {place}{from} {packets} -j ACCEPT")
-        }
-    };
+    let command =
+        |(kind, from): (&TrafficKind, Option<Subnet>)| match (manager, *program, encapsulation(kind)) {
+            (
+                Some(FirewallManager::Firewalld),
+                _,
+                encapsulation @ (Encapsulation::Udp(_) | Encapsulation::IpInIp),
+            ) => firewalld(from, encapsulation),
+            (Some(FirewallManager::Firewalld), ..) => {
+                format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
+            }
+            (Some(FirewallManager::Ufw), _, Encapsulation::Udp(port)) => {
+                let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
+                rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
+            }
+            (Some(FirewallManager::Ufw), ..)
+                if config.uplink.is_none() && is_overlay_device(config.device.as_str()) =>
+            {
+                ["in", "out"]
+                    .map(|direction| rule.ufw(" route", &format!("{direction} on {}", config.device)))
+                    .join(" && ")
+            }
+            // The interface also carries other traffic, so match by network.
+            (Some(FirewallManager::Ufw), ..) => rule.ufw(" route", &format!("from {network} to {network}")),
+            (None, "nft", encapsulation) => {
+                let packets = match encapsulation {
+                    Encapsulation::Udp(port) => format!("udp dport {port}"),
+                    Encapsulation::IpInIp => "meta l4proto 4".to_owned(),
+                    _ if is_discovery(kind) => "meta l4proto ipv6-icmp".to_owned(),
+                    _ if *kind == TrafficKind::Arp && *family == "arp" => "arp ptype ip".to_owned(),
+                    _ if *kind == TrafficKind::Arp => "ether type arp".to_owned(),
+                    Encapsulation::Direct => {
+                        format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
+                    }
+                };
+                // Insert the new rule as late as possible, so that earlier rules still drop what they are meant
+                // to.
+                let verb = if *number == 0 { "add" } else { "insert" };
+                let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
+                let from = from
+                    .map(|it| format!(" {} saddr {it}", nftables::family(it.family())))
+                    .unwrap_or_default();
+                format!("nft {verb} rule {family} {table} {chain}{position}{from} {packets} accept")
+            }
+            (None, _, encapsulation) => {
+                let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
+                let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
+                let packets = match encapsulation {
+                    Encapsulation::Udp(port) => format!("-p udp --dport {port}"),
+                    Encapsulation::IpInIp => "-p 4".to_owned(),
+                    _ if is_discovery(kind) => "-p ipv6-icmp".to_owned(),
+                    Encapsulation::Direct => format!("-s {network} -d {network}"),
+                };
+                let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
+                format!("{program}{table} {place}{from} {packets} -j ACCEPT")
+            }
+        };
     let mut commands: Vec<String> = Vec::new();
-    let openings = stages.iter().flat_map(|stage| senders(*stage).into_iter().map(move |from| (stage, from)));
+    let openings = kinds.iter().flat_map(|kind| senders(*kind).into_iter().map(move |from| (kind, from)));
     for command in openings.map(command) {
         if !commands.contains(&command) {
             commands.push(command);
@@ -270,18 +284,18 @@ fn command_for(rule: &Rule, stages: &BTreeSet<Stage>, wanted: &FirewallConfig, t
     if manager == Some(FirewallManager::Firewalld) {
         commands.push("firewall-cmd --reload".to_owned());
     }
-    let lasting = match (manager, *program, file) {
+    let persistence = match (manager, *program, file) {
         (Some(_), ..) => String::new(),
         (None, "nft", _) => "add the same rules to the file that makes the table, and ".to_owned(),
         (None, _, Some(file)) => format!("add the same rules to {file}, and "),
         (None, _, None) => UNTIL_BOOT.to_owned(),
     };
-    format!("{lasting}run: {}", commands.join(" && "))
+    format!("{persistence}run: {}", commands.join(" && "))
 }
 
 /// Returns the firewalld command that allows incoming tunnel packets.
-fn firewalld(from: Option<Subnet>, wrapping: Encapsulation) -> String {
-    let packets = match wrapping {
+fn firewalld(from: Option<Subnet>, encapsulation: Encapsulation) -> String {
+    let packets = match encapsulation {
         Encapsulation::Udp(port) => format!("port port={port} protocol=udp"),
         _ => "protocol value=4".to_owned(),
     };
@@ -340,10 +354,10 @@ mod tests {
     use crate::netfilter::rules::tests::wanted;
 
     const PEER: &[IpAddr] = &[IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2))];
-    const VXLAN: Tunnel<'_> = Tunnel { wrapping: Encapsulation::Udp(8472), peers: PEER };
+    const VXLAN: Tunnel<'_> = Tunnel { encapsulation: Encapsulation::Udp(8472), peers: PEER };
 
-    fn messages(rule: &Rule, stages: &[Stage]) -> [String; 2] {
-        let fault = fault(rule, &stages.iter().copied().collect(), &wanted("172.17.71.0/24"), VXLAN);
+    fn messages(rule: &Rule, kinds: &[TrafficKind]) -> [String; 2] {
+        let fault = fault(rule, &kinds.iter().copied().collect(), &wanted("172.17.71.0/24"), VXLAN);
         [fault.what, fault.fix]
     }
 
@@ -353,20 +367,26 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_against_one_peers_tunnel_does_not_cut_containers_off_from_all() {
-        let cuts_off = |rule: Rule, stage| {
-            fault(&rule, &[stage].into(), &wanted("172.17.71.0/24"), VXLAN).blocks_all_containers()
+    fn dropping_one_peers_tunnel_does_not_count_as_blocking_all_containers() {
+        let cuts_off = |rule: Rule, kind| {
+            fault(&rule, &[kind].into(), &wanted("172.17.71.0/24"), VXLAN).blocks_all_containers()
         };
-        assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), Stage::Arriving));
-        assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), Stage::Containers));
+        assert!(!cuts_off(filter("INPUT", 1, "-s 192.168.31.65/32 -j DROP"), TrafficKind::TunnelIngress));
+        assert!(cuts_off(filter("FORWARD", 1, "-j DROP"), TrafficKind::Containers));
     }
 
     #[test]
-    fn only_the_other_hosts_are_let_in() {
+    fn fix_allows_only_the_peers_addresses() {
         let fix = |text: &str, peers: &[[u8; 4]]| {
             let peers: Vec<IpAddr> = peers.iter().copied().map(IpAddr::from).collect();
             let tunnel = Tunnel { peers: &peers, ..VXLAN };
-            fault(&filter("INPUT", 2, text), &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), tunnel).fix
+            fault(
+                &filter("INPUT", 2, text),
+                &[TrafficKind::TunnelIngress].into(),
+                &wanted("172.17.71.0/24"),
+                tunnel,
+            )
+            .fix
         };
         let senders = |text, peers| {
             let fix = fix(text, peers);
@@ -385,7 +405,7 @@ mod tests {
     fn a_rule_is_named_with_the_command_that_lets_packets_through() {
         let forward = filter("FORWARD", 3, "-j DROP");
         assert_eq!(
-            messages(&forward, &[Stage::Containers]),
+            messages(&forward, &[TrafficKind::Containers]),
             [
                 "iptables drops packets between containers of different hosts: `FORWARD -j DROP`",
                 "until the next boot, run: iptables -I FORWARD 3 -s 172.17.0.0/16 -d 172.17.0.0/16 -j ACCEPT"
@@ -393,7 +413,7 @@ mod tests {
         );
         let kept = Rule { file: Some("/etc/iptables/rules.v4"), table: "raw".to_owned(), ..forward };
         assert_eq!(
-            messages(&kept, &[Stage::Arriving]),
+            messages(&kept, &[TrafficKind::TunnelIngress]),
             [
                 "iptables drops tunnel packets from other hosts: `FORWARD -j DROP` in table raw",
                 "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
@@ -406,7 +426,7 @@ mod tests {
             ..filter("input", 0, "policy drop")
         };
         assert_eq!(
-            messages(&guard, &[Stage::Containers, Stage::Arp]),
+            messages(&guard, &[TrafficKind::Containers, TrafficKind::Arp]),
             [
                 "nftables drops packets between containers of different hosts: `policy drop` in table bridge guard, chain input",
                 "add the same rules to the file that makes the table, and run: nft add rule bridge guard input ip saddr \
@@ -418,29 +438,34 @@ mod tests {
     #[test]
     fn policy_for_individual_containers_is_not_a_fault() {
         let ip = |last| IpAddr::from([172, 17, 71, last]);
-        let stage = |last| Stage::Container(ip(last));
-        let counts = |text: &str, tried: Option<&[IpAddr]>| {
-            relevant_stages(&filter("x", 1, text), &[stage(2), stage(3)].into(), tried)
+        let kind = |last| TrafficKind::Container(ip(last));
+        let relevant = |text: &str, probed: Option<&[IpAddr]>| {
+            relevant_drops(&filter("x", 1, text), &[kind(2), kind(3)].into(), probed)
                 .into_iter()
                 .collect::<Vec<_>>()
         };
-        assert_eq!(counts("-d 172.17.71.2/32 ! -i docker0 -j DROP", None), [stage(2)]);
-        assert_eq!(counts("-j DROP", None), []);
-        assert_eq!(counts("-j DROP", Some(&[])), []);
-        assert_eq!(counts("-j DROP", Some(&[ip(2), ip(3), ip(4)])), []);
-        assert_eq!(counts("-j DROP", Some(&[ip(2), ip(3)])), [Stage::Containers]);
+        assert_eq!(relevant("-d 172.17.71.2/32 ! -i docker0 -j DROP", None), [kind(2)]);
+        assert_eq!(relevant("-j DROP", None), []);
+        assert_eq!(relevant("-j DROP", Some(&[])), []);
+        assert_eq!(relevant("-j DROP", Some(&[ip(2), ip(3), ip(4)])), []);
+        assert_eq!(relevant("-j DROP", Some(&[ip(2), ip(3)])), [TrafficKind::Containers]);
         assert_eq!(
-            counts("-j DROP", Some(&[ip(2)])),
-            [Stage::Containers],
+            relevant("-j DROP", Some(&[ip(2)])),
+            [TrafficKind::Containers],
             "drops of another host's probes must not change the result"
         );
     }
 
     #[test]
     fn command_matches_the_backends_encapsulation() {
-        let fix = |rule: &Rule, wrapping| {
-            fault(rule, &[Stage::Arriving].into(), &wanted("172.17.71.0/24"), Tunnel { wrapping, ..VXLAN })
-                .fix
+        let fix = |rule: &Rule, encapsulation| {
+            fault(
+                rule,
+                &[TrafficKind::TunnelIngress].into(),
+                &wanted("172.17.71.0/24"),
+                Tunnel { encapsulation, ..VXLAN },
+            )
+            .fix
         };
         let policy = filter("INPUT", 0, "policy DROP");
         assert!(
@@ -469,9 +494,9 @@ mod tests {
     }
 
     #[test]
-    fn the_filter_of_an_encrypted_network_is_never_to_be_opened() {
+    fn fix_never_opens_the_filter_of_an_encrypted_network() {
         assert_eq!(
-            messages(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[Stage::Containers])[1],
+            messages(&filter("OVERLAYD-TUNNEL-OUT", 2, "-j DROP"), &[TrafficKind::Containers])[1],
             FIX_TUNNEL_BYPASS
         );
     }
@@ -481,14 +506,17 @@ mod tests {
         let ufw =
             Rule { before: vec!["-j ufw-before-input".to_owned()], ..filter("INPUT", 0, "policy DROP") };
         let allow = "allow in proto udp from 10.0.0.2/32 to any port 8472";
-        assert_eq!(messages(&ufw, &[Stage::Arriving])[1], format!("run: ufw prepend {allow}"));
+        assert_eq!(messages(&ufw, &[TrafficKind::TunnelIngress])[1], format!("run: ufw prepend {allow}"));
         assert_eq!(
-            messages(&filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"), &[Stage::Arriving])[1],
+            messages(
+                &filter("ufw-user-input", 1, "-p udp --dport 8472 -j DROP"),
+                &[TrafficKind::TunnelIngress]
+            )[1],
             format!("run: ufw {allow} && ufw delete {allow} && ufw prepend {allow}")
         );
         let firewalld = Rule { program: "nft", table: "firewalld".to_owned(), ..filter("x", 1, "drop") };
         assert_eq!(
-            messages(&firewalld, &[Stage::Containers])[1],
+            messages(&firewalld, &[TrafficKind::Containers])[1],
             "run: firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload"
         );
     }

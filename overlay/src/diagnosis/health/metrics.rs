@@ -48,7 +48,7 @@ fn label(name: &str, value: impl Display) -> String {
 /// holds the kernel's counters, if a kernel device carries the packets.
 pub(crate) fn render(
     is_ready: bool,
-    complaints: usize,
+    error_count: usize,
     stats: &Stats,
     datapath: Option<&Report>,
     device: Option<&Stats64>,
@@ -61,7 +61,7 @@ pub(crate) fn render(
         t,
         "complaints",
         "Errors that overlayd cannot fix by itself; `cli health` lists them.",
-        [("", complaints)],
+        [("", error_count)],
     );
     add(t, "leases", "Leases in the store.", [("", stats.leases)]);
     let repairs = REPAIRS.map(|what| (label("what", what), stats.repairs.get(what).unwrap_or(&0)));
@@ -108,9 +108,9 @@ pub(crate) fn add_refusals(text: &mut String, packets: [u64; 2]) {
 }
 
 /// Appends the number of current problems for each problem code.
-pub(crate) fn add_problems(text: &mut String, found: &[Code]) {
+pub(crate) fn add_problems(text: &mut String, codes: &[Code]) {
     let sample = |code: &Code| {
-        let number = found.iter().filter(|it| *it == code).count();
+        let number = codes.iter().filter(|it| *it == code).count();
         (number > 0).then(|| (format!("{{code=\"{code}\",severity=\"{}\"}}", code.severity()), number))
     };
     add(
@@ -165,13 +165,13 @@ fn add_kernel_traffic(t: &mut String, device: &Stats64) {
 /// Appends the traffic counters that overlayd maintains itself.
 fn add_datapath_traffic(t: &mut String, report: &Report) {
     add(t, "peers", "Hosts that are programmed.", [("", report.peers)]);
-    let (peers, numbers) = match &report.engine {
+    let (peers, metric_count) = match &report.engine {
         Some(engine) => (&engine.peers, PEER_METRICS.len()),
         None if report.traffic.is_empty() => return,
         None => (&report.traffic, PEER_METRICS.len() - usize::from(!report.knows_drops)),
     };
-    for (name, help, number) in &PEER_METRICS[..numbers] {
-        add(t, name, help, peers.iter().map(|peer| (label("peer", peer.subnet), number(peer))));
+    for (name, help, value_of) in &PEER_METRICS[..metric_count] {
+        add(t, name, help, peers.iter().map(|peer| (label("peer", peer.subnet), value_of(peer))));
     }
     let Some(engine) = &report.engine else { return };
     let directions = [("sent", &engine.total.encap), ("received", &engine.total.decap)];

@@ -19,7 +19,7 @@ use super::encryption::{self, Sessions};
 use super::endpoint::ProbeEndpoint;
 use super::examine::Findings;
 use super::port_check::{self, Tester};
-use super::prober::{Prober, choose};
+use super::prober::{Prober, sample_peers};
 use super::underlay;
 use crate::diagnosis::rounds::frames::EndpointAddress;
 use crate::host::system::mutex::lock;
@@ -27,9 +27,9 @@ use crate::host::system::mutex::lock;
 /// The minimum time allowed for probing the containers' path. The path MTU search takes this long.
 const MIN_PROBE_TIME: Duration = Duration::from_millis(1300);
 /// The maximum time by which another host may receive a request later than this host.
-const DELAY: Duration = Duration::from_secs(1);
+const MAX_REQUEST_SKEW: Duration = Duration::from_secs(1);
 /// How many peers are probed again, with tracing, after a loss.
-const EXAMINED: usize = 3;
+const MAX_TRACED_PEERS: usize = 3;
 
 /// The results of the port test, keyed by the base addresses of the peers' subnets.
 #[derive(Default)]
@@ -49,15 +49,15 @@ impl PortResults {
 
 /// Marks a path as lost if it failed from the `other` bridge. Returns whether any path failed only from that
 /// bridge.
-fn take_worse(
-    crossings: &mut BTreeMap<Subnet, ContainerPath>,
+fn merge_failures(
+    paths: &mut BTreeMap<Subnet, ContainerPath>,
     other: &BTreeMap<Subnet, ContainerPath>,
 ) -> bool {
     let mut is_worse = false;
-    for (subnet, crossing) in crossings {
-        if crossing.longest > 0 && other.get(subnet).is_some_and(|other| other.longest == 0) {
-            crossing.longest = 0;
-            crossing.rtt_us = None;
+    for (subnet, path) in paths {
+        if path.longest > 0 && other.get(subnet).is_some_and(|other| other.longest == 0) {
+            path.longest = 0;
+            path.rtt_us = None;
             is_worse = true;
         }
     }
@@ -75,8 +75,8 @@ impl Prober {
     ) -> HostState {
         let Findings { faults, drops_echoes, .. } = findings;
         HostState {
-            port: self.me.wrapping.port(),
-            is_ip_in_ip: self.me.wrapping == Encapsulation::IpInIp,
+            port: self.me.encapsulation.port(),
+            is_ip_in_ip: self.me.encapsulation == Encapsulation::IpInIp,
             routing: self.context.routing,
             answers_port_test: ports.is_answering,
             vni: Some(self.me.vni.get()),
@@ -99,9 +99,9 @@ impl Prober {
         targets: &[ProbeTarget],
         echoes: impl Future<Output = Vec<Probe>>,
     ) -> (Vec<Probe>, HostState) {
-        let time = request.duration().max(MIN_PROBE_TIME);
+        let duration = request.duration().max(MIN_PROBE_TIME);
         let before = Sessions::read(&self.me);
-        let end = Instant::now() + time;
+        let deadline = Instant::now() + duration;
         let mut peers: Vec<&ProbeTarget> = targets.iter().filter(|target| target.skip.is_none()).collect();
         let remote = |peer: &&ProbeTarget| Some((peer.subnet, EndpointAddress::for_subnet(peer.subnet)?.ip));
         let remotes: BTreeMap<Subnet, IpAddr> = peers.iter().filter_map(remote).collect();
@@ -109,50 +109,52 @@ impl Prober {
         let endpoint: OnceLock<Arc<ProbeEndpoint>> = OnceLock::new();
         // A peer listens for the port test before it sends anything.
         let is_listening = |peer: IpAddr| {
-            let remote = remotes.range(..=Subnet::host(peer)).next_back().filter(|(of, _)| of.base() == peer);
+            let remote =
+                remotes.range(..=Subnet::host(peer)).next_back().filter(|(subnet, _)| subnet.base() == peer);
             heard(peer) > 0 || endpoint.get().zip(remote).is_some_and(|(own, (_, ip))| own.has_heard(id, *ip))
         };
-        let crossings = async {
-            let own = self.endpoint.get(&self.me, time + DELAY).await?;
+        let paths = async {
+            let own = self.endpoint.get(&self.me, duration + MAX_REQUEST_SKEW).await?;
             Ok::<_, Unprobed>(
-                self.probe_from_endpoint(endpoint.get_or_init(|| own), id, &remotes, time, end).await,
+                self.probe_from_endpoint(endpoint.get_or_init(|| own), id, &remotes, duration, deadline)
+                    .await,
             )
         };
         // Also probe from docker0, if the host's subnet is split between bridges.
-        let from_first = async {
-            let own = self.docker0_endpoint.get(&self.me, time + DELAY).await.ok()?;
-            Some(own.probe_paths(id, self.me.mtu.get(), &remotes, time).await)
+        let from_docker0 = async {
+            let own = self.docker0_endpoint.get(&self.me, duration + MAX_REQUEST_SKEW).await.ok()?;
+            Some(own.probe_paths(id, self.me.mtu.get(), &remotes, duration).await)
         };
         // Trace even if nothing is lost: a rule may block individual containers, which the other probes would
         // miss.
-        let some = choose(targets);
+        let sample = sample_peers(targets);
         let (examines, examines_loss) = Step::runs_diagnosis(request.step.as_ref());
         let examining =
-            async { if examines { self.examine(&some, false).await } else { Findings::default() } };
-        let (ports, mut probes, crossings, from_first, mut findings) = tokio::join!(
+            async { if examines { self.examine(&sample, false).await } else { Findings::default() } };
+        let (ports, mut probes, paths, from_docker0, mut findings) = tokio::join!(
             biased;
-            self.test_ports(id, &peers, &before, end, is_listening),
+            self.test_ports(id, &peers, &before, deadline, is_listening),
             echoes,
-            crossings,
-            from_first,
+            paths,
+            from_docker0,
             examining
         );
         let bridge_mtu = endpoint.get().map(|own| own.bridge_mtu()).filter(|mtu| *mtu < self.me.mtu.get());
         drop(endpoint);
         let after = Sessions::read(&self.me);
-        let (mut crossings, unprobed) = match crossings {
-            Ok(crossings) => (crossings, None),
+        let (mut paths, unprobed) = match paths {
+            Ok(paths) => (paths, None),
             Err(unprobed) => (BTreeMap::new(), Some(unprobed)),
         };
-        let is_worse = from_first.is_some_and(|from_first| take_worse(&mut crossings, &from_first));
+        let is_worse = from_docker0.is_some_and(|from_docker0| merge_failures(&mut paths, &from_docker0));
         let suspect = if is_worse { &self.docker0_endpoint } else { &self.endpoint };
 
         let is_lost = |probe: &Probe| {
             let peer = probe.subnet.base();
             // Keepalives hold a closed port open.
             after.keepalive_s() == 0 && ports.has_failed(peer)
-                || match crossings.get(&probe.subnet) {
-                    Some(crossing) => crossing.longest == 0 || crossing.heard == 0,
+                || match paths.get(&probe.subnet) {
+                    Some(path) => path.longest == 0 || path.heard == 0,
                     // A stateful firewall may accept replies but drop the peer's requests.
                     None => probe.sent == 0 || probe.received == 0 || heard(peer) == 0,
                 }
@@ -163,10 +165,10 @@ impl Prober {
             index.map_or((false, 0), |index| (!is_lost(&probes[index]), probes[index].received))
         };
         peers.sort_by_key(outcome);
-        let peers: Vec<ProbeTarget> = peers.into_iter().take(EXAMINED).cloned().collect();
+        let peers: Vec<ProbeTarget> = peers.into_iter().take(MAX_TRACED_PEERS).cloned().collect();
         if examines_loss && peers.first().is_some_and(|first| !outcome(&first).0) {
             // The peer sees the same loss. Wait, so that both hosts trace at the same time.
-            sleep_until(end).await;
+            sleep_until(deadline).await;
             findings = self.examine_from(suspect, &peers, true).await;
         }
         for probe in &mut probes {
@@ -178,7 +180,7 @@ impl Prober {
                     .as_ref()
                     .and_then(|it| lock(it).is_open(probe.subnet.base())),
                 is_encrypted: after.has_carried(&before, probe.subnet),
-                containers: crossings.get(&probe.subnet).copied(),
+                containers: paths.get(&probe.subnet).copied(),
                 ..PathDetails::default()
             });
         }
@@ -198,13 +200,13 @@ impl Prober {
         time: Duration,
         end: Instant,
     ) -> BTreeMap<Subnet, ContainerPath> {
-        let crossing = endpoint.probe_paths(id, self.me.mtu.get(), remotes, time);
-        let (mut crossings, has_fast_path) = tokio::join!(crossing, self.wait_for_fast_path());
+        let probing = endpoint.probe_paths(id, self.me.mtu.get(), remotes, time);
+        let (mut paths, has_fast_path) = tokio::join!(probing, self.wait_for_fast_path());
         if has_fast_path {
-            self.probe_fast_path(endpoint, id, remotes, &mut crossings).await;
+            self.probe_fast_path(endpoint, id, remotes, &mut paths).await;
         }
-        endpoint.count_heard(id, remotes, &mut crossings, end.into_std()).await;
-        crossings
+        endpoint.count_heard(id, remotes, &mut paths, end.into_std()).await;
+        paths
     }
 
     /// Takes part in the port test until `end`, if the backend needs one.
@@ -219,7 +221,7 @@ impl Prober {
         if !self.context.is_one_flow {
             return PortResults::default();
         }
-        let tunnel = SocketAddr::new(self.context.address, self.me.wrapping.port());
+        let tunnel = SocketAddr::new(self.context.address, self.me.encapsulation.port());
         let me = Tester { id, base: self.me.subnet.base(), tunnel };
         let tested = peers.iter().filter(|peer| self.tests_tunnel_to(peer, sessions));
         let mut hosts: BTreeMap<IpAddr, IpAddr> =
@@ -252,16 +254,16 @@ impl Prober {
     /// For each peer that did not reply, records whether it answers an underlay ping and whether it is in the
     /// LAN.
     async fn examine_underlay(&self, probes: &mut [Probe]) {
-        let is_silent = |probe: &Probe| probe.sent > 0 && probe.received == 0;
-        let silent: BTreeSet<IpAddr> =
-            probes.iter().filter(|probe| is_silent(probe)).map(|probe| probe.public_ip).collect();
-        if silent.is_empty() {
+        let is_unanswered = |probe: &Probe| probe.sent > 0 && probe.received == 0;
+        let unresponsive: BTreeSet<IpAddr> =
+            probes.iter().filter(|probe| is_unanswered(probe)).map(|probe| probe.public_ip).collect();
+        if unresponsive.is_empty() {
             return;
         }
-        let answering = underlay::ping(&silent, rand::random()).await;
+        let answering = underlay::ping(&unresponsive, rand::random()).await;
         let answering = answering.inspect_err(|error| debug!("ping: {error}")).ok();
         let netlink = self.me.netlink().ok().filter(|_| self.context.routing != Routing::Tunnel);
-        for probe in probes.iter_mut().filter(|probe| is_silent(probe)) {
+        for probe in probes.iter_mut().filter(|probe| is_unanswered(probe)) {
             let details = probe.details.get_or_insert_default();
             details.answers_ping = answering.as_ref().map(|answering| answering.contains(&probe.public_ip));
             if let Some(netlink) = &netlink {

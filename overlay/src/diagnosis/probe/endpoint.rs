@@ -53,9 +53,9 @@ const FRAME_BYTES: usize = 65_536 + 18;
 pub(super) enum Attachment {
     /// The bridge that has the subnet's last addresses. Other hosts send their echoes to this endpoint.
     #[default]
-    Last,
+    Main,
     /// docker0, if it has only a [slice](overlay_api::runtimes::slices) of the subnet.
-    First,
+    Docker0,
 }
 
 /// Creates the probe endpoint of one bridge on demand, and shares it between requests.
@@ -79,13 +79,13 @@ pub(super) struct ProbeEndpoint {
 struct EndpointState {
     rounds: BTreeMap<u64, PathMtuProbe>,
     bursts: BTreeMap<u64, BurstTest>,
-    hops: TtlChooser,
+    ttl_chooser: TtlChooser,
     heard: EchoCounts,
     has_duplicate: bool,
     /// Whether the address is certainly free, so that it may be used.
     is_settled: bool,
     /// The time at which the endpoint expires, or `None` once it has stopped.
-    until: Option<Instant>,
+    expires_at: Option<Instant>,
 }
 
 impl EndpointSlot {
@@ -123,9 +123,9 @@ impl Attachment {
     /// Returns the bridge, and the network whose last host address the endpoint uses.
     async fn find(self, me: &Identity, netlink: &Netlink) -> Result<(Bridge, Subnet), Unprobed> {
         let bridges = netlink.bridges().await.map_err(failed)?;
-        let docker0 = netlink.containers(DOCKER_BRIDGE).await.map_err(failed)?;
+        let docker0 = netlink.container_bridge(DOCKER_BRIDGE).await.map_err(failed)?;
         let slice = docker0.and_then(|docker0| docker0.network_in(me.subnet)).filter(|it| *it != me.subnet);
-        if self == Self::First {
+        if self == Self::Docker0 {
             let docker0 = bridges.into_iter().find(|bridge| bridge.name == DOCKER_BRIDGE);
             return docker0.zip(slice).ok_or(Unprobed::NoBridge);
         }
@@ -147,10 +147,10 @@ impl Attachment {
     /// Returns the name of the TAP device for this bridge, network and address family.
     pub(super) fn device(self, me: &Identity) -> String {
         match (self, me.subnet.family()) {
-            (Self::Last, Family::V4) => format!("mesh.{}", me.vni),
-            (Self::Last, Family::V6) => format!("mesh.6.{}", me.vni),
-            (Self::First, Family::V4) => format!("mesh.a{}", me.vni),
-            (Self::First, Family::V6) => format!("mesh.b{}", me.vni),
+            (Self::Main, Family::V4) => format!("mesh.{}", me.vni),
+            (Self::Main, Family::V6) => format!("mesh.6.{}", me.vni),
+            (Self::Docker0, Family::V4) => format!("mesh.a{}", me.vni),
+            (Self::Docker0, Family::V6) => format!("mesh.b{}", me.vni),
         }
     }
 }
@@ -171,14 +171,14 @@ impl ProbeEndpoint {
         let _ = sysctl::disable_ipv6(&name);
         let [.., a, b, c, d] = address.mac;
         // A bridge adopts the lowest MAC address of its ports, so use a very high one.
-        let port = [0xfe, 0xff, a, b, c, d];
-        let bridge = netlink.attach(&name, port, bridge).await.map_err(failed)?;
+        let port_mac = [0xfe, 0xff, a, b, c, d];
+        let bridge = netlink.attach(&name, port_mac, bridge).await.map_err(failed)?;
         #[expect(
             deprecated,
             reason = "the replacement is unsafe because a file could be closed too early, but this one stays open"
         )]
         let tap = AsyncFd::new(tap).map_err(failed)?;
-        let state = EndpointState { until: Some(now() + time), ..EndpointState::default() };
+        let state = EndpointState { expires_at: Some(now() + time), ..EndpointState::default() };
         Ok(Self { tap, address, bridge, network: me.network, state: Mutex::new(state) })
     }
 
@@ -186,7 +186,7 @@ impl ProbeEndpoint {
     async fn check_for_duplicate(&self) -> Result<(), Unprobed> {
         self.send(&self.address.dad_probe());
         sleep(DAD_TIMEOUT).await;
-        let has_duplicate = self.with(|state| {
+        let has_duplicate = self.with_state(|state| {
             state.is_settled = !state.has_duplicate;
             state.has_duplicate
         });
@@ -201,14 +201,15 @@ impl ProbeEndpoint {
     /// bridge.
     fn extend_lifetime(&self, bridge: &Bridge, time: Duration) -> bool {
         self.send(&self.address.dad_probe());
-        self.with(|state| {
+        self.with_state(|state| {
             // Stop this endpoint if the bridge has changed, because its replacement needs the device name.
-            state.until = state.until.filter(|_| self.bridge == *bridge).map(|until| until.max(now() + time));
-            state.until.is_some()
+            state.expires_at =
+                state.expires_at.filter(|_| self.bridge == *bridge).map(|until| until.max(now() + time));
+            state.expires_at.is_some()
         })
     }
 
-    fn with<T>(&self, act: impl FnOnce(&mut EndpointState) -> T) -> T {
+    fn with_state<T>(&self, act: impl FnOnce(&mut EndpointState) -> T) -> T {
         act(&mut lock(&self.state))
     }
 
@@ -218,9 +219,10 @@ impl ProbeEndpoint {
         let mut frame = vec![0; FRAME_BYTES];
         let mut limit = RateLimit::new(REPLIES_PER_S, now());
         loop {
-            let is_over = self.with(|state| {
-                state.until = state.until.filter(|until| *until > now() || Arc::strong_count(&self) > 1);
-                state.until.is_none()
+            let is_over = self.with_state(|state| {
+                state.expires_at =
+                    state.expires_at.filter(|until| *until > now() || Arc::strong_count(&self) > 1);
+                state.expires_at.is_none()
             });
             if is_over {
                 return;
@@ -245,17 +247,17 @@ impl ProbeEndpoint {
         match self.address.parse_frame(frame) {
             // Yield the address to a real container, even one that started later.
             Some(ReceivedFrame::Duplicate) => {
-                self.with(|state| (state.has_duplicate, state.until) = (true, None));
+                self.with_state(|state| (state.has_duplicate, state.expires_at) = (true, None));
             }
-            Some(ReceivedFrame::Solicitation { answer }) if self.with(|state| state.is_settled) => {
+            Some(ReceivedFrame::Solicitation { answer }) if self.with_state(|state| state.is_settled) => {
                 self.send(&answer);
             }
             Some(ReceivedFrame::PacketTooBig { to, length }) => {
-                self.with(|state| {
-                    state.rounds.values_mut().for_each(|round| round.packet_too_big(to, length))
+                self.with_state(|state| {
+                    state.rounds.values_mut().for_each(|round| round.packet_too_big(to, length));
                 });
             }
-            Some(ReceivedFrame::Echo { from, echo, length }) if echo.reply => self.with(|state| {
+            Some(ReceivedFrame::Echo { from, echo, length }) if echo.reply => self.with_state(|state| {
                 if let Some(round) = state.rounds.get_mut(&echo.id) {
                     round.received(from, length, now());
                 }
@@ -264,7 +266,7 @@ impl ProbeEndpoint {
             Some(ReceivedFrame::Echo { from, echo, length })
                 if self.network.contains(from) && limit.take(now()) =>
             {
-                self.with(|state| state.heard.count(echo.id, from));
+                self.with_state(|state| state.heard.count(echo.id, from));
                 self.send_to(from, &Echo { reply: true, ..echo }, length);
             }
             Some(ReceivedFrame::Solicitation { .. } | ReceivedFrame::Echo { .. }) | None => {}
@@ -292,7 +294,7 @@ impl ProbeEndpoint {
 
     /// Returns whether an echo of the request `id` has come from this address.
     pub(super) fn has_heard(&self, id: u64, from: IpAddr) -> bool {
-        self.with(|state| state.heard.get(id, from) > 0)
+        self.with_state(|state| state.heard.get(id, from) > 0)
     }
 
     /// Announces the endpoint's address on the bridge, as containers do.
@@ -312,8 +314,8 @@ impl ProbeEndpoint {
     }
 
     fn send_to(&self, to: IpAddr, echo: &Echo, length: u16) {
-        let hops = self.with(|state| state.hops.next_ttl(echo.id));
-        self.send(&self.address.echo_with_ttl(self.bridge.mac, to, echo, length, hops));
+        let ttl = self.with_state(|state| state.ttl_chooser.next_ttl(echo.id));
+        self.send(&self.address.echo_with_ttl(self.bridge.mac, to, echo, length, ttl));
     }
 
     /// Sends a burst of echoes of this length to each remote endpoint. Returns whether each burst was
@@ -324,21 +326,22 @@ impl ProbeEndpoint {
         length: u16,
         remotes: Vec<IpAddr>,
     ) -> BTreeMap<IpAddr, bool> {
-        self.with(|state| state.bursts.insert(id, BurstTest::new(id, remotes)));
-        let is_complete = || self.with(|state| state.bursts.get(&id).is_none_or(BurstTest::is_complete));
-        let mut end = now() + LAST_REPLY_TIMEOUT;
-        while !is_complete() && now() < end {
-            let due = self.with(|state| state.bursts.get_mut(&id).map(BurstTest::send));
+        self.with_state(|state| state.bursts.insert(id, BurstTest::new(id, remotes)));
+        let is_complete =
+            || self.with_state(|state| state.bursts.get(&id).is_none_or(BurstTest::is_complete));
+        let mut deadline = now() + LAST_REPLY_TIMEOUT;
+        while !is_complete() && now() < deadline {
+            let due = self.with_state(|state| state.bursts.get_mut(&id).map(BurstTest::send));
             for (n, (to, id)) in due.unwrap_or_default().into_iter().enumerate() {
                 if n % BURST == BURST - 1 {
                     sleep(Duration::from_millis(1)).await;
                 }
                 self.send_echo(to, id, length);
-                end = now() + LAST_REPLY_TIMEOUT;
+                deadline = now() + LAST_REPLY_TIMEOUT;
             }
             sleep(POLL_INTERVAL).await;
         }
-        self.with(|state| state.bursts.remove(&id)).map(BurstTest::finish).unwrap_or_default()
+        self.with_state(|state| state.bursts.remove(&id)).map(BurstTest::finish).unwrap_or_default()
     }
 
     /// [Probes](Self::probe) as a container does, with packets of up to `mtu` bytes.
@@ -351,8 +354,8 @@ impl ProbeEndpoint {
     ) -> BTreeMap<Subnet, ContainerPath> {
         // The reply to a larger packet would exceed the bridge's MTU. Real containers adapt to that through
         // path MTU discovery.
-        let full = mtu.min(self.bridge_mtu());
-        self.probe(id, full, remotes, time, |to, id, length| self.send_echo(to, id, length)).await
+        let full_size = mtu.min(self.bridge_mtu());
+        self.probe(id, full_size, remotes, time, |to, id, length| self.send_echo(to, id, length)).await
     }
 
     /// Probes the remote endpoints until the results are complete or `time` has passed. `send` transmits one
@@ -360,17 +363,18 @@ impl ProbeEndpoint {
     pub(super) async fn probe(
         &self,
         id: u64,
-        full: u16,
+        mtu: u16,
         remotes: &BTreeMap<Subnet, IpAddr>,
         time: Duration,
         send: impl Fn(IpAddr, u64, u16),
     ) -> BTreeMap<Subnet, ContainerPath> {
-        let end = now() + time;
-        self.with(|state| state.rounds.insert(id, PathMtuProbe::new(full, remotes.values().copied())));
-        let is_complete = || self.with(|state| state.rounds.get(&id).is_none_or(PathMtuProbe::is_complete));
-        while !is_complete() && now() < end {
+        let deadline = now() + time;
+        self.with_state(|state| state.rounds.insert(id, PathMtuProbe::new(mtu, remotes.values().copied())));
+        let is_complete =
+            || self.with_state(|state| state.rounds.get(&id).is_none_or(PathMtuProbe::is_complete));
+        while !is_complete() && now() < deadline {
             let next = now() + INTERVAL;
-            let due = self.with(|state| state.rounds.get_mut(&id).map(|round| round.send(now())));
+            let due = self.with_state(|state| state.rounds.get_mut(&id).map(|round| round.send(now())));
             for (n, (to, length)) in due.unwrap_or_default().into_iter().enumerate() {
                 if n % BURST == BURST - 1 {
                     sleep(Duration::from_millis(1)).await;
@@ -381,7 +385,8 @@ impl ProbeEndpoint {
                 sleep(POLL_INTERVAL).await;
             }
         }
-        let found = self.with(|state| state.rounds.remove(&id)).map(PathMtuProbe::finish).unwrap_or_default();
+        let found =
+            self.with_state(|state| state.rounds.remove(&id)).map(PathMtuProbe::finish).unwrap_or_default();
         remotes.iter().filter_map(|(subnet, remote)| Some((*subnet, *found.get(remote)?))).collect()
     }
 
@@ -391,17 +396,17 @@ impl ProbeEndpoint {
         &self,
         id: u64,
         remotes: &BTreeMap<Subnet, IpAddr>,
-        crossings: &mut BTreeMap<Subnet, ContainerPath>,
+        paths: &mut BTreeMap<Subnet, ContainerPath>,
         end: Instant,
     ) {
         loop {
-            self.with(|state| {
-                for (subnet, crossing) in &mut *crossings {
-                    crossing.heard = remotes.get(subnet).map_or(0, |remote| state.heard.get(id, *remote));
+            self.with_state(|state| {
+                for (subnet, path) in &mut *paths {
+                    path.heard = remotes.get(subnet).map_or(0, |remote| state.heard.get(id, *remote));
                 }
             });
-            let is_awaited = |crossing: &ContainerPath| crossing.longest > 0 && crossing.heard == 0;
-            if now() >= end || !crossings.values().any(is_awaited) {
+            let is_awaited = |path: &ContainerPath| path.longest > 0 && path.heard == 0;
+            if now() >= end || !paths.values().any(is_awaited) {
                 return;
             }
             sleep(POLL_INTERVAL).await;
@@ -422,10 +427,10 @@ fn failed(error: impl ToString) -> Unprobed {
 /// Creates the TAP device. Retries for a while, because a stopped endpoint's device remains until the last
 /// probe releases it.
 async fn open(name: &str) -> Result<File, TapError> {
-    let end = now() + REMOVAL_TIMEOUT;
+    let deadline = now() + REMOVAL_TIMEOUT;
     loop {
         match tap::open_short_lived(name) {
-            Err(TapError::OtherKind(_)) if now() < end => sleep(POLL_INTERVAL).await,
+            Err(TapError::OtherKind(_)) if now() < deadline => sleep(POLL_INTERVAL).await,
             opened => return opened,
         }
     }

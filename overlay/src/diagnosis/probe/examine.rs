@@ -28,7 +28,7 @@ use super::injector::Injector;
 use super::prober::Prober;
 use super::{probe, rule_lookup, underlay};
 use crate::diagnosis::explain::counters::{Counts, explain, full_table};
-use crate::diagnosis::explain::drops::{ProbingHost, Stage, drops};
+use crate::diagnosis::explain::drops::{ProbingHost, TrafficKind, drops};
 use crate::diagnosis::explain::{legacy, rule};
 use crate::diagnosis::rounds::frames::min_packet_length;
 use crate::host::kernel::bridge::Bridge;
@@ -46,7 +46,7 @@ const DELIVERY_DELAY: Duration = Duration::from_millis(30);
 /// How long to wait for the peers' probes, which start at the same time or a little later.
 const PEER_PROBE_WAIT: Duration = Duration::from_millis(500);
 /// How many datagrams are sent to the tunnel's port during that wait.
-const KNOCKS: u32 = 5;
+const PORT_KNOCKS: u32 = 5;
 /// The host's own echoes: two, 50 ms apart. Their answers may take 250 ms.
 static ECHOES: ProbeRequest = ProbeRequest::new(2, 50, 250);
 /// How many of the host's containers are probed at most.
@@ -78,7 +78,7 @@ struct Lost {
     /// Whether this host could not send at all.
     unsent: bool,
     /// The containers that were probed.
-    tried: Vec<IpAddr>,
+    probed: Vec<IpAddr>,
 }
 
 impl Prober {
@@ -99,7 +99,7 @@ impl Prober {
         let endpoint = slot.get(&self.me, REPLY_TIMEOUT * 2).await.ok();
         let family = self.me.subnet.family();
         let counted = counts(family);
-        let saved = rule_lookup::legacy_counters(family).await;
+        let legacy_before = rule_lookup::legacy_counters(family).await;
         let peer_wait = async {
             if were_lost {
                 self.wait_for_the_peers(peers).await;
@@ -108,14 +108,14 @@ impl Prober {
         let probes =
             async { tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0 };
         let (lost, events) = self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)).await;
-        let here = ProbingHost {
+        let host = ProbingHost {
             network: self.me.network,
             subnet: self.me.subnet,
-            wrapping: self.me.wrapping,
+            encapsulation: self.me.encapsulation,
             underlay: Family::of(self.me.public_ip),
             endpoint: endpoint.as_deref().map(ProbeEndpoint::address),
         };
-        let mut drops = drops(&here, &events);
+        let mut drops = drops(&host, &events);
         debug!(?lost, ?drops, "probed with tracing on");
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
         // The source check is meant to drop the probes of hosts without a lease.
@@ -128,18 +128,18 @@ impl Prober {
         {
             return Findings::from_faults(faults);
         }
-        let traced = self.check_trace(&drops, endpoint.is_none().then_some(&*lost.tried)).await;
+        let traced = self.check_trace(&drops, endpoint.is_none().then_some(&*lost.probed)).await;
         if !traced.has_passed || !is_lost && !is_unprobed {
             return traced;
         }
         if !is_lost {
             // Nothing was lost, but iptables-legacy may drop packets to containers. Its counters do not show
             // the destination, so probe only an unused address.
-            let saved = rule_lookup::legacy_counters(family).await.unwrap_or_default();
-            if !saved.is_empty() {
+            let legacy_before = rule_lookup::legacy_counters(family).await.unwrap_or_default();
+            if !legacy_before.is_empty() {
                 self.send_probes(peers, None, 0).await;
             }
-            let dropped = self.dropped_by_legacy(Stage::Containers, &saved).await;
+            let dropped = self.dropped_by_legacy(TrafficKind::Containers, &legacy_before).await;
             let forwarding = dropped.filter(|(chain, _)| !["INPUT", "OUTPUT"].contains(&chain.as_str()));
             return Findings::from_faults(forwarding.map(|(_, fault)| fault));
         }
@@ -147,12 +147,12 @@ impl Prober {
         if route.as_ref().is_some_and(|route| !route.is_guess) {
             return Findings::from_faults(route);
         }
-        let stage = match (lost.echoes, lost.containers) {
-            (true, _) => Stage::Arriving,
-            (false, true) => Stage::Containers,
-            (false, false) => Stage::Echoes,
+        let kind = match (lost.echoes, lost.containers) {
+            (true, _) => TrafficKind::TunnelIngress,
+            (false, true) => TrafficKind::Containers,
+            (false, false) => TrafficKind::Echoes,
         };
-        let counted = self.check_counters(stage, &counted, saved).await;
+        let counted = self.check_counters(kind, &counted, legacy_before).await;
         // Fall back to a known problem, such as a device that overlayd cannot create. Its message includes
         // the fix.
         counted.unwrap_or_else(|| Findings::from_faults(route.or_else(|| known_problem(true))))
@@ -161,15 +161,18 @@ impl Prober {
     /// Waits while the peers probe. If the tunnel hides probes from the trace, sends datagrams to its port, so that the
     /// peers have something to trace.
     async fn wait_for_the_peers(&self, peers: &[ProbeTarget]) {
-        for _ in 0..KNOCKS {
+        for _ in 0..PORT_KNOCKS {
             let own = self.context.address;
             if self.context.is_one_flow
-                && let Err(error) =
-                    underlay::knock(own, peers.iter().map(|peer| peer.public_ip), self.me.wrapping.port())
+                && let Err(error) = underlay::knock(
+                    own,
+                    peers.iter().map(|peer| peer.public_ip),
+                    self.me.encapsulation.port(),
+                )
             {
                 debug!("sending to the tunnel's port: {error}");
             }
-            sleep(PEER_PROBE_WAIT / KNOCKS).await;
+            sleep(PEER_PROBE_WAIT / PORT_KNOCKS).await;
         }
     }
 
@@ -180,18 +183,18 @@ impl Prober {
         endpoint: Option<IpAddr>,
     ) -> (Lost, Vec<TraceEvent>) {
         let probes = pin!(probes);
-        let tunnel = self.context.wanted.device;
-        let port = Attachment::Last.device(&self.me);
+        let tunnel = self.context.firewall.device;
+        let port = Attachment::Main.device(&self.me);
         let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
         let devices = &devices[..if endpoint.is_some() { 3 } else { 2 }];
-        let wanted = TraceScope {
+        let scope = TraceScope {
             vni: self.me.vni,
             family: self.me.subnet.family(),
-            encapsulation: self.me.wrapping,
+            encapsulation: self.me.encapsulation,
             devices,
             probe_endpoint: endpoint,
         };
-        match Tracing::start(&wanted) {
+        match Tracing::start(&scope) {
             Ok(tracing) => tracing.during(probes).await,
             Err(error) => {
                 debug!("cannot start nftables tracing: {error}");
@@ -210,11 +213,11 @@ impl Prober {
     ) -> Lost {
         // Request IDs are random 64-bit numbers, so these 16-bit IDs do not collide with them. Each ID
         // selects its own source port.
-        let [host, leaving, arriving, to_containers] =
+        let [host_id, outbound_id, inbound_id, container_id] =
             std::array::from_fn(|_| u64::from(rand::random::<u16>()));
         let to: BTreeMap<Subnet, IpAddr> =
             peers.iter().map(|peer| (peer.subnet, peer.subnet.base())).collect();
-        let tunnel = self.context.wanted.device;
+        let tunnel = self.context.firewall.device;
         let min_length = min_packet_length(self.me.subnet.family());
         let injector = Injector::open(tunnel.as_str(), self.neighbours(tunnel.as_str()).await);
         let injector = injector
@@ -227,29 +230,29 @@ impl Prober {
                 // Use a random source port in the dynamic range.
                 endpoint.connect(*peer, 0xc000 | rand::random::<u16>());
             }
-            let leaves = endpoint.probe_paths(leaving, min_length, &to, REPLY_TIMEOUT);
-            let arrives = async {
+            let outbound = endpoint.probe_paths(outbound_id, min_length, &to, REPLY_TIMEOUT);
+            let inbound = async {
                 let Some(injector) = &injector else { return BTreeMap::new() };
                 let known = to.iter().filter(|(_, peer)| injector.has_neighbour(**peer));
                 let known = known.map(|(subnet, peer)| (*subnet, *peer)).collect();
                 let send = |to, id, _| injector.send(endpoint.address(), to, id);
-                endpoint.probe(arriving, min_length, &known, REPLY_TIMEOUT, send).await
+                endpoint.probe(inbound_id, min_length, &known, REPLY_TIMEOUT, send).await
             };
-            let (left, arrived) = tokio::join!(leaves, arrives);
-            left.values().chain(arrived.values()).any(|crossing| crossing.longest == 0)
+            let (outbound_paths, inbound_paths) = tokio::join!(outbound, inbound);
+            outbound_paths.values().chain(inbound_paths.values()).any(|path| path.longest == 0)
         };
         let bridge = self.bridge(endpoint).await;
-        let single = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
+        let container_ips = self.neighbours(&bridge).await.into_iter().map(|(_, ip)| ip).filter(|ip| {
             self.me.subnet.contains(*ip) && endpoint.is_none_or(|endpoint| endpoint.address() != *ip)
         });
-        let all: Vec<IpAddr> = single.collect();
-        let mut single: Vec<IpAddr> = all.iter().copied().take(max_containers).collect();
+        let all: Vec<IpAddr> = container_ips.collect();
+        let mut container_ips: Vec<IpAddr> = all.iter().copied().take(max_containers).collect();
         // Also probe an unused address. A rule that lets it pass is a deliberate policy for specific
         // containers.
         if endpoint.is_none() && !all.is_empty() {
             let family = self.me.subnet.family();
             let last = number(self.me.subnet.last());
-            single.extend(
+            container_ips.extend(
                 (number(self.me.subnet.first_host()) + 1..last)
                     .rev()
                     .map(|it| family.address(it))
@@ -257,17 +260,18 @@ impl Prober {
             );
         }
         if let (Some(injector), Some(peer)) = (&injector, to.values().next()) {
-            for container in &single {
-                injector.send(*container, *peer, to_containers);
+            for container in &container_ips {
+                injector.send(*container, *peer, container_id);
             }
         }
-        let (echoes, containers) = tokio::join!(probe(&self.me, host, &ECHOES, peers.to_vec()), containers);
-        if !single.is_empty() {
+        let (echoes, containers) =
+            tokio::join!(probe(&self.me, host_id, &ECHOES, peers.to_vec()), containers);
+        if !container_ips.is_empty() {
             sleep(DELIVERY_DELAY).await;
         }
         let unsent = echoes.is_err();
         let echoes = echoes.is_ok_and(|echoes| echoes.iter().any(|echo| echo.sent > 0 && echo.received == 0));
-        Lost { echoes, containers, unsent, tried: single }
+        Lost { echoes, containers, unsent, probed: container_ips }
     }
 
     /// Returns the neighbour entries of a device.
@@ -297,9 +301,9 @@ impl Prober {
             return Some(vec![not_forwarding(family)]);
         }
         let netlink = self.me.netlink().ok()?;
-        let shut = device_faults(&netlink, &self.me).await;
-        if !shut.is_empty() {
-            return Some(shut);
+        let faults = device_faults(&netlink, &self.me).await;
+        if !faults.is_empty() {
+            return Some(faults);
         }
         // The operator's routes may lead anywhere.
         for peer in peers.iter().filter(|_| self.context.routing != Routing::Operator) {
@@ -325,22 +329,22 @@ impl Prober {
     /// endpoint, `probed` lists the probed container addresses.
     async fn check_trace(
         &self,
-        drops: &BTreeMap<RuleId, BTreeSet<Stage>>,
-        tried: Option<&[IpAddr]>,
+        drops: &BTreeMap<RuleId, BTreeSet<TrafficKind>>,
+        probed: Option<&[IpAddr]>,
     ) -> Findings {
         let mut found = Vec::new();
-        for (id, stages) in drops {
+        for (id, kinds) in drops {
             let rule = rule_lookup::rule(id).await;
-            let stages = rule::relevant_stages(&rule, stages, tried);
-            if let Some(first) = stages.first() {
-                found.push((*first, self.fault_of(&rule, &stages)));
+            let kinds = rule::relevant_drops(&rule, kinds, probed);
+            if let Some(first) = kinds.first() {
+                found.push((*first, self.fault_of(&rule, &kinds)));
             }
         }
         let first = found.iter().map(|(first, _)| *first).min();
-        let faults = found.into_iter().filter(|(stage, _)| Some(*stage) == first).map(|(_, fault)| fault);
+        let faults = found.into_iter().filter(|(kind, _)| Some(*kind) == first).map(|(_, fault)| fault);
         Findings {
             faults: faults.collect(),
-            drops_echoes: first == Some(Stage::Echoes),
+            drops_echoes: first == Some(TrafficKind::Echoes),
             has_passed: first.is_none(),
         }
     }
@@ -348,7 +352,7 @@ impl Prober {
     /// Looks for a kernel or rule counter that increased while probes were lost.
     async fn check_counters(
         &self,
-        stage: Stage,
+        kind: TrafficKind,
         before: &Counts,
         saved: Result<String, Fault>,
     ) -> Option<Findings> {
@@ -356,29 +360,29 @@ impl Prober {
             (Some(fault), _) | (None, Err(fault)) => return Some(Findings::from_faults([fault])),
             (None, Ok(saved)) => saved,
         };
-        if let Some((chain, fault)) = self.dropped_by_legacy(stage, &saved).await {
-            let drops_echoes = stage == Stage::Echoes && chain != "FORWARD";
+        if let Some((chain, fault)) = self.dropped_by_legacy(kind, &saved).await {
+            let drops_echoes = kind == TrafficKind::Echoes && chain != "FORWARD";
             return Some(Findings { drops_echoes, ..Findings::from_faults([fault]) });
         }
         let after = counts(self.me.subnet.family());
-        let fault = explain(before, &after, self.context.wanted.device.as_str(), &self.context.uplink)?;
+        let fault = explain(before, &after, self.context.firewall.device.as_str(), &self.context.uplink)?;
         Some(Findings::from_faults([fault]))
     }
 
     /// Returns the `iptables-legacy` rule that has dropped packets since the counters were `saved`, with its chain.
-    async fn dropped_by_legacy(&self, stage: Stage, saved: &str) -> Option<(String, Fault)> {
+    async fn dropped_by_legacy(&self, kind: TrafficKind, saved: &str) -> Option<(String, Fault)> {
         let family = self.me.subnet.family();
         let dropped = legacy::dropped(saved, &rule_lookup::legacy_counters(family).await.ok()?)?;
         let chain = dropped.chain.clone();
-        let stage = if chain == "FORWARD" { Stage::Containers } else { stage };
+        let kind = if chain == "FORWARD" { TrafficKind::Containers } else { kind };
         let rule = rule_lookup::legacy_rule(family, dropped).await?;
-        Some((chain, self.fault_of(&rule, &[stage].into())))
+        Some((chain, self.fault_of(&rule, &[kind].into())))
     }
 
-    fn fault_of(&self, rule: &rule::Rule, stages: &BTreeSet<Stage>) -> Fault {
+    fn fault_of(&self, rule: &rule::Rule, kinds: &BTreeSet<TrafficKind>) -> Fault {
         let peers: Vec<IpAddr> = self.targets().iter().map(|it| it.public_ip).collect();
-        let tunnel = rule::Tunnel { wrapping: self.me.wrapping, peers: &peers };
-        rule::fault(rule, stages, &self.context.wanted, tunnel)
+        let tunnel = rule::Tunnel { encapsulation: self.me.encapsulation, peers: &peers };
+        rule::fault(rule, kinds, &self.context.firewall, tunnel)
     }
 }
 
@@ -424,7 +428,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_interface_is_named_whichever_problem_was_noticed_first() {
+    fn lost_interface_takes_precedence_over_earlier_problems() {
         let cause = |codes: &[Code]| likeliest_cause(codes.iter().map(|code| (*code, ()))).map(|it| it.0);
         assert_eq!(cause(&[Code::HostAddress, Code::Routes]), Some(Code::HostAddress));
         assert_eq!(cause(&[Code::Routes, Code::StoreAway, Code::HostAddress]), Some(Code::HostAddress));

@@ -22,13 +22,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 impl Prober {
     /// Waits for the fast path to attach to the probe endpoint's port, and returns whether it did.
     pub(super) async fn wait_for_fast_path(&self) -> bool {
-        let port = Attachment::Last.device(&self.me);
-        let end = Instant::now() + ATTACH_TIMEOUT;
+        let port = Attachment::Main.device(&self.me);
+        let deadline = Instant::now() + ATTACH_TIMEOUT;
         while let Some(fast_path) = self.status.report().fast_path.filter(|fast_path| fast_path.on) {
             if fast_path.ports.contains(&port) {
                 return true;
             }
-            if fast_path.shaped_ports.contains(&port) || Instant::now() >= end {
+            if fast_path.shaped_ports.contains(&port) || Instant::now() >= deadline {
                 break;
             }
             sleep(POLL_INTERVAL).await;
@@ -43,21 +43,22 @@ impl Prober {
         endpoint: &ProbeEndpoint,
         id: u64,
         remotes: &BTreeMap<Subnet, IpAddr>,
-        crossings: &mut BTreeMap<Subnet, ContainerPath>,
+        paths: &mut BTreeMap<Subnet, ContainerPath>,
     ) {
         let mtu = self.me.mtu.get();
-        let healthy = crossings.iter().filter(|(_, crossing)| crossing.longest >= mtu);
+        let healthy = paths.iter().filter(|(_, path)| path.longest >= mtu);
         let healthy = healthy.filter_map(|(subnet, _)| remotes.get(subnet).copied()).collect();
-        let taken = || self.status.report().fast_path.map(|now| (now.sent.fast_path, now.received.fast_path));
-        let before = taken();
+        let fast_path_counts =
+            || self.status.report().fast_path.map(|now| (now.sent.fast_path, now.received.fast_path));
+        let before = fast_path_counts();
         let found = endpoint.send_bursts(id, mtu, healthy).await;
         // If the host marks or rewrites these packets, none takes the fast path, and the result is
         // meaningless.
-        if taken() == before {
+        if fast_path_counts() == before {
             return;
         }
-        for (subnet, crossing) in crossings {
-            crossing.by_fast_path = remotes.get(subnet).and_then(|remote| found.get(remote)).copied();
+        for (subnet, path) in paths {
+            path.by_fast_path = remotes.get(subnet).and_then(|remote| found.get(remote)).copied();
         }
     }
 }

@@ -56,11 +56,15 @@ pub(crate) async fn device_faults(netlink: &Netlink, me: &Identity) -> Vec<Fault
 }
 
 /// Returns a fault if the kernel routes to `peer` through an interface other than overlayd's uplink.
-pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &ProbeContext) -> Option<Fault> {
+pub(super) async fn other_interface(
+    netlink: &Netlink,
+    peer: IpAddr,
+    context: &ProbeContext,
+) -> Option<Fault> {
     let netlink = netlink.for_family(Family::of(peer));
     let index = netlink.interface_towards(peer).await.ok()??;
     let host = netlink.host_state(None, None).await.ok()?;
-    let name = &host.interfaces.iter().find(|it| it.index == index && it.name != own.uplink)?.name;
+    let name = &host.interfaces.iter().find(|it| it.index == index && it.name != context.uplink)?.name;
     let network_of = |interface: &str| {
         let mut networks = host.networks.iter().filter(|it| matches!(it.by, ReachedBy::Address { .. }));
         networks.find(|it| it.interface == interface && it.network.contains(peer)).map(|it| it.network)
@@ -72,10 +76,10 @@ pub(super) async fn other_interface(netlink: &Netlink, peer: IpAddr, own: &Probe
         name,
         network: network_of(name),
         is_bridge_without_peer: is_bridge && !is_neighbour,
-        uplink: &own.uplink,
-        address: own.address,
-        is_in_uplinks_network: network_of(&own.uplink).is_some(),
-        is_strict: peer.is_ipv4() && has_strict_rp_filter(&own.uplink),
+        uplink: &context.uplink,
+        address: context.address,
+        is_in_uplinks_network: network_of(&context.uplink).is_some(),
+        is_strict: peer.is_ipv4() && has_strict_rp_filter(&context.uplink),
     };
     Some(found.fault())
 }
@@ -94,20 +98,20 @@ pub(super) async fn route_override(
     context: &ProbeContext,
     subnet: Subnet,
 ) -> Option<Fault> {
-    let wanted = &context.wanted;
-    let tunnel = wanted.device;
-    let is_right =
-        |name: &str| [Some(tunnel), wanted.uplink].into_iter().flatten().any(|it| it.as_str() == name);
-    let unread = |error: &NetlinkError| debug!("looking up the route to {subnet}: {error}");
-    let towards = netlink.interface_towards(subnet.base()).await.inspect_err(unread).ok()?;
-    let interfaces = netlink.interfaces().await.inspect_err(unread).ok()?;
+    let firewall = &context.firewall;
+    let tunnel = firewall.device;
+    let is_expected =
+        |name: &str| [Some(tunnel), firewall.uplink].into_iter().flatten().any(|it| it.as_str() == name);
+    let log_error = |error: &NetlinkError| debug!("looking up the route to {subnet}: {error}");
+    let towards = netlink.interface_towards(subnet.base()).await.inspect_err(log_error).ok()?;
+    let interfaces = netlink.interfaces().await.inspect_err(log_error).ok()?;
     let via = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
-        Some(interface) if is_right(&interface.name) => return None,
+        Some(interface) if is_expected(&interface.name) => return None,
         Some(interface) => format!("through {}", interface.name),
         None => "nowhere".to_owned(),
     };
     let fix = if context.routing == Routing::Cloud {
-        format!("add a route to {} through the gateway of {tunnel}", wanted.network)
+        format!("add a route to {} through the gateway of {tunnel}", firewall.network)
     } else {
         format!(
             "remove the route or rule that another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",

@@ -36,7 +36,7 @@ pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
                 keepalives.finish(&results, now);
             }
             for (subnet, bytes) in sessions.bytes() {
-                keepalives.count(subnet.base(), bytes, now);
+                keepalives.record_bytes(subnet.base(), bytes, now);
             }
             keepalives.take_due(now)
         };

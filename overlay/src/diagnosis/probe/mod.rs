@@ -63,19 +63,19 @@ use crate::problem::{log_warn, should_log};
 /// The maximum number of echoes answered per second.
 pub(crate) const REPLIES_PER_S: u32 = 5_000;
 /// The maximum number of requests that run at the same time.
-const CONCURRENT: usize = 4;
+const MAX_CONCURRENT_REQUESTS: usize = 4;
 /// The maximum number of running and queued requests. Further ones are ignored with a warning. Queued
 /// requests are reported as started, so that `cli` waits for them.
-const ACCEPTED: usize = 4 * CONCURRENT;
+const MAX_ACCEPTED_REQUESTS: usize = 4 * MAX_CONCURRENT_REQUESTS;
 /// How many datagrams are sent back to back before a 1 ms pause, so that a large mesh does not flood the
 /// uplink.
 const BURST: usize = 64;
 /// How many request IDs are remembered, so that no request runs twice.
-const REMEMBERED: usize = 256;
+const MAX_REMEMBERED_IDS: usize = 256;
 /// How long WireGuard may take to agree on keys.
-const HANDSHAKE: Duration = Duration::from_millis(300);
+const HANDSHAKE_DELAY: Duration = Duration::from_millis(300);
 /// If probing takes longer than this, `cli` is notified that a report will follow.
-const SLOW: Duration = Duration::from_secs(1);
+const SLOW_THRESHOLD: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// This host in one address family, as its reports describe it.
@@ -91,7 +91,7 @@ pub(crate) struct Identity {
     pub vni: Vni,
     /// The device that the overlay's packets come from and go to.
     pub device: DeviceName,
-    pub wrapping: Encapsulation,
+    pub encapsulation: Encapsulation,
     /// Whether packets to other hosts are encrypted.
     pub is_encrypted: bool,
     /// The MTU that containers are to use.
@@ -163,7 +163,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
         }
         lock(&prober.heard).count(echo.id, from.ip());
         if let Some(keepalives) = &prober.keepalives {
-            lock(keepalives).heard(echo.id, from.ip(), subnet.base(), Instant::now());
+            lock(keepalives).record_echo(echo.id, from.ip(), subnet.base(), Instant::now());
         }
         let reply = Echo { reply: true, ..echo }.encode();
         if let Err(error) = socket.send_to(&reply, from).await {
@@ -175,7 +175,7 @@ async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {
 /// The configuration that [`serve`] needs to find out why packets do not arrive.
 pub(crate) struct ProbeContext {
     /// The desired firewall configuration of the overlay.
-    pub wanted: FirewallConfig,
+    pub firewall: FirewallConfig,
     /// The interface that the tunnel's packets go through.
     pub uplink: String,
     /// This host's address on the uplink.
@@ -184,7 +184,7 @@ pub(crate) struct ProbeContext {
     /// the probes inside it.
     pub is_one_flow: bool,
     /// The interval between the tunnel's keepalives, if the backend uses any.
-    pub keepalive_turn: Option<Duration>,
+    pub keepalive_interval: Option<Duration>,
     pub routing: Routing,
     /// The leases of the other hosts, `None` until they are known.
     pub targets: Receiver<Option<Vec<ProbeTarget>>>,
@@ -196,7 +196,7 @@ pub(crate) async fn serve(
     exchange: Exchange,
     probers: Vec<Arc<Prober>>,
     isolation: Isolation,
-    asked: Sender<u64>,
+    report_requests: Sender<u64>,
 ) {
     // Before the leases are known a report would be empty.
     for prober in &probers {
@@ -207,27 +207,27 @@ pub(crate) async fn serve(
     let (received, mut requests) = mpsc::channel(1);
     let mut known: VecDeque<u64> = VecDeque::new();
     let mut running = JoinSet::new();
-    let slots = Semaphore::new(CONCURRENT);
+    let slots = Semaphore::new(MAX_CONCURRENT_REQUESTS);
     let server =
         Arc::new(Server { exchange, probers, isolation, participation: Participation::default(), slots });
     let performing = async {
         while let Some(request) = requests.recv().await {
             let (id, text) = match request {
                 Request::Report(number) => {
-                    asked.send_if_modified(|known| std::mem::replace(known, number) != number);
+                    report_requests.send_if_modified(|known| std::mem::replace(known, number) != number);
                     continue;
                 }
                 Request::Probes { id, .. } if known.contains(&id) => continue,
                 Request::Probes { id, text } => (id, text),
             };
             known.push_back(id);
-            if known.len() > REMEMBERED {
+            if known.len() > MAX_REMEMBERED_IDS {
                 known.pop_front();
             }
             while running.try_join_next().is_some() {}
-            if running.len() >= ACCEPTED {
+            if running.len() >= MAX_ACCEPTED_REQUESTS {
                 log_warn(&format!(
-                    "ignoring a request from `cli ping-mesh`: {ACCEPTED} others are under way"
+                    "ignoring a request from `cli ping-mesh`: {MAX_ACCEPTED_REQUESTS} others are under way"
                 ));
                 continue;
             }
@@ -267,7 +267,7 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
     if step.is_some() && chosen.is_none() {
         return;
     }
-    let found = match request {
+    let results = match request {
         Ok(ProbeRequest { step: Some(Step::Attend { session, .. }), .. }) => {
             participation.join(session, probers).await;
             vec![]
@@ -293,8 +293,8 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
                 let _slot = slots.acquire().await;
                 join_all(probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()))).await
             });
-            if let Ok(found) = timeout(SLOW, &mut probing).await {
-                found
+            if let Ok(results) = timeout(SLOW_THRESHOLD, &mut probing).await {
+                results
             } else {
                 tokio::join!(probing, exchange.started(id, me.subnet)).0
             }
@@ -304,8 +304,8 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
             vec![(skipped_probes(&first.targets(), &error.to_string()), None)]
         }
     };
-    let mut found = found.into_iter();
-    let [(probes, host), (ipv6, ipv6_host)] = std::array::from_fn(|_| found.next().unwrap_or_default());
+    let mut results = results.into_iter();
+    let [(probes, host), (ipv6, ipv6_host)] = std::array::from_fn(|_| results.next().unwrap_or_default());
     let report = ProbeReport {
         version: VERSION,
         subnet: me.subnet,
@@ -332,7 +332,7 @@ async fn probe_all(
     targets.retain(|target| chosen.is_none_or(|chosen| chosen.contains(&target.host)));
     if me.is_encrypted {
         trigger_handshakes(me, &targets).await;
-        sleep(HANDSHAKE).await;
+        sleep(HANDSHAKE_DELAY).await;
     }
     let echoes = echoes(me, id, request, &targets);
     if !request.containers {
@@ -365,12 +365,12 @@ fn skipped_probes(targets: &[ProbeTarget], why: &str) -> Vec<Probe> {
 /// Describes why a probe could not be sent, without the errno number.
 fn describe_send_error(error: &io::Error) -> String {
     let text = error.to_string();
-    let words = match error.kind() {
+    let message = match error.kind() {
         io::ErrorKind::AddrNotAvailable => "the sender's tunnel device is missing or has no address",
         io::ErrorKind::PermissionDenied => "dropped on the sending host",
         _ => text.split(" (os error").next().unwrap_or_default(),
     };
-    words.to_owned()
+    message.to_owned()
 }
 
 /// Sends `count` probes to every target, all targets in each round, and gathers the answers.

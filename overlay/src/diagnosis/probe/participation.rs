@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use super::{CONCURRENT, Prober};
+use super::{MAX_CONCURRENT_REQUESTS, Prober};
 use crate::host::system::mutex::lock;
 
 const TICK: Duration = Duration::from_millis(50);
@@ -55,7 +55,7 @@ impl Participation {
             false
         });
         let mut sessions = lock(&self.0);
-        if sessions.len() == CONCURRENT {
+        if sessions.len() == MAX_CONCURRENT_REQUESTS {
             sessions.pop_front();
         }
         sessions.push_back(Session { number, release, task });

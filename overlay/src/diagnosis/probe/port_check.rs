@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::debug;
 
-use super::{BURST, CONCURRENT, REPLIES_PER_S};
+use super::{BURST, MAX_CONCURRENT_REQUESTS, REPLIES_PER_S};
 use crate::diagnosis::rounds::port_check::{PortProbe, PortTest};
 use crate::host::system::mutex::lock;
 
@@ -70,17 +70,17 @@ impl Listeners {
         let mut task = JoinSet::new();
         task.spawn(async move {
             let answering = sockets.iter().map(|(socket, me)| answer(socket, *me, &hosts, &unheard));
-            let needed = async {
+            let finished = async {
                 let _ = timeout(MAX_DURATION, unheard.subscribe().wait_for(BTreeSet::is_empty)).await;
                 sleep(GRACE).await;
             };
             tokio::select! {
                 _ = join_all(answering) => {}
-                () = needed => {}
+                () = finished => {}
             }
         });
         let mut tasks = lock(&self.0);
-        if tasks.len() == CONCURRENT {
+        if tasks.len() == MAX_CONCURRENT_REQUESTS {
             tasks.pop_front();
         }
         tasks.push_back(task);
@@ -122,9 +122,9 @@ async fn answer(
             sleep(INTERVAL).await;
             continue;
         };
-        let asked = PortProbe::from_raw(Family::of(from.ip()), &packet[..length])
+        let request = PortProbe::from_raw(Family::of(from.ip()), &packet[..length])
             .filter(|(probe, _)| !probe.reply && probe.id == me.id && hosts.contains(&probe.from));
-        let Some((probe, port)) = asked.filter(|_| limit.take(Instant::now().into_std())) else { continue };
+        let Some((probe, port)) = request.filter(|_| limit.take(Instant::now().into_std())) else { continue };
         unheard.send_if_modified(|unheard| unheard.remove(&probe.from));
         let reply = PortProbe { reply: true, id: me.id, from: me.base };
         let reply = reply.to_raw(me.tunnel, SocketAddr::new(from.ip(), port)).unwrap_or_default();
@@ -149,8 +149,8 @@ pub(super) async fn probe_ports(
     let request = PortProbe { reply: false, id: me.id, from: me.base }.encode();
     let mut test = PortTest::new(hosts.keys().copied());
     while !test.is_complete() && Instant::now() < end {
-        for some in test.send(&is_listening).chunks(BURST) {
-            for host in some {
+        for batch in test.send(&is_listening).chunks(BURST) {
+            for host in batch {
                 // Ignore errors: a local rule that drops the datagram is part of what is tested.
                 let _ = socket.send_to(&request, (hosts[host], me.tunnel.port())).await;
             }

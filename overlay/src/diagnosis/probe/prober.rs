@@ -37,7 +37,7 @@ pub(crate) struct Prober {
     /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
     /// Whether the prober of the other family has the same tunnel, and tests it.
-    is_second: bool,
+    shares_tunnel: bool,
 }
 
 impl Prober {
@@ -46,21 +46,22 @@ impl Prober {
         me: Identity,
         context: ProbeContext,
         status: Arc<dyn Source>,
-        first: Option<&Self>,
+        other_family: Option<&Self>,
     ) -> Self {
-        let is_second = first
-            .is_some_and(|first| first.me.device == me.device && first.context.address == context.address);
+        let shares_tunnel = other_family.is_some_and(|other_family| {
+            other_family.me.device == me.device && other_family.context.address == context.address
+        });
         Self {
-            endpoint: EndpointSlot::new(Attachment::Last),
-            docker0_endpoint: EndpointSlot::new(Attachment::First),
+            endpoint: EndpointSlot::new(Attachment::Main),
+            docker0_endpoint: EndpointSlot::new(Attachment::Docker0),
             listeners: Listeners::default(),
             heard: std::sync::Mutex::default(),
             examining: Mutex::default(),
-            keepalives: context.keepalive_turn.map(|turn| Keepalives::new(turn).into()),
+            keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
             me,
             context,
             status,
-            is_second,
+            shares_tunnel,
         }
     }
 
@@ -68,9 +69,9 @@ impl Prober {
     /// families, and two tests of one flow would interfere.
     pub(super) fn tests_tunnel_to(&self, peer: &ProbeTarget, sessions: &Sessions) -> bool {
         let family = Family::of(self.context.address);
-        !self.is_second
+        !self.shares_tunnel
             && Family::of(peer.public_ip) == family
-            && sessions.underlay(peer.subnet).is_none_or(|by| by == family)
+            && sessions.underlay(peer.subnet).is_none_or(|underlay| underlay == family)
     }
 
     /// Returns the other hosts, or an empty list until their leases are known.
@@ -80,7 +81,7 @@ impl Prober {
 }
 
 /// Returns a small random sample of the reachable targets, to represent all of them.
-pub(super) fn choose(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
+pub(super) fn sample_peers(targets: &[ProbeTarget]) -> Vec<ProbeTarget> {
     let reachable = targets.iter().filter(|target| target.skip.is_none());
     reachable.sample(&mut rand::rng(), SAMPLE_SIZE).into_iter().cloned().collect()
 }

@@ -65,13 +65,13 @@ enum Variant {
 
 /// Finds the binary for a variant, preferring plain `iptables` if it is that variant.
 async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, PathBuf)> {
-    let [usual, legacy, nft] = names(family).programs;
-    if let Some(path) = find(usual) {
+    let [default_name, legacy, nft] = names(family).programs;
+    if let Some(path) = find(default_name) {
         // Versions before 1.8 print no variant, and are always legacy.
         let version = run(&path, &["--version"], None).await.unwrap_or_default();
-        let is = if version.contains("(nf_tables)") { Variant::Nft } else { Variant::Legacy };
-        if is == wanted {
-            return Some((usual, path));
+        let actual = if version.contains("(nf_tables)") { Variant::Nft } else { Variant::Legacy };
+        if actual == wanted {
+            return Some((default_name, path));
         }
     }
     let name = if wanted == Variant::Legacy { legacy } else { nft };
@@ -82,7 +82,8 @@ async fn iptables(family: Family, wanted: Variant) -> Option<(&'static str, Path
 pub(crate) async fn rule(id: &RuleId) -> Rule {
     let RuleId { family, table, chain, handle } = id;
     let position = handle.map_or(Some(0), |handle| nftables::rule_position(family, table, chain, handle));
-    if let Some(family) = Family::ALL.into_iter().find(|of| rules::nftables::family(*of) == *family)
+    if let Some(family) =
+        Family::ALL.into_iter().find(|candidate| rules::nftables::family(*candidate) == *family)
         && TABLES.contains(&table.as_str())
         && let Some(number) = position
         && let Some(rule) = iptables_rule(family, Variant::Nft, table, chain, number).await
@@ -93,9 +94,9 @@ pub(crate) async fn rule(id: &RuleId) -> Rule {
         (None, _) => "policy drop".to_owned(),
         (Some(handle), Some(nft)) => {
             let listing = run(&nft, &["-a", "list", "chain", family, table, chain], None).await;
-            let sign = format!(" # handle {handle}");
+            let suffix = format!(" # handle {handle}");
             let listing = listing.unwrap_or_default();
-            let line = listing.lines().find_map(|line| line.strip_suffix(&sign));
+            let line = listing.lines().find_map(|line| line.strip_suffix(&suffix));
             line.map_or_else(|| format!("rule with the handle {handle}"), |line| line.trim().to_owned())
         }
         (Some(handle), None) => format!("rule with the handle {handle}"),
@@ -137,8 +138,8 @@ async fn iptables_rule(
     };
     let before = before.iter().map(|rule| (*rule).to_owned()).collect();
     // The boot-time file holds only the rules of the default binary.
-    let IptablesNames { programs: [usual, ..], files, .. } = names(family);
-    let file = files.into_iter().find(|file| program == usual && Path::new(file).exists());
+    let IptablesNames { programs: [default_name, ..], files, .. } = names(family);
+    let file = files.into_iter().find(|file| program == default_name && Path::new(file).exists());
     let [table, chain, text] = [table, chain, text].map(str::to_owned);
     Some(Rule {
         program,
@@ -159,29 +160,32 @@ async fn iptables_rule(
 /// Returns the fault to report if legacy rules may exist but cannot be read.
 pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     let IptablesNames { programs: [_, legacy, _], legacy_tables, .. } = names(family);
-    let unread = |are: &str, fix: String| Fault {
+    let unreadable_fault = |prefix: &str, fix: String| Fault {
         code: Code::PacketFilter,
         what: format!(
-            "{are} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
+            "{prefix} rules of {legacy}, which overlayd cannot read, and they may drop the overlay's packets"
         ),
         fix,
-        is_guess: are.contains("may"),
+        is_guess: prefix.contains("may"),
         ..Fault::default()
     };
     match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
         Ok(names) if !names.trim().is_empty() => {}
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let fix = format!("{UNTIL_BOOT}run: chgrp {} /proc/net/{legacy_tables}", getegid());
-            return Err(unread("this host may have", fix));
+            return Err(unreadable_fault("this host may have", fix));
         }
         // Without that file the kernel knows only nftables.
         _ => return Ok(String::new()),
     }
     let Some((_, program)) = iptables(family, Variant::Legacy).await else {
-        return Err(unread("this host has", format!("install {legacy} (in Debian's package iptables)")));
+        return Err(unreadable_fault(
+            "this host has",
+            format!("install {legacy} (in Debian's package iptables)"),
+        ));
     };
     let name = program.file_name().map(|name| format!("{}-save", name.to_string_lossy()));
     let save = program.with_file_name(name.unwrap_or_default());
     let saved = run(&save, &["-c"], None).await;
-    saved.map_err(|error| unread("this host has", format!("make {legacy}-save work ({error})")))
+    saved.map_err(|error| unreadable_fault("this host has", format!("make {legacy}-save work ({error})")))
 }

@@ -72,9 +72,9 @@ async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result
             // A host without a route does not answer.
             let _ = socket.send_to(&packet, (*host, 0)).await;
         }
-        let end = Instant::now() + WAIT;
+        let deadline = Instant::now() + WAIT;
         while answering.len() < hosts.len() {
-            let received = timeout_at(end, socket.recv_from(&mut buffer)).await;
+            let received = timeout_at(deadline, socket.recv_from(&mut buffer)).await;
             let Ok(Ok((length, from))) = received else { break };
             if hosts.contains(&from.ip()) && is_reply(family, &buffer[..length], id) {
                 answering.insert(from.ip());

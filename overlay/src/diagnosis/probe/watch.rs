@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 
-use super::prober::{Prober, choose};
+use super::prober::{Prober, sample_peers};
 use crate::diagnosis::rounds::blockers::{Blockers, CheckResult, DELAY};
 use crate::host::kernel::ruleset_watch;
 use crate::problem::{self, Problems};
@@ -34,7 +34,7 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 // The kernel has no nftables.
                 else => std::future::pending().await,
             }
-            let peers = choose(prober.context.targets.borrow().as_deref().unwrap_or_default());
+            let peers = sample_peers(prober.context.targets.borrow().as_deref().unwrap_or_default());
             // There is nothing to test without peers or without a container bridge.
             if peers.is_empty() || prober.bridge(None).await.is_empty() {
                 sleep(DELAY).await;
@@ -48,7 +48,12 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                 problems.entry(*code).or_insert_with(|| Problems::new(*code));
             }
             for (code, problems) in &mut problems {
-                problems.set(confirmed.iter().filter(|(of, _)| of == code).map(|(_, text)| text.clone()));
+                problems.set(
+                    confirmed
+                        .iter()
+                        .filter(|(blocker_code, _)| blocker_code == code)
+                        .map(|(_, text)| text.clone()),
+                );
             }
         }
     };

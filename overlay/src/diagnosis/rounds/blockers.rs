@@ -111,7 +111,10 @@ mod tests {
 
     /// Simulates one hour. Returns the seconds at which checks ran, and the reports with their times.
     #[expect(clippy::disallowed_methods, reason = "virtual time needs a start")]
-    fn hour(changes: impl Fn(u64) -> bool, probes: impl Fn(u64) -> CheckResult) -> (Vec<u64>, Vec<String>) {
+    fn simulate_hour(
+        changes: impl Fn(u64) -> bool,
+        probes: impl Fn(u64) -> CheckResult,
+    ) -> (Vec<u64>, Vec<String>) {
         let start = Instant::now();
         let mut blockers = Blockers::new(start);
         let mut checks = Vec::new();
@@ -138,13 +141,13 @@ mod tests {
 
     #[test]
     fn clear_path_is_probed_only_at_startup_and_after_changes() {
-        assert_eq!(hour(|second| second == 100, |_| CheckResult::Passed), (vec![2, 102], vec![]));
+        assert_eq!(simulate_hour(|second| second == 100, |_| CheckResult::Passed), (vec![2, 102], vec![]));
     }
 
     #[test]
     fn transient_rule_is_not_reported() {
         let probes = |second| if second < 3 { lost(&["docker"]) } else { CheckResult::Passed };
-        assert_eq!(hour(|_| false, probes), (vec![2, 4], vec![]));
+        assert_eq!(simulate_hour(|_| false, probes), (vec![2, 4], vec![]));
     }
 
     /// firewalld reloads on a busy host, and opens only the tunnel's port.
@@ -157,7 +160,7 @@ mod tests {
                 1003..2000 => lost(&["forward"]),
                 _ => CheckResult::Passed,
             };
-            let (_, reports) = hour(|second| second == 1000 || second == 2000, probes);
+            let (_, reports) = simulate_hour(|second| second == 1000 || second == 2000, probes);
             assert_eq!(reports, ["4: {port}", "1004: {}", "1008: {forward}", "2002: free"]);
         }
     }
@@ -169,7 +172,7 @@ mod tests {
             ..1000 => lost(&["legacy"]),
             _ => CheckResult::Passed,
         };
-        let (checks, reports) = hour(|_| false, probes);
+        let (checks, reports) = simulate_hour(|_| false, probes);
         assert_eq!(checks, [2, 4, 8, 16, 32, 64, 128, 256, 512, 812, 1112]);
         assert_eq!(reports, ["4: {legacy}", "1112: free"]);
     }
@@ -177,12 +180,14 @@ mod tests {
     #[test]
     fn with_a_dead_peer_the_warning_clears_but_the_path_is_not_reported_clear() {
         let probes = |second| lost(if second < 100 { &["port"] } else { &[] });
-        assert_eq!(hour(|second| second == 100, probes).1, ["4: {port}", "104: {}"]);
+        assert_eq!(simulate_hour(|second| second == 100, probes).1, ["4: {port}", "104: {}"]);
     }
 
     #[test]
     fn constant_rule_changes_lead_to_checks_at_a_fixed_interval() {
-        for (checks, _) in [hour(|_| true, |_| CheckResult::Passed), hour(|_| true, |_| lost(&["port"]))] {
+        for (checks, _) in
+            [simulate_hour(|_| true, |_| CheckResult::Passed), simulate_hour(|_| true, |_| lost(&["port"]))]
+        {
             assert!(checks[6..].windows(2).all(|pair| pair[1] - pair[0] == 10), "{checks:?}");
             assert!(checks.last() >= Some(&3590), "{checks:?}");
         }

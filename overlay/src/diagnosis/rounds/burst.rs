@@ -116,12 +116,12 @@ mod tests {
     /// was seen before. Returns the verdict and the number of echoes sent.
     fn run(pass: impl Fn(u32, bool) -> bool) -> (Option<bool>, u32) {
         let mut bursts = BurstTest::new(7, [PEER]);
-        let mut hops = TtlChooser::default();
+        let mut ttl_chooser = TtlChooser::default();
         let mut flows = BTreeSet::new();
         let mut sent = 0;
         for _ in 0..100 {
             for (remote, id) in bursts.send() {
-                if pass(sent, !flows.insert(hops.next_ttl(id))) {
+                if pass(sent, !flows.insert(ttl_chooser.next_ttl(id))) {
                     bursts.received(remote, id);
                 }
                 sent += 1;
@@ -154,8 +154,8 @@ mod tests {
 
     #[test]
     fn ordinary_echoes_never_reuse_the_previous_ttl_or_the_burst_ttl() {
-        let mut hops = TtlChooser::default();
-        let all: Vec<u8> = (0..1000).map(|_| hops.next_ttl(7)).collect();
+        let mut ttl_chooser = TtlChooser::default();
+        let all: Vec<u8> = (0..1000).map(|_| ttl_chooser.next_ttl(7)).collect();
         assert!(all.windows(2).all(|two| two[0] != two[1] && two[0] > DEFAULT_TTL), "{all:?}");
     }
 }

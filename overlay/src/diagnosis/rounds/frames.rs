@@ -70,8 +70,8 @@ impl EndpointAddress {
         let ip = probe_address(subnet)?;
         let [.., a, b, c, d] = number(ip).to_be_bytes();
         // A bridge has one endpoint for each address family, and their MAC addresses must differ.
-        let maker = if ip.is_ipv4() { 0x42 } else { 0x46 };
-        Some(Self { ip, mac: [0x02, maker, a, b, c, d] })
+        let family_byte = if ip.is_ipv4() { 0x42 } else { 0x46 };
+        Some(Self { ip, mac: [0x02, family_byte, a, b, c, d] })
     }
 
     /// Builds a probe for duplicate address detection (RFC 5227 section 2.1.1, RFC 4862 section 5.4.2).
@@ -117,11 +117,11 @@ impl EndpointAddress {
     }
 
     /// Builds the Ethernet and IP headers of a packet to `to`, with the bridge as the gateway.
-    fn packet(&self, bridge: [u8; 6], to: IpAddr, hops: u8) -> PacketBuilderStep<IpHeaders> {
+    fn packet(&self, bridge: [u8; 6], to: IpAddr, ttl: u8) -> PacketBuilderStep<IpHeaders> {
         let frame = PacketBuilder::ethernet2(self.mac, bridge);
         match self.ip {
-            IpAddr::V4(own) => frame.ipv4(own.octets(), ipv4(to).octets(), hops),
-            IpAddr::V6(own) => frame.ipv6(own.octets(), ipv6(to).octets(), hops),
+            IpAddr::V4(own) => frame.ipv4(own.octets(), ipv4(to).octets(), ttl),
+            IpAddr::V6(own) => frame.ipv6(own.octets(), ipv6(to).octets(), ttl),
         }
     }
 
@@ -154,12 +154,12 @@ impl EndpointAddress {
         to: IpAddr,
         echo: &Echo,
         length: u16,
-        hops: u8,
+        ttl: u8,
     ) -> Vec<u8> {
         let mut payload = echo.encode().to_vec();
         payload.resize(ECHO_BYTES + usize::from(length.saturating_sub(min_packet_length(Family::of(to)))), 0);
         let (source, destination) = ports(echo);
-        let packet = self.packet(bridge, to, hops).udp(source, destination);
+        let packet = self.packet(bridge, to, ttl).udp(source, destination);
         let mut frame = Vec::with_capacity(packet.size(payload.len()));
         // Writing fails only for an oversized payload, which a `u16` length rules out.
         let _ = packet.write(&mut frame, &payload);
@@ -204,11 +204,11 @@ impl EndpointAddress {
             }
             TransportSlice::Icmpv4(icmp) => {
                 use DestUnreachableHeader::FragmentationNeeded;
-                let is_it = matches!(
+                let is_too_big = matches!(
                     icmp.icmp_type(),
                     Icmpv4Type::DestinationUnreachable(FragmentationNeeded { .. })
                 );
-                parse_too_big(icmp.payload()).filter(|_| is_it && to == self.ip)
+                parse_too_big(icmp.payload()).filter(|_| is_too_big && to == self.ip)
             }
             TransportSlice::Icmpv6(icmp) if matches!(icmp.icmp_type(), Icmpv6Type::PacketTooBig { .. }) => {
                 parse_too_big(icmp.payload()).filter(|_| to == self.ip)
@@ -249,9 +249,10 @@ impl EndpointAddress {
             return (packet.sender_mac != self.mac).then_some(ReceivedFrame::Duplicate);
         }
         // ARP probes are answered too, so that their sender learns that the address is taken.
-        let is_question = packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
+        let is_request_for_us =
+            packet.operation == ArpOperation::REQUEST && packet.target_ipv4 == own.octets();
         let answer = || self.arp([own, packet.sender_ipv4.into()], Some(packet.sender_mac));
-        is_question.then(|| ReceivedFrame::Solicitation { answer: answer() })
+        is_request_for_us.then(|| ReceivedFrame::Solicitation { answer: answer() })
     }
 }
 
@@ -262,8 +263,8 @@ impl EndpointAddress {
 fn ports(echo: &Echo) -> (u16, u16) {
     let [.., high, low] = echo.id.to_be_bytes();
     // Use a port in the dynamic range (RFC 6335 section 6).
-    let own = u16::from_be_bytes([high, low]) | 0xc000;
-    if echo.reply { (PORT, own) } else { (own, PORT) }
+    let source_port = u16::from_be_bytes([high, low]) | 0xc000;
+    if echo.reply { (PORT, source_port) } else { (source_port, PORT) }
 }
 
 /// Parses the start of the original packet, as quoted in a "packet too big" error (RFC 792, RFC 4443 section

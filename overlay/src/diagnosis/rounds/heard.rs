@@ -6,9 +6,9 @@ use std::net::IpAddr;
 
 /// How many of the latest requests are tracked. The limit is needed because any sender in the overlay can
 /// invent request IDs.
-const REQUESTS: usize = 16;
+const MAX_REQUESTS: usize = 16;
 /// The maximum number of senders tracked per request.
-const SENDERS: usize = 8192;
+const MAX_SENDERS: usize = 8192;
 
 /// Counts of echoes by request and sender.
 #[derive(Debug, Default)]
@@ -18,14 +18,14 @@ impl EchoCounts {
     /// Counts an echo of the request `id` from this address.
     pub(crate) fn count(&mut self, id: u64, from: IpAddr) {
         let at = self.0.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
-            if self.0.len() == REQUESTS {
+            if self.0.len() == MAX_REQUESTS {
                 self.0.pop_front();
             }
             self.0.push_back((id, BTreeMap::new()));
             self.0.len() - 1
         });
         let senders = &mut self.0[at].1;
-        if senders.len() < SENDERS || senders.contains_key(&from) {
+        if senders.len() < MAX_SENDERS || senders.contains_key(&from) {
             let count = senders.entry(from).or_default();
             *count = count.saturating_add(1);
         }
@@ -53,6 +53,6 @@ mod tests {
         for id in 0..1000 {
             heard.count(1000 + id, a);
         }
-        assert_eq!((heard.get(7, a), heard.get(1999, a), heard.0.len()), (0, 1, REQUESTS));
+        assert_eq!((heard.get(7, a), heard.get(1999, a), heard.0.len()), (0, 1, MAX_REQUESTS));
     }
 }

@@ -89,7 +89,7 @@ impl Verdict {
     /// Returns the state after a reply. After a loss, two proofs are required: a packet from the peer may
     /// have opened the peer's firewall and then been dropped, unnoticed, by this host's.
     fn answered(self, is_proof: bool, now: Instant) -> Self {
-        let more = u8::from(is_proof);
+        let new_proofs = u8::from(is_proof);
         match self {
             Self::InDoubt { proofs: 1, .. }
             | Self::Closed { proofs: 1, .. }
@@ -101,10 +101,10 @@ impl Verdict {
             }
             Self::Open { is_fresh: true } => Self::Open { is_fresh: false },
             Self::InDoubt { lost, answers: answers @ ..2, proofs } => {
-                Self::InDoubt { lost, answers: answers + 1, proofs: proofs + more }
+                Self::InDoubt { lost, answers: answers + 1, proofs: proofs + new_proofs }
             }
             Self::Closed { lost, proofs } if now.duration_since(lost) < CLOSED_TTL => {
-                Self::Closed { lost, proofs: proofs + more }
+                Self::Closed { lost, proofs: proofs + new_proofs }
             }
             _ => Self::Untested,
         }
@@ -152,7 +152,7 @@ impl Keepalives {
 
     /// Records the tunnel's byte counters for a peer. IP-in-IP has no such counters, so there only echoes
     /// count as traffic.
-    pub(crate) fn count(&mut self, peer: IpAddr, bytes: [u64; 2], now: Instant) {
+    pub(crate) fn record_bytes(&mut self, peer: IpAddr, bytes: [u64; 2], now: Instant) {
         let Some(peer) = self.peers.get_mut(&peer) else { return };
         let before = peer.bytes.replace(bytes).unwrap_or(bytes);
         if before.into_iter().zip(bytes).any(|(before, after)| before.abs_diff(after) > EMPTY_PACKET_BYTES) {
@@ -196,7 +196,7 @@ impl Keepalives {
     }
 
     /// Records an incoming echo of the request `id`. `own` is this host's address.
-    pub(crate) fn heard(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
+    pub(crate) fn record_echo(&mut self, id: u64, from: IpAddr, own: IpAddr, now: Instant) {
         let collision_window = self.collision_window();
         let Some(peer) = self.peers.get_mut(&from) else { return };
         peer.last_traffic = now;

@@ -24,7 +24,7 @@ struct Pair {
     open_until: [Option<u64>; 2],
     /// The bytes that each host has sent and received.
     bytes: [[u64; 2]; 2],
-    is_cut: bool,
+    is_link_down: bool,
     start: Instant,
     second: u64,
 }
@@ -52,7 +52,7 @@ impl Pair {
             timeouts,
             open_until,
             bytes: [[0; 2]; 2],
-            is_cut: false,
+            is_link_down: false,
             start: Instant::now(),
             second: 0,
         }
@@ -62,14 +62,14 @@ impl Pair {
         self.start + Duration::from_secs(self.second)
     }
 
-    fn can_begin(&self, from: usize) -> bool {
+    fn can_initiate(&self, from: usize) -> bool {
         let to = 1 - from;
-        !self.is_cut && (self.timeouts[to].is_none() || self.open_until[to] >= Some(self.second))
+        !self.is_link_down && (self.timeouts[to].is_none() || self.open_until[to] >= Some(self.second))
     }
 
     /// Sends a packet, and returns whether it arrives.
     fn packet(&mut self, from: usize, length: u64) -> bool {
-        let arrives = self.can_begin(from);
+        let arrives = self.can_initiate(from);
         for (host, direction) in [(from, 0), (1 - from, 1)].into_iter().take(1 + usize::from(arrives)) {
             self.open_until[host] = self.timeouts[host].map(|timeout| self.second + timeout);
             self.bytes[host][direction] += length;
@@ -83,7 +83,7 @@ impl Pair {
         let arrives = self.packet(from, 96);
         let now = self.now();
         if arrives {
-            self.hosts[to].heard(id, base(from), base(to), now);
+            self.hosts[to].record_echo(id, base(from), base(to), now);
         }
         arrives && self.packet(to, 96)
     }
@@ -91,7 +91,7 @@ impl Pair {
     fn count(&mut self) {
         let now = self.now();
         for host in [0, 1] {
-            self.hosts[host].count(base(1 - host), self.bytes[host], now);
+            self.hosts[host].record_bytes(base(1 - host), self.bytes[host], now);
         }
     }
 
@@ -126,7 +126,7 @@ impl Pair {
         }
     }
 
-    fn seen(&self) -> [Option<bool>; 2] {
+    fn verdicts(&self) -> [Option<bool>; 2] {
         [0, 1].map(|host| self.hosts[host].is_open(base(1 - host)))
     }
 }
@@ -147,9 +147,9 @@ proptest! {
         let mut can_begin = true;
         let mut is_reported_open = true;
         for _ in 0..60 {
-            can_begin &= pair.can_begin(0) && pair.can_begin(1);
-            is_reported_open &= pair.seen() == [Some(true); 2];
-            prop_assert!(pair.seen() != [Some(true); 2] || can_begin && is_reported_open);
+            can_begin &= pair.can_initiate(0) && pair.can_initiate(1);
+            is_reported_open &= pair.verdicts() == [Some(true); 2];
+            prop_assert!(pair.verdicts() != [Some(true); 2] || can_begin && is_reported_open);
             pair.run(1, &[0, 1]);
         }
         prop_assert_eq!(is_reported_open, can_begin);
@@ -161,35 +161,35 @@ proptest! {
 fn short_firewall_timeout_and_its_fix_are_detected() {
     let mut pair = Pair::new([None, Some(5)]);
     pair.run(60, &[0, 1]);
-    assert_eq!(pair.seen()[0], Some(false));
+    assert_eq!(pair.verdicts()[0], Some(false));
     // Probes open the firewall, so an answer after them shows nothing.
     for _ in 0..20 {
         pair.echo(7, 1);
         pair.run(3, &[0, 1]);
     }
-    assert_eq!(pair.seen()[0], Some(false));
+    assert_eq!(pair.verdicts()[0], Some(false));
     pair.timeouts[1] = None;
     pair.run(MAX_CONFIRMATION_S, &[0, 1]);
-    assert_eq!(pair.seen(), [Some(true); 2]);
+    assert_eq!(pair.verdicts(), [Some(true); 2]);
     for _ in 0..20 {
         pair.echo(7, 1);
         pair.run(3, &[0, 1]);
     }
-    assert_eq!(pair.seen()[0], None, "the open verdict must expire");
+    assert_eq!(pair.verdicts()[0], None, "the open verdict must expire");
 }
 
 #[test]
 fn container_traffic_neither_proves_a_path_open_nor_clears_a_closed_verdict() {
     let mut pair = Pair::with_turn(WIREGUARD_TURN, [None, Some(4)]);
     pair.run_busy(60, 128);
-    assert_eq!(pair.seen()[0], None);
+    assert_eq!(pair.verdicts()[0], None);
     pair.run(40, &[0, 1]);
     pair.run_busy(CLOSED_TTL.as_secs() - 20, 128);
-    assert_eq!(pair.seen()[0], Some(false));
+    assert_eq!(pair.verdicts()[0], Some(false));
     pair.run_busy(40, 128);
-    assert_eq!(pair.seen()[0], None, "the closed verdict must expire");
+    assert_eq!(pair.verdicts()[0], None, "the closed verdict must expire");
     pair.run_busy(40, EMPTY_PACKET_BYTES);
-    assert_eq!(pair.seen()[0], Some(true), "WireGuard's own keepalives must not count as traffic");
+    assert_eq!(pair.verdicts()[0], Some(true), "WireGuard's own keepalives must not count as traffic");
 }
 
 #[test]
@@ -210,23 +210,23 @@ fn losses_between_lucky_answers_close_a_path() {
 fn outages_that_are_far_apart_do_not_add_up() {
     let mut pair = Pair::with_turn(WIREGUARD_TURN, [None, None]);
     for _ in 0..3 {
-        pair.is_cut = true;
+        pair.is_link_down = true;
         pair.run(30, &[0, 1]);
-        pair.is_cut = false;
+        pair.is_link_down = false;
         pair.run_busy(60, 128);
-        assert_eq!(pair.seen(), [None; 2]);
+        assert_eq!(pair.verdicts(), [None; 2]);
     }
 }
 
 #[test]
-fn an_outage_is_not_taken_for_a_firewall() {
+fn outage_is_not_mistaken_for_a_firewall() {
     for length in 1..100 {
         let mut pair = Pair::new([None, None]);
         pair.run(40, &[0, 1]);
         for second in 0..length + 40 {
-            pair.is_cut = second < length;
+            pair.is_link_down = second < length;
             pair.run(1, &[0, 1]);
-            assert!(!pair.seen().contains(&Some(false)), "{second} of {length}");
+            assert!(!pair.verdicts().contains(&Some(false)), "{second} of {length}");
         }
     }
 }
@@ -236,7 +236,7 @@ fn peer_that_sends_no_keepalives_still_receives_them() {
     let mut pair = Pair::new([Some((IPIP_KEEPALIVE_INTERVAL + RETRY_DELAY).as_secs()), None]);
     for _ in 0..100 {
         pair.run(1, &[0]);
-        assert!(pair.can_begin(1));
+        assert!(pair.can_initiate(1));
     }
 }
 

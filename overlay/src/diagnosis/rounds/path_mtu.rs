@@ -14,13 +14,13 @@ use overlay_types::Family;
 use super::frames::min_packet_length;
 
 /// The maximum number of small packets sent to each peer.
-const TRIES: u32 = 50;
+const MAX_ATTEMPTS: u32 = 50;
 /// How many full-size packets may be lost before smaller sizes are tried.
-const FULL_TRIES: u32 = 3;
+const FULL_SIZE_ATTEMPTS: u32 = 3;
 /// How many sizes are tried at a time.
 const STEPS: u16 = 16;
 /// The maximum number of concurrent searches. More would flood the network without adding information.
-const SEARCHES: usize = 8;
+const MAX_SEARCHES: usize = 8;
 
 #[derive(Debug, Default)]
 struct PeerState {
@@ -39,41 +39,41 @@ struct PeerState {
 /// The state of the measurement for one request.
 #[derive(Debug)]
 pub(crate) struct PathMtuProbe {
-    full: u16,
+    mtu: u16,
     peers: BTreeMap<IpAddr, PeerState>,
 }
 
 impl PathMtuProbe {
     /// Creates a measurement for these remote endpoints. `mtu` is the containers' MTU.
-    pub(crate) fn new(full: u16, remotes: impl IntoIterator<Item = IpAddr>) -> Self {
+    pub(crate) fn new(mtu: u16, remotes: impl IntoIterator<Item = IpAddr>) -> Self {
         let peers = remotes.into_iter().map(|remote| (remote, PeerState::default())).collect();
-        Self { full, peers }
+        Self { mtu, peers }
     }
 
     /// Returns the destination and size of each packet to send at `now`.
     pub(crate) fn send(&mut self, now: Instant) -> Vec<(IpAddr, u16)> {
-        let full = self.full;
+        let mtu = self.mtu;
         let mut searches = 0;
         let mut due = Vec::new();
-        for (remote, tally) in &mut self.peers {
-            let longer = tally.waiting.range(tally.passed.saturating_add(1)..).next();
-            tally.lost = longer.map_or(0, |(length, _)| *length);
+        for (remote, peer) in &mut self.peers {
+            let longer = peer.waiting.range(peer.passed.saturating_add(1)..).next();
+            peer.lost = longer.map_or(0, |(length, _)| *length);
             let mut lengths = Vec::new();
-            if tally.passed == 0 && tally.tries < TRIES {
-                tally.tries += 1;
+            if peer.passed == 0 && peer.tries < MAX_ATTEMPTS {
+                peer.tries += 1;
                 lengths.push(min_packet_length(Family::of(*remote)));
             }
             // The loss of a full-size packet means nothing until a small packet has been answered.
-            let is_worth_it = tally.passed > 0 || tally.tries <= FULL_TRIES;
-            if tally.passed < full && tally.full_tries < FULL_TRIES && is_worth_it {
-                tally.full_tries += u32::from(tally.passed > 0);
-                lengths.push(full);
-            } else if !tally.is_complete(full) && tally.passed > 0 && searches < SEARCHES {
+            let should_try_full_size = peer.passed > 0 || peer.tries <= FULL_SIZE_ATTEMPTS;
+            if peer.passed < mtu && peer.full_tries < FULL_SIZE_ATTEMPTS && should_try_full_size {
+                peer.full_tries += u32::from(peer.passed > 0);
+                lengths.push(mtu);
+            } else if !peer.is_complete(mtu) && peer.passed > 0 && searches < MAX_SEARCHES {
                 searches += 1;
-                lengths.extend(tally.search());
+                lengths.extend(peer.search());
             }
             for length in lengths {
-                tally.waiting.insert(length, now);
+                peer.waiting.insert(length, now);
                 due.push((*remote, length));
             }
         }
@@ -82,43 +82,43 @@ impl PathMtuProbe {
 
     /// Records a reply of `length` bytes from `remote`.
     pub(crate) fn received(&mut self, remote: IpAddr, length: u16, now: Instant) {
-        let Some(tally) = self.peers.get_mut(&remote) else { return };
-        let Some(sent) = tally.waiting.remove(&length) else { return };
+        let Some(peer) = self.peers.get_mut(&remote) else { return };
+        let Some(sent) = peer.waiting.remove(&length) else { return };
         let rtt_us = u64::try_from((now - sent).as_micros()).unwrap_or(u64::MAX);
-        tally.rtt_us.get_or_insert(rtt_us);
-        tally.passed = tally.passed.max(length);
+        peer.rtt_us.get_or_insert(rtt_us);
+        peer.passed = peer.passed.max(length);
     }
 
     /// Records an ICMP "packet too big" error for a packet of `length` bytes. It counts as a reply, because
     /// containers get the same error and adapt. Larger packets may still be dropped silently before they
     /// reach that router.
     pub(crate) fn packet_too_big(&mut self, remote: IpAddr, length: u16) {
-        if let Some(tally) = self.peers.get_mut(&remote).filter(|tally| tally.passed > 0) {
-            tally.passed = tally.passed.max(length.min(self.full));
+        if let Some(peer) = self.peers.get_mut(&remote).filter(|peer| peer.passed > 0) {
+            peer.passed = peer.passed.max(length.min(self.mtu));
         }
     }
 
     /// Returns whether the result is final for every peer.
     pub(crate) fn is_complete(&self) -> bool {
-        self.peers.values().all(|tally| tally.is_complete(self.full))
+        self.peers.values().all(|peer| peer.is_complete(self.mtu))
     }
 
     /// Returns the result for each remote endpoint.
     pub(crate) fn finish(self) -> BTreeMap<IpAddr, ContainerPath> {
-        let full = self.full;
-        let crossing = |tally: PeerState| ContainerPath {
-            is_unfinished: tally.passed > 0 && !tally.is_complete(full),
-            longest: tally.passed,
-            rtt_us: tally.rtt_us,
+        let mtu = self.mtu;
+        let path = |peer: PeerState| ContainerPath {
+            is_unfinished: peer.passed > 0 && !peer.is_complete(mtu),
+            longest: peer.passed,
+            rtt_us: peer.rtt_us,
             ..ContainerPath::default()
         };
-        self.peers.into_iter().map(|(remote, tally)| (remote, crossing(tally))).collect()
+        self.peers.into_iter().map(|(remote, peer)| (remote, path(peer))).collect()
     }
 }
 
 impl PeerState {
-    fn is_complete(&self, full: u16) -> bool {
-        self.passed >= full || (self.passed > 0 && self.lost == self.passed + 1)
+    fn is_complete(&self, mtu: u16) -> bool {
+        self.passed >= mtu || (self.passed > 0 && self.lost == self.passed + 1)
     }
 
     /// Returns evenly spaced sizes between the largest that passed and the smallest that was lost.
@@ -144,24 +144,24 @@ mod tests {
 
     /// Simulates a path that passes packets of up to `limit` bytes. Returns the result and the number of
     /// rounds.
-    fn run(full: u16, limit: u16) -> (ContainerPath, u32) {
-        let mut crossings = PathMtuProbe::new(full, [PEER]);
+    fn run(mtu: u16, limit: u16) -> (ContainerPath, u32) {
+        let mut probe = PathMtuProbe::new(mtu, [PEER]);
         let start = Instant::now();
         let mut rounds = 0;
-        while !crossings.is_complete() && rounds < 20 {
+        while !probe.is_complete() && rounds < 20 {
             let now = start + Duration::from_millis(100) * rounds;
-            let due = crossings.send(now);
-            if crossings.is_complete() {
+            let due = probe.send(now);
+            if probe.is_complete() {
                 break;
             }
             for (remote, length) in due {
                 if length <= limit {
-                    crossings.received(remote, length, now + Duration::from_micros(300));
+                    probe.received(remote, length, now + Duration::from_micros(300));
                 }
             }
             rounds += 1;
         }
-        (crossings.finish()[&PEER], rounds)
+        (probe.finish()[&PEER], rounds)
     }
 
     #[test]
@@ -175,17 +175,17 @@ mod tests {
 
     #[test]
     fn packet_too_big_counts_as_a_reply() {
-        let mut crossings = PathMtuProbe::new(1450, [PEER]);
+        let mut probe = PathMtuProbe::new(1450, [PEER]);
         let now = Instant::now();
-        crossings.send(now);
-        crossings.packet_too_big(PEER, 1450);
-        assert!(!crossings.is_complete());
-        crossings.received(PEER, min_packet_length(Family::V4), now);
-        crossings.packet_too_big(PEER, 1354);
-        assert!(!crossings.is_complete(), "an error for a smaller packet must not end the search");
-        crossings.packet_too_big(PEER, 1450);
-        assert!(crossings.is_complete());
-        assert_eq!(crossings.finish()[&PEER].longest, 1450);
+        probe.send(now);
+        probe.packet_too_big(PEER, 1450);
+        assert!(!probe.is_complete());
+        probe.received(PEER, min_packet_length(Family::V4), now);
+        probe.packet_too_big(PEER, 1354);
+        assert!(!probe.is_complete(), "an error for a smaller packet must not end the search");
+        probe.packet_too_big(PEER, 1450);
+        assert!(probe.is_complete());
+        assert_eq!(probe.finish()[&PEER].longest, 1450);
     }
 
     proptest! {

@@ -42,7 +42,7 @@ use crate::isolation::Isolation;
 use crate::problem::log_warn;
 
 /// The maximum number of concurrent connections. Further clients wait.
-const CONNECTIONS: usize = 16;
+const MAX_CONNECTIONS: usize = 16;
 
 /// The timeouts for a client to send its request, and to read the response once that is complete.
 const TIMEOUTS: [Duration; 2] = [Duration::from_secs(5); 2];
@@ -99,7 +99,7 @@ impl StatusServer {
             |doing| move |error: io::Error| StatusError::System { path: path.to_owned(), doing, error };
         let (directory, name) = Directory::create_parent(path).map_err(failed("creating its directory"))?;
         match occupant(path).map_err(failed("checking for a running server"))? {
-            Occupant::Nobody => {}
+            Occupant::Absent => {}
             Occupant::Dead => {
                 directory.remove(&name).map_err(failed("removing a socket without a server"))?;
             }
@@ -142,7 +142,7 @@ impl Drop for SocketFile {
 
 /// The state of the socket's path before binding.
 enum Occupant {
-    Nobody,
+    Absent,
     Dead,
     Alive,
     NotASocket,
@@ -150,7 +150,7 @@ enum Occupant {
 
 fn occupant(path: &Path) -> io::Result<Occupant> {
     match fs::symlink_metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Occupant::Nobody),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Occupant::Absent),
         Err(error) => return Err(error),
         Ok(found) if !found.file_type().is_socket() => return Ok(Occupant::NotASocket),
         Ok(_) => {}
@@ -159,7 +159,7 @@ fn occupant(path: &Path) -> io::Result<Occupant> {
     let probe = stream_socket()?;
     match socket::connect(probe.as_raw_fd(), &UnixAddr::new(path)?) {
         Err(Errno::ECONNREFUSED) => Ok(Occupant::Dead),
-        Err(Errno::ENOENT) => Ok(Occupant::Nobody),
+        Err(Errno::ENOENT) => Ok(Occupant::Absent),
         Ok(()) | Err(Errno::EAGAIN | Errno::EPROTOTYPE) => Ok(Occupant::Alive),
         Err(error) => Err(error.into()),
     }
@@ -186,7 +186,7 @@ async fn accept(
     source: Arc<dyn Source>,
     isolation: Option<Isolation>,
 ) {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS));
+    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     let mut connections = JoinSet::new();
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
@@ -212,14 +212,14 @@ async fn accept(
 /// Serves the single request of one connection.
 async fn serve_connection(
     stream: UnixStream,
-    [for_request, for_answer]: [Duration; 2],
+    [request_timeout, response_timeout]: [Duration; 2],
     source: &dyn Source,
     isolation: Option<&Isolation>,
 ) {
-    let (extend, deadline) = watch::channel(Instant::now() + for_request);
+    let (extend, deadline) = watch::channel(Instant::now() + request_timeout);
     let service = service_fn(|request: Request<Incoming>| {
         let (response, time) = respond(&request, source);
-        extend.send_replace(Instant::now() + time + for_answer);
+        extend.send_replace(Instant::now() + time + response_timeout);
         let is_pod = request.method() == Method::POST && request.uri().path() == NewPod::PATH;
         let pod = isolation.filter(|_| is_pod).zip(request.uri().query().and_then(NewPod::parse));
         async move {
@@ -256,10 +256,10 @@ async fn wait_for_deadline(mut deadline: watch::Receiver<Instant>) {
     }
 }
 
-type Answer = Response<UnsyncBoxBody<Bytes, Infallible>>;
+type HttpResponse = Response<UnsyncBoxBody<Bytes, Infallible>>;
 
 /// Returns the response to a request, and how long its body may take to complete.
-fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duration) {
+fn respond(request: &Request<Incoming>, source: &dyn Source) -> (HttpResponse, Duration) {
     let query = request.uri().query().unwrap_or_default();
     let answer = match request.uri().path() {
         "/v1/datapath" | "/v1/datapath/pcap" if request.method() != Method::GET => {
@@ -268,7 +268,7 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
         "/v1/datapath/pause" if request.method() != Method::POST => method_not_allowed("POST", request),
         "/v1/datapath/pause" => pause(query, source),
         "/v1/datapath" if query.is_empty() => match serde_json::to_vec(&source.report()) {
-            Ok(json) => typed("application/json", Full::from(json).boxed_unsync()),
+            Ok(json) => with_content_type("application/json", Full::from(json).boxed_unsync()),
             Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()),
         },
         "/v1/datapath" => text(StatusCode::BAD_REQUEST, "/v1/datapath takes no parameters".to_owned()),
@@ -277,23 +277,23 @@ fn respond(request: &Request<Incoming>, source: &dyn Source) -> (Answer, Duratio
             Err(error) => text(StatusCode::BAD_REQUEST, error.to_string()),
         },
         path => {
-            let right = "GET /v1/datapath, GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N, \
+            let endpoints = "GET /v1/datapath, GET /v1/datapath/pcap?packets=N&bytes=N&seconds=N&snaplen=N, \
                          and POST /v1/datapath/pause?ms=N";
-            text(StatusCode::NOT_FOUND, format!("{path} was not found; the endpoints are {right}"))
+            text(StatusCode::NOT_FOUND, format!("{path} was not found; the endpoints are {endpoints}"))
         }
     };
     (answer, Duration::ZERO)
 }
 
 /// Builds a 405 response that names `method` as the allowed one.
-fn method_not_allowed(method: &'static str, request: &Request<Incoming>) -> Answer {
+fn method_not_allowed(method: &'static str, request: &Request<Incoming>) -> HttpResponse {
     let message = format!("{} is not allowed here: use {method}", request.method());
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, message);
     answer.headers_mut().insert(ALLOW, HeaderValue::from_static(method));
     answer
 }
 
-fn pause(query: &str, source: &dyn Source) -> Answer {
+fn pause(query: &str, source: &dyn Source) -> HttpResponse {
     let time = query.strip_prefix("ms=").and_then(|ms| ms.parse().ok()).map(Duration::from_millis);
     let Some(time) = time.filter(|time| *time <= MAX_PAUSE) else {
         let max = MAX_PAUSE.as_millis();
@@ -312,14 +312,14 @@ fn pause(query: &str, source: &dyn Source) -> Answer {
     text(StatusCode::OK, done)
 }
 
-fn capture(limits: Limits, source: &dyn Source) -> Answer {
+fn capture(limits: Limits, source: &dyn Source) -> HttpResponse {
     let report = source.report();
     let device = &report.device;
     let Some(capture) = source.capture() else {
-        let instead = format!(
+        let message = format!(
             "the kernel carries the packets of this overlay: capture them with `tcpdump -i {device} -w FILE`"
         );
-        return text(StatusCode::NOT_IMPLEMENTED, instead);
+        return text(StatusCode::NOT_IMPLEMENTED, message);
     };
     let description = format!("VXLAN {} as overlayd's data path sees it", report.vni);
     let recording = match Recording::start(&capture, limits, device, &description) {
@@ -331,19 +331,19 @@ fn capture(limits: Limits, source: &dyn Source) -> Answer {
         let piece = recording.next().await?;
         Some((Ok(Frame::data(Bytes::from(piece))), recording))
     });
-    typed("application/x-pcapng", StreamBody::new(pieces).boxed_unsync())
+    with_content_type("application/x-pcapng", StreamBody::new(pieces).boxed_unsync())
 }
 
-fn text(status: StatusCode, mut text: String) -> Answer {
+fn text(status: StatusCode, mut text: String) -> HttpResponse {
     text.push('\n');
-    let mut answer = typed("text/plain; charset=utf-8", Full::from(text).boxed_unsync());
+    let mut answer = with_content_type("text/plain; charset=utf-8", Full::from(text).boxed_unsync());
     *answer.status_mut() = status;
     answer
 }
 
-fn typed(kind: &'static str, body: UnsyncBoxBody<Bytes, Infallible>) -> Answer {
+fn with_content_type(content_type: &'static str, body: UnsyncBoxBody<Bytes, Infallible>) -> HttpResponse {
     let mut answer = Response::new(body);
-    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     answer
 }
 

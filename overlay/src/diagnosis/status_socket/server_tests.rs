@@ -21,7 +21,7 @@ use super::*;
 const SHORT: Duration = Duration::from_millis(100);
 
 struct Fixture {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     capture: Arc<Capture>,
     serving: Option<Serving>,
 }
@@ -44,14 +44,14 @@ impl Fixture {
         capture: Arc<Capture>,
         timeouts: [Duration; 2],
     ) -> Self {
-        let mut bench = Self { folder: tempfile::tempdir().unwrap(), capture, serving: None };
-        let status = StatusServer { timeouts, ..StatusServer::bind(&bench.path()).unwrap() };
-        bench.serving = Some(status.serve(Arc::new(Fixed { report, capture: offered })));
-        bench
+        let mut fixture = Self { directory: tempfile::tempdir().unwrap(), capture, serving: None };
+        let status = StatusServer { timeouts, ..StatusServer::bind(&fixture.path()).unwrap() };
+        fixture.serving = Some(status.serve(Arc::new(Fixed { report, capture: offered })));
+        fixture
     }
 
     fn path(&self) -> PathBuf {
-        self.folder.path().join("run/overlayd.sock")
+        self.directory.path().join("run/overlayd.sock")
     }
 
     fn client(&self) -> Client {
@@ -69,7 +69,7 @@ impl Fixture {
     /// Opens as many connections as the server handles at once.
     async fn occupy(&self) -> Vec<UnixStream> {
         let mut streams = Vec::new();
-        for _ in 0..CONNECTIONS {
+        for _ in 0..MAX_CONNECTIONS {
             streams.push(self.connect().await);
         }
         streams
@@ -127,24 +127,24 @@ async fn scan(stream: &mut CaptureStream, packets: u64) -> Scanner {
 
 #[tokio::test]
 async fn serves_the_report_on_a_private_socket_that_is_removed_on_drop() {
-    let mut bench = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
-    let mode = fs::metadata(bench.path()).unwrap().permissions().mode();
+    let mut fixture = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
+    let mode = fs::metadata(fixture.path()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert_eq!(bench.client().report().await.unwrap(), kernel());
-    drop(bench.serving.take());
-    assert!(!bench.path().exists());
-    assert!(matches!(bench.client().report().await, Err(ClientError::Absent(_))));
+    assert_eq!(fixture.client().report().await.unwrap(), kernel());
+    drop(fixture.serving.take());
+    assert!(!fixture.path().exists());
+    assert!(matches!(fixture.client().report().await, Err(ClientError::Absent(_))));
 }
 
 #[tokio::test]
 async fn a_live_socket_is_refused_and_a_dead_one_replaced() {
-    let bench = Fixture::new();
-    let error = StatusServer::bind(&bench.path()).unwrap_err();
-    assert!(matches!(&error, StatusError::InUse(path) if *path == bench.path()), "{error}");
+    let fixture = Fixture::new();
+    let error = StatusServer::bind(&fixture.path()).unwrap_err();
+    assert!(matches!(&error, StatusError::InUse(path) if *path == fixture.path()), "{error}");
     assert!(error.to_string().contains("overlayd.sock: another overlayd answers there"), "{error}");
-    bench.client().report().await.unwrap();
+    fixture.client().report().await.unwrap();
 
-    let path = bench.folder.path().join("dead.sock");
+    let path = fixture.directory.path().join("dead.sock");
     drop(StdListener::bind(&path).unwrap());
     assert!(matches!(client_of(&path).report().await, Err(ClientError::Dead(_))));
     let replaced = StatusServer { timeouts: [LONG; 2], ..StatusServer::bind(&path).unwrap() };
@@ -153,9 +153,9 @@ async fn a_live_socket_is_refused_and_a_dead_one_replaced() {
 }
 
 #[tokio::test]
-async fn a_socket_nobody_accepts_on_counts_as_live() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("full.sock");
+async fn socket_with_a_full_backlog_counts_as_in_use() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("full.sock");
     let _listener = listen(&path).unwrap();
     let address = UnixAddr::new(&path).unwrap();
     let mut waiting = Vec::new();
@@ -174,32 +174,32 @@ async fn a_socket_nobody_accepts_on_counts_as_live() {
 
 #[tokio::test]
 async fn file_that_is_not_a_socket_is_left_untouched() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("file");
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("file");
     fs::write(&path, "precious").unwrap();
     assert!(matches!(StatusServer::bind(&path), Err(StatusError::NotASocket(_))));
     assert_eq!(fs::read_to_string(&path).unwrap(), "precious");
     let below = StatusServer::bind(&path.join("overlayd.sock")).unwrap_err();
     assert!(below.to_string().contains("file/overlayd.sock: creating its directory: "), "{below}");
-    let long = folder.path().join("x".repeat(120));
+    let long = directory.path().join("x".repeat(120));
     let too_long = StatusServer::bind(&long).unwrap_err();
     assert!(too_long.to_string().contains(": listening: "), "{too_long}");
 }
 
 #[tokio::test]
 async fn a_successors_socket_is_not_removed() {
-    let mut bench = Fixture::new();
-    fs::remove_file(bench.path()).unwrap();
-    let successor = StatusServer::bind(&bench.path()).unwrap();
-    drop(bench.serving.take());
-    assert!(bench.path().exists());
+    let mut fixture = Fixture::new();
+    fs::remove_file(fixture.path()).unwrap();
+    let successor = StatusServer::bind(&fixture.path()).unwrap();
+    drop(fixture.serving.take());
+    assert!(fixture.path().exists());
     drop(successor);
-    assert!(!bench.path().exists());
+    assert!(!fixture.path().exists());
 }
 
 #[tokio::test]
 async fn invalid_requests_get_helpful_errors() {
-    let bench = Fixture::new();
+    let fixture = Fixture::new();
     for (line, status, text) in [
         (
             "GET / HTTP/1.1",
@@ -227,17 +227,17 @@ async fn invalid_requests_get_helpful_errors() {
         ("POST /v1/datapath/pause?ms=3600000 HTTP/1.1", "501 Not Implemented", "no fast path to pause"),
         ("HELP ME", "400 Bad Request", ""),
     ] {
-        let answer = bench.raw(&format!("{line}\r\nHost: x\r\n\r\n")).await;
+        let answer = fixture.raw(&format!("{line}\r\nHost: x\r\n\r\n")).await;
         assert!(answer.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{line}: {answer}");
         assert!(answer.contains(text), "{line}: {answer}");
     }
-    assert!(!bench.capture.is_on());
+    assert!(!fixture.capture.is_on());
 }
 
 #[tokio::test]
 async fn capture_on_the_kernel_data_path_suggests_tcpdump() {
-    let bench = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
-    match bench.capture("").await {
+    let fixture = Fixture::with(kernel(), None, Arc::default(), [LONG; 2]);
+    match fixture.capture("").await {
         Err(ClientError::Refused { status: 501, text, .. }) => {
             assert!(text.contains("`tcpdump -i flannel.1 -w FILE`"), "{text}");
         }
@@ -247,22 +247,22 @@ async fn capture_on_the_kernel_data_path_suggests_tcpdump() {
 
 #[tokio::test]
 async fn capture_streams_and_stops_at_its_limit() {
-    let bench = Fixture::new();
-    let mut stream = bench.capture("packets=5&seconds=3600").await.unwrap();
-    assert!(bench.capture.is_on());
-    bench.offer(60);
-    bench.offer(70_000);
+    let fixture = Fixture::new();
+    let mut stream = fixture.capture("packets=5&seconds=3600").await.unwrap();
+    assert!(fixture.capture.is_on());
+    fixture.offer(60);
+    fixture.offer(70_000);
     assert_eq!(scan(&mut stream, 2).await.packets, 2, "packets must arrive before the capture ends");
-    match bench.capture("").await {
+    match fixture.capture("").await {
         Err(ClientError::Refused { status: 409, text, .. }) => {
             assert!(text.starts_with("another capture is running"), "{text}");
         }
         other => panic!("{other:?}"),
     }
     for _ in 0..9 {
-        bench.offer(60);
+        fixture.offer(60);
     }
-    bench.wait_until_off().await;
+    fixture.wait_until_off().await;
     let mut rest = Vec::new();
     while let Some(piece) = stream.next().await {
         rest.extend_from_slice(&piece.unwrap());
@@ -276,60 +276,60 @@ async fn capture_streams_and_stops_at_its_limit() {
 
 #[tokio::test]
 async fn a_capture_ends_with_its_client() {
-    let bench = Fixture::new();
-    let mut stream = bench.capture("seconds=3600").await.unwrap();
+    let fixture = Fixture::new();
+    let mut stream = fixture.capture("seconds=3600").await.unwrap();
     stream.next().await.unwrap().unwrap();
     // Nothing is sent meanwhile: the server must notice by itself.
     drop(stream);
-    bench.wait_until_off().await;
+    fixture.wait_until_off().await;
 }
 
 #[tokio::test]
 async fn a_capture_ends_although_its_client_does_not_read() {
-    let bench = Fixture::with_timeouts([LONG, SHORT]);
-    let mut client = bench.connect().await;
+    let fixture = Fixture::with_timeouts([LONG, SHORT]);
+    let mut client = fixture.connect().await;
     client.write_all(b"GET /v1/datapath/pcap?seconds=1 HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     // The answer shows that the capture has begun, even if it is over by now.
     let mut status = [0; 12];
     timeout(TIMEOUT, client.read_exact(&mut status)).await.unwrap().unwrap();
     assert_eq!(&status, b"HTTP/1.1 200");
     for _ in 0..100 {
-        bench.offer(60_000);
+        fixture.offer(60_000);
     }
-    bench.wait_until_off().await;
+    fixture.wait_until_off().await;
 }
 
 #[tokio::test]
 async fn a_capture_ends_with_the_server() {
-    let mut bench = Fixture::new();
-    let mut stream = bench.capture("seconds=3600").await.unwrap();
-    drop(bench.serving.take());
-    bench.wait_until_off().await;
+    let mut fixture = Fixture::new();
+    let mut stream = fixture.capture("seconds=3600").await.unwrap();
+    drop(fixture.serving.take());
+    fixture.wait_until_off().await;
     let broken = async { while stream.next().await.is_some_and(|piece| piece.is_ok()) {} };
     timeout(TIMEOUT, broken).await.unwrap();
 }
 
 #[tokio::test]
 async fn waiting_client_is_served_when_another_disconnects() {
-    let bench = Fixture::new();
-    let mut silent = bench.occupy().await;
-    let mut waiting = bench.connect().await;
+    let fixture = Fixture::new();
+    let mut idle = fixture.occupy().await;
+    let mut waiting = fixture.connect().await;
     waiting.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
-    drop(silent.pop());
+    drop(idle.pop());
     let answer = read_all(&mut waiting).await;
     assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
 }
 
 #[tokio::test]
 async fn idle_clients_time_out_and_free_their_slots() {
-    let bench = Fixture::with_timeouts([SHORT, LONG]);
-    let mut silent = bench.occupy().await;
+    let fixture = Fixture::with_timeouts([SHORT, LONG]);
+    let mut idle = fixture.occupy().await;
     // This connection exceeds the limit, so it can time out only after it has been given a slot.
-    let mut half = bench.connect().await;
-    half.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost:").await.unwrap();
-    for stream in &mut silent {
+    let mut partial = fixture.connect().await;
+    partial.write_all(b"GET /v1/datapath HTTP/1.1\r\nHost:").await.unwrap();
+    for stream in &mut idle {
         let _ = read_all(stream).await;
     }
-    let answer = read_all(&mut half).await;
+    let answer = read_all(&mut partial).await;
     assert!(!answer.contains("200 OK"), "{answer}");
 }

@@ -67,7 +67,7 @@ impl Index {
                 let is_ready = is_ready && (*kind == NameKind::Own || container.health.is_ready());
                 let is_service = services.iter().flatten().any(|service| service == name);
                 let targets = self.names.entry(name.clone()).or_insert_with(|| {
-                    self.parents.count_parents(name.as_str(), true);
+                    self.parents.update_parents(name.as_str(), true);
                     Vec::with_capacity(1)
                 });
                 targets.push(Target { is_ready, is_service, ..target.clone() });
@@ -87,14 +87,14 @@ impl Index {
 
     pub(super) fn remove(&mut self, key: &str, container: &Container) {
         /// Keeps the values under `at` that satisfy `keep`. Returns whether the last value was removed.
-        fn retain<K: Ord, V>(map: &mut BTreeMap<K, Vec<V>>, at: &K, stays: impl Fn(&V) -> bool) -> bool {
+        fn retain<K: Ord, V>(map: &mut BTreeMap<K, Vec<V>>, at: &K, keep: impl Fn(&V) -> bool) -> bool {
             let Some(values) = map.get_mut(at) else { return false };
-            values.retain(stays);
+            values.retain(keep);
             values.is_empty() && map.remove(at).is_some()
         }
         for name in container.names_and_id().keys() {
             if retain(&mut self.names, name, |target| target.claim.key != key) {
-                self.parents.count_parents(name.as_str(), false);
+                self.parents.update_parents(name.as_str(), false);
             }
         }
         if let Some(hostname) = hostname_in_project(container) {

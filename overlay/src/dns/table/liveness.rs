@@ -34,9 +34,10 @@ impl Table {
     /// are kept as stale.
     pub fn apply_all(&mut self, changes: Vec<Change>) {
         let deleted = changes.iter().filter(|(key, value)| value.is_none() && !key.contains('/'));
-        let gone: BTreeSet<String> = deleted.map(|(key, _)| key.clone()).collect();
+        let expired_hosts: BTreeSet<String> = deleted.map(|(key, _)| key.clone()).collect();
         for (key, value) in changes {
-            let becomes_stale = value.is_none() && key.split_once('/').is_some_and(|it| gone.contains(it.0));
+            let becomes_stale =
+                value.is_none() && key.split_once('/').is_some_and(|it| expired_hosts.contains(it.0));
             let old = self.records.get(&key).filter(|_| becomes_stale).cloned();
             self.apply((key.clone(), value));
             if let Some(old) = old {
@@ -123,7 +124,10 @@ impl Table {
 
     /// Returns the sorted addresses of the usable targets that are ready and whose hosts respond. If there
     /// are none, returns the addresses of all usable targets.
-    pub(super) fn best<'a>(&self, targets: impl IntoIterator<Item = &'a Target>) -> Vec<IpAddr> {
+    pub(super) fn preferred_addresses<'a>(
+        &self,
+        targets: impl IntoIterator<Item = &'a Target>,
+    ) -> Vec<IpAddr> {
         let mut targets: Vec<&Target> = targets.into_iter().filter(|it| self.is_usable(it)).collect();
         let is_good = |it: &&Target| it.is_ready && self.is_answering(it.claim.host) != Some(false);
         // Without any address a client such as nginx would exit, instead of trying again.
@@ -138,7 +142,7 @@ impl Table {
 
     /// Returns whether `client` is another host's overlayd, which may ask about this host's containers.
     pub(crate) fn is_other_host(&self, client: IpAddr) -> bool {
-        let Some(len) = self.own.first().map(|own| own.len()) else { return false };
+        let Some(len) = self.own_subnets.first().map(|own| own.len()) else { return false };
         Subnet::containing(client, len)
             .is_some_and(|it| self.peers.contains(&it) && [it.base(), it.first_host()].contains(&client))
     }

@@ -51,8 +51,8 @@ impl Table {
     /// Resolves a name that lacks the zone suffix. The services of the client's project come first, then the
     /// containers in its private networks, and then other containers in the overlay.
     pub fn lookup_short(&self, name: &str, client: IpAddr) -> Option<Resolution> {
-        match self.client(client).filter(|own| own.asks_overlayd) {
-            Some(own) => self.lookup_for_runtime(name, client, own),
+        match self.client(client).filter(|requester| requester.asks_overlayd) {
+            Some(requester) => self.lookup_for_runtime(name, client, requester),
             None => self.lookup_in_client_networks(name, client),
         }
     }
@@ -65,8 +65,10 @@ impl Table {
         if found.as_ref().is_some_and(|found| found.is_service && *found != Resolution::DOWN) {
             return found;
         }
-        let own = self.client(client).filter(|own| is_in_overlay || own.asks_overlayd);
-        own.and_then(|own| Resolution::shadowing(self.private.find(name, &own.private))).or(found)
+        let requester = self.client(client).filter(|requester| is_in_overlay || requester.asks_overlayd);
+        requester
+            .and_then(|requester| Resolution::shadowing(self.private.find(name, &requester.private)))
+            .or(found)
     }
 
     /// Resolves a short name for a container that queries overlayd directly, bypassing its runtime's DNS
@@ -75,27 +77,30 @@ impl Table {
     /// This also covers the names that the runtime would have resolved: link aliases, host names in the
     /// project, and `NAME.NETWORK`. As with the runtime, a local container in one of the client's networks
     /// shadows an external name.
-    fn lookup_for_runtime(&self, name: &str, client: IpAddr, own: &LocalClient) -> Option<Resolution> {
-        let neighbour = |address| self.client(address).filter(|other| !other.joined.is_disjoint(&own.joined));
+    fn lookup_for_runtime(&self, name: &str, client: IpAddr, requester: &LocalClient) -> Option<Resolution> {
+        let neighbour =
+            |address| self.client(address).filter(|other| !other.joined.is_disjoint(&requester.joined));
         let linked = |name: &str| {
-            let links = own.links.iter().filter(|(alias, _)| alias.as_str() == name);
+            let links = requester.links.iter().filter(|(alias, _)| alias.as_str() == name);
             let found =
                 links.filter_map(|(_, container)| self.lookup_in_client_networks(container.as_str(), client));
             Resolution::shadowing(found.flat_map(|found| found.addresses))
         };
         let by_hostname = |name: &str| {
             let all = self.hostnames.get(name).into_iter().flatten().copied();
-            let here = all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == own.project()));
-            let elsewhere: Vec<&Target> =
-                self.with_hostname(name, own).filter(|it| self.is_present(it)).collect();
-            let exists = !elsewhere.is_empty()
-                || !own.joined.is_empty()
-                    && own.project().is_some_and(|it| self.known.has_hostname(name, it));
-            Resolution::shadowing(here.chain(self.best(elsewhere))).or(exists.then_some(Resolution::DOWN))
+            let local_addresses =
+                all.filter(|it| neighbour(*it).is_some_and(|other| other.project() == requester.project()));
+            let remote_targets: Vec<&Target> =
+                self.with_hostname(name, requester).filter(|it| self.is_present(it)).collect();
+            let exists = !remote_targets.is_empty()
+                || !requester.joined.is_empty()
+                    && requester.project().is_some_and(|it| self.known.has_hostname(name, it));
+            Resolution::shadowing(local_addresses.chain(self.preferred_addresses(remote_targets)))
+                .or(exists.then_some(Resolution::DOWN))
         };
         let in_network = |network: &NetworkId| {
             let name = strip_domain(name, &network.1.as_str().to_ascii_lowercase())?;
-            let found = if own.joined.contains(network) {
+            let found = if requester.joined.contains(network) {
                 by_hostname(name).or_else(|| Resolution::shadowing(self.lookup(name, client)?.addresses))
             } else {
                 Resolution::shadowing(self.private.find(name, &BTreeSet::from([network.clone()])))
@@ -113,12 +118,13 @@ impl Table {
             .or(service)
             .or_else(|| by_hostname(name))
             .or(other)
-            .or_else(|| own.joined.iter().chain(&own.private).find_map(in_network))
+            .or_else(|| requester.joined.iter().chain(&requester.private).find_map(in_network))
     }
 
     /// Returns the containers on other hosts that have this host name in the project of `requester`.
-    fn with_hostname(&self, name: &str, own: &LocalClient) -> impl Iterator<Item = &Target> + use<'_> {
-        let key = own.project().filter(|_| !own.joined.is_empty()).cloned().zip(name.parse().ok());
+    fn with_hostname(&self, name: &str, requester: &LocalClient) -> impl Iterator<Item = &Target> + use<'_> {
+        let key =
+            requester.project().filter(|_| !requester.joined.is_empty()).cloned().zip(name.parse().ok());
         key.and_then(|key| self.remote.hostnames.get(&key))
             .into_iter()
             .flatten()
@@ -129,19 +135,23 @@ impl Table {
     pub(crate) fn claims(&self, name: &str, client: IpAddr) -> Vec<&Arc<Claim>> {
         let named =
             |name: &str| self.remote.names.get(name).into_iter().flatten().filter(|it| self.is_peer(it));
-        let own = self.client(client);
+        let requester = self.client(client);
         let service =
-            own.and_then(LocalClient::project).map(|it| format!("{name}.{it}").to_ascii_lowercase());
+            requester.and_then(LocalClient::project).map(|it| format!("{name}.{it}").to_ascii_lowercase());
         let mut targets: Vec<&Target> = service.iter().flat_map(|service| named(service)).collect();
         if !targets.iter().any(|target| target.is_service && self.is_present(target)) {
-            targets.extend(named(name).chain(own.into_iter().flat_map(|own| self.with_hostname(name, own))));
+            targets.extend(
+                named(name)
+                    .chain(requester.into_iter().flat_map(|requester| self.with_hostname(name, requester))),
+            );
         }
         targets.into_iter().map(|target| &target.claim).collect()
     }
 
     /// Returns whether the client is neither this host nor a listed local container.
     pub fn is_unknown(&self, client: IpAddr) -> bool {
-        let is_host = self.own.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
+        let is_host =
+            self.own_subnets.iter().any(|subnet| [subnet.base(), subnet.first_host()].contains(&client));
         !is_host && !self.ids.contains_key(&client)
     }
 

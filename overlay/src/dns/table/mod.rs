@@ -34,7 +34,7 @@ const PUBLIC_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
 #[derive(Debug, Default)]
 pub struct Table {
     /// This host's subnets.
-    own: Vec<Subnet>,
+    own_subnets: Vec<Subnet>,
     /// The local containers by ID, including those outside the overlay.
     clients: BTreeMap<Text, LocalClient>,
     /// The IDs of the local containers, by address.
@@ -106,7 +106,7 @@ impl LocalClient {
 impl Table {
     /// Replaces this host's subnets and containers.
     pub fn set_local(&mut self, subnets: &[Subnet], containers: &[Container]) {
-        self.own = subnets.to_vec();
+        self.own_subnets = subnets.to_vec();
         self.local = Index::default();
         self.private = PrivateNames::default();
         self.clients.clear();
@@ -138,18 +138,18 @@ impl Table {
 
     /// Records the services and the stopped containers from this host's list. They exist even if nothing is
     /// running.
-    pub fn set_present(&mut self, list: &List) {
-        self.local_services = list.services.clone();
-        self.stopped = list.stopped.clone();
+    pub fn set_existing_names(&mut self, list: &List) {
+        self.local_services.clone_from(&list.services);
+        self.stopped.clone_from(&list.stopped);
         self.has_list = true;
     }
 
     /// Loads records that were saved before a reboot. Container records are marked as stale, because their
     /// addresses may belong to other containers by now.
     pub(super) fn restore_as_stale(&mut self, records: Records) {
-        let (lasting, others): (Records, Records) =
+        let (persistent, others): (Records, Records) =
             records.into_iter().partition(|(key, _)| records::is_persistent(key));
-        for (key, value) in lasting {
+        for (key, value) in persistent {
             self.apply((key, Some(value)));
         }
         self.add_stale(others);
@@ -161,7 +161,7 @@ impl Table {
     }
 
     pub(super) fn server_address(&self) -> Option<IpAddr> {
-        self.own.first().copied().map(server_address)
+        self.own_subnets.first().copied().map(server_address)
     }
 
     /// Returns the change that this host's services record needs, if any, and the record's current value.
@@ -186,8 +186,8 @@ impl Table {
             let lease = key.split('/').next().and_then(LeaseName::parse);
             lease.is_none_or(|lease| !peers.contains(&lease.subnet))
         };
-        let left: Vec<String> = self.stale.keys().filter(has_left).cloned().collect();
-        for key in left {
+        let departed: Vec<String> = self.stale.keys().filter(has_left).cloned().collect();
+        for key in departed {
             self.remove_stale(&key);
         }
         self.answering.retain(|host, _| peers.contains(host));
@@ -218,9 +218,9 @@ impl Table {
         let old = self.records.remove(&key);
         for (value, is_added) in [(&old, false), (&value, true)] {
             let Some(value) = value else { continue };
-            records::services(&key, value).for_each(|it| self.remote_services.count(it.as_str(), is_added));
+            records::services(&key, value).for_each(|it| self.remote_services.update(it.as_str(), is_added));
             if let Some(host) = HostServices::parse(&key, value) {
-                self.known.count(&host, is_added);
+                self.known.update(&host, is_added);
             }
         }
         if let Some(host) = drain::host_of(&key) {
@@ -233,16 +233,18 @@ impl Table {
         let Some(value) = value else { return };
         // A new record replaces its stale copy, and a host's own record replaces all of that host's stale
         // records. The range ends at `0`, which follows `/` in ASCII.
-        let near = self.stale.range(key.clone()..format!("{key}0")).map(|(key, _)| key);
+        let candidates = self.stale.range(key.clone()..format!("{key}0")).map(|(key, _)| key);
         let is_replaced = |old: &&String| **old == key || old[key.len()..].starts_with('/');
-        let replaced: Vec<String> = near.filter(is_replaced).cloned().collect();
+        let replaced: Vec<String> = candidates.filter(is_replaced).cloned().collect();
         for key in replaced {
             self.remove_stale(&key);
         }
         if let Some((lease, container)) = records::container(&key, &value) {
             // The new record supersedes an earlier failed liveness check.
-            let its = self.verdicts.iter_mut().filter(|(claim, _)| claim.key == key);
-            its.filter(|(_, it)| **it == Verdict::Denied).for_each(|(_, it)| *it = Verdict::Unknown);
+            let record_verdicts = self.verdicts.iter_mut().filter(|(claim, _)| claim.key == key);
+            record_verdicts
+                .filter(|(_, it)| **it == Verdict::Denied)
+                .for_each(|(_, it)| *it = Verdict::Unknown);
             self.remote.add(&key, &container, &subnets(&lease));
         }
         self.records.insert(key, value);
@@ -269,7 +271,7 @@ impl Table {
 
     /// Returns whether the address is in one of this host's subnets.
     pub fn is_own(&self, address: IpAddr) -> bool {
-        self.own.iter().any(|subnet| subnet.contains(address))
+        self.own_subnets.iter().any(|subnet| subnet.contains(address))
     }
 
     /// Returns an unambiguous name for a reverse lookup: the container's name, or its ID if other containers
@@ -302,7 +304,7 @@ impl Table {
         // A stopped local container keeps shadowing the external name, as it did for its neighbours while it
         // ran.
         let is_service = is_service || targets.is_empty() && self.stopped.contains(name);
-        exists.then(|| Resolution { addresses: self.best(targets), is_service })
+        exists.then(|| Resolution { addresses: self.preferred_addresses(targets), is_service })
     }
 
     /// Returns whether any subdomain of `name` exists.

@@ -20,7 +20,7 @@ impl Netlink {
     /// Sets `accept_ra=2` on `uplink` and on the other interfaces that use router advertisements. Logs each
     /// change and each failure.
     pub async fn keep_router_advertisements(&self, uplink: Option<&str>) {
-        let listening = self.for_family(Family::V6).listening_to_routers().await;
+        let listening = self.for_family(Family::V6).interfaces_using_advertisements().await;
         let mut names = listening.unwrap_or_else(|error| {
             warn!("IPv6 routes from router advertisements may be lost when containers start: {error}");
             BTreeSet::new()
@@ -43,7 +43,7 @@ impl Netlink {
     /// Returns the interfaces that have an address or a route from a router advertisement, and the NICs that
     /// would currently accept one. Container bridges are excluded, because a container could pose as a
     /// router.
-    async fn listening_to_routers(&self) -> Result<BTreeSet<String>, NetlinkError> {
+    async fn interfaces_using_advertisements(&self) -> Result<BTreeSet<String>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
         let overlay = links.iter().map(interface).filter(|i| is_overlay_device(&i.name)).map(|i| i.index);

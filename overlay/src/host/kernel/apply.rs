@@ -161,7 +161,7 @@ impl Netlink {
                 change => requests.push(number, index, change),
             }
         }
-        let (hidden, refused): (Vec<_>, Vec<_>) =
+        let (shadowed, rejected): (Vec<_>, Vec<_>) =
             self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
                 *errno == Errno::EINVAL && change_for_request(changes, *number).is_some_and(has_ipv6_gateway)
             });
@@ -169,23 +169,23 @@ impl Netlink {
         // network. Add a more specific host route to the gateway, and retry.
         let mut requests = Requests::default();
         for (number, change) in
-            hidden.into_iter().filter_map(|(n, _)| Some((n, change_for_request(changes, n)?)))
+            shadowed.into_iter().filter_map(|(n, _)| Some((n, change_for_request(changes, n)?)))
         {
             if let Change::SetRoute(route) = change {
                 requests.push(number, index, &Change::SetRoute(Route::to_gateway(route.to)));
                 requests.push(number, index, change);
             }
         }
-        let refused =
-            refused.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
+        let rejected =
+            rejected.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
                 let change = change_for_request(changes, number)?;
                 (!is_already_removed(change, errno)).then(|| (change.to_string(), errno))
             });
-        let refused: Vec<(String, Errno)> = refused.collect();
-        if refused.is_empty() {
+        let rejected: Vec<(String, Errno)> = rejected.collect();
+        if rejected.is_empty() {
             return Ok(());
         }
-        Err(NetlinkError::Entries { device: device.to_owned(), refused })
+        Err(NetlinkError::Entries { device: device.to_owned(), refused: rejected })
     }
 
     async fn create_link(&self, spec: &LinkSpec, link: LinkMessage) -> Result<(), NetlinkError> {
@@ -241,7 +241,7 @@ fn port(spec: &LinkSpec) -> u16 {
 /// Builds the error for a VXLAN device whose UDP port is in use. `holders` is empty if no other VXLAN device
 /// uses the port.
 fn port_taken(spec: &LinkSpec, holders: &[String]) -> NetlinkError {
-    let whose = match holders {
+    let by_holders = match holders {
         [] => String::new(),
         [name] => format!(" by the VXLAN device {name}, which does not share it"),
         names => format!(" by the VXLAN devices {}, which do not share it", names.join(" and ")),
@@ -249,7 +249,7 @@ fn port_taken(spec: &LinkSpec, holders: &[String]) -> NetlinkError {
     NetlinkError::Other {
         what: format!("{}: bring it up", spec.name),
         why: format!(
-            "UDP port {} is taken{whose}: set another Backend.Port in the network config, and restart overlayd on every host",
+            "UDP port {} is taken{by_holders}: set another Backend.Port in the network config, and restart overlayd on every host",
             port(spec)
         ),
     }

@@ -69,11 +69,11 @@ pub(crate) async fn find_conflict(address: IpAddr) -> io::Result<Option<NicMac>>
 
 /// Returns the interface that has `address`, and its MAC address.
 fn interface_of(address: Ipv4Addr, interfaces: &[InterfaceAddress]) -> Option<(LinkAddr, NicMac)> {
-    let has_it = |it: &&InterfaceAddress| {
+    let has_address = |it: &&InterfaceAddress| {
         it.address.and_then(|at| at.as_sockaddr_in().map(|at| at.ip() == address)) == Some(true)
     };
     // For an address with a label, `interface_name` is the label, such as `eth0:1`.
-    let name = interfaces.iter().find(has_it)?.interface_name.split(':').next()?;
+    let name = interfaces.iter().find(has_address)?.interface_name.split(':').next()?;
     let mut same = interfaces.iter().filter(|it| it.interface_name == name);
     let link = same.find_map(|it| it.address?.as_link_addr().copied())?;
     Some((link, mac(&link)?))
@@ -148,14 +148,14 @@ mod tests {
         let request = probe(nic(1), ADDRESS);
         assert_eq!(request.len(), 42);
         assert_eq!(reply_sender(&request, ADDRESS), None, "a request must not count as a reply");
-        let mut answer = request;
+        let mut reply = request;
         // Set the operation to "reply", and fill in the sender's IP address.
-        answer[21] = 2;
-        answer[28..32].copy_from_slice(&ADDRESS.octets());
-        assert_eq!(reply_sender(&answer, ADDRESS), Some(nic(1)));
-        assert_eq!(reply_sender(&answer, [192, 0, 2, 8].into()), None);
-        for length in 0..answer.len() {
-            assert_eq!(reply_sender(&answer[..length], ADDRESS), None);
+        reply[21] = 2;
+        reply[28..32].copy_from_slice(&ADDRESS.octets());
+        assert_eq!(reply_sender(&reply, ADDRESS), Some(nic(1)));
+        assert_eq!(reply_sender(&reply, [192, 0, 2, 8].into()), None);
+        for length in 0..reply.len() {
+            assert_eq!(reply_sender(&reply[..length], ADDRESS), None);
         }
     }
 

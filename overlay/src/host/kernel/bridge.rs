@@ -82,7 +82,7 @@ impl Netlink {
     ///
     /// # Errors
     /// When a netlink request fails.
-    pub async fn containers(&self, name: &str) -> Result<Option<ContainerBridge>, NetlinkError> {
+    pub async fn container_bridge(&self, name: &str) -> Result<Option<ContainerBridge>, NetlinkError> {
         let links = self.links().await?;
         let Some(bridge) = links.iter().map(interface).find(|link| link.name == name) else {
             return Ok(None);

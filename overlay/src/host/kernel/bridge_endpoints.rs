@@ -86,24 +86,25 @@ impl BridgeEndpoints {
         let socket = Socket::new(NETLINK_ROUTE)?;
         socket.set_netlink_get_strict_chk(true)?;
         let is_own = |address: &IpAddr| own.iter().any(|subnet| subnet.contains(*address));
-        let mut links = query(&socket, LINKS, 0, &[0; 12], |body| link(body, own))?;
+        let mut links = query(&socket, LINKS, 0, &[0; 12], |body| parse_link(body, own))?;
         links.sort_by_key(|link| link.index);
         let host_addresses = addresses(&socket, None)?;
-        let ours: BTreeSet<u32> = host_addresses.iter().filter(|it| is_own(&it.1)).map(|it| it.0).collect();
-        let mut found =
+        let overlay_bridges: BTreeSet<u32> =
+            host_addresses.iter().filter(|it| is_own(&it.1)).map(|it| it.0).collect();
+        let mut snapshot =
             Self { host_addresses: host_addresses.iter().map(|it| it.1).collect(), ..Self::default() };
         let mut endpoints: BTreeMap<u32, BridgeEndpoint> = BTreeMap::new();
         // Both collections identify a port by its container end: `(namespace ID, interface index)`.
-        let mut other_ends = BTreeSet::new();
+        let mut non_overlay_ends = BTreeSet::new();
         let mut all_ports = BTreeMap::new();
         for Link { index, name, bridge, namespace, peer, unfiltered } in links {
-            if ours.contains(&index) && !unfiltered.is_empty() {
-                found.unfiltered.insert(index, unfiltered);
+            if overlay_bridges.contains(&index) && !unfiltered.is_empty() {
+                snapshot.unfiltered.insert(index, unfiltered);
             }
-            let Some(is_ours) = bridge.map(|bridge| ours.contains(&bridge)) else { continue };
-            found.ports.extend(is_ours.then(|| name.clone()));
+            let Some(is_ours) = bridge.map(|bridge| overlay_bridges.contains(&bridge)) else { continue };
+            snapshot.ports.extend(is_ours.then(|| name.clone()));
             let Some(endpoint) = namespace.map(|it| endpoints.entry(it).or_default()) else { continue };
-            other_ends.extend(namespace.zip(peer).filter(|_| !is_ours));
+            non_overlay_ends.extend(namespace.zip(peer).filter(|_| !is_ours));
             if is_ours && endpoint.ports.is_empty() {
                 endpoint.id = index;
             }
@@ -123,16 +124,16 @@ impl BridgeEndpoints {
             let inside = addresses(&socket, Some(namespace)).unwrap_or_default();
             let others = inside
                 .iter()
-                .filter(|it| other_ends.contains(&(namespace, it.0)) && !is_ipv6_link_local(it.1));
+                .filter(|it| non_overlay_ends.contains(&(namespace, it.0)) && !is_ipv6_link_local(it.1));
             endpoint.other_addresses = others.map(|it| it.1).collect();
             for address in inside.into_iter().map(|it| it.1).filter(is_own) {
                 let rank = |it: &BridgeEndpoint| (before.holder(address) == Some(it.id), it.id);
-                if found.by_address.get(&address).is_none_or(|other| rank(other) < rank(&endpoint)) {
-                    found.by_address.insert(address, endpoint.clone());
+                if snapshot.by_address.get(&address).is_none_or(|other| rank(other) < rank(&endpoint)) {
+                    snapshot.by_address.insert(address, endpoint.clone());
                 }
             }
         }
-        Ok(found)
+        Ok(snapshot)
     }
 
     /// Returns the ID of the endpoint that has `address`.
@@ -164,7 +165,7 @@ impl BridgeEndpoints {
 
 /// Parses a link message. The attributes are `IFLA_IFNAME` (3), `IFLA_LINK` (5), `IFLA_MASTER` (10) and
 /// `IFLA_LINK_NETNSID` (37), after the 16 bytes of `struct ifinfomsg`.
-fn link(body: &[u8], own: &[Subnet]) -> Option<Link> {
+fn parse_link(body: &[u8], own: &[Subnet]) -> Option<Link> {
     let field = |kind| responses::attribute(body, 16, kind);
     let is_bridge = |info: &&[u8]| responses::attribute(info, 0, 1) == Some(b"bridge\0");
     let settings =

@@ -51,8 +51,8 @@ impl BulkSocket {
         let sending = tokio::task::spawn_blocking(move || {
             let socket = lock(&socket);
             let mut refused = Vec::new();
-            for piece in requests.chunks(REQUESTS_PER_CALL) {
-                socket.send(piece, 0)?;
+            for chunk in requests.chunks(REQUESTS_PER_CALL) {
+                socket.send(chunk, 0)?;
                 read_errors(&socket, &mut refused)?;
             }
             Ok(refused)
@@ -71,11 +71,11 @@ impl BulkSocket {
             let socket = lock(&socket);
             socket.send(&list.request(DUMP_SEQUENCE, family), 0)?;
             let mut found = Vec::new();
-            let mut answer = Vec::with_capacity(RESPONSE_BYTES);
+            let mut buffer = Vec::with_capacity(RESPONSE_BYTES);
             loop {
-                answer.clear();
-                socket.recv(&mut answer, 0)?;
-                for message in messages(&answer).filter(|message| message.sequence == DUMP_SEQUENCE) {
+                buffer.clear();
+                socket.recv(&mut buffer, 0)?;
+                for message in messages(&buffer).filter(|message| message.sequence == DUMP_SEQUENCE) {
                     match message.kind {
                         DONE => return Ok(found),
                         ERROR => return Err(std::io::Error::from_raw_os_error(message.error())),
@@ -112,12 +112,12 @@ pub(super) fn query<T>(
 ) -> std::io::Result<Vec<T>> {
     socket.send_to(&request(kind_and_flags, subject, attributes), &SocketAddr::new(0, 0), 0)?;
     let mut found = Vec::new();
-    let mut answer = Vec::with_capacity(RESPONSE_BYTES);
+    let mut buffer = Vec::with_capacity(RESPONSE_BYTES);
     loop {
-        answer.clear();
-        socket.recv(&mut answer, 0)?;
-        messages(&answer).next().ok_or(ErrorKind::InvalidData)?;
-        for message in messages(&answer) {
+        buffer.clear();
+        socket.recv(&mut buffer, 0)?;
+        messages(&buffer).next().ok_or(ErrorKind::InvalidData)?;
+        for message in messages(&buffer) {
             if matches!(message.kind, DONE | ERROR) {
                 return match message.error() {
                     0 => Ok(found),
@@ -130,13 +130,13 @@ pub(super) fn query<T>(
 }
 
 fn read_errors(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {
-    let mut answer = Vec::with_capacity(4096);
+    let mut buffer = Vec::with_capacity(4096);
     loop {
-        answer.clear();
-        match socket.recv(&mut answer, MSG_DONTWAIT) {
+        buffer.clear();
+        match socket.recv(&mut buffer, MSG_DONTWAIT) {
             Ok(_) => {
                 let errors =
-                    messages(&answer).filter(|message| message.kind == ERROR && message.error() != 0);
+                    messages(&buffer).filter(|message| message.kind == ERROR && message.error() != 0);
                 refused.extend(errors.map(|message| (message.sequence, Errno::from_raw(message.error()))));
             }
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),

@@ -38,7 +38,7 @@ impl Netlink {
         subnets: &[Subnet],
     ) -> Result<Option<StaleAddress>, NetlinkError> {
         for subnet in subnets {
-            let Some(bridge) = self.for_family(subnet.family()).containers(name).await? else { break };
+            let Some(bridge) = self.for_family(subnet.family()).container_bridge(name).await? else { break };
             let gateway = |subnet: &Subnet| format!("{}/{}", subnet.first_host(), subnet.len());
             if subnets.iter().any(|subnet| bridge.addresses.contains(&gateway(subnet))) {
                 continue;
@@ -62,10 +62,10 @@ impl Netlink {
         name: &str,
         subnets: &[Subnet],
     ) -> Result<Option<StaleAddress>, NetlinkError> {
-        let earlier = self.stale_address(name, subnets).await?;
-        if earlier.is_some_and(|earlier| !earlier.has_containers) {
+        let stale = self.stale_address(name, subnets).await?;
+        if stale.is_some_and(|stale| !stale.has_containers) {
             self.delete_link(name).await?;
         }
-        Ok(earlier)
+        Ok(stale)
     }
 }

@@ -107,12 +107,12 @@ pub(crate) struct Entry {
 /// When a netlink request fails.
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
     query(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
-        let listed = |kind| responses::attribute(entry, 4, kind);
-        let original = listed(ORIGINAL)?;
-        let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
+        let field = |kind| responses::attribute(entry, 4, kind);
+        let original = field(ORIGINAL)?;
+        let status = u32::from_be_bytes(field(STATUS)?.try_into().ok()?);
         let protocol = protocol(original)?;
         let [client, _] = parse_tuple(original)?;
-        let [server, _] = parse_tuple(listed(REPLY)?)?;
+        let [server, _] = parse_tuple(field(REPLY)?)?;
         let is_translated = status & HAS_DESTINATION_NAT != 0;
         let has_worked = protocol != TCP || status & IS_ASSURED != 0;
         Some(Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() })
@@ -137,11 +137,11 @@ fn protocol(tuple: &[u8]) -> Option<u8> {
 /// Builds the messages that delete and recreate a dumped entry, if it is an established TCP connection with
 /// SNAT to `source`.
 fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
-    let listed = |kind| responses::attribute(entry, 4, kind);
-    let status = u32::from_be_bytes(listed(STATUS)?.try_into().ok()?);
-    let tcp_state = responses::attribute(responses::attribute(listed(STATE)?, 0, 1)?, 0, 1)?;
-    let [client, dialled] = parse_tuple(listed(ORIGINAL)?)?;
-    let [server, masqueraded] = parse_tuple(listed(REPLY)?)?;
+    let field = |kind| responses::attribute(entry, 4, kind);
+    let status = u32::from_be_bytes(field(STATUS)?.try_into().ok()?);
+    let tcp_state = responses::attribute(responses::attribute(field(STATE)?, 0, 1)?, 0, 1)?;
+    let [client, original_destination] = parse_tuple(field(ORIGINAL)?)?;
+    let [server, masqueraded] = parse_tuple(field(REPLY)?)?;
     if tcp_state != [ESTABLISHED]
         || masqueraded.ip() != source
         || status & (HAS_SOURCE_NAT | IS_RELATED) != HAS_SOURCE_NAT
@@ -149,14 +149,14 @@ fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
         return None;
     }
     let mut parts: Vec<Vec<u8>> =
-        COPIED.into_iter().filter_map(|kind| Some(attribute(kind, listed(kind)?))).collect();
+        COPIED.into_iter().filter_map(|kind| Some(attribute(kind, field(kind)?))).collect();
     let deletion = message(DELETE, source, &parts);
     parts.extend([state(ESTABLISHED, LIBERAL), nat_range(SOURCE_NAT, masqueraded)]);
     // The kernel applies the NAT mappings to the reply tuple. IPVS changes that tuple without a NAT mapping.
     if status & HAS_DESTINATION_NAT == 0 {
         parts.push(tuple(REPLY, server, client));
     } else {
-        parts.extend([tuple(REPLY, dialled, client), nat_range(DESTINATION_NAT, server)]);
+        parts.extend([tuple(REPLY, original_destination, client), nat_range(DESTINATION_NAT, server)]);
     }
     Some([deletion, message(CREATE, source, &parts)].concat())
 }
@@ -187,8 +187,8 @@ fn nat_range(kind: u16, to: SocketAddr) -> Vec<u8> {
     nested(kind, &[lowest, nested(3, &[port(1, to), port(2, to)])])
 }
 
-fn port(kind: u16, of: SocketAddr) -> Vec<u8> {
-    attribute(kind, &of.port().to_be_bytes())
+fn port(kind: u16, endpoint: SocketAddr) -> Vec<u8> {
+    attribute(kind, &endpoint.port().to_be_bytes())
 }
 
 /// Encodes a TCP state, and a flag to set in both directions. Each flag byte is followed by its mask.
@@ -204,5 +204,5 @@ fn message(kind: [u16; 2], address: IpAddr, attributes: &[Vec<u8>]) -> Vec<u8> {
 fn send(messages: &[Vec<u8>]) -> io::Result<()> {
     let socket = Socket::new(PROTOCOL)?;
     socket.connect(&netlink_sys::SocketAddr::new(0, 0))?;
-    messages.chunks(128).try_for_each(|some| socket.send(&some.concat(), 0).map(drop))
+    messages.chunks(128).try_for_each(|chunk| socket.send(&chunk.concat(), 0).map(drop))
 }

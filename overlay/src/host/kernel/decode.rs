@@ -43,7 +43,7 @@ pub(super) fn link_state(link: &LinkMessage) -> LinkState {
         match attribute {
             LinkAttribute::Mtu(mtu) => state.mtu = *mtu,
             LinkAttribute::TxQueueLen(length) => queue_length = *length,
-            LinkAttribute::Promiscuity(watchers) => state.promiscuous = *watchers > 0,
+            LinkAttribute::Promiscuity(count) => state.promiscuous = *count > 0,
             LinkAttribute::Address(bytes) => {
                 let bytes = <[u8; 6]>::try_from(bytes.as_slice()).ok();
                 state.mac = bytes.and_then(|b| VtepMac::try_from(b).ok());

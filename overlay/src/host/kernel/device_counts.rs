@@ -31,14 +31,14 @@ pub(crate) fn parse(table: &str) -> BTreeMap<String, DeviceCounts> {
         let (name, numbers) = line.split_once(':')?;
         let numbers: Vec<u64> = numbers.split_whitespace().map_while(|number| number.parse().ok()).collect();
         let numbers = numbers.first_chunk::<16>()?;
-        let passed = |at: usize| TrafficCounters {
+        let counters_at = |at: usize| TrafficCounters {
             bytes: numbers[at],
             packets: numbers[at + 1],
             dropped: numbers[at + 3],
         };
         Some((
             name.trim().to_owned(),
-            DeviceCounts { received: passed(0), sent: passed(8), frame_errors: numbers[5] },
+            DeviceCounts { received: counters_at(0), sent: counters_at(8), frame_errors: numbers[5] },
         ))
     };
     table.lines().filter_map(row).collect()

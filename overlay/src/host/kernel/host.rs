@@ -128,7 +128,7 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel rejects the request.
-    pub async fn restore_peer(&self, device: &Interface, subnet: Subnet) -> Result<(), NetlinkError> {
+    pub async fn restore_peer_route(&self, device: &Interface, subnet: Subnet) -> Result<(), NetlinkError> {
         let change = Change::SetRoute(Route::to_peer(subnet));
         self.apply_entries(&device.name, device.index, &[change]).await
     }
@@ -138,7 +138,11 @@ impl Netlink {
     ///
     /// # Errors
     /// When the kernel rejects the request.
-    pub async fn restore_route(&self, state: &HostInterfaces, network: Subnet) -> Result<bool, NetlinkError> {
+    pub async fn restore_connected_route(
+        &self,
+        state: &HostInterfaces,
+        network: Subnet,
+    ) -> Result<bool, NetlinkError> {
         let is_connected =
             |r: &&ReachableNetwork| r.network == network && matches!(r.by, ReachedBy::Address { .. });
         let connected = state.networks.iter().filter(is_connected);
@@ -148,9 +152,9 @@ impl Netlink {
             state.up.contains(&interface.index).then_some((interface.index, *address))
         });
         let Some((index, address)) = found else { return Ok(false) };
-        let leads_there =
+        let is_route_to_network =
             |message: &RouteMessage| is_unicast(message) && route(message).is_some_and(|r| r.to == network);
-        if self.routes().await?.iter().any(leads_there) {
+        if self.routes().await?.iter().any(is_route_to_network) {
             return Ok(false);
         }
         let mut message = route_to(network)

@@ -275,7 +275,7 @@ impl Netlink {
         let mut links = self.handle.link().get().match_name(name).execute();
         match links.try_next().await.map_err(failed(what)) {
             Err(e) if e.errno() == Some(Errno::ENODEV) => Ok(None),
-            answer => answer,
+            result => result,
         }
     }
 

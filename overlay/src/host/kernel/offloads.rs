@@ -30,7 +30,7 @@ const CHANGEABLE: u16 = 2;
 const WANTED: u16 = 3;
 
 /// Returns the first disabled offload of each device that has one, by interface index.
-pub(crate) fn turned_off() -> io::Result<BTreeMap<u32, &'static str>> {
+pub(crate) fn disabled_offloads() -> io::Result<BTreeMap<u32, &'static str>> {
     // Older kernels want a header, even if it names no device.
     let mut header = Vec::new();
     append(&mut header, &[(NESTED + HEADER, &[])]);

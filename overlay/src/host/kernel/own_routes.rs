@@ -169,7 +169,7 @@ impl Netlink {
             to_peers.contains(&route.to) && has_default_metric(route, message)
         };
         let mut found = BTreeSet::new();
-        let mut made = 0;
+        let mut applied = 0;
         let mut refused = Vec::new();
         for message in self.routes().await? {
             if let Some(own) = OwnRoute::from_message(&message) {
@@ -186,7 +186,7 @@ impl Netlink {
             {
                 continue;
             }
-            made += 1;
+            applied += 1;
             let what =
                 route(&message).map_or_else(String::new, |route| format!("remove the route to {}", route.to));
             match self.handle.route().del(message).execute().await.map_err(failed(what.clone())) {
@@ -202,7 +202,7 @@ impl Netlink {
             Err(NetlinkError::Entries { refused: more, .. }) => refused.extend(more),
             Err(error) => return Err(error),
         }
-        if refused.is_empty() { Ok(made + missing.len()) } else { Err(rejected_routes_error(refused)) }
+        if refused.is_empty() { Ok(applied + missing.len()) } else { Err(rejected_routes_error(refused)) }
     }
 
     /// Adds or replaces these routes.
@@ -225,8 +225,8 @@ impl Netlink {
     /// # Errors
     /// When a netlink request fails.
     pub async fn onlink_interface(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        let answer = self.lookup_route(address).await?;
-        Ok(answer
+        let response = self.lookup_route(address).await?;
+        Ok(response
             .filter(|message| route(message).is_some_and(|route| route.gateway.is_none()))
             .as_ref()
             .and_then(output_interface))
@@ -252,8 +252,8 @@ mod tests {
         ] {
             assert_eq!(OwnRoute::from_message(&route.message()), Some(route));
         }
-        let mut of_others = OwnRoute::Local(host).message();
-        of_others.header.protocol = RouteProtocol::Boot;
-        assert_eq!(OwnRoute::from_message(&of_others), None);
+        let mut foreign = OwnRoute::Local(host).message();
+        foreign.header.protocol = RouteProtocol::Boot;
+        assert_eq!(OwnRoute::from_message(&foreign), None);
     }
 }

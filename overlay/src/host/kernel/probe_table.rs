@@ -50,7 +50,7 @@ impl ProbeTable {
         rules: &[Vec<u8>],
     ) -> io::Result<()> {
         let chain = format!("hook{hook}{}", device.unwrap_or_default());
-        let make = |flags: u32| {
+        let create = |flags: u32| {
             // The attribute numbers are `NFTA_TABLE_*`, `NFTA_CHAIN_*`, `NFTA_HOOK_*` and `NFTA_RULE_*`.
             let table = text(1, &self.table);
             let name = text(3, &chain);
@@ -65,8 +65,8 @@ impl ProbeTable {
             all.extend(rules.iter().map(rule));
             self.change(&all)
         };
-        make(OWNER).or_else(|error| match error.raw_os_error() {
-            Some(libc::EOPNOTSUPP | libc::EINVAL) => make(0),
+        create(OWNER).or_else(|error| match error.raw_os_error() {
+            Some(libc::EOPNOTSUPP | libc::EINVAL) => create(0),
             _ => Err(error),
         })
     }

@@ -87,7 +87,7 @@ pub(super) fn family_code(family: Family) -> u8 {
 
 impl DumpKind {
     /// Encodes the dump request for `family`, with the given sequence number.
-    pub(super) fn request(self, number: u32, family: Family) -> Vec<u8> {
+    pub(super) fn request(self, sequence: u32, family: Family) -> Vec<u8> {
         let (kind, family, rest): (u16, u8, &[u8]) = match self {
             Self::Routes => (LIST_ROUTES, family_code(family), &[0; 8]),
             Self::Neighbours => (LIST_NEIGHBOURS, family_code(family), &[0; 8]),
@@ -99,7 +99,7 @@ impl DumpKind {
             }
         };
         let mut requests = Requests::default();
-        requests.start(kind, DUMP, number);
+        requests.start(kind, DUMP, sequence);
         requests.body(&[family, 0, 0, 0]);
         requests.body(rest);
         requests.attributes(&[]);
@@ -121,46 +121,46 @@ impl Requests {
 
     /// Appends the request that applies `change` to an entry of the interface with index `device`. An error
     /// response will carry the same `sequence` number. Changes to the device itself are not supported.
-    pub(super) fn push(&mut self, number: u32, device: u32, change: &Change) {
+    pub(super) fn push(&mut self, sequence: u32, device: u32, change: &Change) {
         // The neighbour attributes are `NDA_DST` (1) and `NDA_LLADDR` (2).
         match change {
             Change::SetNeighbour(ip, mac) => {
-                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
+                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, sequence);
                 self.neighbour(family_code(Family::of(*ip)), device, 0, TYPE_UNICAST);
                 self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
             }
             Change::RemoveNeighbour(ip) => {
-                self.start(DELETE_NEIGHBOUR, 0, number);
+                self.start(DELETE_NEIGHBOUR, 0, sequence);
                 self.neighbour(family_code(Family::of(*ip)), device, 0, 0);
                 self.attributes(&[(1, &Octets::of(*ip))]);
             }
             Change::SetFdb(mac, ip) => {
-                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, number);
+                self.start(NEW_NEIGHBOUR, CREATE | REPLACE, sequence);
                 self.neighbour(BRIDGE, device, SELF, 0);
                 self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
             }
             Change::RemoveFdb(mac, ip) => {
-                self.start(DELETE_NEIGHBOUR, 0, number);
+                self.start(DELETE_NEIGHBOUR, 0, sequence);
                 self.neighbour(BRIDGE, device, SELF, 0);
                 self.attributes(&[(1, &Octets::of(*ip)), (2, &mac.octets())]);
             }
             Change::SetRoute(route) => {
-                self.start(NEW_ROUTE, CREATE | REPLACE, number);
+                self.start(NEW_ROUTE, CREATE | REPLACE, sequence);
                 self.route(device, route);
             }
             Change::RemoveRoute(route) => {
-                self.start(DELETE_ROUTE, 0, number);
+                self.start(DELETE_ROUTE, 0, sequence);
                 self.route(device, route);
                 if let Some(id) = route.next_hop.filter(|_| route.has_own_next_hop()) {
-                    self.push(number, device, &Change::RemoveNextHop(id));
+                    self.push(sequence, device, &Change::RemoveNextHop(id));
                 }
                 // Also remove the host route to the gateway that `Netlink::apply_entries` may have added.
                 if matches!(route.gateway, Some(IpAddr::V6(_))) {
-                    self.push(number, device, &Change::RemoveRoute(Route::to_gateway(route.to)));
+                    self.push(sequence, device, &Change::RemoveRoute(Route::to_gateway(route.to)));
                 }
             }
             Change::RemoveNextHop(id) => {
-                self.start(DELETE_NEXT_HOP, 0, number);
+                self.start(DELETE_NEXT_HOP, 0, sequence);
                 self.body(&[0; 8]);
                 self.attributes(&[(1, &id.to_ne_bytes())]);
             }
@@ -169,8 +169,8 @@ impl Requests {
     }
 
     /// Appends a request that creates a nexthop object. The kernel rejects it if `id` is in use.
-    pub(super) fn create_next_hop(&mut self, number: u32, device: u32, id: u32, gateway: IpAddr) {
-        self.start(NEW_NEXT_HOP, CREATE | EXCLUSIVE, number);
+    pub(super) fn create_next_hop(&mut self, sequence: u32, device: u32, id: u32, gateway: IpAddr) {
+        self.start(NEW_NEXT_HOP, CREATE | EXCLUSIVE, sequence);
         // struct nhmsg: family, scope, protocol, reserved, flags.
         self.body(&[INET, 0, PROTOCOL_BOOT, 0]);
         self.body(&ONLINK.to_ne_bytes());
@@ -178,12 +178,12 @@ impl Requests {
         self.attributes(&[(1, &id.to_ne_bytes()), (5, &device.to_ne_bytes()), (6, &Octets::of(gateway))]);
     }
 
-    fn start(&mut self, kind: u16, flags: u16, number: u32) {
+    fn start(&mut self, kind: u16, flags: u16, sequence: u32) {
         self.starts.push(self.bytes.len());
         self.body(&[0; 4]); // the length, which `attributes` fills in
         self.body(&kind.to_ne_bytes());
         self.body(&(REQUEST | flags).to_ne_bytes());
-        self.body(&number.to_ne_bytes());
+        self.body(&sequence.to_ne_bytes());
         self.body(&[0; 4]);
     }
 
@@ -252,7 +252,7 @@ mod tests {
 
     const DEVICE: u32 = 3;
 
-    fn written(change: &Change) -> Vec<u8> {
+    fn encode(change: &Change) -> Vec<u8> {
         let mut requests = Requests::default();
         requests.push(7, DEVICE, change);
         requests.bytes
@@ -264,7 +264,7 @@ mod tests {
         for ip in ["10.1.2.0", "fd00:1:2::"].map(|ip| ip.parse().unwrap()) {
             for change in [Change::SetNeighbour(ip, mac), Change::SetFdb(mac, ip), Change::RemoveFdb(mac, ip)]
             {
-                let bytes = written(&change);
+                let bytes = encode(&change);
                 let read: Vec<ResponseMessage<'_>> = messages(&bytes).collect();
                 assert_eq!((read.len(), read[0].sequence), (1, 7));
                 assert_eq!(neighbour(read[0].body, DEVICE), Some((mac, ip)));
@@ -273,15 +273,15 @@ mod tests {
         }
         let to_peer = Route::to_peer("10.1.2.0/24".parse().unwrap());
         let reserving = Route::reserving("10.0.0.0/8".parse().unwrap());
-        let by_ipv6 = Route::to_peer("fd00:1:2::/64".parse().unwrap());
-        for (change, same) in [
+        let to_ipv6_peer = Route::to_peer("fd00:1:2::/64".parse().unwrap());
+        for (change, expected) in [
             (Change::SetRoute(to_peer), to_peer),
-            (Change::SetRoute(by_ipv6), by_ipv6),
+            (Change::SetRoute(to_ipv6_peer), to_ipv6_peer),
             (Change::RemoveRoute(to_peer), to_peer),
             (Change::SetRoute(reserving), reserving),
         ] {
-            let bytes = written(&change);
-            assert_eq!(route(messages(&bytes).next().unwrap().body, DEVICE), Some(same));
+            let bytes = encode(&change);
+            assert_eq!(route(messages(&bytes).next().unwrap().body, DEVICE), Some(expected));
             // The `rtnetlink` crate decodes the same route.
             let message = NetlinkMessage::<RouteNetlinkMessage>::deserialize(&bytes).unwrap();
             let NetlinkPayload::InnerMessage(
@@ -290,10 +290,10 @@ mod tests {
             else {
                 panic!("{message:?}")
             };
-            assert_eq!((output_interface(&entry), decode::route(&entry)), (Some(DEVICE), Some(same)));
+            assert_eq!((output_interface(&entry), decode::route(&entry)), (Some(DEVICE), Some(expected)));
         }
         // A nexthop object is deleted together with its route.
-        let by_object = written(&Change::RemoveRoute(Route::by_next_hop(to_peer.to)));
+        let by_object = encode(&Change::RemoveRoute(Route::with_next_hop(to_peer.to)));
         let kinds: Vec<u16> = messages(&by_object).map(|m| m.kind).collect();
         assert_eq!(kinds, [DELETE_ROUTE, DELETE_NEXT_HOP]);
     }

@@ -39,7 +39,7 @@ pub(crate) struct RuleEffects {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// The rule mirrors packets, with `TEE` or `dup`.
-    Copies,
+    Mirror,
     /// The rule assigns a conntrack helper, which inspects the connection's packets. Holds the destination
     /// port if the rule matches exactly one.
     Helper(Option<u16>),
@@ -85,10 +85,10 @@ fn value(attributes: &[u8], kind: u16) -> Option<u32> {
 fn devices_of(chain: &[u8]) -> Option<Vec<(String, TcHook)>> {
     let hook = attribute(chain, 4, 4)?;
     // `NF_NETDEV_EGRESS`.
-    let side = if value(hook, 1)? == 1 { TcHook::Egress } else { TcHook::Ingress };
-    let several = attributes(attribute(hook, 0, 4).unwrap_or_default(), 0).map(|(_, name)| name);
+    let direction = if value(hook, 1)? == 1 { TcHook::Egress } else { TcHook::Ingress };
+    let device_list = attributes(attribute(hook, 0, 4).unwrap_or_default(), 0).map(|(_, name)| name);
     let is_ours = attribute(chain, 4, TABLE)?.starts_with(PROBE_TABLE_PREFIX.as_bytes());
-    (!is_ours).then(|| several.chain(attribute(hook, 0, 3)).map(|name| (text(name), side)).collect())
+    (!is_ours).then(|| device_list.chain(attribute(hook, 0, 3)).map(|name| (text(name), direction)).collect())
 }
 
 /// Returns the side effect of a rule with these encoded expressions, if it has one.
@@ -101,7 +101,7 @@ fn effect(expressions: &[u8], has_helpers: bool) -> Option<Effect> {
         // For an iptables extension, these attributes hold its name and its C structure.
         let [extension, info] = [1, 3].map(|kind| attribute(data, 0, kind).unwrap_or_default());
         match (name, extension) {
-            (b"dup\0", _) | (b"target\0", b"TEE\0") => return Some(Effect::Copies),
+            (b"dup\0", _) | (b"target\0", b"TEE\0") => return Some(Effect::Mirror),
             // The helper's name in `struct xt_ct_target_info`.
             (b"target\0", b"CT\0") if *info.get(12)? != 0 => return Some(Effect::Helper(port)),
             // A reference through a map has no object type, so assume a helper if any helper exists.
@@ -139,7 +139,7 @@ mod tests {
     #[test]
     #[ignore = "needs root: tests/run"]
     fn helpers_mirroring_and_device_chains_are_detected() {
-        let after = |command: &str| {
+        let effects_after = |command: &str| {
             let before = generation();
             let script = format!("nft flush ruleset; {command}");
             assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success(), "{command}");
@@ -159,17 +159,21 @@ mod tests {
                 (raw("-p tcp ! --dport 2121 -j CT --helper ftp"), Some(Effect::Helper(None))),
                 (raw("-p udp --dport 60:70 -j CT --helper tftp"), Some(Effect::Helper(None))),
                 (raw("-p udp --dport 53 -j CT --notrack"), None),
-                (raw("-j TEE --gateway 192.0.2.1"), Some(Effect::Copies)),
+                (raw("-j TEE --gateway 192.0.2.1"), Some(Effect::Mirror)),
                 (nft(r#"tcp dport 2121 ct helper set "h""#), Some(Effect::Helper(Some(2121)))),
                 (nft(r#"ct helper set tcp dport map { 2121 : "h" }"#), Some(Effect::Helper(None))),
                 (nft(r#"tcp dport 80 counter name "n""#), None),
-                (nft("dup to 192.0.2.1"), Some(Effect::Copies)),
+                (nft("dup to 192.0.2.1"), Some(Effect::Mirror)),
             ] {
-                assert_eq!(after(&command).rules.first().map(|(effect, _)| *effect), effect, "{command}");
+                assert_eq!(
+                    effects_after(&command).rules.first().map(|(effect, _)| *effect),
+                    effect,
+                    "{command}"
+                );
             }
             let chain =
                 "nft 'table netdev t { chain c { type filter hook ingress device lo priority 0; }; }'";
-            assert_eq!(after(chain).hooked, [("lo".to_owned(), TcHook::Ingress)].into());
+            assert_eq!(effects_after(chain).hooked, [("lo".to_owned(), TcHook::Ingress)].into());
         };
         std::thread::spawn(in_a_namespace).join().unwrap();
     }

@@ -50,13 +50,13 @@ async fn listen(changed: &Sender<()>) -> io::Result<()> {
 /// - Changes to the elements of our own sets. The source check's sets change with every lease and renewal,
 ///   and the network isolation sets with every container.
 fn is_change(message: ResponseMessage<'_>) -> bool {
-    let is_in = |start: &str| {
-        attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(start.as_bytes()))
+    let has_table_prefix = |prefix: &str| {
+        attribute(message.body, 4, TABLE).is_some_and(|table| table.starts_with(prefix.as_bytes()))
     };
     match message.kind {
         NEW_GENERATION => false,
-        NEW_ELEMENTS | DELETE_ELEMENTS => !is_in(SOURCES) && !is_in(ISOLATION),
-        _ => !is_in(PROBE_TABLE_PREFIX),
+        NEW_ELEMENTS | DELETE_ELEMENTS => !has_table_prefix(SOURCES) && !has_table_prefix(ISOLATION),
+        _ => !has_table_prefix(PROBE_TABLE_PREFIX),
     }
 }
 

@@ -182,7 +182,7 @@ impl Route {
 
     /// Returns a route like [`Self::to_peer`] that uses a nexthop object whose ID is the subnet's base
     /// address.
-    pub fn by_next_hop(to: Subnet) -> Self {
+    pub fn with_next_hop(to: Subnet) -> Self {
         Self { next_hop: Some(own_next_hop(to)), ..Self::to_peer(to) }
     }
 

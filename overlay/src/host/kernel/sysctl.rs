@@ -134,7 +134,7 @@ pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
         ("timeout_unacknowledged", established),
     ];
     let too_low =
-        minimums.into_iter().filter(|(name, minimums)| read(name).is_some_and(|now| now < *minimums));
+        minimums.into_iter().filter(|(name, minimums)| read(name).is_some_and(|current| current < *minimums));
     let raise = |(name, value): (&'static str, u64)| {
         let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
         match write(&path(name), &value.to_string()) {

@@ -49,20 +49,20 @@ impl Netlink {
     pub async fn topology(&self) -> Result<Vec<LinkInfo>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
-        let queues = self.qdiscs().await?;
+        let qdiscs = self.qdiscs().await?;
         let mut devices: Vec<LinkInfo> = links.iter().map(link_info).collect();
         for device in &mut devices {
             let own = addresses.iter().filter(|address| address.header.index == device.index);
             device.addresses = own.filter_map(local_address).map(|(address, _)| address).collect();
             let [ingress, clsact, fq] =
-                ["ingress", "clsact", "fq"].map(|kind| queues.contains(&(device.index, kind.to_owned())));
+                ["ingress", "clsact", "fq"].map(|kind| qdiscs.contains(&(device.index, kind.to_owned())));
             device.has_ingress_queue = ingress;
             device.queues_by_socket = fq;
-            for side in
-                TcHook::BOTH.into_iter().filter(|side| clsact || (ingress && *side == TcHook::Ingress))
+            for hook in
+                TcHook::BOTH.into_iter().filter(|hook| clsact || (ingress && *hook == TcHook::Ingress))
             {
-                let slots = self.filters(device.index, side).await?;
-                device.filters.extend(slots.into_iter().map(|slot| (side, slot)));
+                let slots = self.filters(device.index, hook).await?;
+                device.filters.extend(slots.into_iter().map(|slot| (hook, slot)));
             }
         }
         Ok(devices)
@@ -93,9 +93,9 @@ impl Netlink {
                 .bulk
                 .list((DumpKind::Neighbours, family), move |body| any_neighbour(body, bridge))
                 .await?;
-            let behind =
+            let with_port =
                 |(mac, ip): (VtepMac, IpAddr)| Some((ip, mac.octets(), *ports.get(&(bridge, mac.octets()))?));
-            found.extend(neighbours.into_iter().filter_map(behind));
+            found.extend(neighbours.into_iter().filter_map(with_port));
         }
         Ok(found)
     }

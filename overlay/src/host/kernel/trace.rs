@@ -57,8 +57,8 @@ impl Tracing {
     /// # Errors
     /// When the kernel has no nftables, or this process may not change it.
     pub(crate) fn start(scope: &TraceScope<'_>) -> io::Result<Self> {
-        let name = if scope.family == Family::V6 { "-ipv6" } else { "" };
-        let mut table = ProbeTable::open(&format!("{}{name}", scope.vni))?;
+        let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
+        let mut table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
         let mut ip = ip_rules(scope.family, scope.encapsulation);
         let mut arp = Vec::new();
         match scope.probe_endpoint {
@@ -69,10 +69,10 @@ impl Tracing {
         let both = [&ip[..], &arp].concat();
         table.install(INET, IN, None, &ip)?;
         table.install(INET, OUT, None, &ip)?;
-        let mut others = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
-        others.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
-        others.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(*device), &both)));
-        for (family, hook, device, rules) in others {
+        let mut optional_hooks = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
+        optional_hooks.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
+        optional_hooks.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(*device), &both)));
+        for (family, hook, device, rules) in optional_hooks {
             if let Err(error) = table.install(family, hook, device, rules) {
                 debug!(family, hook, device, "cannot trace packets at this hook: {error}");
             }
@@ -93,7 +93,7 @@ impl Tracing {
         let mut events = Vec::new();
         let socket = &mut self.table.socket;
         // Collects the events of one read, and returns whether the socket is worth reading again.
-        let mut keep = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
+        let mut collect_events = |read: io::Result<(Vec<u8>, SocketAddr)>| match read {
             Ok((bytes, _)) => {
                 let all = messages(&bytes).filter_map(|message| parse_event(&message));
                 events.extend(
@@ -113,12 +113,12 @@ impl Tracing {
                 // The probes have deadlines, and the events can wait.
                 biased;
                 outcome = &mut probes => break outcome,
-                read = socket.recv_from_full(), if is_readable => is_readable = keep(read),
+                read = socket.recv_from_full(), if is_readable => is_readable = collect_events(read),
             }
         };
         // Unsubscribe so that no new events arrive, then drain the queued ones.
         if socket.socket_mut().drop_membership(GROUP).is_ok() {
-            while keep(socket.socket_ref().recv_from_full()) {}
+            while collect_events(socket.socket_ref().recv_from_full()) {}
         }
         (outcome, events)
     }

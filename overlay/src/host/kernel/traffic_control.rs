@@ -84,8 +84,8 @@ fn new_clsact_qdisc(device: u32) -> RouteNetlinkMessage {
 }
 
 /// Builds the message that identifies one of our BPF filters.
-fn filter_message(device: u32, side: TcHook, slot: Slot) -> TcMessage {
-    let mut filter = tc_message(device, side.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
+fn filter_message(device: u32, hook: TcHook, slot: Slot) -> TcMessage {
+    let mut filter = tc_message(device, hook.parent(), TcHandle::from(slot.handle), TcFilterBpf::KIND);
     filter.header.info = u32::from(slot.priority) << 16 | u32::from(ETH_P_ALL.to_be());
     filter
 }
@@ -129,8 +129,8 @@ impl Netlink {
     /// # Errors
     /// When a netlink request fails.
     pub async fn has_tunnel_programs(&self, index: u32) -> Result<bool, NetlinkError> {
-        for side in TcHook::BOTH {
-            if !self.filters(index, side).await?.contains(&Slot::TUNNEL) {
+        for hook in TcHook::BOTH {
+            if !self.filters(index, hook).await?.contains(&Slot::TUNNEL) {
                 return Ok(false);
             }
         }
@@ -145,7 +145,7 @@ impl Netlink {
     pub async fn add_filter(
         &self,
         device: u32,
-        side: TcHook,
+        hook: TcHook,
         slot: Slot,
         program: BorrowedFd<'_>,
     ) -> Result<(), NetlinkError> {
@@ -153,20 +153,20 @@ impl Netlink {
             Err(error) if error.errno() != Some(Errno::EEXIST) => return Err(error),
             _ => {}
         }
-        self.send_tc_request(filter(filter_message(device, side, slot), program), NLM_F_CREATE).await
+        self.send_tc_request(filter(filter_message(device, hook, slot), program), NLM_F_CREATE).await
     }
 
     /// Removes the filter in `slot`.
     ///
     /// # Errors
     /// When there is no filter in this slot.
-    pub async fn remove_filter(&self, device: u32, side: TcHook, slot: Slot) -> Result<(), NetlinkError> {
-        self.send_tc_request(RouteNetlinkMessage::DelTrafficFilter(filter_message(device, side, slot)), 0)
+    pub async fn remove_filter(&self, device: u32, hook: TcHook, slot: Slot) -> Result<(), NetlinkError> {
+        self.send_tc_request(RouteNetlinkMessage::DelTrafficFilter(filter_message(device, hook, slot)), 0)
             .await
     }
 
     /// Lists the slots of all filters on a hook, whatever their kind.
-    pub(super) async fn filters(&self, device: u32, side: TcHook) -> Result<Vec<Slot>, NetlinkError> {
+    pub(super) async fn filters(&self, device: u32, hook: TcHook) -> Result<Vec<Slot>, NetlinkError> {
         // `struct tcmsg` holds the family, device, handle, parent and `tcm_info`, whose upper 16 bits are the
         // priority.
         let slot = |body: &[u8]| {
@@ -175,14 +175,14 @@ impl Netlink {
                 handle: read_u32(body, 8)?,
             })
         };
-        let list = DumpKind::Filters { device, parent: side.parent().into() };
+        let list = DumpKind::Filters { device, parent: hook.parent().into() };
         Ok(self.bulk.list((list, self.family), slot).await?)
     }
 
     /// Lists the qdiscs of all devices, as pairs of interface index and kind.
     pub(super) async fn qdiscs(&self) -> Result<BTreeSet<(u32, String)>, NetlinkError> {
-        let queue = |body: &[u8]| Some((read_u32(body, 4)?, text(attribute(body, 20, 1)?)));
-        Ok(self.bulk.list((DumpKind::Qdiscs, self.family), queue).await?.into_iter().collect())
+        let parse_qdisc = |body: &[u8]| Some((read_u32(body, 4)?, text(attribute(body, 20, 1)?)));
+        Ok(self.bulk.list((DumpKind::Qdiscs, self.family), parse_qdisc).await?.into_iter().collect())
     }
 
     async fn send_tc_request(&self, message: RouteNetlinkMessage, flags: u16) -> Result<(), NetlinkError> {

@@ -89,7 +89,7 @@ pub(crate) struct DeviceState {
 pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
     with_implementation(
         device,
-        |program| parse_uapi_state(&uapi_request(program, "get=1\n\n")?),
+        |stream| parse_uapi_state(&uapi_request(stream, "get=1\n\n")?),
         || read_from_kernel(device),
     )
 }
@@ -101,7 +101,7 @@ pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
 pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     with_implementation(
         device,
-        |program| uapi_request(program, &encode_uapi_change(change)).map(drop),
+        |stream| uapi_request(stream, &encode_uapi_change(change)).map(drop),
         || {
             messages(device, change)
                 .into_iter()
@@ -120,7 +120,7 @@ fn with_implementation<T>(
     // This is the path that wireguard-go uses. In a container, /var/run may differ from /run.
     match UnixStream::connect(format!("/var/run/wireguard/{device}.sock")) {
         Ok(stream) => user_space(stream),
-        Err(refused) if refused.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(refused),
+        Err(error) if error.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(error),
         Err(_) => kernel(),
     }
 }
@@ -205,17 +205,17 @@ fn messages(device: &str, change: &DeviceChange) -> Vec<WireguardMessage> {
         WireguardMessage { cmd: WireguardCmd::SetDevice, attributes }
     };
     let key = change.private_key.map(WireguardAttribute::PrivateKey);
-    let own: Vec<WireguardAttribute> =
+    let device_settings: Vec<WireguardAttribute> =
         key.into_iter().chain(change.port.map(WireguardAttribute::ListenPort)).collect();
-    let gone = change.removed_peers.iter().map(|key| {
+    let removals = change.removed_peers.iter().map(|key| {
         let flags = WireguardPeerAttribute::Flags(WireguardPeerFlags::RemoveMe);
         WireguardPeer(vec![WireguardPeerAttribute::PublicKey(key.0), flags])
     });
-    let peers: Vec<WireguardPeer> = change.peers.iter().flat_map(encode_peer).chain(gone).collect();
-    let own = (!own.is_empty()).then(|| message(own));
+    let peers: Vec<WireguardPeer> = change.peers.iter().flat_map(encode_peer).chain(removals).collect();
+    let device_settings = (!device_settings.is_empty()).then(|| message(device_settings));
     let peers =
-        peers.chunks(PEERS_PER_MESSAGE).map(|some| message(vec![WireguardAttribute::Peers(some.to_vec())]));
-    own.into_iter().chain(peers).collect()
+        peers.chunks(PEERS_PER_MESSAGE).map(|chunk| message(vec![WireguardAttribute::Peers(chunk.to_vec())]));
+    device_settings.into_iter().chain(peers).collect()
 }
 
 fn encode_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {

@@ -53,7 +53,7 @@ fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
 ///
 /// # Errors
 /// When the file fails these checks, or a system call fails.
-pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
+pub(crate) fn read(file: &Path, require_trusted: bool) -> io::Result<String> {
     let (directory, name) = Directory::open_parent(file)?;
     // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
     let flags = OFlag::O_RDONLY | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC;
@@ -62,12 +62,12 @@ pub(crate) fn read(file: &Path, trusted: bool) -> io::Result<String> {
             Errno::ELOOP => io::Error::other("is a symbolic link, which is not followed"),
             errno => errno.into(),
         })?;
-    let found = fstat(&opened)?;
-    if kind(&found) != SFlag::S_IFREG {
+    let stat = fstat(&opened)?;
+    if kind(&stat) != SFlag::S_IFREG {
         return Err(io::Error::other("is not a regular file"));
     }
-    if trusted && !(is_trusted(&found) && found.st_mode & 0o022 == 0) {
-        let why = format!("belongs to user {} or can be written by others, and is not trusted", found.st_uid);
+    if require_trusted && !(is_trusted(&stat) && stat.st_mode & 0o022 == 0) {
+        let why = format!("belongs to user {} or can be written by others, and is not trusted", stat.st_uid);
         return Err(io::Error::other(why));
     }
     let mut bytes = Vec::new();
@@ -114,17 +114,17 @@ impl Directory {
     fn open(file: &Path, create: bool) -> io::Result<(Self, OsString)> {
         let name = file.file_name().ok_or_else(|| io::Error::other("is not a file name"))?.to_owned();
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        let mut here = openat(AT_FDCWD, ".", flags, Mode::empty())?;
+        let mut current = openat(AT_FDCWD, ".", flags, Mode::empty())?;
         let mut remaining = components(file.parent().unwrap_or(Path::new("")));
         let mut links = 0;
         while let Some(step) = remaining.pop_front() {
             if step == "/" || step == ".." {
-                here = openat(&here, step.as_os_str(), flags, Mode::empty())?;
+                current = openat(&current, step.as_os_str(), flags, Mode::empty())?;
                 continue;
             }
-            let open = || openat(&here, step.as_os_str(), flags | OFlag::O_NOFOLLOW, Mode::empty());
-            here = match open() {
-                Err(Errno::ENOENT) if create => match mkdirat(&here, step.as_os_str(), DIRECTORY_MODE) {
+            let open = || openat(&current, step.as_os_str(), flags | OFlag::O_NOFOLLOW, Mode::empty());
+            current = match open() {
+                Err(Errno::ENOENT) if create => match mkdirat(&current, step.as_os_str(), DIRECTORY_MODE) {
                     Ok(()) | Err(Errno::EEXIST) => open()?,
                     Err(errno) => return Err(errno.into()),
                 },
@@ -133,7 +133,7 @@ impl Directory {
                     if links > MAX_SYMLINKS {
                         return Err(Errno::ELOOP.into());
                     }
-                    for step in components(&follow(&here, &step)?).into_iter().rev() {
+                    for step in components(&follow(&current, &step)?).into_iter().rev() {
                         remaining.push_front(step);
                     }
                     continue;
@@ -141,7 +141,7 @@ impl Directory {
                 opened => opened?,
             };
         }
-        Ok((Self { file: here }, name))
+        Ok((Self { file: current }, name))
     }
 
     /// Removes a file from the directory, if it exists.
@@ -161,8 +161,8 @@ impl Directory {
     /// # Errors
     /// When the file does not exist.
     pub(crate) fn identity(&self, name: &OsStr) -> io::Result<(u64, u64)> {
-        let found = fstatat(&self.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
-        Ok((found.st_dev, found.st_ino))
+        let stat = fstatat(&self.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+        Ok((stat.st_dev, stat.st_ino))
     }
 }
 
@@ -175,27 +175,27 @@ fn components(path: &Path) -> VecDeque<OsString> {
 fn follow(directory: impl AsFd, name: &OsStr) -> io::Result<PathBuf> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let link = openat(directory, name, flags, Mode::empty())?;
-    let found = fstat(&link)?;
+    let stat = fstat(&link)?;
     let name = Path::new(name).display();
-    if kind(&found) != SFlag::S_IFLNK {
+    if kind(&stat) != SFlag::S_IFLNK {
         return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{name} is not a directory")));
     }
-    if !is_trusted(&found) {
+    if !is_trusted(&stat) {
         let why = format!(
             "{name} is a symbolic link that belongs to user {}, and is not followed: use a path without it",
-            found.st_uid
+            stat.st_uid
         );
         return Err(io::Error::other(why));
     }
     Ok(readlinkat(&link, "")?.into())
 }
 
-fn kind(found: &FileStat) -> SFlag {
-    SFlag::from_bits_truncate(found.st_mode & SFlag::S_IFMT.bits())
+fn kind(stat: &FileStat) -> SFlag {
+    SFlag::from_bits_truncate(stat.st_mode & SFlag::S_IFMT.bits())
 }
 
-fn is_trusted(found: &FileStat) -> bool {
-    let owner = found.st_uid;
+fn is_trusted(stat: &FileStat) -> bool {
+    let owner = stat.st_uid;
     owner == 0 || owner == geteuid().as_raw() || (owner == NOBODY && in_user_namespace())
 }
 
@@ -253,8 +253,8 @@ mod tests {
         assert_eq!(write_atomically(&link.join("new/subnet.env"), "x").unwrap_err().to_string(), why);
         assert_eq!(remove(&link.join("new/subnet.env")).unwrap_err().to_string(), why);
         symlink("round", dir.path().join("round")).unwrap();
-        let round = write_atomically(&dir.path().join("round/f"), "x").unwrap_err();
-        assert_eq!(round.raw_os_error(), Some(Errno::ELOOP as i32));
+        let loop_error = write_atomically(&dir.path().join("round/f"), "x").unwrap_err();
+        assert_eq!(loop_error.raw_os_error(), Some(Errno::ELOOP as i32));
     }
 
     #[test]

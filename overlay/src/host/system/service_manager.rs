@@ -55,9 +55,9 @@ fn send(path: &Path, text: &str, files: &[BorrowedFd<'_>], is_stalled: &AtomicBo
     socket.connect(path)?;
     socket.set_write_timeout(Some(TIMEOUT))?;
     let waiting = if is_stalled.load(Ordering::Relaxed) { MsgFlags::MSG_DONTWAIT } else { MsgFlags::empty() };
-    let numbers: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
-    let rights = [ControlMessage::ScmRights(&numbers)];
-    let rights = if numbers.is_empty() { &[][..] } else { &rights };
+    let raw_fds: Vec<RawFd> = files.iter().map(AsRawFd::as_raw_fd).collect();
+    let rights = [ControlMessage::ScmRights(&raw_fds)];
+    let rights = if raw_fds.is_empty() { &[][..] } else { &rights };
     let flags = waiting | MsgFlags::MSG_NOSIGNAL;
     let sent = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(text.as_bytes())], rights, flags, None);
     is_stalled.store(sent == Err(Errno::EAGAIN), Ordering::Relaxed);

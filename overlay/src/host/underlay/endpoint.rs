@@ -140,20 +140,23 @@ fn select_uplink(
 ) -> Result<External, InterfaceError> {
     let select =
         |interfaces: &[Interface]| select(choice, flags.family, interfaces, host.default, host.reach);
-    let is_holder = |interface: &Interface| host.address_only.contains(&interface.index);
+    let only_holds_addresses = |interface: &Interface| host.address_only.contains(&interface.index);
     let chosen = select(interfaces).or_else(|error| {
-        let is_held =
-            |address: &IpAddr| interfaces.iter().any(|i| is_holder(i) && i.addresses.contains(address));
+        let is_held = |address: &IpAddr| {
+            interfaces.iter().any(|i| only_holds_addresses(i) && i.addresses.contains(address))
+        };
         let Some(address) = flags.public_ip.or(host.source).filter(is_held) else { return Err(error) };
         // Try again as if each unnumbered uplink had that address.
-        let mut lent = interfaces.to_vec();
-        for interface in lent.iter_mut().filter(|i| !is_holder(i) && i.is_unnumbered(flags.family)) {
+        let mut with_address = interfaces.to_vec();
+        for interface in
+            with_address.iter_mut().filter(|i| !only_holds_addresses(i) && i.is_unnumbered(flags.family))
+        {
             interface.addresses.push(address);
         }
-        select(&lent).map_err(|_| error)
+        select(&with_address).map_err(|_| error)
     })?;
     let is_address_only = host.address_only.contains(&chosen.index) && !chosen.address.is_loopback();
-    match interfaces.iter().find(|i| Some(i.index) == host.default && !is_holder(i)) {
+    match interfaces.iter().find(|i| Some(i.index) == host.default && !only_holds_addresses(i)) {
         Some(uplink) if is_address_only => external(uplink, chosen.address),
         _ => Ok(chosen),
     }
@@ -173,12 +176,12 @@ pub(crate) fn check(
     if host.interfaces.iter().any(|i| i.addresses.contains(public_ip)) {
         return Ok(());
     }
-    let is_there = |r: &&ReachableNetwork| {
+    let contains_public_ip = |r: &&ReachableNetwork| {
         matches!(r.by, ReachedBy::Address { .. })
             && (r.interface == external.name || flags.interface.is_empty())
             && r.network.contains(*public_ip)
     };
-    host.networks.iter().find(is_there).map_or(Ok(()), |reached| {
+    host.networks.iter().find(contains_public_ip).map_or(Ok(()), |reached| {
         let public_ip = *public_ip;
         let interface = reached.interface.clone();
         Err(InterfaceError::PublicIp { public_ip, interface, network: reached.network })
@@ -234,21 +237,21 @@ impl EndpointTracker {
         let is_held = self.interface(host).is_some_and(|interface| self.is_held(host, interface));
         self.address_lost_since = if is_held { None } else { self.address_lost_since.or(Some(now)) };
         let next = choose(flags, host).and_then(|next| check(flags, &next, host).map(|()| next));
-        let trouble =
+        let problem =
             self.unusable_reason(host).or_else(|| self.lost_route(flags, host, next.as_ref().ok()?));
-        let Some(trouble) = trouble else {
+        let Some(problem) = problem else {
             self.unusable_since = None;
-            let is_asked_for = |next: &Endpoint| {
-                let is_free =
+            let is_requested = |next: &Endpoint| {
+                let may_switch =
                     flags.interface.is_empty() && next.external.address != self.in_use.external.address;
-                is_free && flags.public_ip == Some(next.external.address)
+                may_switch && flags.public_ip == Some(next.external.address)
             };
-            let Some(next) = next.ok().filter(|next| is_asked_for(next) || self.is_successor(host, next))
+            let Some(next) = next.ok().filter(|next| is_requested(next) || self.is_successor(host, next))
             else {
                 self.next = None;
                 return EndpointVerdict::Good;
             };
-            let since = self.since(&next, now);
+            let since = self.candidate_since(&next, now);
             if now.duration_since(since) >= SETTLE_TIME {
                 return EndpointVerdict::Changed(next);
             }
@@ -263,10 +266,10 @@ impl EndpointTracker {
                     && next.external.address != self.in_use.external.address =>
             {
                 self.next = None;
-                EndpointVerdict::Waiting(trouble)
+                EndpointVerdict::Waiting(problem)
             }
             Ok(next) if next != self.in_use => {
-                let since = self.since(&next, now);
+                let since = self.candidate_since(&next, now);
                 let new = &next.external;
                 let old = &self.in_use.external;
                 let may_come_back =
@@ -275,11 +278,11 @@ impl EndpointTracker {
                     return EndpointVerdict::Changed(next);
                 }
                 self.next = Some((next, since));
-                EndpointVerdict::Waiting(trouble)
+                EndpointVerdict::Waiting(problem)
             }
             Ok(_) => {
                 self.next = None;
-                EndpointVerdict::Waiting(trouble)
+                EndpointVerdict::Waiting(problem)
             }
             Err(error) => {
                 self.next = None;
@@ -290,7 +293,7 @@ impl EndpointTracker {
                 if is_replaced && now.duration_since(unusable_since) >= MISSING_ADDRESS_TIMEOUT {
                     return EndpointVerdict::Failed(error);
                 }
-                EndpointVerdict::Waiting(format!("{trouble}; {error}"))
+                EndpointVerdict::Waiting(format!("{problem}; {error}"))
             }
         }
     }
@@ -316,7 +319,7 @@ impl EndpointTracker {
     }
 
     /// Returns the time at which `next` became the best choice.
-    fn since(&self, next: &Endpoint, now: Instant) -> Instant {
+    fn candidate_since(&self, next: &Endpoint, now: Instant) -> Instant {
         match &self.next {
             Some((before, since)) if before == next => *since,
             _ => now,

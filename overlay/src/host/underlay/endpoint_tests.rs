@@ -78,17 +78,17 @@ fn public_ip_of_a_second_interface_is_not_mistaken_for_nat() {
     let flags = endpoint_flags(&[], "10.77.0.12");
     let before = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.12/24"]);
     let replaced = host(&["eth0 192.168.1.10/24", "eth1 10.77.0.22/24"]);
-    let words = "10.77.0.12 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1";
-    assert!(chosen(&flags, &replaced).contains(words));
+    let expected = "10.77.0.12 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1";
+    assert!(chosen(&flags, &replaced).contains(expected));
     let mut states = vec![before.clone()];
     states.extend(std::iter::repeat_n(replaced, 11));
     let verdicts = follow(&flags, &states);
-    assert!(verdicts[11].starts_with("failed: ") && verdicts[11].contains(words), "{verdicts:#?}");
+    assert!(verdicts[11].starts_with("failed: ") && verdicts[11].contains(expected), "{verdicts:#?}");
     // The tracker waits for the address while its interface is down or missing, and switches to it if it
     // appears after start-up.
-    let away = host(&["eth0 192.168.1.10/24"]);
+    let without_eth1 = host(&["eth0 192.168.1.10/24"]);
     let down = HostInterfaces { up: [1].into(), ..before.clone() };
-    for gone in [&away, &down] {
+    for gone in [&without_eth1, &down] {
         let mut states = vec![before.clone()];
         states.extend(std::iter::repeat_n(gone.clone(), 40));
         states.push(before.clone());
@@ -99,7 +99,7 @@ fn public_ip_of_a_second_interface_is_not_mistaken_for_nat() {
         );
         assert_eq!(verdicts[41], "good");
     }
-    let verdicts = follow(&flags, &[away, before.clone(), before]);
+    let verdicts = follow(&flags, &[without_eth1, before.clone(), before]);
     assert_eq!(verdicts, ["good", "good", "now eth1 10.77.0.12"]);
 }
 
@@ -128,10 +128,10 @@ fn an_interface_that_is_down_is_the_last_choice() {
 
 /// Feeds `states` to a tracker, one per second, and returns each verdict as text.
 fn follow(flags: &EndpointFlags, states: &[HostInterfaces]) -> Vec<String> {
-    let mut watch = EndpointTracker::new(choose(flags, &states[0]).unwrap());
+    let mut tracker = EndpointTracker::new(choose(flags, &states[0]).unwrap());
     let start = Instant::now();
     let seconds = (0..).map(Duration::from_secs);
-    let verdicts = states.iter().zip(seconds).map(|(host, at)| watch.evaluate(flags, host, start + at));
+    let verdicts = states.iter().zip(seconds).map(|(host, at)| tracker.evaluate(flags, host, start + at));
     let text = |verdict| match verdict {
         EndpointVerdict::Good => "good".to_owned(),
         EndpointVerdict::Waiting(why) => why,
@@ -151,9 +151,9 @@ fn new_address_is_used_once_the_old_one_is_removed_and_it_settles() {
     let both = host(&["eth0 10.77.0.99/24 10.77.0.12/24"]);
     let none = host(&["eth0"]);
     let after = host(&["eth0 10.77.0.99/24"]);
-    let passing = host(&["eth0 10.77.0.200/24"]);
+    let transient = host(&["eth0 10.77.0.200/24"]);
     let no_route = format!("{GONE}; {}", InterfaceError::NoDefaultRoute(Family::V4));
-    let states = [before.clone(), both, none, passing, after.clone(), after.clone()];
+    let states = [before.clone(), both, none, transient, after.clone(), after.clone()];
     let verdicts = follow(&EndpointFlags::default(), &states);
     assert_eq!(verdicts, ["good", "good", &no_route, GONE, GONE, "now eth0 10.77.0.99"]);
     // The behaviour is the same with `-iface` and `-iface-can-reach`.
@@ -173,16 +173,16 @@ fn new_address_is_used_once_the_old_one_is_removed_and_it_settles() {
 #[test]
 fn address_is_lost_after_a_lasting_removal_but_not_on_carrier_loss() {
     let before = host(&["eth0 10.77.0.12/24"]);
-    let pulled = HostInterfaces { carrier: [].into(), ..before.clone() };
+    let unplugged = HostInterfaces { carrier: [].into(), ..before.clone() };
     let none = host(&["eth0"]);
-    let mut watch = EndpointTracker::new(choose(&EndpointFlags::default(), &before).unwrap());
+    let mut tracker = EndpointTracker::new(choose(&EndpointFlags::default(), &before).unwrap());
     let start = Instant::now();
     let mut has_address = |state: &HostInterfaces, second| {
         let now = start + Duration::from_secs(second);
-        watch.evaluate(&EndpointFlags::default(), state, now);
-        watch.has_address(now)
+        tracker.evaluate(&EndpointFlags::default(), state, now);
+        tracker.has_address(now)
     };
-    let states = [&before, &pulled, &none, &before, &none, &none, &before];
+    let states = [&before, &unplugged, &none, &before, &none, &none, &before];
     let had = (0..).zip(states).map(|(second, state)| has_address(state, second));
     assert_eq!(had.collect::<Vec<_>>(), [true, true, true, true, true, false, true]);
 }
@@ -191,16 +191,17 @@ fn address_is_lost_after_a_lasting_removal_but_not_on_carrier_loss() {
 fn failover_to_another_uplink_waits_for_a_lasting_failure() {
     let first = host(&["eth0 10.77.0.12/24", "eth1 10.78.0.12/24"]);
     let both = HostInterfaces { default: Some(2), ..first.clone() };
-    let pulled = HostInterfaces { carrier: [2].into(), ..both.clone() };
+    let unplugged = HostInterfaces { carrier: [2].into(), ..both.clone() };
     let no_carrier = "the external interface eth0 has no carrier";
     let mut states = vec![first.clone(), both.clone()];
-    states.extend(std::iter::repeat_n(pulled.clone(), 31));
+    states.extend(std::iter::repeat_n(unplugged.clone(), 31));
     let verdicts = follow(&EndpointFlags::default(), &states);
     assert_eq!(verdicts[..2], ["good", "good"]);
     assert!(verdicts[2..32].iter().all(|text| text == no_carrier), "{verdicts:#?}");
     assert_eq!(verdicts[32], "now eth1 10.78.0.12");
     // A short outage, as when a switch reboots, causes no failover.
-    let verdicts = follow(&EndpointFlags::default(), &[both.clone(), pulled.clone(), pulled.clone(), both]);
+    let verdicts =
+        follow(&EndpointFlags::default(), &[both.clone(), unplugged.clone(), unplugged.clone(), both]);
     assert_eq!(verdicts[3], "good");
     // There is no failover without another uplink, or if the flags exclude it.
     let only = HostInterfaces { carrier: [2].into(), ..first.clone() };
@@ -208,7 +209,7 @@ fn failover_to_another_uplink_waits_for_a_lasting_failure() {
         follow(&EndpointFlags::default(), &[first.clone(), only.clone(), only])[1..],
         [no_carrier, no_carrier]
     );
-    let down = HostInterfaces { up: [2].into(), ..pulled };
+    let down = HostInterfaces { up: [2].into(), ..unplugged };
     let verdicts = follow(&endpoint_flags(&["eth0"], ""), &[first.clone(), down.clone(), down]);
     assert_eq!(verdicts[1..], ["the external interface eth0 is down"; 2]);
     // The address has moved to a bridge above the interface.
@@ -222,12 +223,12 @@ fn failover_to_another_uplink_waits_for_a_lasting_failure() {
 #[test]
 fn recreated_interface_is_recognized_by_name() {
     let before = host(&["eth0 10.77.0.12/24", "eth1"]);
-    let mut anew = before.clone();
-    anew.interfaces[0].index = 7;
-    anew.up = [2, 7].into();
-    anew.carrier = [2, 7].into();
-    anew.default = Some(7);
-    assert_eq!(follow(&EndpointFlags::default(), &[before, anew]), ["good", "good"]);
+    let mut recreated = before.clone();
+    recreated.interfaces[0].index = 7;
+    recreated.up = [2, 7].into();
+    recreated.carrier = [2, 7].into();
+    recreated.default = Some(7);
+    assert_eq!(follow(&EndpointFlags::default(), &[before, recreated]), ["good", "good"]);
 }
 
 #[test]
@@ -299,14 +300,14 @@ fn unnumbered_uplink_fails_over_when_it_loses_the_default_route() {
 #[test]
 fn deprecated_address_is_replaced_by_its_successor() {
     let old = "2001:db8:1::2";
-    let last = |public_ip: &str, other: &str| {
+    let final_verdict = |public_ip: &str, other: &str| {
         let mut after = host(&[&format!("eth0 {other} {old}/64")]);
         after.deprecated.insert(old.parse().unwrap());
         let flags = EndpointFlags { family: Family::V6, ..endpoint_flags(&[], public_ip) };
         follow(&flags, &[host(&[&format!("eth0 {old}/64")]), after.clone(), after]).remove(2)
     };
-    assert_eq!(last("", "2001:db8:2::2/64"), "now eth0 2001:db8:2::2");
-    assert_eq!(last(old, "2001:db8:2::2/64"), "good");
-    assert_eq!(last("", "fe80::2/64"), "good");
-    assert_eq!(last("", "fd00::2/64"), "good");
+    assert_eq!(final_verdict("", "2001:db8:2::2/64"), "now eth0 2001:db8:2::2");
+    assert_eq!(final_verdict(old, "2001:db8:2::2/64"), "good");
+    assert_eq!(final_verdict("", "fe80::2/64"), "good");
+    assert_eq!(final_verdict("", "fd00::2/64"), "good");
 }

@@ -127,10 +127,10 @@ type FoundInterface<'a> = Result<(&'a Interface, IpAddr), Mismatch>;
 
 fn by_name<'a>(interfaces: &'a [Interface], family: Family, selector: &str) -> FoundInterface<'a> {
     if let Ok(address) = selector.parse::<IpAddr>() {
-        let carrier = interfaces.iter().find(|i| i.addresses.contains(&address));
-        let carrier = carrier.ok_or(Mismatch::Address)?;
-        let address = if Family::of(address) == family { address } else { best_address(carrier, family)? };
-        return Ok((carrier, address));
+        let owner = interfaces.iter().find(|i| i.addresses.contains(&address));
+        let owner = owner.ok_or(Mismatch::Address)?;
+        let address = if Family::of(address) == family { address } else { best_address(owner, family)? };
+        return Ok((owner, address));
     }
     let interface = interfaces.iter().find(|i| i.name == selector);
     let interface = interface.ok_or(Mismatch::Name)?;
@@ -265,10 +265,10 @@ mod tests {
     #[test]
     fn error_lists_every_failed_selector() {
         let error = pick(&["eth9", "1.2.3.4"], &["^x$"], None).unwrap_err().to_string();
-        for words in
+        for expected in
             ["eth9: there is no such interface", "1.2.3.4: no interface has this address", "^x$: no address"]
         {
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
         assert!(matches!(pick(&["tiny"], &[], None), Err(InterfaceError::Mtu(..))));
     }

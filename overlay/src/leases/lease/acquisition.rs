@@ -13,7 +13,7 @@ use super::{Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings,
 
 impl LeaseMachine {
     /// Handles a reply while this host has no lease.
-    pub(super) fn acquire_reply(
+    pub(super) fn handle_acquire_reply(
         &mut self,
         request: LeaseRequest,
         reply: Reply,
@@ -66,8 +66,8 @@ impl LeaseMachine {
             }
             (_, Reply::Refused(why)) => return Err(LeaseError::Refused(why)),
             (_, Reply::Unavailable(why)) => {
-                if self.logged.admit(&why, now) {
-                    warn!("Failed to acquire lease, trying again in {} s: {why}", self.retry.as_secs());
+                if self.log_throttle.admit(&why, now) {
+                    warn!("Failed to acquire lease, trying again in {} s: {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);
             }
@@ -92,15 +92,15 @@ impl LeaseMachine {
             l.value.public_ip == public_ip || Some(l.subnet) == previous && is_known()
         };
         let mut ours: Vec<&Lease> = leases.iter().filter(is_ours).collect();
-        let is_dual = self.settings.ipv6.is_some();
-        ours.sort_by_key(|l| (Some(l.subnet) != previous, l.subnet, is_dual && l.rest.is_empty()));
+        let is_dual_stack = self.settings.ipv6.is_some();
+        ours.sort_by_key(|l| (Some(l.subnet) != previous, l.subnet, is_dual_stack && l.rest.is_empty()));
         // A host that is adding its IPv6 subnet has two keys for a moment.
-        let is_others = |l: &Lease| ours.iter().all(|own| own.name() != l.name());
-        let is_first = |own: &Lease| {
-            let are_older = leases.iter().filter(|l| l.created_index < own.created_index && is_others(l));
-            !is_dual || !are_older.into_iter().any(|l| l.subnet.overlaps(own.subnet))
+        let is_foreign = |l: &Lease| ours.iter().all(|own| own.name() != l.name());
+        let is_oldest_claim = |own: &Lease| {
+            let older = leases.iter().filter(|l| l.created_index < own.created_index && is_foreign(l));
+            !is_dual_stack || !older.into_iter().any(|l| l.subnet.overlaps(own.subnet))
         };
-        if let Some(lease) = ours.iter().find(|l| self.is_usable(l.subnet) && is_first(l)) {
+        if let Some(lease) = ours.iter().find(|l| self.is_usable(l.subnet) && is_oldest_claim(l)) {
             let subnet = lease.subnet;
             if lease.value.public_ip == public_ip {
                 info!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}), reusing");
@@ -109,7 +109,7 @@ impl LeaseMachine {
             }
             // Remember it, in case a request is carried out only in part and its reply is lost.
             self.settings.previous = Some(subnet);
-            let stale = ours.iter().find(|l| is_dual && l.subnet == subnet && l.name() != lease.name());
+            let stale = ours.iter().find(|l| is_dual_stack && l.subnet == subnet && l.name() != lease.name());
             if let Some(stale) = stale {
                 return Ok(LeaseRequest::Delete { name: stale.name(), prev_index: stale.modified_index });
             }
@@ -117,10 +117,10 @@ impl LeaseMachine {
         }
         for lease in ours {
             let subnet = lease.subnet;
-            let hidden = self.settings.host.shadowed_by_own(subnet).filter(|_| range.fits(subnet));
-            if let Some(reached) = hidden {
+            let shadowed = self.settings.host_networks.shadowed_by_own(subnet).filter(|_| range.fits(subnet));
+            if let Some(host_network) = shadowed {
                 let what = if lease.ttl_s.is_some() { "deleting" } else { "ignoring this reservation" };
-                warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {reached}, {what}");
+                warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {host_network}, {what}");
                 if lease.ttl_s.is_none() {
                     continue;
                 }
@@ -161,45 +161,48 @@ impl LeaseMachine {
     /// Chooses the IPv6 subnet: the one in our `own` lease, the one from the previous run, or a free one.
     fn choose_ipv6(&self, leases: &[Lease], own: Option<&Lease>) -> Result<Option<Subnet>, LeaseError> {
         let Some(settings) = &self.settings.ipv6 else { return Ok(None) };
-        let Ipv6Settings { network, range, host, previous } = settings;
-        let is_others = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
-        let others: Vec<Lease> = leases.iter().filter(is_others).filter_map(Lease::ipv6_half).collect();
+        let Ipv6Settings { network, range, host_networks, previous } = settings;
+        let is_foreign = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
+        let others: Vec<Lease> = leases.iter().filter(is_foreign).filter_map(Lease::ipv6_lease).collect();
         // If two hosts chose the same subnet at once, the older lease keeps it.
         let is_free = |subnet: Subnet, since: u64| {
             let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
-            range.fits(subnet) && host.shadowed_by_own(subnet).is_none() && !others.iter().any(is_taken)
+            range.fits(subnet)
+                && host_networks.shadowed_by_own(subnet).is_none()
+                && !others.iter().any(is_taken)
         };
         // Each candidate is a subnet and the index at which this host claimed it. The previous run's subnet
         // has no claim, so it gets `u64::MAX` and loses to every lease.
-        let had = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
-        let kept = had.into_iter().chain(previous.map(|previous| (previous, u64::MAX)));
-        if let Some((subnet, _)) = kept.into_iter().find(|(subnet, since)| is_free(*subnet, *since)) {
+        let current = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
+        let candidates = current.into_iter().chain(previous.map(|previous| (previous, u64::MAX)));
+        if let Some((subnet, _)) = candidates.into_iter().find(|(subnet, since)| is_free(*subnet, *since)) {
             return Ok(Some(subnet));
         }
-        self.pick_free(&Pool { network: *network, range, host }, &others, &[]).map(Some)
+        self.pick_free(&Pool { network: *network, range, host_networks }, &others, &[]).map(Some)
     }
 
     fn pool(&self) -> Pool<'_> {
-        let LeaseSettings { range, network, host, .. } = &self.settings;
-        Pool { network: *network, range, host }
+        let LeaseSettings { range, network, host_networks, .. } = &self.settings;
+        Pool { network: *network, range, host_networks }
     }
 
     /// Picks a random free subnet.
     fn pick_free(
         &self,
-        Pool { network, range, host }: &Pool<'_>,
+        Pool { network, range, host_networks }: &Pool<'_>,
         leases: &[Lease],
         claimed: &[Subnet],
     ) -> Result<Subnet, LeaseError> {
         let leased = leases.iter().map(|l| l.subnet).chain(claimed.iter().copied());
-        let leased: Vec<Subnet> = leased.filter(|subnet| peers::is_possible(*subnet, *network)).collect();
+        let leased: Vec<Subnet> = leased.filter(|subnet| peers::is_leasable(*subnet, *network)).collect();
         // Packets between the hosts must not be routed into the overlay.
         let ours = &self.settings.value;
         let ours = [Some(ours.public_ip), ours.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip)];
         let hosts = leases.iter().map(|l| l.value.public_ip).chain(ours.into_iter().flatten());
         let hosts = hosts.map(Subnet::host);
-        let of_host = host.taken().map(|r| r.network).chain(host.other_overlay_subnets());
-        let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(of_host).collect();
+        let used_by_host =
+            host_networks.occupied_networks().map(|r| r.network).chain(host_networks.other_overlay_subnets());
+        let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(used_by_host).collect();
         // Derive a different number for each round. The multiplier is 2^64 divided by the golden ratio.
         let random =
             self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -208,7 +211,10 @@ impl LeaseMachine {
         }
         let free = alloc::choose(range, &leased, random);
         let reached = free.and_then(|subnet| {
-            host.taken().find(|r| r.network.overlaps(subnet)).or_else(|| host.taken().next())
+            host_networks
+                .occupied_networks()
+                .find(|r| r.network.overlaps(subnet))
+                .or_else(|| host_networks.occupied_networks().next())
         });
         Err(reached.map_or(LeaseError::OutOfSubnets, |reached| LeaseError::UsedByHost {
             network: *network,
@@ -218,7 +224,7 @@ impl LeaseMachine {
 
     /// Whether this subnet fits the current config and shadows none of the host's own networks.
     fn is_usable(&self, subnet: Subnet) -> bool {
-        self.settings.range.fits(subnet) && self.settings.host.shadowed_by_own(subnet).is_none()
+        self.settings.range.fits(subnet) && self.settings.host_networks.shadowed_by_own(subnet).is_none()
     }
 
     /// Whether the subnet of the previous run can be leased again.
@@ -227,8 +233,8 @@ impl LeaseMachine {
             warn!(subnet = %previous, "Found previously leased subnet ({previous}) that is not compatible with current config, ignoring");
             return false;
         }
-        if let Some(reached) = self.settings.host.shadowed_by_own(previous) {
-            warn!(subnet = %previous, "Found previously leased subnet ({previous}) that overlaps {reached}, ignoring");
+        if let Some(host_network) = self.settings.host_networks.shadowed_by_own(previous) {
+            warn!(subnet = %previous, "Found previously leased subnet ({previous}) that overlaps {host_network}, ignoring");
             return false;
         }
         let conflicts = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
@@ -249,7 +255,7 @@ impl LeaseMachine {
     }
 
     fn is_possible(&self, subnet: Subnet) -> bool {
-        peers::is_possible(subnet, self.settings.network)
+        peers::is_leasable(subnet, self.settings.network)
     }
 }
 
@@ -258,5 +264,5 @@ struct Pool<'a> {
     network: Subnet,
     range: &'a Range,
     /// The host's own networks inside `network`.
-    host: &'a HostNetworks,
+    host_networks: &'a HostNetworks,
 }

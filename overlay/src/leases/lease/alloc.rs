@@ -28,9 +28,9 @@ pub(crate) fn choose_after(races: u32, range: &Range, taken: &[Subnet], random: 
 
 fn free_subnets(range: &Range, taken: &[Subnet], limit: usize) -> Vec<Subnet> {
     let family = Family::of(range.min);
-    let of_family = taken.iter().filter(|subnet| subnet.family() == family);
+    let same_family = taken.iter().filter(|subnet| subnet.family() == family);
     let mut intervals: Vec<(u128, u128)> =
-        of_family.map(|subnet| (number(subnet.base()), number(subnet.last()))).collect();
+        same_family.map(|subnet| (number(subnet.base()), number(subnet.last()))).collect();
     intervals.sort_unstable();
     let mut intervals = intervals.into_iter().peekable();
 
@@ -44,8 +44,8 @@ fn free_subnets(range: &Range, taken: &[Subnet], limit: usize) -> Vec<Subnet> {
         while intervals.next_if(|(_, last)| *last < base).is_some() {}
         match intervals.peek() {
             Some((first, last)) if *first < base.saturating_add(step) => {
-                let past = (last - base) / step + 1;
-                base = base.saturating_add(past.saturating_mul(step));
+                let steps = (last - base) / step + 1;
+                base = base.saturating_add(steps.saturating_mul(step));
             }
             _ => {
                 found.extend(Subnet::new(family.address(base), range.len));

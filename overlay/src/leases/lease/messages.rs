@@ -122,7 +122,7 @@ pub enum LeaseError {
 
 /// The reason why this host has lost its lease.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Loss {
+pub enum LeaseLoss {
     #[error("the lease of this host's subnet {subnet} has been deleted or has expired")]
     Revoked { subnet: Subnet },
     /// Another host's value is in the key.

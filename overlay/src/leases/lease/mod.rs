@@ -41,7 +41,7 @@ use overlay_api::leases::peers::Skipped;
 use overlay_api::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 use overlay_types::{HostId, Subnet};
 
-pub(crate) use self::messages::{LeaseError, LeaseRequest, Loss, OwnLeaseEvent, Reply};
+pub(crate) use self::messages::{LeaseError, LeaseLoss, LeaseRequest, OwnLeaseEvent, Reply};
 use crate::problem::LogThrottle;
 
 /// How many races for a subnet this host may lose before it gives up. A nearly full network takes many
@@ -64,7 +64,7 @@ pub(crate) struct LeaseSettings {
     pub range: Range,
     /// The host's own networks inside the overlay network. A subnet that would shadow one of them is never
     /// leased.
-    pub host: HostNetworks,
+    pub host_networks: HostNetworks,
     /// The subnet of the previous run.
     pub previous: Option<Subnet>,
     /// The settings for the IPv6 subnet, in a dual-stack network.
@@ -83,7 +83,7 @@ pub(crate) struct Ipv6Settings {
     pub network: Subnet,
     pub range: Range,
     /// The host's own networks inside `network`.
-    pub host: HostNetworks,
+    pub host_networks: HostNetworks,
     /// The subnet of the previous run.
     pub previous: Option<Subnet>,
 }
@@ -105,13 +105,13 @@ pub(crate) struct LeaseMachine {
     /// The IPv6 subnet of the lease that is requested or held.
     ipv6: Option<Subnet>,
     held: Option<HeldLease>,
-    lost: Option<Loss>,
+    lost: Option<LeaseLoss>,
     pending: Option<LeaseRequest>,
     in_flight: Option<LeaseRequest>,
     deadline: Option<Instant>,
-    retry: Duration,
+    retry_delay: Duration,
     /// Recently logged failures, so that none is repeated.
-    logged: LogThrottle,
+    log_throttle: LogThrottle,
     /// The number of write conflicts while acquiring the lease.
     rounds: u32,
     /// Whether the host currently has its underlay address.
@@ -136,8 +136,8 @@ impl LeaseMachine {
             pending: Some(LeaseRequest::List),
             in_flight: None,
             deadline: None,
-            retry: RETRY_FIRST,
-            logged: LogThrottle::default(),
+            retry_delay: RETRY_FIRST,
+            log_throttle: LogThrottle::default(),
             rounds: 0,
             has_address: true,
             had_address: true,
@@ -167,7 +167,7 @@ impl LeaseMachine {
     }
 
     /// Why the lease is lost, once it is. Nothing else happens after that.
-    pub(crate) fn lost(&self) -> Option<&Loss> {
+    pub(crate) fn lost(&self) -> Option<&LeaseLoss> {
         self.lost.as_ref()
     }
 
@@ -214,15 +214,15 @@ impl LeaseMachine {
     pub(crate) fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
         let Some(request) = self.in_flight.take() else { return Ok(()) };
         if self.held.is_some() {
-            self.held_reply(&request, reply, now);
+            self.handle_held_reply(&request, reply, now);
             return Ok(());
         }
-        self.acquire_reply(request, reply, now)
+        self.handle_acquire_reply(request, reply, now)
     }
 
     /// Handles a lease from the watch. Ours is lost if another host with our public address started at the same time and
     /// wrote its lease first.
-    pub(crate) fn handle_other(&mut self, lease: &Lease) {
+    pub(crate) fn handle_peer_lease(&mut self, lease: &Lease) {
         let Some(held) = self.held else { return };
         if lease.created_index < self.created_index && self.is_duplicate(lease, lease.created_index) {
             let subnet = lease.subnet;
@@ -230,7 +230,7 @@ impl LeaseMachine {
             let cleanup =
                 LeaseRequest::Delete { name: self.name(held.subnet), prev_index: held.modified_index };
             self.held = None;
-            self.lost = Some(Loss::Duplicate { subnet, public_ip, cleanup });
+            self.lost = Some(LeaseLoss::Duplicate { subnet, public_ip, cleanup });
         }
     }
 
@@ -248,7 +248,7 @@ impl LeaseMachine {
         let original = skipped.iter().find(|skipped| skipped.is_our_original);
         if let Some(original) = original.filter(|_| self.held.is_some()) {
             self.held = None;
-            self.lost = Some(Loss::DuplicateVtep { subnet: original.subnet });
+            self.lost = Some(LeaseLoss::DuplicateVtep { subnet: original.subnet });
         }
     }
 
@@ -263,8 +263,8 @@ impl LeaseMachine {
     }
 
     fn retry_after(&mut self, now: Instant) {
-        self.deadline = Some(now + self.retry);
-        self.retry = (self.retry * 2).min(RETRY_MAX);
+        self.deadline = Some(now + self.retry_delay);
+        self.retry_delay = (self.retry_delay * 2).min(RETRY_MAX);
     }
 }
 

@@ -7,13 +7,15 @@ use overlay_api::wire::lease::{Lease, TTL_S};
 use overlay_types::{Subnet, non_host_address_kind};
 use tracing::{info, warn};
 
-use super::{HeldLease, LeaseMachine, LeaseRequest, Loss, OwnLeaseEvent, RETRY_FIRST, Reply, update_request};
+use super::{
+    HeldLease, LeaseLoss, LeaseMachine, LeaseRequest, OwnLeaseEvent, RETRY_FIRST, Reply, update_request,
+};
 
 impl LeaseMachine {
     /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
-    pub(crate) fn handle_own_event(&mut self, seen: OwnLeaseEvent, now: Instant) {
+    pub(crate) fn handle_own_event(&mut self, event: OwnLeaseEvent, now: Instant) {
         let Some(held) = self.held else { return };
-        match seen {
+        match event {
             // Either the listing was read before our last write, or the store was restored from a backup or replaced. In
             // that case indexes cannot be compared, so read the key.
             OwnLeaseEvent::Listed { index } if index < held.modified_index => {
@@ -34,7 +36,7 @@ impl LeaseMachine {
                 self.adopt_or_lose(lease, now);
             }
             OwnLeaseEvent::Removed { index } if index > held.modified_index => {
-                self.lose(Loss::Revoked { subnet: held.subnet });
+                self.lose(LeaseLoss::Revoked { subnet: held.subnet });
             }
             _ => {}
         }
@@ -42,7 +44,7 @@ impl LeaseMachine {
 
     fn write_again(&mut self, held: HeldLease, index: u64, why: &str, now: Instant) {
         let HeldLease { subnet, expires, .. } = held;
-        if self.logged.admit(why, now) {
+        if self.log_throttle.admit(why, now) {
             warn!(%subnet, "the key of this host's lease {subnet} was overwritten ({why}): writing the lease again");
         }
         self.pending =
@@ -50,7 +52,7 @@ impl LeaseMachine {
     }
 
     /// Handles a reply while this host holds a lease.
-    pub(super) fn held_reply(&mut self, request: &LeaseRequest, reply: Reply, now: Instant) {
+    pub(super) fn handle_held_reply(&mut self, request: &LeaseRequest, reply: Reply, now: Instant) {
         let Some(held) = self.held else { return };
         let subnet = held.subnet;
         match reply {
@@ -69,11 +71,11 @@ impl LeaseMachine {
             {
                 self.pending = Some(LeaseRequest::Read(subnet));
             }
-            Reply::NotFound => self.lose(Loss::Revoked { subnet }),
+            Reply::NotFound => self.lose(LeaseLoss::Revoked { subnet }),
             Reply::Unreadable { index, why } => self.write_again(held, index, &why, now),
             Reply::Unavailable(why) | Reply::Refused(why) => {
-                if self.logged.admit(&why, now) {
-                    warn!(%subnet, "Error renewing lease (trying again in {} s): {why}", self.retry.as_secs());
+                if self.log_throttle.admit(&why, now) {
+                    warn!(%subnet, "Error renewing lease (trying again in {} s): {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);
             }
@@ -89,7 +91,7 @@ impl LeaseMachine {
             self.sync_address(!lease.value.has_no_address());
         } else {
             let data = lease.value.backend_data.map(|d| d.to_string()).unwrap_or_default();
-            self.lose(Loss::Taken { subnet: lease.subnet, public_ip: lease.value.public_ip, data });
+            self.lose(LeaseLoss::Taken { subnet: lease.subnet, public_ip: lease.value.public_ip, data });
         }
     }
 
@@ -104,7 +106,7 @@ impl LeaseMachine {
         };
         let is_known = self.held.as_ref().is_some_and(|held| held.subnet == subnet && is_same(held));
         self.held = Some(HeldLease { subnet, modified_index, expires });
-        self.retry = RETRY_FIRST;
+        self.retry_delay = RETRY_FIRST;
         self.pending = None;
         // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every TTL
         // does not cause a loop of writes.
@@ -128,7 +130,7 @@ impl LeaseMachine {
         }
     }
 
-    fn lose(&mut self, loss: Loss) {
+    fn lose(&mut self, loss: LeaseLoss) {
         self.held = None;
         self.lost = Some(loss);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use overlay_api::host_networks::{ReachableNetwork, ReachedBy};
-use overlay_api::wire::lease::{Ipv6Half, Lease};
+use overlay_api::wire::lease::{Ipv6Endpoint, Lease};
 use overlay_types::VtepMac;
 use proptest::prelude::*;
 
@@ -47,7 +47,7 @@ fn settings(host: u8) -> LeaseSettings {
         id: HostId::Vtep(mac(host)),
         network: "172.17.0.0/16".parse().unwrap(),
         range: Range { min: [172, 17, 1, 0].into(), max: [172, 17, 255, 0].into(), len: 24 },
-        host: HostNetworks::default(),
+        host_networks: HostNetworks::default(),
         previous: None,
         ipv6: None,
         has_moved: false,
@@ -62,10 +62,10 @@ fn with_ipv6(settings: LeaseSettings, subnets: u16) -> LeaseSettings {
     let min = ipv6_subnet(1).base();
     let max = ipv6_subnet(subnets).base();
     let range = Range { min, max, len: 64 };
-    let half = Ipv6Half { public_ip: "fd99::1".parse().ok(), backend_data: None };
+    let ipv6_fields = Ipv6Endpoint { public_ip: "fd99::1".parse().ok(), backend_data: None };
     LeaseSettings {
-        ipv6: Some(Ipv6Settings { network, range, host: HostNetworks::default(), previous: None }),
-        value: LeaseValue { ipv6: Some(half), ..settings.value },
+        ipv6: Some(Ipv6Settings { network, range, host_networks: HostNetworks::default(), previous: None }),
+        value: LeaseValue { ipv6: Some(ipv6_fields), ..settings.value },
         ..settings
     }
 }
@@ -95,7 +95,7 @@ fn holding(now: Instant, ttl_s: Option<u64>) -> LeaseMachine {
 }
 
 #[test]
-fn our_own_lease_is_reused_and_a_reservation_stays_one() {
+fn own_lease_is_reused_and_a_reservation_gets_no_ttl() {
     let request = after_listing(settings(1), vec![lease(3, 2, 4), lease(5, 1, 9)]);
     assert_eq!(request, Ok(LeaseRequest::Update { subnet: subnet(5), prev_index: 9, ttl_s: Some(TTL_S) }));
     let reservation = Lease { ttl_s: None, ..lease(5, 1, 9) };
@@ -165,8 +165,8 @@ fn enabling_ipv6_keeps_the_ipv4_subnet_and_picks_a_free_ipv6_subnet() {
         ..lease(5, 1, 10)
     };
     let faster = Lease { rest: "&fd00:17:0:2::-64".to_owned(), created_index: 9, ..other.clone() };
-    let only_two = machine.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
-    assert_eq!(only_two, Err(LeaseError::OutOfSubnets));
+    let exhausted = machine.handle_reply(listed(vec![own(name.clone(), 10), faster, other.clone()]), now);
+    assert_eq!(exhausted, Err(LeaseError::OutOfSubnets));
     // If the other host was slower, this host keeps the IPv6 subnet.
     let mut machine = LeaseMachine::new(with_ipv6(settings(1), 2));
     machine.poll_request();
@@ -183,7 +183,7 @@ fn dual_stack_value() -> LeaseValue {
 }
 
 #[test]
-fn of_several_own_leases_the_previous_one_is_kept() {
+fn previous_subnet_is_preferred_among_several_own_leases() {
     let with_previous = LeaseSettings { previous: Some(subnet(8)), ..settings(1) };
     let request = after_listing(with_previous, vec![lease(5, 1, 9), lease(8, 1, 3)]);
     assert!(matches!(request, Ok(LeaseRequest::Update { prev_index: 3, .. })));
@@ -193,9 +193,12 @@ fn of_several_own_leases_the_previous_one_is_kept() {
 fn an_own_lease_that_does_not_fit_is_deleted_and_the_list_read_again() {
     let mut machine = LeaseMachine::new(settings(1));
     machine.poll_request();
-    let odd = Lease { subnet: "172.17.4.0/22".parse().unwrap(), ..lease(4, 1, 9) };
-    machine.handle_reply(listed(vec![odd.clone()]), Instant::now()).unwrap();
-    assert_eq!(machine.poll_request(), Some(LeaseRequest::Delete { name: odd.subnet.into(), prev_index: 9 }));
+    let wrong_size = Lease { subnet: "172.17.4.0/22".parse().unwrap(), ..lease(4, 1, 9) };
+    machine.handle_reply(listed(vec![wrong_size.clone()]), Instant::now()).unwrap();
+    assert_eq!(
+        machine.poll_request(),
+        Some(LeaseRequest::Delete { name: wrong_size.subnet.into(), prev_index: 9 })
+    );
     // The key is already deleted. flannel v0.10 exits in this case.
     machine.handle_reply(Reply::NotFound, Instant::now()).unwrap();
     assert_eq!(machine.poll_request(), Some(LeaseRequest::List));
@@ -220,11 +223,11 @@ fn previous_subnet_is_not_reused_if_another_host_holds_it() {
 
 #[test]
 fn invalid_lease_blocks_no_subnet() {
-    for odd in ["0.0.0.0/0", "172.17.0.0/16", "172.17.5.1/32"] {
-        let odd = Lease { subnet: odd.parse().unwrap(), ..lease(0, 2, 3) };
-        assert!(matches!(after_listing(settings(1), vec![odd.clone()]), Ok(LeaseRequest::Create(_))));
+    for invalid in ["0.0.0.0/0", "172.17.0.0/16", "172.17.5.1/32"] {
+        let invalid = Lease { subnet: invalid.parse().unwrap(), ..lease(0, 2, 3) };
+        assert!(matches!(after_listing(settings(1), vec![invalid.clone()]), Ok(LeaseRequest::Create(_))));
         let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
-        assert_eq!(after_listing(previous, vec![odd]), Ok(LeaseRequest::Create(subnet(5))));
+        assert_eq!(after_listing(previous, vec![invalid]), Ok(LeaseRequest::Create(subnet(5))));
     }
 }
 
@@ -271,7 +274,7 @@ fn a_host_known_by_its_address_alone_keeps_its_subnet_if_it_was_running() {
 }
 
 #[test]
-fn after_a_change_of_addresses_the_lease_of_the_host_that_had_ours_is_left_alone() {
+fn lease_of_the_previous_owner_of_our_address_is_left_alone() {
     let previous = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
     let mut own = lease(5, 1, 3);
     own.value.public_ip = [10, 99, 0, 200].into();
@@ -283,7 +286,7 @@ fn after_a_change_of_addresses_the_lease_of_the_host_that_had_ours_is_left_alone
 }
 
 #[test]
-fn the_lease_of_the_host_that_this_one_was_copied_from_is_left_alone() {
+fn clone_does_not_take_over_the_originals_lease() {
     let mut original = lease(5, 1, 3);
     original.value.public_ip = [10, 99, 0, 200].into();
     for previous in [None, Some(subnet(6))] {
@@ -298,7 +301,7 @@ fn with_host_network(network: &str) -> LeaseSettings {
     let reached = ReachableNetwork { network: network.parse().unwrap(), interface: "eth1".into(), by };
     let range = Range { min: [172, 17, 4, 0].into(), max: [172, 17, 7, 0].into(), len: 24 };
     let network = "172.17.4.0/22".parse().unwrap();
-    LeaseSettings { network, range, host: HostNetworks::new(network, [reached]), ..settings(1) }
+    LeaseSettings { network, range, host_networks: HostNetworks::new(network, [reached]), ..settings(1) }
 }
 
 #[test]
@@ -309,9 +312,9 @@ fn subnets_that_the_host_uses_for_something_else_are_not_leased() {
         assert_eq!(after_listing(settings, others.clone()), Ok(LeaseRequest::Create(subnet(7))));
     }
     // A subnet that contains another host's address is not leased either.
-    let mut far = lease(6, 3, 4);
-    far.value.public_ip = [172, 17, 7, 7].into();
-    let error = after_listing(with_host_network("172.17.5.0/24"), vec![lease(4, 2, 3), far]).unwrap_err();
+    let mut peer = lease(6, 3, 4);
+    peer.value.public_ip = [172, 17, 7, 7].into();
+    let error = after_listing(with_host_network("172.17.5.0/24"), vec![lease(4, 2, 3), peer]).unwrap_err();
     assert!(matches!(error, LeaseError::UsedByHost { .. }), "{error}");
 
     // If no other subnet is free, our existing lease is not deleted, so that the other hosts keep their
@@ -403,7 +406,7 @@ fn a_reservation_is_never_renewed_but_its_loss_is_noticed() {
     let mut machine = holding(Instant::now(), None);
     assert_eq!(machine.poll_timeout(), None);
     machine.handle_own_event(OwnLeaseEvent::Removed { index: 11 }, Instant::now());
-    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    assert_eq!(machine.lost(), Some(&LeaseLoss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
@@ -441,7 +444,7 @@ fn renewal_conflict_reads_the_key_to_find_its_owner() {
     let mut machine = renewing();
     machine.handle_reply(Reply::Found(lease(5, 2, 30)), now + DAY).unwrap();
     assert!(
-        matches!(machine.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip)
+        matches!(machine.lost(), Some(LeaseLoss::Taken { public_ip, .. }) if *public_ip == value(2).public_ip)
     );
     assert_eq!((machine.poll_request(), machine.poll_timeout()), (None, None));
     let mut machine = renewing();
@@ -474,9 +477,9 @@ fn shortened_ttl_triggers_renewal_and_stale_events_are_ignored() {
 
 #[test]
 fn corrupted_lease_is_rewritten_unless_the_event_is_stale() {
-    let corrupted = |seen| {
+    let corrupted = |event| {
         let mut machine = holding(Instant::now(), Some(TTL_S));
-        machine.handle_own_event(seen, Instant::now());
+        machine.handle_own_event(event, Instant::now());
         assert!(machine.lost().is_none());
         machine.poll_request()
     };
@@ -485,11 +488,11 @@ fn corrupted_lease_is_rewritten_unless_the_event_is_stale() {
     assert_eq!((unreadable(9), unreadable(10)), (None, None));
     let again = LeaseRequest::Update { subnet: subnet(5), prev_index: 11, ttl_s: Some(TTL_S) };
     assert_eq!(unreadable(11), Some(again.clone()));
-    let mut nowhere = lease(5, 2, 11);
-    nowhere.value.public_ip = [127, 0, 0, 1].into();
-    let before = Lease { modified_index: 10, ..nowhere.clone() };
+    let mut loopback = lease(5, 2, 11);
+    loopback.value.public_ip = [127, 0, 0, 1].into();
+    let before = Lease { modified_index: 10, ..loopback.clone() };
     assert_eq!(
-        (corrupted(OwnLeaseEvent::Put(before)), corrupted(OwnLeaseEvent::Put(nowhere))),
+        (corrupted(OwnLeaseEvent::Put(before)), corrupted(OwnLeaseEvent::Put(loopback))),
         (None, Some(again))
     );
 }
@@ -522,7 +525,7 @@ fn watch_may_report_a_renewal_before_its_reply() {
     machine.handle_timeout(due);
     machine.poll_request();
     machine.handle_reply(Reply::NotFound, due).unwrap();
-    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    assert_eq!(machine.lost(), Some(&LeaseLoss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
@@ -558,7 +561,7 @@ fn store_rollback_triggers_a_read_of_our_key() {
     );
     assert_eq!(machine.poll_request(), Some(LeaseRequest::Read(subnet(5))));
     machine.handle_reply(Reply::NotFound, now).unwrap();
-    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    assert_eq!(machine.lost(), Some(&LeaseLoss::Revoked { subnet: subnet(5) }));
     // The store was restored from a backup. The lease is still ours, and the next renewal uses its lower
     // index.
     let mut machine = behind(3);
@@ -591,7 +594,7 @@ fn lease_is_lost_to_a_clone_with_another_address() {
     copy.value.public_ip = [10, 99, 0, 200].into();
     machine.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
     assert!(
-        matches!(machine.lost(), Some(Loss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
+        matches!(machine.lost(), Some(LeaseLoss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
     );
 }
 
@@ -602,16 +605,19 @@ fn clone_of_another_host_gives_up_its_lease() {
     machine.handle_skipped(&[skipped(false)]);
     assert!(machine.held().is_some() && machine.lost().is_none());
     machine.handle_skipped(&[skipped(false), skipped(true)]);
-    assert_eq!((machine.held(), machine.lost()), (None, Some(&Loss::DuplicateVtep { subnet: subnet(9) })));
+    assert_eq!(
+        (machine.held(), machine.lost()),
+        (None, Some(&LeaseLoss::DuplicateVtep { subnet: subnet(9) }))
+    );
     // The first reason for the loss is kept.
     let mut machine = holding(Instant::now(), Some(TTL_S));
     machine.handle_own_event(OwnLeaseEvent::Removed { index: 11 }, Instant::now());
     machine.handle_skipped(&[skipped(true)]);
-    assert_eq!(machine.lost(), Some(&Loss::Revoked { subnet: subnet(5) }));
+    assert_eq!(machine.lost(), Some(&LeaseLoss::Revoked { subnet: subnet(5) }));
 }
 
 #[test]
-fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
+fn first_of_two_racing_hosts_with_one_address_keeps_its_lease() {
     let now = Instant::now();
     let twin = |index| Lease {
         value: LeaseValue::vxlan([10, 99, 0, 1].into(), mac(2)),
@@ -627,17 +633,17 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
         assert!(matches!(machine.poll_request(), Some(LeaseRequest::Create(_))));
         machine
     };
-    for (index, gives_way) in [(9, true), (11, false)] {
+    for (index, loses_lease) in [(9, true), (11, false)] {
         let mut machine = start();
         machine.handle_reply(Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }, now).unwrap();
-        machine.handle_other(&twin(index));
+        machine.handle_peer_lease(&twin(index));
         let cleanup = match machine.lost() {
-            Some(Loss::Duplicate { subnet, cleanup, .. }) if *subnet == twin(0).subnet => {
+            Some(LeaseLoss::Duplicate { subnet, cleanup, .. }) if *subnet == twin(0).subnet => {
                 Some(cleanup.clone())
             }
             _ => None,
         };
-        assert_eq!(cleanup.is_some(), gives_way, "{:?}", machine.lost());
+        assert_eq!(cleanup.is_some(), loses_lease, "{:?}", machine.lost());
         assert!(cleanup.is_none_or(|cleanup| matches!(cleanup, LeaseRequest::Delete { prev_index: 10, .. })));
     }
     // They ask for the same subnet: the slower one does not take over the lease that it finds then.
@@ -661,12 +667,12 @@ fn of_two_hosts_with_one_address_that_start_together_the_faster_one_stays() {
     machine.handle_reply(listed(vec![twin(9)]), now).unwrap();
     assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 9, .. })));
     machine.handle_reply(Reply::Written { modified_index: 12, ttl_s: Some(TTL_S) }, now).unwrap();
-    machine.handle_other(&twin(9));
+    machine.handle_peer_lease(&twin(9));
     assert_eq!(machine.lost(), None);
 }
 
 #[test]
-fn a_lease_names_no_address_while_the_host_has_none() {
+fn lease_address_is_cleared_while_the_host_has_none() {
     let now = Instant::now();
     let write = |prev_index| Some(LeaseRequest::Update { subnet: subnet(5), prev_index, ttl_s: Some(TTL_S) });
     let written = |modified_index| Reply::Written { modified_index, ttl_s: Some(TTL_S) };
@@ -676,8 +682,8 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     machine.handle_address(false);
     assert_eq!((machine.poll_request(), machine.value()), (write(10), value(1).without_address()));
     // The watch reports this before the answer comes.
-    let away = Lease { value: machine.value(), ..lease(5, 1, 11) };
-    machine.handle_own_event(OwnLeaseEvent::Put(away.clone()), now);
+    let cleared = Lease { value: machine.value(), ..lease(5, 1, 11) };
+    machine.handle_own_event(OwnLeaseEvent::Put(cleared.clone()), now);
     machine.handle_reply(written(11), now).unwrap();
     assert_eq!((machine.poll_request(), machine.lost()), (None, None));
     // Renewals keep the address cleared until the host has it again.
@@ -690,18 +696,18 @@ fn a_lease_names_no_address_while_the_host_has_none() {
     assert_eq!(machine.poll_request(), None);
     // After a reboot the VTEP address differs, so the recorded last address identifies the lease as ours.
     let rebooted = LeaseSettings { id: HostId::Vtep(mac(7)), previous: Some(subnet(5)), ..settings(1) };
-    let left = Lease { value: value(1).without_address(), ..lease(5, 1, 12) };
-    assert_eq!(after_listing(rebooted.clone(), vec![left.clone()]), Ok(write(12).unwrap()));
+    let stale = Lease { value: value(1).without_address(), ..lease(5, 1, 12) };
+    assert_eq!(after_listing(rebooted.clone(), vec![stale.clone()]), Ok(write(12).unwrap()));
     let elsewhere = LeaseSettings { value: value(9), ..rebooted };
     assert!(
-        matches!(after_listing(elsewhere, vec![left]), Ok(LeaseRequest::Create(free)) if free != subnet(5))
+        matches!(after_listing(elsewhere, vec![stale]), Ok(LeaseRequest::Create(free)) if free != subnet(5))
     );
     // A reservation keeps its address.
     let mut reserved = holding(now, None);
     reserved.handle_address(false);
     assert_eq!((reserved.poll_request(), reserved.value()), (None, value(1)));
     // If another client clears the address, this host restores it.
-    machine.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..away }), now);
+    machine.handle_own_event(OwnLeaseEvent::Put(Lease { modified_index: 14, ..cleared }), now);
     assert_eq!((machine.poll_request(), machine.value()), (write(14), value(1)));
 }
 
@@ -780,14 +786,14 @@ proptest! {
             (LeaseMachine::new(if is_dual_stack { with_ipv6(s, u16::from(hosts)) } else { s }), None)
         }).collect();
         // `fault` 0 loses the pending reply, 1 removes the host's address, and 0 or 2 restores it.
-        for (i, luck) in schedule {
+        for (i, fault) in schedule {
             now += Duration::from_secs(1);
             let (machine, reply) = &mut machines[i];
-            if luck < 3 {
-                machine.handle_address(luck != 1);
+            if fault < 3 {
+                machine.handle_address(fault != 1);
             }
             if let Some(reply) = reply.take() {
-                let reply = if luck == 0 { Reply::Unavailable("lost".into()) } else { reply };
+                let reply = if fault == 0 { Reply::Unavailable("lost".into()) } else { reply };
                 let _ = machine.handle_reply(reply, now);
             } else {
                 machine.handle_timeout(now);

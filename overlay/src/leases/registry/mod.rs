@@ -175,14 +175,14 @@ impl Registry {
                 let ttl_s = Some(TTL_S);
                 let outcome = measured(self.keys.put(&key, value.to_json(), ttl_s, Condition::Absent)).await;
                 self.cache_own_lease(name(*subnet), value, &outcome);
-                written(outcome)
+                write_reply(outcome)
             }
             LeaseRequest::Update { subnet, prev_index, ttl_s } => {
                 let key = key(*subnet);
                 let condition = Condition::Unchanged(*prev_index);
                 let outcome = measured(self.keys.put(&key, value.to_json(), *ttl_s, condition)).await;
                 self.cache_own_lease(name(*subnet), value, &outcome);
-                written(outcome)
+                write_reply(outcome)
             }
             LeaseRequest::Rename { name: old, prev_index, ttl_s } => {
                 let old_key = lease_key(&self.prefix, old.clone());
@@ -205,7 +205,7 @@ impl Registry {
                     return error_reply(error);
                 }
                 self.cache_own_lease(name(subnet), value, &outcome);
-                written(outcome)
+                write_reply(outcome)
             }
             LeaseRequest::Delete { name, prev_index } => {
                 let deleted = self.keys.delete(&lease_key(&self.prefix, name.clone()), *prev_index).await;
@@ -228,7 +228,7 @@ impl Registry {
         let dir = leases_dir(&self.prefix);
         let mut changes: Option<Changes> = None;
         let mut idle_checks = 0;
-        let mut resync = IDLE_CHECKS_PER_RESYNC;
+        let mut checks_per_resync = IDLE_CHECKS_PER_RESYNC;
         let mut max_lag = MAX_WATCH_LAG;
         let mut failing = Problems::new(Code::StoreAway);
         let mut cached = Some(std::mem::take(&mut *self.cached()));
@@ -245,7 +245,7 @@ impl Registry {
                     listing.map(|listing| {
                         changes = Some(self.keys.watch(&dir, listing.index));
                         max_lag = MAX_WATCH_LAG + listing.leases.len() as u64 / LEASES_PER_CHANGE;
-                        resync =
+                        checks_per_resync =
                             IDLE_CHECKS_PER_RESYNC * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
                         Some(Update::All(listing))
                     })
@@ -261,16 +261,16 @@ impl Registry {
                         Ok(Some(self.decode_update(&response, index).await))
                     }
                     Ok(Err(error)) => Err(error),
-                    Err(_) if idle_checks + 1 >= resync => {
+                    Err(_) if idle_checks + 1 >= checks_per_resync => {
                         changes = None;
                         idle_checks = 0;
                         continue;
                     }
                     Err(_) => {
                         idle_checks += 1;
-                        self.index().await.map(|now| {
+                        self.index().await.map(|store_index| {
                             // The index is lower than before: the store was restored or replaced. List again.
-                            changes.take_if(|watch| watch.index() > now);
+                            changes.take_if(|watch| watch.index() > store_index);
                             None
                         })
                     }
@@ -342,7 +342,7 @@ fn warn_of_invalid(key: &InvalidKey) {
     log_only(Code::LeaseIgnored, &format!("ignoring a key that is not a lease: {}: {}", key.key, key.why));
 }
 
-fn written(outcome: Result<Node, ClientError>) -> Reply {
+fn write_reply(outcome: Result<Node, ClientError>) -> Reply {
     outcome.map_or_else(error_reply, |node| Reply::Written {
         modified_index: node.modified_index,
         ttl_s: node.ttl.map(|s| u64::try_from(s).unwrap_or(0)),

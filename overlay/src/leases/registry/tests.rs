@@ -159,12 +159,12 @@ async fn store_rollback_triggers_a_new_listing() {
 }
 
 #[tokio::test]
-async fn a_watch_that_is_behind_brings_every_change_once_and_in_order() {
+async fn lagging_watch_delivers_every_change_once_and_in_order() {
     const CHANGES: [u64; 6] = [12, 13, 16, 17, 18, 30];
     let store = server(|path| {
-        let Some(asked) = path.split("waitIndex=").nth(1) else { return Some((11, EMPTY)) };
-        let asked: u64 = asked.split_whitespace().next()?.parse().ok()?;
-        let index = CHANGES.into_iter().find(|index| *index >= asked)?;
+        let Some(wait_index) = path.split("waitIndex=").nth(1) else { return Some((11, EMPTY)) };
+        let wait_index: u64 = wait_index.split_whitespace().next()?.parse().ok()?;
+        let index = CHANGES.into_iter().find(|index| *index >= wait_index)?;
         Some((30, LEASE.replace("12", &index.to_string()).leak()))
     });
     let (updates, mut received) = mpsc::channel(8);

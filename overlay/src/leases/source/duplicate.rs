@@ -26,10 +26,10 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use overlay_api::keys::{Condition, Keys};
 use overlay_api::leases::peers;
+use overlay_api::wire::address_conflict::{AddressConflict, Holder, TTL_S, address_conflict_key};
 use overlay_api::wire::lease::Lease;
 use overlay_api::wire::mesh::{self, ProbeReport, ProbeRequest};
 use overlay_api::wire::problem::Code;
-use overlay_api::wire::refusal::{Holder, Refusal, TTL_S, refusal_key};
 use overlay_types::{Family, HostId, Subnet};
 use store_client::ClientError;
 use tokio::time::{sleep, timeout};
@@ -102,7 +102,7 @@ impl Claim {
     fn relation(&self, lease: &Lease) -> Relation {
         let Lease { subnet, value, ttl_s, .. } = lease;
         // An invalid lease has no holder.
-        let Some(theirs) = value.host_id().ok().filter(|_| peers::is_possible(*subnet, self.network)) else {
+        let Some(theirs) = value.host_id().ok().filter(|_| peers::is_leasable(*subnet, self.network)) else {
             return Relation::Unrelated;
         };
         // A reservation that no host has claimed has no holder either. Without a host ID, the lease for our
@@ -132,16 +132,16 @@ pub(crate) async fn check_duplicates(
     registry: &Registry,
     netlink: &Netlink,
     claim: Claim,
-    refusal_file: &Path,
+    conflict_file: &Path,
 ) -> Result<bool, DuplicateError> {
-    let holder = saved_holder(refusal_file, claim.public_ip);
+    let holder = saved_holder(conflict_file, claim.public_ip);
     let check = || check_once(registry, claim, holder.as_ref());
     let who = match check().await {
         Err(DuplicateError::SamePublicIp { hostname, .. }) => format!("{hostname:?} advertises"),
         Err(DuplicateError::Neighbour { nic, .. }) => format!("the machine with the MAC address {nic} has"),
         outcome => {
             if outcome.is_ok() {
-                let _ = file::remove(refusal_file);
+                let _ = file::remove(conflict_file);
             }
             return outcome;
         }
@@ -160,23 +160,24 @@ pub(crate) async fn check_duplicates(
         }
         _ => return outcome,
     };
-    let refusal = build_refusal(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
-    let text = serde_json::to_string(&refusal).unwrap_or_default();
+    let conflict =
+        build_conflict_report(netlink, claim.public_ip, Holder { subnet, hostname }, neighbour).await;
+    let text = serde_json::to_string(&conflict).unwrap_or_default();
     // A conflict found by ARP is not remembered, because it ends as soon as the other machine changes its address.
-    if refusal.neighbour.is_none()
-        && let Err(error) = file::write_atomically(refusal_file, &text)
+    if conflict.neighbour.is_none()
+        && let Err(error) = file::write_atomically(conflict_file, &text)
     {
-        debug!("{}: {error}", refusal_file.display());
+        debug!("{}: {error}", conflict_file.display());
     }
-    publish_refusal(registry, &refusal, text).await;
+    publish_conflict(registry, &conflict, text).await;
     outcome
 }
 
 /// Loads the other host of the last conflict over this address. That host keeps the address as long as its
 /// lease lasts, even while it restarts and cannot respond.
-fn saved_holder(refusal_file: &Path, public_ip: IpAddr) -> Option<Holder> {
-    let refusal: Refusal = serde_json::from_str(&file::read(refusal_file, true).ok()?).ok()?;
-    (refusal.public_ip == public_ip).then_some(refusal.holder)
+fn saved_holder(conflict_file: &Path, public_ip: IpAddr) -> Option<Holder> {
+    let conflict: AddressConflict = serde_json::from_str(&file::read(conflict_file, true).ok()?).ok()?;
+    (conflict.public_ip == public_ip).then_some(conflict.holder)
 }
 
 async fn check_once(
@@ -185,15 +186,15 @@ async fn check_once(
     known_holder: Option<&Holder>,
 ) -> Result<bool, DuplicateError> {
     let Some(leases) = list_leases(registry).await else { return Ok(false) };
-    let mut copied = None;
+    let mut with_our_id = None;
     let mut with_our_ip = Vec::new();
     for lease in &leases {
         match claim.relation(lease) {
             Relation::Unrelated => {}
-            Relation::SameId => copied = Some(lease),
+            Relation::SameId => with_our_id = Some(lease),
             Relation::SameIdAndOurs => {
                 if query_holder(registry, lease.subnet).await.is_some() {
-                    copied = Some(lease);
+                    with_our_id = Some(lease);
                 }
             }
             Relation::SamePublicIp => with_our_ip.push(lease),
@@ -206,10 +207,10 @@ async fn check_once(
         let answers = join_all(subnets.iter().map(|subnet| query_holder(registry, *subnet)));
         let (answers, neighbour) = join(answers, probe_lan(public_ip)).await;
         for (subnet, answer) in subnets.iter().copied().zip(answers) {
-            let absent = known_holder
+            let saved_hostname = known_holder
                 .filter(|known_holder| known_holder.subnet == subnet)
                 .map(|known_holder| known_holder.hostname.clone());
-            if let Some(hostname) = answer.or(absent) {
+            if let Some(hostname) = answer.or(saved_hostname) {
                 return Err(DuplicateError::SamePublicIp { public_ip, hostname, subnet });
             }
         }
@@ -217,7 +218,7 @@ async fn check_once(
             return Err(DuplicateError::Neighbour { public_ip, nic, subnet: subnets[0] });
         }
     }
-    let (Some(lease), Some(id)) = (copied, claim.id) else { return Ok(false) };
+    let (Some(lease), Some(id)) = (with_our_id, claim.id) else { return Ok(false) };
     warn!(
         "this host has the same {} as the holder of {} at {}, so one of the two is a clone: generating a new one",
         id.kind(),
@@ -283,20 +284,20 @@ async fn send_probe(
     id: &str,
     subnet: Subnet,
 ) -> Result<Option<ProbeReport>, ClientError> {
-    keys.make_dir(results, mesh::TTL_S).await?;
+    keys.create_dir(results, mesh::TTL_S).await?;
     let value = serde_json::to_string(&ProbeRequest::to_one(subnet)).unwrap_or_default();
-    let asked = keys.put(request, value, Some(mesh::TTL_S), Condition::Always).await?;
-    let answer = keys.watch(&mesh::result_key(prefix, id, subnet), asked.modified_index).next().await?;
+    let written = keys.put(request, value, Some(mesh::TTL_S), Condition::Always).await?;
+    let answer = keys.watch(&mesh::result_key(prefix, id, subnet), written.modified_index).next().await?;
     let text = answer.node.and_then(|node| node.value).unwrap_or_default();
     Ok(serde_json::from_str(&text).ok())
 }
 
-async fn build_refusal(
+async fn build_conflict_report(
     netlink: &Netlink,
     public_ip: IpAddr,
     holder: Holder,
     neighbour: Option<String>,
-) -> Refusal {
+) -> AddressConflict {
     let interfaces = netlink.interfaces().await.unwrap_or_default();
     let all = interfaces.iter().flat_map(|interface| &interface.addresses);
     let addresses = all
@@ -304,12 +305,12 @@ async fn build_refusal(
         .take(MAX_ADDRESSES)
         .copied()
         .collect();
-    Refusal { hostname: hostname(), public_ip, addresses, holder, neighbour }
+    AddressConflict { hostname: hostname(), public_ip, addresses, holder, neighbour }
 }
 
 /// Records the address conflict in the store, for `cli health`.
-async fn publish_refusal(registry: &Registry, refusal: &Refusal, value: String) {
-    let key = refusal_key(registry.prefix(), refusal.public_ip);
+async fn publish_conflict(registry: &Registry, conflict: &AddressConflict, value: String) {
+    let key = address_conflict_key(registry.prefix(), conflict.public_ip);
     let written = registry.keys().put(&key, value, Some(TTL_S), Condition::Always);
     if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, written).await {
         debug!("cannot record the address conflict in the store: {error}");
@@ -327,10 +328,10 @@ mod tests {
     #[test]
     fn leases_are_classified_by_shared_address_and_id() {
         let mac = |n| VtepMac::locally_administered([2, 0, 0, 0, 0, n]);
-        let lease = |third: u8, host: u8, mac_of| Lease {
+        let lease = |third: u8, host: u8, mac_suffix| Lease {
             subnet: Subnet::new([172, 17, third, 0].into(), 24).unwrap(),
             rest: String::new(),
-            value: LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_of)),
+            value: LeaseValue::vxlan([10, 0, 0, host].into(), mac(mac_suffix)),
             ttl_s: None,
             modified_index: 1,
             created_index: 1,
@@ -357,17 +358,17 @@ mod tests {
         assert_eq!(moved.relation(&lease(5, 2, 1)), Relation::Unrelated);
         assert_eq!(moved.relation(&lease(6, 2, 1)), Relation::SameId);
         // The backend has changed, or the device was deleted and recreated.
-        let there = Claim { has_previous_address: true, ..claim };
-        assert_eq!(there.relation(&lease(5, 1, 2)), Relation::Unrelated);
-        assert_eq!(there.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
-        assert_eq!(there.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
+        let not_rebooted = Claim { has_previous_address: true, ..claim };
+        assert_eq!(not_rebooted.relation(&lease(5, 1, 2)), Relation::Unrelated);
+        assert_eq!(not_rebooted.relation(&lease(6, 1, 2)), Relation::SamePublicIp);
+        assert_eq!(not_rebooted.relation(&lease(5, 2, 1)), Relation::SameIdAndOurs);
         // Without an existing device, no VTEP address matches ours.
         let claim = Claim { id: None, ..claim };
         assert_eq!(claim.relation(&lease(5, 1, 1)), Relation::SamePublicIp);
         assert_eq!(claim.relation(&lease(6, 2, 1)), Relation::Unrelated);
         // An unclaimed reservation for this host is not a conflict.
-        let waiting = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
-        assert_eq!(claim.relation(&Lease { value: waiting, ..lease(5, 1, 2) }), Relation::Unrelated);
+        let reservation = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1"}"#).unwrap();
+        assert_eq!(claim.relation(&Lease { value: reservation, ..lease(5, 1, 2) }), Relation::Unrelated);
         // A host without an ID (`host-gw`) recognizes its lease by the subnet.
         let host_gw = LeaseValue::parse(r#"{"PublicIP":"10.0.0.1","BackendType":"host-gw"}"#).unwrap();
         for (third, relation) in [(5, Relation::Unrelated), (6, Relation::SamePublicIp)] {
@@ -381,21 +382,21 @@ mod tests {
     #[test]
     fn saved_holder_applies_only_to_the_same_address() {
         let dir = tempfile::tempdir().unwrap();
-        let refusal_file = dir.path().join("refusal");
+        let conflict_file = dir.path().join("refusal");
         let ours = IpAddr::from([10, 0, 0, 1]);
         let other = IpAddr::from([10, 0, 0, 2]);
-        assert_eq!(saved_holder(&refusal_file, ours), None);
+        assert_eq!(saved_holder(&conflict_file, ours), None);
         let holder = Holder { subnet: "172.17.9.0/24".parse().unwrap(), hostname: "web1".into() };
-        let refusal = Refusal {
+        let conflict = AddressConflict {
             hostname: "web2".into(),
             public_ip: ours,
             addresses: vec![],
             holder: holder.clone(),
             neighbour: None,
         };
-        file::write_atomically(&refusal_file, &serde_json::to_string(&refusal).unwrap()).unwrap();
+        file::write_atomically(&conflict_file, &serde_json::to_string(&conflict).unwrap()).unwrap();
         assert_eq!(
-            (saved_holder(&refusal_file, ours), saved_holder(&refusal_file, other)),
+            (saved_holder(&conflict_file, ours), saved_holder(&conflict_file, other)),
             (Some(holder), None)
         );
     }

@@ -11,7 +11,7 @@ use store_client::ClientError;
 
 use super::duplicate::DuplicateError;
 use crate::host::kernel::netlink::NetlinkError;
-use crate::leases::lease::{LeaseError, Loss};
+use crate::leases::lease::{LeaseError, LeaseLoss};
 use crate::leases::registry::RegistryError;
 
 #[derive(Debug, thiserror::Error)]
@@ -41,7 +41,7 @@ pub enum SourceError {
     #[error(transparent)]
     Duplicate(#[from] DuplicateError),
     #[error(transparent)]
-    Lost(#[from] Loss),
+    Lost(#[from] LeaseLoss),
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
 }

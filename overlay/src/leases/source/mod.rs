@@ -96,14 +96,14 @@ pub(crate) trait Leases: Send + Sync {
 
     /// Returns whether subnets are assigned externally, by Kubernetes, so that the network config cannot
     /// change them.
-    fn are_assigned(&self) -> bool {
+    fn subnets_are_assigned(&self) -> bool {
         false
     }
 
     /// Returns the MTU for containers, given the device MTU of the `primary` address family and, in a
     /// dual-stack network, that of IPv6.
-    fn containers_mtu(&self, first: Mtu, ipv6: Option<Mtu>) -> Mtu {
-        ipv6.map_or(first, |ipv6| ipv6.min(first))
+    fn containers_mtu(&self, primary: Mtu, ipv6: Option<Mtu>) -> Mtu {
+        ipv6.map_or(primary, |ipv6| ipv6.min(primary))
     }
 
     /// Returns the MAC address under which the other hosts know this host's device, if a new device should

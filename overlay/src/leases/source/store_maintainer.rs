@@ -13,7 +13,7 @@ use overlay_api::wire::lease::LeaseName;
 
 use super::{Acquired, LeaseMaintainer, SourceError};
 use crate::leases::lease::{
-    HeldLease, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, Loss, OwnLeaseEvent, Reply,
+    HeldLease, LeaseError, LeaseLoss, LeaseMachine, LeaseRequest, LeaseSettings, OwnLeaseEvent, Reply,
 };
 use crate::leases::registry::{Registry, Update};
 
@@ -91,7 +91,7 @@ impl StoreMaintainer {
         let is_older = machine.held().is_some_and(|held| listing.index < held.modified_index);
         machine.handle_own_event(OwnLeaseEvent::Listed { index: listing.index }, now);
         let invalid = listing.invalid.iter().find(|invalid| invalid.name.as_ref() == Some(own));
-        let seen = match (listing.leases.iter().find(|lease| lease.name() == *own), invalid) {
+        let event = match (listing.leases.iter().find(|lease| lease.name() == *own), invalid) {
             (Some(lease), _) => OwnLeaseEvent::Put(lease.clone()),
             (None, Some(InvalidKey { index, why, .. })) => {
                 OwnLeaseEvent::Unreadable { index: *index, why: why.clone() }
@@ -100,10 +100,10 @@ impl StoreMaintainer {
         };
         // A wiped store has no leases at all. Keep the peers, so that forwarding goes on; the state machine will read our key and
         // find it gone.
-        let is_wiped = is_older && matches!(seen, OwnLeaseEvent::Removed { .. });
-        machine.handle_own_event(seen, now);
+        let is_wiped = is_older && matches!(event, OwnLeaseEvent::Removed { .. });
+        machine.handle_own_event(event, now);
         for lease in &listing.leases {
-            machine.handle_other(lease);
+            machine.handle_peer_lease(lease);
         }
         !is_wiped
     }
@@ -116,7 +116,7 @@ impl StoreMaintainer {
                 if lease.name() == *own {
                     machine.handle_own_event(OwnLeaseEvent::Put(lease.clone()), now);
                 }
-                machine.handle_other(lease);
+                machine.handle_peer_lease(lease);
             }
             LeaseEvent::Removed(name) if name != own => {}
             LeaseEvent::Removed(_) | LeaseEvent::AllRemoved => {
@@ -148,7 +148,9 @@ impl LeaseMaintainer for StoreMaintainer {
     }
 
     fn give_up(&mut self) -> BoxFuture<'_, ()> {
-        let Some(Loss::Duplicate { cleanup, .. }) = self.machine.lost() else { return Box::pin(async {}) };
+        let Some(LeaseLoss::Duplicate { cleanup, .. }) = self.machine.lost() else {
+            return Box::pin(async {});
+        };
         let deleting = tokio::time::timeout(CLEANUP_TIMEOUT, self.perform(cleanup));
         Box::pin(async { drop(deleting.await) })
     }
@@ -207,7 +209,7 @@ mod tests {
             id: HostId::Vtep(mac),
             network: "172.17.0.0/16".parse().unwrap(),
             range: Range { min: [172, 17, 5, 0].into(), max: [172, 17, 5, 0].into(), len: 24 },
-            host: HostNetworks::default(),
+            host_networks: HostNetworks::default(),
             previous: None,
             ipv6: None,
             has_moved: false,

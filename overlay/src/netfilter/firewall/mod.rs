@@ -87,19 +87,19 @@ impl Reconcile for FirewallReconciler {
             kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
         }
         if is_due {
-            let passed = firewall.reconcile_docker_table().await;
+            let docker_result = firewall.reconcile_docker_table().await;
             // After a failure, keep this step due. Otherwise the next check would clear the warning without
             // retrying.
             self.docker_due =
-                Instant::now() + if passed.is_ok() { DOCKER_CHECK_INTERVAL } else { Duration::ZERO };
-            result = result.and_then(|outcome| passed.map(|()| outcome));
+                Instant::now() + if docker_result.is_ok() { DOCKER_CHECK_INTERVAL } else { Duration::ZERO };
+            result = result.and_then(|outcome| docker_result.map(|()| outcome));
         }
         if result.is_ok() {
             firewall.previous = None;
         }
-        let every = self.interval.as_secs();
+        let interval_s = self.interval.as_secs();
         let warning = |error| {
-            anyhow::anyhow!("the firewall rules cannot be set, trying again every {every} s: {error}")
+            anyhow::anyhow!("the firewall rules cannot be set, trying again every {interval_s} s: {error}")
         };
         let repaired = "repairing the firewall rules: some were missing or out of order";
         self.reporter.report(result.map_err(warning), repaired, "firewall rules are in place again");
@@ -265,16 +265,16 @@ async fn check_iptables(
     previous: Option<Subnet>,
     log_changes: bool,
 ) -> Result<usize, FirewallError> {
-    let mut made = 0;
-    let mut lets_in = false;
+    let mut total = 0;
+    let mut added_docker_rule = false;
     let mut failure = None;
     let filter = run(program, &["--wait", "-t", "filter", "-S"], None).await?;
     let filter = RuleListing::parse(&filter);
     for chain in chains(wanted, previous, &filter) {
         match check_chain(program, &chain, &filter, log_changes).await {
             Ok((changes, is_added)) => {
-                made += changes;
-                lets_in |= chain.chain == "DOCKER-USER" && is_added;
+                total += changes;
+                added_docker_rule |= chain.chain == "DOCKER-USER" && is_added;
             }
             Err(error) if error.lacks_table() && !chain.needs_table() => {
                 debug!("{error}: there is no rule to bypass or to remove");
@@ -282,13 +282,13 @@ async fn check_iptables(
             Err(error) => failure = failure.or(Some(error)),
         }
     }
-    if lets_in && dockerd_drops(&filter) && should_log("dockerd drops") {
+    if added_docker_rule && dockerd_drops(&filter) && should_log("dockerd drops") {
         info!(
             "dockerd drops packets that come from outside its bridges: added a rule that accepts packets arriving on {} from {} to {} (to disable it, pass -docker-forward-rules=false)",
             wanted.device, wanted.network, wanted.subnet
         );
     }
-    failure.map_or(Ok(made), Err)
+    failure.map_or(Ok(total), Err)
 }
 
 /// Reconciles one chain. Returns the number of changes, and whether a rule was added.
@@ -310,8 +310,8 @@ async fn check_chain(
             IptablesCall::Append(rule) => ("-A", None, rule),
             IptablesCall::Insert(number, rule) => ("-I", Some(number.to_string()), rule),
         };
-        let place = [verb, chain.chain].into_iter().chain(number.as_deref());
-        let args: Vec<&str> = place.chain(rule.split(' ')).collect();
+        let command = [verb, chain.chain].into_iter().chain(number.as_deref());
+        let args: Vec<&str> = command.chain(rule.split(' ')).collect();
         let name = program.file_name().unwrap_or_default().to_string_lossy();
         let line = format!("{name} {}", args.join(" "));
         if log_changes && should_log(&line) {
@@ -347,15 +347,15 @@ mod tests {
     async fn missing_table_is_an_error_only_if_it_is_needed() -> Result<(), Box<dyn std::error::Error>> {
         let dir = tempfile::tempdir()?;
         let wanted = crate::netfilter::rules::tests::wanted("172.17.71.0/24");
-        let lacks = |table: &str| {
+        let iptables_without = |table: &str| {
             let filter = crate::netfilter::rules::tests::DOCKER;
             let script =
                 format!("case \"$*\" in *'-t {table} '*) exit 3;; *'filter -S') echo '{filter}';; esac");
             program(dir.path(), table, &script)
         };
         // POSTROUTING has 5 rules, FORWARD 2, and DOCKER-USER one.
-        assert_eq!(check_iptables(&lacks("raw")?, &wanted, None, true).await?, 8);
-        let without_nat = lacks("nat")?;
+        assert_eq!(check_iptables(&iptables_without("raw")?, &wanted, None, true).await?, 8);
+        let without_nat = iptables_without("nat")?;
         assert!(check_iptables(&without_nat, &wanted, None, true).await.is_err());
         assert!(
             check_iptables(&without_nat, &FirewallConfig { ip_masq: false, ..wanted }, None, true)

@@ -25,9 +25,9 @@ impl Installer {
     pub(in crate::netfilter) async fn ensure(&mut self, table: &Table) -> Result<Outcome, FirewallError> {
         let mut outcome = Outcome::Written;
         if let Some((_, tool, listed)) = self.written.as_mut().filter(|(written, ..)| written == table) {
-            let now = tool.read(table).await;
-            if now.rules == listed.rules {
-                *listed = now;
+            let current = tool.read(table).await;
+            if current.rules == listed.rules {
+                *listed = current;
                 return Ok(Outcome::Unchanged);
             }
             outcome = Outcome::Repaired;

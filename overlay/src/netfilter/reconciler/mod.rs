@@ -42,7 +42,7 @@ pub(crate) trait Reconcile {
 /// Checks the rules immediately, at this interval, when the desired rules change, and whenever the kernel
 /// reports a change to nftables, which includes changes made with `iptables-nft`.
 pub(crate) async fn run_loop<S: Reconcile>(mut rules: S, interval: Duration) {
-    let (reporter, mut reports) = mpsc::channel(1);
+    let (notify_tx, mut notifications) = mpsc::channel(1);
     let checking = async {
         let mut is_notified = false;
         let mut due = Instant::now();
@@ -55,13 +55,13 @@ pub(crate) async fn run_loop<S: Reconcile>(mut rules: S, interval: Duration) {
             is_notified = tokio::select! {
                 () = sleep_until(due) => false,
                 () = rules.changed() => false,
-                Some(()) = reports.recv() => true,
+                Some(()) = notifications.recv() => true,
             };
             let settled = (begin + S::MIN_NOTIFIED_INTERVAL).max(Instant::now() + S::CHANGE_DELAY);
             sleep_until(if is_notified { settled } else { begin + S::MIN_UPDATE_INTERVAL }).await;
         }
     };
-    tokio::join!(ruleset_watch::watch(reporter), checking);
+    tokio::join!(ruleset_watch::watch(notify_tx), checking);
 }
 
 /// The result of a successful check.

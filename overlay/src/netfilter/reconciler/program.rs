@@ -43,8 +43,8 @@ pub(crate) fn iptables_name(family: Family) -> &'static str {
 /// Searches for an executable in `PATH`, and then in the `sbin` directories, which `PATH` may omit.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let usual = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(PathBuf::from);
-    std::env::split_paths(&path).chain(usual).map(|dir| dir.join(name)).find(|file| file.is_file())
+    let sbin_dirs = ["/usr/sbin", "/sbin", "/usr/local/sbin"].map(PathBuf::from);
+    std::env::split_paths(&path).chain(sbin_dirs).map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
 /// Runs a program to completion with `input` on stdin, and returns its stdout.
@@ -54,7 +54,7 @@ pub(crate) async fn run(
     input: Option<String>,
 ) -> Result<String, FirewallError> {
     let command = format!("{} {}", program.display(), args.join(" "));
-    let cannot = |why: String| FirewallError::Run { command: command.clone(), why };
+    let run_error = |why: String| FirewallError::Run { command: command.clone(), why };
     let mut child = Command::new(program)
         .args(args)
         .stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() })
@@ -62,7 +62,7 @@ pub(crate) async fn run(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|e| cannot(e.to_string()))?;
+        .map_err(|e| run_error(e.to_string()))?;
     let stdin = child.stdin.take();
     let ended = tokio::time::timeout(COMMAND_TIMEOUT, async {
         if let (Some(mut stdin), Some(input)) = (stdin, input) {
@@ -72,8 +72,8 @@ pub(crate) async fn run(
     });
     let output = ended
         .await
-        .map_err(|_| cannot(format!("did not finish within {} s", COMMAND_TIMEOUT.as_secs())))?
-        .map_err(|e| cannot(e.to_string()))?;
+        .map_err(|_| run_error(format!("did not finish within {} s", COMMAND_TIMEOUT.as_secs())))?
+        .map_err(|e| run_error(e.to_string()))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }

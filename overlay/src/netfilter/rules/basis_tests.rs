@@ -46,8 +46,8 @@ fn verdict(rules: &[String], [from, input, to, output]: [&str; 4]) -> String {
         }
         false
     };
-    let decides = rules.iter().find(matches);
-    decides.and_then(|rule| rule.rsplit(' ').next()).unwrap_or_default().to_owned()
+    let first_match = rules.iter().find(matches);
+    first_match.and_then(|rule| rule.rsplit(' ').next()).unwrap_or_default().to_owned()
 }
 
 /// This host has the LANs 172.17.200.0/24 and 172.17.201.0/24 at eth1 and eth2.
@@ -122,15 +122,17 @@ fn without_a_tunnel_containers_reach_a_lan_inside_the_network() {
 
 #[test]
 fn new_rule_set_keeps_the_position_of_the_old_one() {
-    let alone = wanted("172.17.71.0/24");
-    let beside = with_overlapping_lan();
-    let before =
-        reconcile_both(&alone, ["-A POSTROUTING -o eth7 -j ACCEPT\n", "-A FORWARD -i eth7 -j ACCEPT\n"]);
+    let network_scoped = wanted("172.17.71.0/24");
+    let subnet_scoped = with_overlapping_lan();
+    let before = reconcile_both(
+        &network_scoped,
+        ["-A POSTROUTING -o eth7 -j ACCEPT\n", "-A FORWARD -i eth7 -j ACCEPT\n"],
+    );
     // Another program appends its own rules.
     let [nat, filter] = &before;
     let before = [format!("{nat}-A POSTROUTING -j SNAT\n"), format!("{filter}-A FORWARD -i eth8 -j DROP\n")];
     let [nat, filter] = &before;
-    let after = reconcile_both(&beside, [nat, filter]);
+    let after = reconcile_both(&subnet_scoped, [nat, filter]);
     for (text, (last, ours)) in after.iter().zip([("-j SNAT\n", 5), ("-i eth8 -j DROP\n", 4)]) {
         assert!(
             text.ends_with(last) && text.matches("--comment overlayd-172-17-0-0-16 ").count() == ours,
@@ -138,13 +140,13 @@ fn new_rule_set_keeps_the_position_of_the_old_one() {
         );
     }
     let [nat, filter] = &after;
-    assert_eq!(reconcile_both(&alone, [nat, filter]), before);
+    assert_eq!(reconcile_both(&network_scoped, [nat, filter]), before);
     // The subnet and the device change.
     let moved = FirewallConfig {
         subnet: "172.17.72.0/24".parse().unwrap(),
         vni: Vni::try_from(7).unwrap(),
         device: DeviceName::new("flannel.7"),
-        ..beside
+        ..subnet_scoped
     };
     let renamed = after
         .clone()
@@ -181,8 +183,8 @@ fn similar_rules_of_other_programs_are_preserved() {
     // Other overlay networks on this host: one that contains ours, and one inside it.
     kept.extend(others("172.16.3.0/24", "172.16.0.0/12", 2));
     kept.extend(others("172.17.130.0/24", "172.17.128.0/17", 3));
-    let alone = wanted("172.17.71.0/24");
-    for want in [alone, with_overlapping_lan()] {
+    let network_scoped = wanted("172.17.71.0/24");
+    for want in [network_scoped, with_overlapping_lan()] {
         let off = FirewallConfig { ip_masq: false, forward: false, ..want };
         for [nat, filter] in &kept {
             assert_eq!(reconcile_both(&off, [nat, filter]), [nat.clone(), filter.clone()]);
@@ -196,16 +198,20 @@ fn similar_rules_of_other_programs_are_preserved() {
 #[test]
 fn verdicts_stay_correct_during_a_transition() {
     let [here, there, lan, world] = ["172.17.71.2", "172.17.9.2", "172.17.200.5", "198.51.100.7"];
-    let alone = wanted("172.17.71.0/24");
-    let beside = with_overlapping_lan();
-    for (from, to) in [(alone, beside), (beside, alone), (wanted("172.17.70.0/24"), alone)] {
+    let network_scoped = wanted("172.17.71.0/24");
+    let subnet_scoped = with_overlapping_lan();
+    for (from, to) in [
+        (network_scoped, subnet_scoped),
+        (subnet_scoped, network_scoped),
+        (wanted("172.17.70.0/24"), network_scoped),
+    ] {
         let [nat, filter] = reconcile_both(&from, ["", ""]);
         for (chain, text) in chains(&to, None, &RuleListing::default()).iter().zip([nat, filter]) {
             let steps = plan_changes(chain, &RuleListing::parse(&text));
             for count in 0..=steps.len() {
                 let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
                 apply(chain.chain, &steps[..count], &mut lines);
-                let now = RuleListing::parse(&lines.join("\n"))
+                let current = RuleListing::parse(&lines.join("\n"))
                     .rules(chain.chain)
                     .iter()
                     .map(|r| (*r).to_owned())
@@ -217,7 +223,7 @@ fn verdicts_stay_correct_during_a_transition() {
                     ([world, "eth0", there, "flannel.1"], true),
                     ([lan, "eth1", "172.17.201.5", "eth2"], false),
                 ] {
-                    let verdict = verdict(&now, packet);
+                    let verdict = verdict(&current, packet);
                     let is_right = if chain.table == "nat" {
                         (verdict == "MASQUERADE") == is_masqueraded
                     } else {

@@ -93,19 +93,19 @@ pub(crate) fn table(wanted: &FirewallConfig, mark: Option<Mark>) -> Table {
         Chain::filter(name, "prerouting", priority, vec![rule])
     };
     let all = devices(wanted);
-    let (entries, bridges) = all.split_at(wanted.ingress_devices().count());
+    let (ingress, bridges) = all.split_at(wanted.ingress_devices().count());
     let host_part = Subnet::containing(family.address(0), length).map_or(placeholder, Subnet::last);
-    let moved =
+    let rewrite_destination =
         |from, to| format!("{ip} daddr {from}/{length} {ip} daddr set {ip} daddr & {host_part} ^ {to}");
     let mut chains = vec![
         // `raw` chains have the priority -300.
-        chain("before-raw", -301, &all, moved(subnet.base(), placeholder)),
-        chain("after-raw", -299, &all, moved(placeholder, subnet.base())),
+        chain("before-raw", -301, &all, rewrite_destination(subnet.base(), placeholder)),
+        chain("after-raw", -299, &all, rewrite_destination(placeholder, subnet.base())),
     ];
     if let Some(Mark { value, mask }) = mark {
         let marked =
             if mask == u32::MAX { value.to_string() } else { format!("meta mark & {} ^ {value}", !mask) };
-        chains.push(chain("marking", -150, entries, format!("{ip} daddr {subnet} meta mark set {marked}")));
+        chains.push(chain("marking", -150, ingress, format!("{ip} daddr {subnet} meta mark set {marked}")));
         if !bridges.is_empty() {
             // Traffic within one bridge is left to dockerd (`--icc`).
             let to_another = format!("{ip} daddr {subnet} fib daddr . iif oif missing");
@@ -140,10 +140,13 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     let FirewallConfig { network, subnet, .. } = wanted;
     let ip = nftables::family(network.family());
     let accept = |rule: Rule| rule.source(*network).destination(*subnet).accept().for_nft();
-    let of = |device: DeviceName| accept(Rule::new().input(device.as_str()));
-    let to_another = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
-    let ours: Vec<String> =
-        wanted.ingress_devices().map(of).chain(wanted.bridges().iter().map(to_another)).collect();
+    let from_device = |device: DeviceName| accept(Rule::new().input(device.as_str()));
+    let between_bridges = |bridge: &&str| accept(Rule::new().input(bridge).not_output(bridge));
+    let ours: Vec<String> = wanted
+        .ingress_devices()
+        .map(from_device)
+        .chain(wanted.bridges().iter().map(between_bridges))
+        .collect();
     // Recognise our rules whichever device and subnet they were created for.
     let is_ours = |rule: &str| {
         is_overlay_accept_rule(rule) && rule.contains(&format!(" {ip} saddr {network} {ip} daddr "))
@@ -155,11 +158,11 @@ pub(crate) fn docker_changes(wanted: &FirewallConfig, listing: &str) -> String {
     for (chain, rules) in nft_rules(listing) {
         let is_needed = is_needed && chain == FORWARD;
         // Our rules must be at the start of the chain, but other networks' accept rules may precede them.
-        let first =
+        let leading =
             rules.iter().map(|line| split_handle(line).0).take_while(|rule| is_overlay_accept_rule(rule));
-        let first: Vec<&str> = first.collect();
+        let leading: Vec<&str> = leading.collect();
         let in_place =
-            |rule: &str| is_needed && ours.iter().any(|ours| ours == rule) && first.contains(&rule);
+            |rule: &str| is_needed && ours.iter().any(|ours| ours == rule) && leading.contains(&rule);
         for (line, handle) in rules.iter().map(|line| split_handle(line)) {
             if is_ours(line) && !in_place(line) {
                 let _ = writeln!(changes, "delete rule {ip} {DOCKER_TABLE} {chain} handle {handle}");
@@ -238,12 +241,12 @@ mod tests {
 
     #[test]
     fn ipv6_has_its_own_table_and_rule() {
-        let of = |network: &str, subnet: &str| FirewallConfig {
+        let config = |network: &str, subnet: &str| FirewallConfig {
             network: network.parse().unwrap(),
             subnet: subnet.parse().unwrap(),
             ..wanted("172.17.71.0/24")
         };
-        let want = of("fd00:17::/48", "fd00:17:0:58::/64");
+        let want = config("fd00:17::/48", "fd00:17:0:58::/64");
         let text = ruleset(&want, None);
         assert!(text.starts_with("add table ip6 ") && !text.contains(" ip "), "{text}");
         assert!(text.contains(
@@ -257,9 +260,9 @@ mod tests {
         assert!(!docker_changes(&want, &listing(&format!("\t\t{rule} # handle 12\n"), "")).contains(FORWARD));
 
         let long =
-            of("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
-        let purposes = [1, 2].map(|value| rule_comment(&long, Some(Mark { value, mask: u32::MAX })));
-        assert!(purposes[0].len() <= COMMENT_BYTES && purposes[0] != purposes[1], "{purposes:?}");
+            config("fd00:1111:2222:3333:4444:5555:6666:0/112", "fd00:1111:2222:3333:4444:5555:6666:7700/120");
+        let comments = [1, 2].map(|value| rule_comment(&long, Some(Mark { value, mask: u32::MAX })));
+        assert!(comments[0].len() <= COMMENT_BYTES && comments[0] != comments[1], "{comments:?}");
     }
 
     #[test]
@@ -268,20 +271,20 @@ mod tests {
         let eth0 = DeviceName::new("eth0");
         let direct = FirewallConfig { uplink: Some(eth0), ..want };
         let [tunnels, uplinks] = ["flannel.1", "eth0"].map(|device| RULE.replace("flannel.1", device));
-        let there = |rules: &[&String]| {
+        let listing_with = |rules: &[&String]| {
             let lines = rules.iter().enumerate().map(|(n, rule)| format!("\t\t{rule} # handle {}\n", 20 + n));
             listing(&lines.collect::<String>(), "").replacen("raw-PREROUTING", "other", 1)
         };
-        let of_forward =
+        let forward_changes =
             |text: &str| text.lines().filter(|line| !line.contains(" other ")).collect::<Vec<_>>().join("\n");
-        let both = there(&[&uplinks, &tunnels]);
-        assert_eq!(of_forward(&docker_changes(&direct, &both)), "");
+        let both = listing_with(&[&uplinks, &tunnels]);
+        assert_eq!(forward_changes(&docker_changes(&direct, &both)), "");
         // Switch to a backend without a tunnel, and then to one with only a tunnel.
         let host_gw = FirewallConfig { device: eth0, ..want };
         let delete = |handle| format!("delete rule ip docker-bridges filter-FORWARD handle {handle}");
-        assert_eq!(of_forward(&docker_changes(&host_gw, &both)), delete(21));
-        assert_eq!(of_forward(&docker_changes(&host_gw, &there(&[&uplinks]))), "");
-        assert_eq!(of_forward(&docker_changes(&want, &both)), delete(20));
+        assert_eq!(forward_changes(&docker_changes(&host_gw, &both)), delete(21));
+        assert_eq!(forward_changes(&docker_changes(&host_gw, &listing_with(&[&uplinks]))), "");
+        assert_eq!(forward_changes(&docker_changes(&want, &both)), delete(20));
         assert!(!is_complete(&direct, None, &ruleset(&want, None)));
     }
 

@@ -61,7 +61,7 @@ impl<'a> RuleListing<'a> {
 
     /// Returns the index of the chain's first catch-all rule, which drops or returns every packet that
     /// reaches it.
-    fn barrier(&self, chain: &str) -> Option<usize> {
+    fn first_catch_all(&self, chain: &str) -> Option<usize> {
         let ends = |end| matches!(end, Some(Verdict::Dropped | Verdict::Returned));
         (0..self.rules(chain).len()).find(|n| ends(self.evaluate(chain, *n, FirstPacket::default(), 0)))
     }
@@ -162,7 +162,7 @@ pub(crate) enum Position {
     /// only traffic within the subnet, so other hosts would not see the containers' addresses.
     BeforeMasquerade(Subnet),
     /// Before the first catch-all rule, which drops or returns every packet.
-    BeforeBarrier,
+    BeforeCatchAll,
     /// Before a catch-all rule, and before any rule that returns for packets from `from` to `to` that arrive
     /// on `devices`. Rules that drop only some of those packets stay ahead of ours.
     BeforeReturn { devices: Vec<String>, from: Subnet, to: Subnet },
@@ -231,17 +231,21 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
     let is_ours = |rule: &str| chain.rules.iter().any(|ours| ours == rule);
     let is_stale = |rule: &str| !is_ours(rule) && chain.stale.has(rule);
     // The index of the first rule that ours must precede.
-    let before = match &chain.position {
+    let limit = match &chain.position {
         Position::BeforeMasquerade(subnet) => listed
             .iter()
             .position(|rule| !is_ours(rule) && !is_stale(rule) && masquerades_containers(rule, *subnet)),
-        Position::BeforeBarrier => listing.barrier(chain.chain),
+        Position::BeforeCatchAll => listing.first_catch_all(chain.chain),
         Position::BeforeReturn { devices, from, to } => {
             let return_index = |device: &String| {
                 listing
                     .first_return(chain.chain, FirstPacket { input: device, addresses: Some((*from, *to)) })
             };
-            listing.barrier(chain.chain).into_iter().chain(devices.iter().filter_map(return_index)).min()
+            listing
+                .first_catch_all(chain.chain)
+                .into_iter()
+                .chain(devices.iter().filter_map(return_index))
+                .min()
         }
         Position::BeforeDropsTo(subnet) => {
             let drops = |rule: &&str| dropped_destination(rule).is_some_and(|to| subnet.contains_subnet(to));
@@ -249,30 +253,30 @@ pub(crate) fn plan_changes(chain: &ChainRules, listing: &RuleListing<'_>) -> Vec
         }
     };
     let first = listed.iter().position(|rule| is_ours(rule) || is_stale(rule));
-    let place = before.into_iter().chain(first).min().unwrap_or(listed.len());
+    let insert_at = limit.into_iter().chain(first).min().unwrap_or(listed.len());
     let present: Vec<&str> = listed.iter().copied().filter(|rule| is_ours(rule)).collect();
-    let late = before.is_some_and(|before| listed[before..].iter().any(|rule| is_ours(rule)));
+    let is_misplaced = limit.is_some_and(|limit| listed[limit..].iter().any(|rule| is_ours(rule)));
     let mut rest = chain.rules.iter();
     let in_order = present.iter().all(|present| rest.any(|rule| rule == present));
     let mut steps: Vec<IptablesCall> = Vec::new();
-    let mut now = listed.to_vec();
-    if late || !in_order {
+    let mut current = listed.to_vec();
+    if is_misplaced || !in_order {
         steps.extend(deletions(present));
-        now.retain(|rule| !is_ours(rule));
+        current.retain(|rule| !is_ours(rule));
     }
-    let mut at = place;
+    let mut at = insert_at;
     for rule in &chain.rules {
-        if let Some(there) = now.iter().position(|present| present == rule) {
-            at = there + 1;
+        if let Some(index) = current.iter().position(|present| present == rule) {
+            at = index + 1;
             continue;
         }
-        let is_last = at == now.len();
+        let is_last = at == current.len();
         steps.push(if is_last {
             IptablesCall::Append(rule.clone())
         } else {
             IptablesCall::Insert(at + 1, rule.clone())
         });
-        now.insert(at, rule);
+        current.insert(at, rule);
         at += 1;
     }
     // Delete stale rules last, when their replacements exist, so that no packet is dropped in between.

@@ -179,10 +179,10 @@ pub(crate) fn chains(
     let forward = wanted.forward.then(|| wanted.with_owner_comment(wanted.accept()));
     let mut chains = vec![
         chain("nat", "POSTROUTING", Position::BeforeMasquerade(subnet), masquerade),
-        chain("filter", "FORWARD", Position::BeforeBarrier, forward),
+        chain("filter", "FORWARD", Position::BeforeCatchAll, forward),
     ];
     let drops = dockerd_drops(filter);
-    let entry = |table, name, position| {
+    let ingress_chain = |table, name, position| {
         let mut rules = if drops { wanted.ingress_rules() } else { Vec::new() };
         // Every version of dockerd isolates its bridges from each other.
         rules.extend(wanted.bridge_rules(table == "filter"));
@@ -192,14 +192,15 @@ pub(crate) fn chains(
     if filter.has("DOCKER-USER") {
         let devices = wanted.ingress_devices().map(|device| device.to_string()).collect();
         let position = Position::BeforeReturn { devices, from: network, to: subnet };
-        chains.push(entry("filter", "DOCKER-USER", position));
+        chains.push(ingress_chain("filter", "DOCKER-USER", position));
     }
     if drops {
-        chains.push(entry("raw", "PREROUTING", Position::BeforeDropsTo(subnet)));
+        chains.push(ingress_chain("raw", "PREROUTING", Position::BeforeDropsTo(subnet)));
     }
     let is_ours = |rule: &&str| networks.iter().any(|network| is_ingress_rule(*network, rule));
     if wanted.dns || filter.rules("INPUT").iter().any(is_ours) {
-        let input = chain("filter", "INPUT", Position::BeforeBarrier, wanted.dns.then(|| wanted.dns_rules()));
+        let input =
+            chain("filter", "INPUT", Position::BeforeCatchAll, wanted.dns.then(|| wanted.dns_rules()));
         chains.push(ChainRules { stale: Stale::IngressRules(networks.clone()), ..input });
     }
     chains

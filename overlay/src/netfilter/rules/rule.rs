@@ -110,8 +110,8 @@ impl Rule {
     }
 
     /// Adds a condition or a statement that only `nft` has. `iptables` rejects such a rule.
-    pub(crate) fn nft_only(self, words: String) -> Self {
-        self.with(Condition::NftOnly(words), true)
+    pub(crate) fn nft_only(self, expression: String) -> Self {
+        self.with(Condition::NftOnly(expression), true)
     }
 
     /// Sets the rule's comment. For `iptables`, the text must not need quotes, so it may contain only

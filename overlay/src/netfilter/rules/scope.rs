@@ -96,9 +96,9 @@ impl FirewallConfig {
         let RuleScope::Subnet { former } = self.scope else { return flannel_accept_rules(n).into() };
         let local_rules =
             |own| [Rule::new().source(own).not_input(d), Rule::new().destination(own).not_output(d)];
-        let of_others = [Rule::new().source(n).input(d), Rule::new().destination(n).output(d)];
-        let of_others = of_others.into_iter().filter(|_| is_overlay_device(d));
-        once(s).chain(former).flat_map(local_rules).chain(of_others).map(Rule::accept).collect()
+        let tunnel_rules = [Rule::new().source(n).input(d), Rule::new().destination(n).output(d)];
+        let tunnel_rules = tunnel_rules.into_iter().filter(|_| is_overlay_device(d));
+        once(s).chain(former).flat_map(local_rules).chain(tunnel_rules).map(Rule::accept).collect()
     }
 
     /// Adds our comment to the rules, so that they can be recognised in shared chains. Rules that are
@@ -165,7 +165,8 @@ pub(super) fn belongs_to_network(network: Subnet, rule: &str) -> bool {
 /// device it names.
 pub(super) fn is_ingress_rule(network: Subnet, rule: &str) -> bool {
     let to = rule.strip_prefix(&format!("-s {network} -d ")).and_then(|rest| rest.strip_suffix(" -j ACCEPT"));
-    let of_tunnel = to.and_then(|to| to.split_once(" -i "));
+    let subnet_and_device = to.and_then(|to| to.split_once(" -i "));
     has_owner_comment(network, rule)
-        || of_tunnel.is_some_and(|(to, device)| to.parse::<Subnet>().is_ok() && is_overlay_device(device))
+        || subnet_and_device
+            .is_some_and(|(to, device)| to.parse::<Subnet>().is_ok() && is_overlay_device(device))
 }

@@ -140,12 +140,12 @@ impl Table {
 
     /// Returns whether the kernel has exactly these chains, and `is_equivalent` holds for each of our rules
     /// and the rule listed at its position.
-    pub(crate) fn matches(&self, listed: &TableListing, is_alike: fn(&Rule, &str) -> bool) -> bool {
-        let is_there = |Chain { name, rules, .. }: &Chain| {
+    pub(crate) fn matches(&self, listed: &TableListing, is_equivalent: fn(&Rule, &str) -> bool) -> bool {
+        let is_installed = |Chain { name, rules, .. }: &Chain| {
             let lines = listed.rules.get(*name).filter(|lines| lines.len() == rules.len());
-            lines.is_some_and(|lines| rules.iter().zip(lines).all(|(rule, line)| is_alike(rule, line)))
+            lines.is_some_and(|lines| rules.iter().zip(lines).all(|(rule, line)| is_equivalent(rule, line)))
         };
-        listed.rules.len() == self.chains.len() && self.chains.iter().all(is_there)
+        listed.rules.len() == self.chains.len() && self.chains.iter().all(is_installed)
     }
 
     /// Returns whether `nft` lists each rule exactly as we render it, or with our comment. Always false for a

@@ -182,8 +182,8 @@ fn forward_rules_precede_a_catch_all_reject() {
     let settled = reconcile(&want, "filter", ufw, "");
     assert!(settled.contains(&format!("-j some\n{ours}-A FORWARD -m comment")), "{settled}");
     // A selective DROP may be aimed at overlay traffic, so it stays ahead of our rules.
-    let some = "-P FORWARD ACCEPT\n-A FORWARD -s 172.17.3.0/24 -j DROP\n";
-    assert_eq!(reconcile(&want, "filter", some, ""), format!("{some}{ours}"));
+    let selective = "-P FORWARD ACCEPT\n-A FORWARD -s 172.17.3.0/24 -j DROP\n";
+    assert_eq!(reconcile(&want, "filter", selective, ""), format!("{selective}{ours}"));
 }
 
 #[test]
@@ -239,14 +239,14 @@ fn docker_user_accepts_directly_routed_packets() {
     let has = |text: &str| [text.contains(&by_tunnel), text.contains(&by_uplink)];
     let both = reconcile(&direct, "filter", DOCKER, DOCKER);
     assert_eq!(has(&both), [true, true], "{both}");
-    let without = FirewallConfig { device: DeviceName::new("eth0"), ..tunnel };
-    let alone = reconcile(&without, "filter", &both, DOCKER);
-    assert_eq!(has(&alone), [false, true], "{alone}");
+    let host_gw = FirewallConfig { device: DeviceName::new("eth0"), ..tunnel };
+    let uplink_only = reconcile(&host_gw, "filter", &both, DOCKER);
+    assert_eq!(has(&uplink_only), [false, true], "{uplink_only}");
     // After a switch to another backend, our uplink rule is removed, but a similar rule of another program
     // stays.
     let theirs = format!("{by_uplink}-j ACCEPT\n");
     let encrypted = FirewallConfig { device: DeviceName::new("flannel-wg"), ..tunnel };
-    let settled = reconcile(&encrypted, "filter", &format!("{alone}{theirs}"), DOCKER);
+    let settled = reconcile(&encrypted, "filter", &format!("{uplink_only}{theirs}"), DOCKER);
     assert_eq!(settled.matches("-i eth0").count(), 1, "{settled}");
     assert!(settled.contains(&theirs) && settled.contains("-i flannel-wg -j ACCEPT"), "{settled}");
 }

@@ -146,7 +146,7 @@ impl TunnelOnly {
     pub(crate) fn set_host(&mut self, reached: Vec<ReachableNetwork>) {
         let (members, others): (Vec<_>, Vec<_>) = reached.into_iter().partition(|r| r.by == ReachedBy::Store);
         let networks = HostNetworks::new(self.network, others);
-        let inside = networks.taken().filter(|r| !networks.covering().contains(r));
+        let inside = networks.occupied_networks().filter(|r| !networks.covering().contains(r));
         let members =
             members.iter().filter(|r| r.network.overlaps(self.network) && !is_overlay_device(&r.interface));
         self.members = members.map(|r| (r.network, r.interface.clone())).collect();
@@ -232,12 +232,15 @@ impl TunnelOnly {
         let steps = self.rules();
         let chains =
             DIRECTIONS.map(|Direction { hook, priority, chain, remote, not_remote, local, interface }| {
-                let of = |subnet: Option<Subnet>| subnet.map_or_else(Rule::new, |it| remote(Rule::new(), it));
+                let match_remote =
+                    |subnet: Option<Subnet>| subnet.map_or_else(Rule::new, |it| remote(Rule::new(), it));
                 let mut rules = vec![not_remote(Rule::new(), self.network).leave_chain()];
                 rules.extend(steps.iter().map(|step| match step {
-                    FilterRule::Pass(subnet, name) => interface(of(*subnet), name).leave_chain(),
-                    FilterRule::Drop(subnet) => of(*subnet).count_and_drop(),
-                    FilterRule::DropBetween(subnet, own) => local(of(Some(*subnet)), *own).count_and_drop(),
+                    FilterRule::Pass(subnet, name) => interface(match_remote(*subnet), name).leave_chain(),
+                    FilterRule::Drop(subnet) => match_remote(*subnet).count_and_drop(),
+                    FilterRule::DropBetween(subnet, own) => {
+                        local(match_remote(Some(*subnet)), *own).count_and_drop()
+                    }
                 }));
                 Chain { in_mangle: Some(chain), ..Chain::filter(hook, hook, priority, rules) }
             });
@@ -260,8 +263,8 @@ pub(crate) fn network_of(listed: &TableListing) -> Option<Subnet> {
         let [first, .., last] = listed.rules.get(hook)?.as_slice() else { return None };
         let network = first.split(' ').find_map(|word| word.parse().ok())?;
         let others = not_remote(Rule::new(), network).leave_chain();
-        let begins_right = [others.for_nft(), others.for_iptables()].contains(first);
-        (begins_right && ["drop", "-j DROP"].contains(&last.as_str())).then_some(network)
+        let has_first_rule = [others.for_nft(), others.for_iptables()].contains(first);
+        (has_first_rule && ["drop", "-j DROP"].contains(&last.as_str())).then_some(network)
     });
     incoming.filter(|_| incoming == outgoing)
 }

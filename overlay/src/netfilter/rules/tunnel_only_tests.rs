@@ -38,8 +38,8 @@ fn passes_for(local: &str, filter: &TunnelOnly, address: &str, interface: &str) 
     let verdict = filter.rules().into_iter().find_map(|rule| match rule {
         FilterRule::Pass(subnet, name) => (has(subnet) && is_named(&name)).then_some(true),
         FilterRule::Drop(subnet) => has(subnet).then_some(false),
-        FilterRule::DropBetween(far, own) => {
-            (has(Some(far)) && own.contains(local.parse::<std::net::IpAddr>().unwrap())).then_some(false)
+        FilterRule::DropBetween(remote, own) => {
+            (has(Some(remote)) && own.contains(local.parse::<std::net::IpAddr>().unwrap())).then_some(false)
         }
     });
     verdict.unwrap()
@@ -167,13 +167,13 @@ fn incomplete_table_is_not_recognised_as_installed() {
     let listed = table.read_nft(&listing);
     assert_eq!(network_of(&listed), Some(subnet("172.17.0.0/16")));
     assert_eq!((listed.dropped["prerouting"], listed.dropped["postrouting"]), (5, 3));
-    for (part, instead) in [
+    for (part, replacement) in [
         ("counter packets 3 bytes 99 drop\n", ""),
         ("hook prerouting", "hook input"),
         ("ip daddr !=", "accept\nip daddr !="),
         ("chain prerouting", "flags dormant\nchain prerouting"),
     ] {
-        assert_eq!(network_of(&table.read_nft(&listing.replace(part, instead))), None, "{part}");
+        assert_eq!(network_of(&table.read_nft(&listing.replace(part, replacement))), None, "{part}");
     }
 }
 

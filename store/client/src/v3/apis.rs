@@ -36,7 +36,8 @@ impl Client {
     fn probe_apis(&self) -> BoxFuture<'_, Result<Apis, ClientError>> {
         Box::pin(async move {
             let v2 = HttpCall::get("/v2/members".to_owned());
-            let (endpoint, answer) = self.http.send_with_failover(&v2, self.http.exchange_timeout()).await?;
+            let (endpoint, response) =
+                self.http.send_with_failover(&v2, self.http.exchange_timeout()).await?;
             let request = RangeRequest {
                 key: "health".into(),
                 serializable: true,
@@ -47,14 +48,16 @@ impl Client {
             let rpc = |channel, request| {
                 Method::new::<RangeResponse>("/etcdserverpb.KV/Range").send(channel, request)
             };
-            let begin = Instant::now();
-            let is_late = || self.request_timeout.is_some_and(|limit| begin.elapsed() >= limit);
+            let started_at = Instant::now();
+            let has_timed_out = || self.request_timeout.is_some_and(|limit| started_at.elapsed() >= limit);
             let v3 = match self.call_endpoint(endpoint, &request, self.request_timeout, &rpc).await {
                 Ok(_) => true,
                 Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
                 Err(FailedCall::Refused(error)) => return Err(error),
                 // A timeout proves nothing: the server may support v3 and just be slow.
-                Err(lost @ FailedCall::Unanswered(_)) if is_late() => return Err(lost.into_error(endpoint)),
+                Err(lost @ FailedCall::Unanswered(_)) if has_timed_out() => {
+                    return Err(lost.into_error(endpoint));
+                }
                 Err(FailedCall::Unanswered(_)) => {
                     // The server either does not speak gRPC, or has just died. Check that it still responds
                     // over HTTP/1.1.
@@ -62,7 +65,7 @@ impl Client {
                     false
                 }
             };
-            Ok(Apis { v2: answer.status != 404, v3 })
+            Ok(Apis { v2: response.status != 404, v3 })
         })
     }
 
@@ -73,8 +76,8 @@ impl Client {
     pub async fn members(&self) -> Result<Vec<Member>, ClientError> {
         match self.http.members().await {
             Err(ClientError::Http { status: 404, .. }) => {
-                let answer = self.member_list(MemberListRequest::default()).await?;
-                Ok(answer.members.into_iter().map(member).collect())
+                let response = self.member_list(MemberListRequest::default()).await?;
+                Ok(response.members.into_iter().map(to_v2_member).collect())
             }
             listed => listed,
         }
@@ -82,7 +85,7 @@ impl Client {
 }
 
 /// Converts a v3 member to the v2 representation.
-fn member(member: etcdserverpb::Member) -> Member {
+fn to_v2_member(member: etcdserverpb::Member) -> Member {
     Member {
         id: format!("{:x}", member.id),
         name: member.name,

@@ -71,14 +71,14 @@ impl Client {
         let mut attempts = Vec::new();
         let mut refused = None;
         for (index, endpoint) in self.http.failover_order() {
-            let lost = match self.call_across_leader_changes(endpoint, &request, &rpc).await {
-                Ok(answer) => {
+            let failed_call = match self.call_across_leader_changes(endpoint, &request, &rpc).await {
+                Ok(response) => {
                     self.http.pinned.store(index, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(lost) => lost,
+                Err(failed_call) => failed_call,
             };
-            let why = match lost {
+            let why = match failed_call {
                 FailedCall::Unanswered(failure) => failure.why,
                 FailedCall::Refused(error) if error.is_unavailable() => {
                     let why = error.to_string();
@@ -109,15 +109,15 @@ impl Client {
                 self.http.pinned.store(index % self.http.endpoints.len(), Ordering::Relaxed);
             };
             match self.call_endpoint(endpoint, &request, self.request_timeout, &rpc).await {
-                Ok(answer) => {
+                Ok(response) => {
                     pin(index);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err(FailedCall::Unanswered(NoResponse { sent: false, why })) => {
                     attempts.push((endpoint.url.clone(), why));
                 }
-                Err(lost) => {
-                    let error = lost.into_error(endpoint);
+                Err(failed_call) => {
+                    let error = failed_call.into_error(endpoint);
                     // If the member is unavailable or did not respond, the next request starts at the next
                     // endpoint.
                     let is_unanswered = matches!(error, ClientError::Unanswered { .. });
@@ -139,9 +139,9 @@ impl Client {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let begin = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let left = self.request_timeout.map(|limit| limit.saturating_sub(begin.elapsed()));
+            let left = self.request_timeout.map(|limit| limit.saturating_sub(started_at.elapsed()));
             match self.call_endpoint(endpoint, request, left, rpc).await {
                 Err(FailedCall::Refused(error))
                     if error.is_leader_changed() && left.is_none_or(|left| !left.is_zero()) => {}
@@ -184,21 +184,21 @@ impl Client {
             None => return Err(unsent("timed out".to_owned())),
             Some(connected) => connected.map_err(|error| unsent(error.to_string()))?,
         }
-        let mut may_renew = self.login.as_ref();
+        let mut renewable_login = self.login.as_ref();
         let mut login = None;
         loop {
             let mut attempt = Request::new(request.clone());
             if let Some(login) = &login {
                 attempt.metadata_mut().insert("authorization", MetadataValue::clone(login));
             }
-            let answer = with_deadline(deadline, rpc(channel.clone(), attempt)).await;
-            let Some(answer) = answer else {
+            let response = with_deadline(deadline, rpc(channel.clone(), attempt)).await;
+            let Some(response) = response else {
                 // The timeout may be caused by a dead connection, so do not reuse it.
                 channel.evict_connections().await;
                 return Err(FailedCall::Unanswered(NoResponse::timed_out()));
             };
-            let status = match answer {
-                Ok(answer) => return Ok(answer.into_inner()),
+            let status = match response {
+                Ok(response) => return Ok(response.into_inner()),
                 Err(status) => status,
             };
             if login.is_none() && wants_v2_root(&status) {
@@ -207,7 +207,7 @@ impl Client {
                     continue;
                 }
             }
-            let Some(login) = may_renew.take() else { return Err(FailedCall::new(&status, endpoint)) };
+            let Some(login) = renewable_login.take() else { return Err(FailedCall::new(&status, endpoint)) };
             if !wants_new_token(&status) && !login.may_now_be_required(&status).await {
                 return Err(FailedCall::new(&status, endpoint));
             }

@@ -52,7 +52,7 @@ pub(super) struct Http2Pool {
 /// An endpoint's connection or its last connect error. A task holds the slot's lock while it connects.
 #[derive(Default)]
 struct EndpointSlot {
-    link: Option<V3Connection>,
+    connection: Option<V3Connection>,
     failed: Option<(Instant, DialError)>,
 }
 
@@ -80,8 +80,9 @@ impl Http2Pool {
         let requested_at = Instant::now();
         let slot = self.slot(endpoint);
         let mut slot = slot.lock().await;
-        if let Some(link) = slot.link.as_ref().filter(|link| !link.sender.is_closed()) {
-            return Ok((link.clone(), false));
+        if let Some(connection) = slot.connection.as_ref().filter(|connection| !connection.sender.is_closed())
+        {
+            return Ok((connection.clone(), false));
         }
         // Tasks that waited during a failed attempt share its error. Otherwise their connect timeouts would
         // add up.
@@ -89,12 +90,12 @@ impl Http2Pool {
             return Err(why.clone());
         }
         match self.connect(endpoint).await {
-            Ok(link) => {
-                *slot = EndpointSlot { link: Some(link.clone()), failed: None };
-                Ok((link, true))
+            Ok(connection) => {
+                *slot = EndpointSlot { connection: Some(connection.clone()), failed: None };
+                Ok((connection, true))
             }
             Err(why) => {
-                *slot = EndpointSlot { link: None, failed: Some((Instant::now(), why.clone())) };
+                *slot = EndpointSlot { connection: None, failed: Some((Instant::now(), why.clone())) };
                 Err(why)
             }
         }
@@ -102,7 +103,7 @@ impl Http2Pool {
 
     /// Removes the endpoint's connection from the pool. Calls in flight continue.
     async fn evict(&self, endpoint: &Endpoint) {
-        self.slot(endpoint).lock().await.link = None;
+        self.slot(endpoint).lock().await.connection = None;
     }
 
     async fn connect(&self, endpoint: &Endpoint) -> Result<V3Connection, DialError> {
@@ -131,7 +132,7 @@ impl Http2Pool {
 /// Sends gRPC requests to one of a client's endpoints.
 #[derive(Clone)]
 pub struct Channel {
-    links: Arc<Http2Pool>,
+    pool: Arc<Http2Pool>,
     login: Option<Arc<TokenLogin>>,
     endpoints: Arc<[Endpoint]>,
     /// The index of the endpoint to try first.
@@ -146,13 +147,13 @@ impl fmt::Debug for Channel {
 
 impl Channel {
     pub(super) fn new(
-        links: &Arc<Http2Pool>,
+        pool: &Arc<Http2Pool>,
         login: Option<&Arc<TokenLogin>>,
         endpoints: &Arc<[Endpoint]>,
         pinned: &Arc<AtomicUsize>,
     ) -> Self {
         Self {
-            links: Arc::clone(links),
+            pool: Arc::clone(pool),
             login: login.cloned(),
             endpoints: Arc::clone(endpoints),
             pinned: Arc::clone(pinned),
@@ -172,7 +173,7 @@ impl Channel {
     /// Ensures that the channel's first endpoint is connected.
     pub(super) async fn connect(&self) -> Result<(), DialError> {
         match self.endpoints.first() {
-            Some(endpoint) => self.links.get_or_connect(endpoint).await.map(|_| ()),
+            Some(endpoint) => self.pool.get_or_connect(endpoint).await.map(|_| ()),
             None => Ok(()),
         }
     }
@@ -180,7 +181,7 @@ impl Channel {
     /// Removes the channel's connections from the pool, after a call has timed out.
     pub(super) async fn evict_connections(&self) {
         for endpoint in &*self.endpoints {
-            self.links.evict(endpoint).await;
+            self.pool.evict(endpoint).await;
         }
     }
 
@@ -201,9 +202,9 @@ impl Channel {
         for index in (0..count).map(|step| (first + step) % count) {
             let endpoint = &self.endpoints[index];
             match self.send_to(endpoint, request).await {
-                Ok(answer) => {
+                Ok(response) => {
                     self.pinned.store(index, Ordering::Relaxed);
-                    return Ok(answer);
+                    return Ok(response);
                 }
                 Err((failure, None)) => {
                     self.pinned.store((index + 1) % count, Ordering::Relaxed);
@@ -225,34 +226,34 @@ impl Channel {
         mut request: Request<Body>,
     ) -> Result<Response<GrpcResponseBody>, (NoResponse, Option<Box<Request<Body>>>)> {
         let unsent = |why, request| (NoResponse { sent: false, why }, Some(Box::new(request)));
-        match address(endpoint, request.uri()) {
+        match method_uri(endpoint, request.uri()) {
             Ok(uri) => *request.uri_mut() = uri,
             Err(error) => return Err(unsent(error.to_string(), request)),
         }
         loop {
-            let (mut link, is_new) = match self.links.get_or_connect(endpoint).await {
-                Ok(link) => link,
+            let (mut connection, is_new) = match self.pool.get_or_connect(endpoint).await {
+                Ok(connection) => connection,
                 Err(why) => return Err(unsent(why.to_string(), request)),
             };
-            let mut error = match link.sender.try_send_request(request).await {
-                Ok(answer) => {
+            let mut error = match connection.sender.try_send_request(request).await {
+                Ok(response) => {
                     let endpoint = endpoint.clone();
                     let broken = move |error| {
-                        status(NoResponse { sent: true, why: link.failure_reason(&error, &endpoint) })
+                        status(NoResponse { sent: true, why: connection.failure_reason(&error, &endpoint) })
                     };
-                    return Ok(answer.map(|body| body.map_err(broken).boxed_unsync()));
+                    return Ok(response.map(|body| body.map_err(broken).boxed_unsync()));
                 }
                 Err(error) => error,
             };
-            let back = error.take_message();
-            let why = link.failure_reason(error.error(), endpoint);
-            match back {
+            let unsent_request = error.take_message();
+            let why = connection.failure_reason(error.error(), endpoint);
+            match unsent_request {
                 // The server closed the idle connection, so retry on a new one.
-                Some(back) if !is_new => {
-                    self.links.evict(endpoint).await;
-                    request = back;
+                Some(unsent_request) if !is_new => {
+                    self.pool.evict(endpoint).await;
+                    request = unsent_request;
                 }
-                Some(back) => return Err(unsent(why, back)),
+                Some(unsent_request) => return Err(unsent(why, unsent_request)),
                 None => return Err((NoResponse { sent: true, why }, None)),
             }
         }
@@ -290,7 +291,7 @@ fn status(failure: NoResponse) -> Status {
 }
 
 /// Builds the absolute URL of a gRPC method at an endpoint.
-fn address(endpoint: &Endpoint, method: &Uri) -> Result<Uri, hyper::http::Error> {
+fn method_uri(endpoint: &Endpoint, method: &Uri) -> Result<Uri, hyper::http::Error> {
     let path = method.path_and_query().map_or("/", hyper::http::uri::PathAndQuery::as_str);
     let scheme = if endpoint.https { "https" } else { "http" };
     Uri::builder().scheme(scheme).authority(endpoint.authority.as_str()).path_and_query(path).build()

@@ -12,7 +12,7 @@ use super::{Client, RESPONSE_LIMIT_BYTES};
 use crate::ClientError;
 
 /// How long to wait after a failure.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Renews a lease each time a third of its TTL has passed.
 #[derive(Debug)]
@@ -36,10 +36,10 @@ impl KeepAlive {
     pub async fn next(&mut self) -> Result<LeaseKeepAliveResponse, ClientError> {
         sleep_until(self.due).await;
         let renewed = self.client.lease_keep_alive_once(self.id).await;
-        let pause = renewed.as_ref().map_or(RETRY, |answer| {
-            Duration::from_secs(u64::try_from(answer.ttl).unwrap_or(0)).max(Duration::from_secs(1)) / 3
+        let delay = renewed.as_ref().map_or(RETRY_DELAY, |response| {
+            Duration::from_secs(u64::try_from(response.ttl).unwrap_or(0)).max(Duration::from_secs(1)) / 3
         });
-        self.due = Instant::now() + pause;
+        self.due = Instant::now() + delay;
         renewed
     }
 }
@@ -58,14 +58,14 @@ impl Client {
             let renew = |channel, request: Request<LeaseKeepAliveRequest>| async move {
                 let request = request.map(|request| stream::iter([request]));
                 let mut client = LeaseClient::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
-                let mut answers = client.lease_keep_alive(request).await?.into_inner();
-                let answer = answers.message().await?;
-                let answer =
-                    answer.ok_or_else(|| Status::unavailable("the stream ended without an answer"))?;
-                if answer.ttl <= 0 {
+                let mut responses = client.lease_keep_alive(request).await?.into_inner();
+                let response = responses.message().await?;
+                let response =
+                    response.ok_or_else(|| Status::unavailable("the stream ended without an answer"))?;
+                if response.ttl <= 0 {
                     return Err(Status::new(Code::NotFound, "etcdserver: requested lease not found"));
                 }
-                Ok(tonic::Response::new(answer))
+                Ok(tonic::Response::new(response))
             };
             self.read(LeaseKeepAliveRequest { id }, renew).await
         })

@@ -45,10 +45,12 @@ impl TokenLogin {
         })
     }
 
-    fn parse_response(answer: Result<Response<AuthenticateResponse>, Status>) -> Result<LoginToken, Status> {
-        match answer {
-            Ok(answer) => {
-                let token = HeaderValue::try_from(answer.into_inner().token);
+    fn parse_response(
+        response: Result<Response<AuthenticateResponse>, Status>,
+    ) -> Result<LoginToken, Status> {
+        match response {
+            Ok(response) => {
+                let token = HeaderValue::try_from(response.into_inner().token);
                 let mut token = token.map_err(|error| Status::internal(format!("invalid token: {error}")))?;
                 token.set_sensitive(true);
                 Ok(LoginToken::Known(token))

@@ -67,7 +67,7 @@ const RESPONSE_LIMIT_BYTES: usize = super::conn::BODY_LIMIT_BYTES;
 pub struct Client {
     /// The v2 client, which also holds the endpoint list and the preferred endpoint.
     http: super::Client,
-    links: Arc<Http2Pool>,
+    pool: Arc<Http2Pool>,
     login: Option<Arc<TokenLogin>>,
     request_timeout: Option<Duration>,
 }
@@ -86,11 +86,11 @@ impl Client {
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { username, password, request_timeout, .. } = config.clone();
         let http = super::Client::new(config)?;
-        let links = Arc::new(Http2Pool::new(http.pool.dialer.clone()));
+        let pool = Arc::new(Http2Pool::new(http.pool.dialer.clone()));
         // Without a password, the client certificate authenticates the user.
         let login = username.zip(password.filter(|password| !password.is_empty()));
         let login = login.map(|(name, password)| Arc::new(TokenLogin::new(name, password)));
-        Ok(Self { http, links, login, request_timeout })
+        Ok(Self { http, pool, login, request_timeout })
     }
 
     /// Disables the verification of server certificates. A man in the middle can then read and modify all
@@ -99,7 +99,7 @@ impl Client {
     pub fn unverified(mut self) -> Self {
         let dialer = self.http.pool.dialer.clone().unverified();
         self.http.pool = Arc::new(super::Pool::new(dialer.clone()));
-        Self { links: Arc::new(Http2Pool::new(dialer)), ..self }
+        Self { pool: Arc::new(Http2Pool::new(dialer)), ..self }
     }
 
     /// Requests a snapshot of all keys, which is streamed in chunks. If the store requires the v2 root user
@@ -109,16 +109,16 @@ impl Client {
     /// Returns the store's error or a transport error.
     pub async fn snapshot(&self, v2: &super::Client) -> Result<Streaming<SnapshotResponse>, Status> {
         let mut snapshots = MaintenanceClient::new(self.channel());
-        let answered = snapshots.snapshot(SnapshotRequest {}).await;
-        let answered = match (answered, v2.basic_auth_metadata()) {
+        let result = snapshots.snapshot(SnapshotRequest {}).await;
+        let result = match (result, v2.basic_auth_metadata()) {
             (Err(refused), Some(login)) if login::wants_v2_root(&refused) => {
                 let mut request = Request::new(SnapshotRequest {});
                 request.metadata_mut().insert("authorization", login);
                 snapshots.snapshot(request).await
             }
-            (answered, _) => answered,
+            (result, _) => result,
         };
-        Ok(answered?.into_inner())
+        Ok(result?.into_inner())
     }
 
     /// Returns a client for other endpoints that shares this client's connections, credentials and timeouts.
@@ -300,7 +300,7 @@ impl Client {
     /// Returns a channel for any generated gRPC client. A call goes to the preferred endpoint, or to the next
     /// one that accepts it, and is never resent. Generated clients have their own response limit of 4 MiB.
     pub fn channel(&self) -> Channel {
-        Channel::new(&self.links, self.login.as_ref(), &self.http.endpoints, &self.http.pinned)
+        Channel::new(&self.pool, self.login.as_ref(), &self.http.endpoints, &self.http.pinned)
     }
 
     /// Returns a channel like [`Client::channel`] that uses only the server at `client_url`.
@@ -329,7 +329,7 @@ mod tests {
     use super::end_of_prefix;
 
     #[test]
-    fn the_end_of_a_prefix_is_the_first_key_behind_it() {
+    fn end_of_prefix_is_the_first_key_after_the_range() {
         assert_eq!(end_of_prefix(b"/a/"), b"/a0");
         assert_eq!(end_of_prefix(b"a\xff\xff"), b"b");
         assert_eq!(end_of_prefix(b"\xff"), b"\0");

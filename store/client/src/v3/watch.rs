@@ -21,7 +21,7 @@ use super::{Channel, Client, RESPONSE_LIMIT_BYTES, call::FailedCall};
 use crate::ClientError;
 
 /// The minimum interval between two attempts to open a stream.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A watch that delivers each event exactly once, in revision order, and all events of a revision together.
 ///
@@ -75,9 +75,9 @@ impl Watch {
                 continue;
             };
             match stream.responses.message().await {
-                Ok(Some(answer)) => {
-                    if let Some(answer) = self.handle_response(answer)? {
-                        return Ok(answer);
+                Ok(Some(response)) => {
+                    if let Some(response) = self.handle_response(response)? {
+                        return Ok(response);
                     }
                 }
                 Ok(None) => self.fail_over("the server ended the stream"),
@@ -111,7 +111,7 @@ impl Watch {
     fn open(&mut self) -> BoxFuture<'_, Result<(), ClientError>> {
         Box::pin(async move {
             sleep_until(self.next_attempt).await;
-            self.next_attempt = Instant::now() + RETRY;
+            self.next_attempt = Instant::now() + RETRY_INTERVAL;
             self.fragments.clear();
             if let Some(login) = &self.client.login {
                 // Get a fresh token, because etcd 3.4 rejects a watch with an expired token as "permission
@@ -182,18 +182,18 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
     // when it loses its leader.
     request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
     let mut client = WatchClient::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
-    let mut answers = client.watch(request).await?.into_inner();
-    let created = answers.message().await?;
+    let mut responses = client.watch(request).await?.into_inner();
+    let created = responses.message().await?;
     let created = created.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
-    Ok(Response::new((answers, requests, created)))
+    Ok(Response::new((responses, requests, created)))
 }
 
 /// Returns the error that etcd's client reports for a canceled watch.
-fn cancellation_error(answer: &WatchResponse) -> (Code, String) {
-    if answer.compact_revision > 0 {
+fn cancellation_error(response: &WatchResponse) -> (Code, String) {
+    if response.compact_revision > 0 {
         return (Code::OutOfRange, "etcdserver: mvcc: required revision has been compacted".to_owned());
     }
-    let reason = &answer.cancel_reason;
+    let reason = &response.cancel_reason;
     // The reason may be a gRPC status in Go's string format.
     let (code, message) = reason
         .strip_prefix("rpc error: code = ")
@@ -229,9 +229,9 @@ mod tests {
             ),
             (0, "mvcc: watcher range is empty", Code::Cancelled, "mvcc: watcher range is empty"),
         ] {
-            let answer =
+            let response =
                 WatchResponse { compact_revision, cancel_reason: reason.into(), ..WatchResponse::default() };
-            assert_eq!(cancellation_error(&answer), (code, message.to_owned()));
+            assert_eq!(cancellation_error(&response), (code, message.to_owned()));
         }
     }
 }

@@ -46,7 +46,7 @@ impl Timeout {
     }
 
     /// Returns whether well-behaved clients also run into this timeout.
-    pub(crate) const fn is_usual(self) -> bool {
+    pub(crate) const fn is_routine(self) -> bool {
         matches!(self, Timeout::Idle)
     }
 }
@@ -194,9 +194,16 @@ impl Activity {
             (_, None) => (self.idle_since + IDLE_TIMEOUT, Timeout::Idle),
         });
         let stall = self.blocked_since.map(|since| (since + self.stall_timeout, Timeout::Stall));
-        let response =
-            self.responses.values().map(|unsent| unsent.deadline).min().map(|by| (by, Timeout::Response));
-        [idle, stall, response, self.stream_stall_deadline()].into_iter().flatten().min_by_key(|(by, _)| *by)
+        let response = self
+            .responses
+            .values()
+            .map(|unsent| unsent.deadline)
+            .min()
+            .map(|deadline| (deadline, Timeout::Response));
+        [idle, stall, response, self.stream_stall_deadline()]
+            .into_iter()
+            .flatten()
+            .min_by_key(|(deadline, _)| *deadline)
     }
 
     /// Returns the stall deadline of HTTP/2 responses. Flow control can stall one stream while the TCP
@@ -213,8 +220,8 @@ impl Activity {
     }
 
     /// Records whether part of the last request's body is still unread (HTTP/1).
-    pub(crate) fn set_has_body(&mut self, is_left: bool) {
-        self.has_body = is_left;
+    pub(crate) fn set_has_body(&mut self, has_body: bool) {
+        self.has_body = has_body;
     }
 
     /// Returns whether the next byte begins a new request: no request is in progress, and the last body was
@@ -251,7 +258,7 @@ mod tests {
     const STALL_TIMEOUT: Duration = Duration::from_secs(22);
 
     fn next_timeout(activity: &Activity, start: Instant) -> Option<(Duration, Timeout)> {
-        activity.deadline().map(|(by, late)| (by - start, late))
+        activity.deadline().map(|(deadline, kind)| (deadline - start, kind))
     }
 
     #[test]
@@ -309,7 +316,7 @@ mod tests {
         let start = now();
         let mut activity = Activity::new(start, false, STALL_TIMEOUT);
         activity.begin_request();
-        let answer = activity.begin_response(start, 100 << 20);
+        let response_id = activity.begin_response(start, 100 << 20);
         assert_eq!(
             next_timeout(&activity, start),
             Some((response_timeout(STALL_TIMEOUT, 100 << 20), Timeout::Response))
@@ -324,7 +331,7 @@ mod tests {
             }
         }
         activity.record_unblocked();
-        activity.end_response(answer);
+        activity.end_response(response_id);
         assert_eq!(next_timeout(&activity, start), None);
     }
 
@@ -343,10 +350,10 @@ mod tests {
             Some((STALL_TIMEOUT + Duration::from_secs(15), Timeout::Stall))
         );
         let small: Vec<u64> = (0..99).map(|_| activity.begin_response(at(15), 1)).collect();
-        let beside = STALL_TIMEOUT + Duration::from_secs(15 + 25);
+        let extended = STALL_TIMEOUT + Duration::from_secs(15 + 25);
         assert_eq!(
             next_timeout(&activity, start),
-            Some((beside, Timeout::Stall)),
+            Some((extended, Timeout::Stall)),
             "each response must add the time for one chunk"
         );
         for id in small {
@@ -394,10 +401,10 @@ mod tests {
         );
         activity.begin_request();
         assert_eq!(activity.eviction_rank(), None);
-        let answer = activity.begin_response(start, 1);
+        let response_id = activity.begin_response(start, 1);
         activity.end_request(start + IDLE_TIMEOUT);
         assert_eq!(activity.eviction_rank(), None, "an unsent response must prevent eviction");
-        activity.end_response(answer);
+        activity.end_response(response_id);
         assert_eq!(activity.eviction_rank(), Some((true, start + IDLE_TIMEOUT)));
     }
 }

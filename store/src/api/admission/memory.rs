@@ -67,7 +67,7 @@ struct Permits {
 
 impl Reservation {
     /// Returns whether the reservation holds no memory from the pool.
-    pub(crate) fn is_none(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.held.is_none()
     }
 }
@@ -81,10 +81,10 @@ impl MemoryPool {
 
     /// Creates a pool that accounts for every size of at least `smallest` bytes.
     pub(super) fn counting_from(smallest: usize, classes: &[(usize, usize)]) -> Arc<MemoryPool> {
-        let alone = SizeClass::new(usize::MAX, 1, 1);
+        let oversize = SizeClass::new(usize::MAX, 1, 1);
         let class =
             |&(largest, bytes): &(usize, usize)| SizeClass::new(largest, bytes / UNIT, bytes / UNIT / 4);
-        Arc::new(MemoryPool { classes: classes.iter().map(class).chain([alone]).collect(), smallest })
+        Arc::new(MemoryPool { classes: classes.iter().map(class).chain([oversize]).collect(), smallest })
     }
 
     /// Returns the view of the pool for the client at `from`.
@@ -127,20 +127,24 @@ impl SizeClass {
 impl ClientMemory {
     /// Grows a reservation to at least `bytes`. Returns `false` if there is not enough memory now.
     pub(crate) fn grow(&self, reservation: &mut Reservation, bytes: usize) -> bool {
-        if let Some((number, units)) = self.pool.class(bytes).filter(|_| bytes > reservation.bytes) {
-            let class = &self.pool.classes[number];
-            let (has, held) = match &mut reservation.held {
-                Some(held) if held.class == number => (held.units, Some(held)),
+        if let Some((class_index, units)) = self.pool.class(bytes).filter(|_| bytes > reservation.bytes) {
+            let class = &self.pool.classes[class_index];
+            let (held_units, held) = match &mut reservation.held {
+                Some(held) if held.class == class_index => (held.units, Some(held)),
                 _ => (0, None),
             };
-            let (all, own) = class.permits(units);
-            let (had, had_own) = class.permits(has);
-            let Ok(address_permit) =
-                class.addresses.for_client(host(self.from.ip())).try_acquire_many_owned(own - had_own)
+            let (class_count, address_count) = class.permits(units);
+            let (old_class_count, old_address_count) = class.permits(held_units);
+            let Ok(address_permit) = class
+                .addresses
+                .for_client(host(self.from.ip()))
+                .try_acquire_many_owned(address_count - old_address_count)
             else {
                 return false;
             };
-            let Ok(class_permit) = Arc::clone(&class.units).try_acquire_many_owned(all - had) else {
+            let Ok(class_permit) =
+                Arc::clone(&class.units).try_acquire_many_owned(class_count - old_class_count)
+            else {
                 return false;
             };
             if let Some(held) = held {
@@ -148,7 +152,7 @@ impl ClientMemory {
                 held.class_permit.merge(class_permit);
                 held.units = units;
             } else {
-                reservation.held = Some(Permits { class: number, units, class_permit, address_permit });
+                reservation.held = Some(Permits { class: class_index, units, class_permit, address_permit });
             }
         }
         reservation.bytes = reservation.bytes.max(bytes);
@@ -157,16 +161,16 @@ impl ClientMemory {
 
     /// Releases the part of a reservation that exceeds `bytes`, unless `bytes` falls into another size class.
     pub(crate) fn shrink(&self, reservation: &mut Reservation, bytes: usize) {
-        let Some((number, units)) = self.pool.class(bytes) else {
+        let Some((class_index, units)) = self.pool.class(bytes) else {
             *reservation = Reservation { held: None, bytes };
             return;
         };
         if let Some(held) =
-            reservation.held.as_mut().filter(|held| held.class == number && held.units > units)
+            reservation.held.as_mut().filter(|held| held.class == class_index && held.units > units)
         {
-            let (all, own) = self.pool.classes[number].permits(units);
-            drop(held.class_permit.split(held.class_permit.num_permits() - all as usize));
-            drop(held.address_permit.split(held.address_permit.num_permits() - own as usize));
+            let (class_count, address_count) = self.pool.classes[class_index].permits(units);
+            drop(held.class_permit.split(held.class_permit.num_permits() - class_count as usize));
+            drop(held.address_permit.split(held.address_permit.num_permits() - address_count as usize));
             held.units = units;
             reservation.bytes = bytes;
         }
@@ -178,17 +182,18 @@ impl ClientMemory {
         if self.grow(&mut reservation, bytes) {
             return reservation;
         }
-        let Some((number, units)) = self.pool.class(bytes) else { return reservation };
-        let class = &self.pool.classes[number];
-        let (all, own) = class.permits(units);
+        let Some((class_index, units)) = self.pool.class(bytes) else { return reservation };
+        let class = &self.pool.classes[class_index];
+        let (class_count, address_count) = class.permits(units);
         let _queue_permit = class.queue_permits.for_client(self.from).acquire_owned().await;
         // Acquire the address's share first, so that a client over its share does not block others. No
         // semaphore is ever closed.
-        let address_permit = class.addresses.for_client(host(self.from.ip())).acquire_many_owned(own).await;
-        let class_permit = Arc::clone(&class.units).acquire_many_owned(all).await;
+        let address_permit =
+            class.addresses.for_client(host(self.from.ip())).acquire_many_owned(address_count).await;
+        let class_permit = Arc::clone(&class.units).acquire_many_owned(class_count).await;
         let held = address_permit.ok().zip(class_permit.ok());
         let held = held.map(|(address_permit, class_permit)| Permits {
-            class: number,
+            class: class_index,
             units,
             class_permit,
             address_permit,
@@ -216,7 +221,7 @@ pub(crate) fn with_guard<T: Send + 'static>(bytes: Bytes, held: T) -> Bytes {
 
 /// Attaches a reservation to `bytes`, so that it is released when they have been sent.
 pub(crate) fn with_reservation(bytes: impl Into<Bytes>, reservation: Reservation) -> Bytes {
-    if reservation.is_none() { bytes.into() } else { with_guard(bytes.into(), reservation) }
+    if reservation.is_empty() { bytes.into() } else { with_guard(bytes.into(), reservation) }
 }
 
 /// Builds a body within a memory reservation. `estimate` is its expected size. If the body is so much larger that it does not fit, it
@@ -224,12 +229,12 @@ pub(crate) fn with_reservation(bytes: impl Into<Bytes>, reservation: Reservation
 pub(crate) async fn build_within_reservation(
     pool: &ClientMemory,
     estimate: usize,
-    make: impl Fn() -> String,
+    build: impl Fn() -> String,
 ) -> Bytes {
     let mut needed = estimate;
     loop {
         let mut reservation = pool.reserve(needed).await;
-        let body = make();
+        let body = build();
         if pool.grow(&mut reservation, body.len()) {
             return with_reservation(body, reservation);
         }
@@ -259,50 +264,51 @@ mod tests {
         pool.for_client(([192, 0, 2, number], 1).into())
     }
 
-    fn taken(client: &ClientMemory, bytes: usize) -> Option<Reservation> {
-        let mut share = Reservation::default();
-        client.grow(&mut share, bytes).then_some(share)
+    fn try_reserve(client: &ClientMemory, bytes: usize) -> Option<Reservation> {
+        let mut reservation = Reservation::default();
+        client.grow(&mut reservation, bytes).then_some(reservation)
     }
 
     #[test]
     fn small_bodies_are_not_counted() {
         let pool = pool();
-        let full: Vec<Reservation> = (0..2).map(|n| taken(&client(&pool, n), 32 * KIB).unwrap()).collect();
+        let full: Vec<Reservation> =
+            (0..2).map(|n| try_reserve(&client(&pool, n), 32 * KIB).unwrap()).collect();
         let other = client(&pool, 9);
         let mut small = Reservation::default();
-        assert!(other.grow(&mut small, UNCOUNTED_BYTES) && small.is_none());
+        assert!(other.grow(&mut small, UNCOUNTED_BYTES) && small.is_empty());
         assert!(!other.grow(&mut small, UNCOUNTED_BYTES + 1), "a full class must reject a counted body");
         drop(full);
-        assert!(other.grow(&mut small, UNCOUNTED_BYTES + 1) && !small.is_none());
+        assert!(other.grow(&mut small, UNCOUNTED_BYTES + 1) && !small.is_empty());
     }
 
     #[test]
     fn one_address_cannot_take_a_whole_size_class() {
         let pool = pool();
         let greedy = client(&pool, 1);
-        let held: Vec<Reservation> = std::iter::from_fn(|| taken(&greedy, 256 * KIB)).collect();
+        let held: Vec<Reservation> = std::iter::from_fn(|| try_reserve(&greedy, 256 * KIB)).collect();
         assert_eq!(held.len(), 1);
-        assert!(taken(&greedy, 32 * KIB).is_some(), "the size classes must be independent");
-        assert!(taken(&client(&pool, 2), 256 * KIB).is_some());
+        assert!(try_reserve(&greedy, 32 * KIB).is_some(), "the size classes must be independent");
+        assert!(try_reserve(&client(&pool, 2), 256 * KIB).is_some());
         drop(held);
-        assert!(taken(&greedy, 256 * KIB).is_some());
+        assert!(try_reserve(&greedy, 256 * KIB).is_some());
     }
 
     #[test]
     fn unused_addresses_are_dropped_and_an_ipv6_network_counts_as_one_address() {
         let pool = pool();
         for number in 0..200 {
-            drop(taken(&client(&pool, number), 32 * KIB).unwrap());
+            drop(try_reserve(&client(&pool, number), 32 * KIB).unwrap());
         }
-        assert_eq!(pool.classes[0].addresses.known(), 1);
+        assert_eq!(pool.classes[0].addresses.client_count(), 1);
         let v6 = |text: &str| pool.for_client(SocketAddr::new(text.parse().unwrap(), 1));
-        let held = taken(&v6("2001:db8::1"), 20 * KIB).unwrap();
+        let held = try_reserve(&v6("2001:db8::1"), 20 * KIB).unwrap();
         assert!(
-            taken(&v6("2001:db8::2"), 20 * KIB).is_none(),
+            try_reserve(&v6("2001:db8::2"), 20 * KIB).is_none(),
             "addresses in the same network must have a common share"
         );
-        assert!(taken(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
-        assert!(taken(&v6("::ffff:192.0.2.7"), 20 * KIB).is_some());
+        assert!(try_reserve(&v6("2001:db8:0:1::1"), 20 * KIB).is_some());
+        assert!(try_reserve(&v6("::ffff:192.0.2.7"), 20 * KIB).is_some());
         drop(held);
     }
 
@@ -310,16 +316,16 @@ mod tests {
     fn reservation_grows_across_size_classes_and_is_fully_released() {
         let pool = pool();
         let client = client(&pool, 1);
-        let mut share = Reservation::default();
+        let mut reservation = Reservation::default();
         for kib in 1..=300 {
-            assert!(client.grow(&mut share, kib * KIB), "{kib}");
+            assert!(client.grow(&mut reservation, kib * KIB), "{kib}");
         }
-        assert!(client.grow(&mut share, 1 << 30), "the last class must admit one body of any size");
+        assert!(client.grow(&mut reservation, 1 << 30), "the last class must admit one body of any size");
         let left = |pool: &MemoryPool| {
             pool.classes.iter().map(|class| class.units.available_permits()).collect::<Vec<_>>()
         };
         assert_eq!(left(&pool), [16, 256, 0]);
-        drop(share);
+        drop(reservation);
         assert_eq!(left(&pool), [16, 256, 1]);
     }
 
@@ -328,27 +334,27 @@ mod tests {
         let pool = pool();
         let first = client(&pool, 1);
         let second = client(&pool, 2);
-        let alone = first.reserve(1 << 30).await;
+        let oversize = first.reserve(1 << 30).await;
         let mut waiting = std::pin::pin!(second.reserve(1 << 20));
         let mut cx = Context::from_waker(Waker::noop());
         assert!(waiting.as_mut().poll(&mut cx).is_pending());
         drop(first.reserve(200 * KIB).await);
-        drop(alone);
-        let share = waiting.await;
-        assert!(taken(&first, 1 << 20).is_none());
-        drop(share);
-        assert!(taken(&first, 1 << 20).is_some());
+        drop(oversize);
+        let reservation = waiting.await;
+        assert!(try_reserve(&first, 1 << 20).is_none());
+        drop(reservation);
+        assert!(try_reserve(&first, 1 << 20).is_some());
     }
 
     #[tokio::test]
     async fn connections_of_one_address_take_turns() {
         let pool = pool();
-        let held = taken(&client(&pool, 1), 32 * KIB);
-        let ask = |port: u16| {
+        let held = try_reserve(&client(&pool, 1), 32 * KIB);
+        let reserve = |port: u16| {
             let memory = pool.for_client(([192, 0, 2, 1], port).into());
             async move { (port, memory.reserve(32 * KIB).await) }
         };
-        let mut waiting: FuturesUnordered<_> = [1, 1, 1, 1, 2].map(ask).into_iter().collect();
+        let mut waiting: FuturesUnordered<_> = [1, 1, 1, 1, 2].map(reserve).into_iter().collect();
         assert!(waiting.next().now_or_never().is_none());
         drop(held);
         assert_eq!(waiting.map(|(port, _)| port).collect::<Vec<_>>().await, [1, 2, 1, 1, 1]);
@@ -361,11 +367,11 @@ mod tests {
             [[192, 0, 2, 1], [192, 0, 2, 2]].map(|address| pool.for_client((address, 1).into()));
         let held = other.reserve(32 << 10).await;
         let make = || "<".repeat(60 << 10);
-        let mut fitting = std::pin::pin!(build_within_reservation(&one, 20 << 10, make));
+        let mut building = std::pin::pin!(build_within_reservation(&one, 20 << 10, make));
         let mut cx = Context::from_waker(Waker::noop());
-        assert!(fitting.as_mut().poll(&mut cx).is_pending());
+        assert!(building.as_mut().poll(&mut cx).is_pending());
         drop(held);
-        let body = fitting.await;
+        let body = building.await;
         assert!(!other.grow(&mut Reservation::default(), 20 << 10), "the body must keep its reservation");
         drop(body);
         assert!(other.grow(&mut Reservation::default(), 64 << 10));

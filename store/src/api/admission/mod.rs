@@ -129,8 +129,10 @@ impl Admission {
                 DEFAULT_FILE_LIMIT
             }
         };
-        let admission =
-            Admission::new(client_limit(descriptors, reserved(others), host_memory::bytes()), stall_timeout);
+        let admission = Admission::new(
+            client_limit(descriptors, reserved_descriptors(others), host_memory::bytes()),
+            stall_timeout,
+        );
         let clients = admission.slots.capacity();
         let watches = admission.watches.capacity();
         if clients < MAX_CLIENTS {
@@ -149,8 +151,8 @@ impl Admission {
     /// Creates the admission control for at most `clients` connections.
     pub(super) fn new(clients: usize, stall_timeout: Duration) -> Admission {
         let pool = |classes: &[(usize, usize)]| {
-            let within = |&(largest, bytes): &(usize, usize)| (largest, host_memory::cap_budget(bytes));
-            MemoryPool::new(&classes.iter().map(within).collect::<Vec<_>>())
+            let capped = |&(largest, bytes): &(usize, usize)| (largest, host_memory::cap_budget(bytes));
+            MemoryPool::new(&classes.iter().map(capped).collect::<Vec<_>>())
         };
         let quarter = host_memory::cap_budget(REQUEST_MEMORY) / 4;
         let eighth = host_memory::cap_budget(WRITE_MEMORY) / 8;
@@ -181,13 +183,13 @@ impl Admission {
     /// Returns the permit for a new HTTP/2 connection's flow-control memory, and its stream and connection
     /// window sizes.
     pub(super) fn windows(&self) -> (Option<OwnedSemaphorePermit>, (u32, u32)) {
-        let times = if self.large_windows.available_permits() > self.max_large_windows / 2 {
+        let factor = if self.large_windows.available_permits() > self.max_large_windows / 2 {
             WIDE_WINDOW_FACTOR
         } else {
             1
         };
-        match Arc::clone(&self.large_windows).try_acquire_many_owned(times) {
-            Ok(memory) => (Some(memory), (times * WINDOW_BYTES.0, times * WINDOW_BYTES.1)),
+        match Arc::clone(&self.large_windows).try_acquire_many_owned(factor) {
+            Ok(memory) => (Some(memory), (factor * WINDOW_BYTES.0, factor * WINDOW_BYTES.1)),
             Err(_) => (None, (WINDOW_BYTES.0, NARROW_WINDOW_BYTES)),
         }
     }
@@ -230,8 +232,8 @@ impl Admission {
         let mut leadership = shared.leadership.subscribe();
         tokio::select! {
             biased;
-            share = memory.reserve(bytes) => Ok(share),
-            _ = leadership.wait_for(|(now, _)| now.leader == 0 || shared.is_stalled()) => {
+            reservation = memory.reserve(bytes) => Ok(reservation),
+            _ = leadership.wait_for(|(current, _)| current.leader == 0 || shared.is_stalled()) => {
                 shared.metrics.failed_writes.inc();
                 Err(ApiError::raft(TOO_MANY_REQUESTS))
             }
@@ -290,39 +292,39 @@ impl Admission {
     }
 
     /// Logs that a client has reached a limit. Repeated messages are rate-limited.
-    pub(super) fn log_limit(&self, from: SocketAddr, why: &'static str) {
-        self.log_limit_with(from, why, why);
+    pub(super) fn log_limit(&self, from: SocketAddr, reason: &'static str) {
+        self.log_limit_with(from, reason, reason);
     }
 
     /// Logs like [`Admission::log_limit`], but rate-limits by `limit`, so that `reason` may contain varying
     /// details.
-    pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, why: &str) {
+    pub(super) fn log_limit_with(&self, from: SocketAddr, limit: &'static str, reason: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, limit) {
-            tracing::warn!(%from, error = &*truncate(why), held_back, "a client has reached a limit");
+            tracing::warn!(%from, error = &*truncate(reason), held_back, "a client has reached a limit");
         }
     }
 
     /// Logs a client's error. Rate limiting uses only `summary`, because a client can influence `reason` and
     /// could fill the log with variations.
-    pub(super) fn log_client_error(&self, from: SocketAddr, what: &'static str, why: &str) {
-        if let Some(Admitted { held_back }) = self.throttle(from, what) {
-            tracing::warn!(%from, error = &*truncate(why), held_back, "{what}");
+    pub(super) fn log_client_error(&self, from: SocketAddr, summary: &'static str, reason: &str) {
+        if let Some(Admitted { held_back }) = self.throttle(from, summary) {
+            tracing::warn!(%from, error = &*truncate(reason), held_back, "{summary}");
         }
     }
 
     /// Logs that a user's request was denied.
     pub(super) fn log_refused_user(&self, from: SocketAddr, user: &str) {
-        const WHAT: &str = "denied a request from a user";
-        if let Some(Admitted { held_back }) = self.throttle(from, WHAT) {
-            tracing::warn!(%from, user = &*truncate(user), held_back, "{WHAT}");
+        const SUMMARY: &str = "denied a request from a user";
+        if let Some(Admitted { held_back }) = self.throttle(from, SUMMARY) {
+            tracing::warn!(%from, user = &*truncate(user), held_back, "{SUMMARY}");
         }
     }
 
     /// Logs why a TLS handshake failed. Each `kind` of failure is rate-limited separately, because two
     /// clients behind one address may fail for different reasons.
-    pub(super) fn log_failed_handshake(&self, from: SocketAddr, kind: &'static str, why: &str) {
+    pub(super) fn log_failed_handshake(&self, from: SocketAddr, kind: &'static str, reason: &str) {
         if let Some(Admitted { held_back }) = self.throttle(from, kind) {
-            tracing::warn!(%from, error = &*truncate(why), held_back, "TLS handshake with a client failed");
+            tracing::warn!(%from, error = &*truncate(reason), held_back, "TLS handshake with a client failed");
         }
     }
 
@@ -345,7 +347,7 @@ fn truncate(text: &str) -> Cow<'_, str> {
 }
 
 /// Returns the connection limit for a process that is not a member, such as the proxy.
-pub(crate) fn connections_of_this_process() -> usize {
+pub(crate) fn process_connection_limit() -> usize {
     let descriptors =
         raise_file_limit().map_or(DEFAULT_FILE_LIMIT, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
     client_limit(descriptors, OWN_FILES, host_memory::bytes())
@@ -362,7 +364,7 @@ fn raise_file_limit() -> nix::Result<rlim_t> {
 
 /// Returns the number of file descriptors that are reserved for a member with `others` peers, and for client
 /// connections that are being closed or rejected.
-fn reserved(others: usize) -> usize {
+fn reserved_descriptors(others: usize) -> usize {
     let log = (HELD_BYTES + CHECKPOINT_BYTES).div_ceil(Sizes::default().file);
     let log = usize::try_from(log).unwrap_or(usize::MAX);
     OWN_FILES + log + UNKNOWN_PEER_FILES + others * MEMBER_FILES + MAX_CLOSING + MAX_REJECTING_CONNECTIONS
@@ -378,8 +380,8 @@ fn client_limit(descriptors: usize, reserved: usize, host_bytes: u64) -> usize {
 /// Returns how many connections may have the large HTTP/2 window. Their windows, plus 50% overhead for small
 /// frames, may use an eighth of the host's memory.
 fn large_window_limit(host_bytes: u64) -> usize {
-    let each = u64::from(WINDOW_BYTES.1) / 2 * 3;
-    usize::try_from(host_bytes / 8 / each).unwrap_or(usize::MAX).clamp(16, MAX_CLIENTS)
+    let bytes_per_window = u64::from(WINDOW_BYTES.1) / 2 * 3;
+    usize::try_from(host_bytes / 8 / bytes_per_window).unwrap_or(usize::MAX).clamp(16, MAX_CLIENTS)
 }
 
 /// Returns the watch limit for this many connections. Watches do not end, so some slots must remain for other
@@ -395,7 +397,7 @@ mod tests {
 
     #[test]
     fn the_member_keeps_its_own_descriptors() {
-        assert_eq!([0, 2, 4].map(reserved), [264, 328, 392]);
+        assert_eq!([0, 2, 4].map(reserved_descriptors), [264, 328, 392]);
         let small = 1 << 30;
         let large = 16 << 30;
         assert_eq!(client_limit(1024, 328, large), 696);

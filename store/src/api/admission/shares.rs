@@ -51,7 +51,7 @@ impl<K: Ord> Shares<K> {
 
     /// Returns the number of clients in the map.
     #[cfg(test)]
-    pub(super) fn known(&self) -> usize {
+    pub(super) fn client_count(&self) -> usize {
         self.inner.lock().permits.len()
     }
 }

@@ -89,7 +89,7 @@ impl Slots {
     /// Returns how many connections may be closing at once. The batch is large enough to avoid a scan for
     /// each new connection, and small enough to bound the file descriptors that closing connections still
     /// hold.
-    fn batch(&self) -> usize {
+    fn batch_size(&self) -> usize {
         (self.capacity / 16).clamp(1, MAX_CLOSING)
     }
 
@@ -107,7 +107,7 @@ impl Slots {
         let mut inner = self.inner.lock();
         let mut evicted = 0;
         if inner.open.len() >= self.capacity {
-            evicted = inner.evict_idle(self.batch());
+            evicted = inner.evict_idle(self.batch_size());
         }
         if inner.open.len() >= self.capacity {
             return None;
@@ -214,17 +214,17 @@ mod tests {
     #[test]
     fn at_most_one_batch_is_evicted_at_a_time() {
         let (slots, mut taken) = full(160);
-        let mut inside = Vec::new();
+        let mut admitted = Vec::new();
         for n in 0..10 {
             let (slot, evicted) = slots.take(Activity::plain(now() + Duration::from_secs(9999))).unwrap();
             assert_eq!(evicted, if n == 0 { 10 } else { 0 });
-            inside.push(slot);
+            admitted.push(slot);
         }
         assert!(
             slots.take(Activity::plain(now())).is_none(),
             "no slot may be free while a full batch is closing"
         );
-        assert_eq!(taken.iter().map(is_evicted).filter(|told| *told).count(), 10);
+        assert_eq!(taken.iter().map(is_evicted).filter(|was_evicted| *was_evicted).count(), 10);
         taken.drain(..10);
         assert!(slots.take(Activity::plain(now())).is_some());
     }

@@ -68,7 +68,7 @@ impl Check {
 pub(super) struct PathChecks {
     /// `livez` or `readyz`.
     kind: &'static str,
-    all: &'static [Check],
+    checks: &'static [Check],
     /// Whether the path names a single check.
     is_single: bool,
 }
@@ -81,17 +81,17 @@ impl PathChecks {
             .find_map(|(kind, checks)| Some((kind, checks, path.strip_prefix('/')?.strip_prefix(kind)?)));
         let (kind, checks, rest) = found?;
         if rest.is_empty() {
-            return Some(PathChecks { kind, all: checks, is_single: false });
+            return Some(PathChecks { kind, checks, is_single: false });
         }
         let name = rest.strip_prefix('/')?;
         let index = checks.iter().position(|check| check.name() == name)?;
-        Some(PathChecks { kind, all: &checks[index..=index], is_single: true })
+        Some(PathChecks { kind, checks: &checks[index..=index], is_single: true })
     }
 
     /// Runs the checks and returns the status and body of the response.
     pub(super) async fn run(self, api: &ApiContext, query: &Query) -> (StatusCode, String) {
         let mut results = Vec::new();
-        for check in self.all {
+        for check in self.checks {
             // As in etcd, `exclude` does not apply to a check that the path names.
             if self.is_single || !query.excludes(check.name()) {
                 let result = check.run(api).await;
@@ -130,7 +130,7 @@ mod tests {
     fn a_path_names_all_checks_or_one() {
         let names = |path| {
             PathChecks::for_path(path)
-                .map(|found| found.all.iter().map(|check| check.name()).collect::<Vec<_>>())
+                .map(|found| found.checks.iter().map(|check| check.name()).collect::<Vec<_>>())
         };
         assert_eq!(names("/livez"), Some(vec!["serializable_read"]));
         assert_eq!(names("/readyz").unwrap().len(), 4);
@@ -143,12 +143,12 @@ mod tests {
 
     #[test]
     fn responses_match_etcd() {
-        let fine = ("a", Ok(()));
-        let bad = ("b", Err(anyhow!("why")));
-        assert_eq!(report(std::slice::from_ref(&fine), false), (StatusCode::OK, "ok\n".to_owned()));
-        assert_eq!(report(std::slice::from_ref(&fine), true), (StatusCode::OK, "[+]a ok\nok\n".to_owned()));
+        let passed = ("a", Ok(()));
+        let failed = ("b", Err(anyhow!("why")));
+        assert_eq!(report(std::slice::from_ref(&passed), false), (StatusCode::OK, "ok\n".to_owned()));
+        assert_eq!(report(std::slice::from_ref(&passed), true), (StatusCode::OK, "[+]a ok\nok\n".to_owned()));
         assert_eq!(
-            report(&[fine, bad], false),
+            report(&[passed, failed], false),
             (StatusCode::SERVICE_UNAVAILABLE, "[+]a ok\n[-]b failed: why\n\n".to_owned())
         );
     }
@@ -162,16 +162,16 @@ mod tests {
         let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
         machine.apply(Position { index: 9, term: 1 }, &entry).unwrap();
         let (api, _queue) = testing::member(machine);
-        let ask = async |path: &str, query: &str| {
+        let get = async |path: &str, query: &str| {
             PathChecks::for_path(path).unwrap().run(&api, &Query::new(query)).await
         };
-        let others = "exclude=linearizable_read";
-        let (status, body) = ask("/readyz", others).await;
+        let skip_quorum = "exclude=linearizable_read";
+        let (status, body) = get("/readyz", skip_quorum).await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(body.starts_with("[-]data_corruption failed: alarm activated: CORRUPT\n[+]serial"), "{body}");
-        let well = (StatusCode::OK, "ok\n".to_owned());
-        assert_eq!(ask("/readyz", &format!("{others}&exclude=data_corruption")).await, well);
-        assert_eq!(ask("/readyz/data_corruption", "exclude=data_corruption").await.0.as_u16(), 503);
-        assert_eq!(ask("/livez", "").await, well);
+        let healthy = (StatusCode::OK, "ok\n".to_owned());
+        assert_eq!(get("/readyz", &format!("{skip_quorum}&exclude=data_corruption")).await, healthy);
+        assert_eq!(get("/readyz/data_corruption", "exclude=data_corruption").await.0.as_u16(), 503);
+        assert_eq!(get("/livez", "").await, healthy);
     }
 }

@@ -74,7 +74,7 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
     let has_leader = shared.leadership.borrow().0.leader != 0;
     // With a disk alarm the member is unhealthy in any case, and the read could wait for a write to its disk.
     let should_read = disk_alarm.is_none() && has_leader;
-    let serves =
+    let is_serving =
         query.is_serializable || should_read && api.handle.linearize(Some(HEALTH_TIMEOUT)).await.is_ok();
     let fault = shared.checkpoint_error.lock().clone().filter(|_| !query.excludes(CHECKPOINT_ALARM));
     let mut alarms = shared.machine.read().alarms.clone();
@@ -87,7 +87,7 @@ async fn health(api: &ApiContext, query: &Query) -> (StatusCode, String) {
         member: shared.member_id,
         disk_alarm: disk_alarm.as_deref(),
         fault: fault.as_deref(),
-        serves,
+        is_serving,
     };
     let (status, body) = body(&own, &alarms);
     shared.metrics.count_health_response(status == StatusCode::OK);
@@ -103,7 +103,7 @@ struct MemberHealth<'a> {
     /// The reason why the checkpoint cannot be written, if any.
     fault: Option<&'a str>,
     /// Whether a quorum has just confirmed a read. It is always true for a serializable check.
-    serves: bool,
+    is_serving: bool,
 }
 
 /// The body of `/health`. It is serialized without spaces, because scripts search it for `"health":"true"`.
@@ -138,7 +138,7 @@ fn hex<S: serde::Serializer>(member: &u64, serializer: S) -> Result<S::Ok, S::Er
 /// `alarms`, so that programs need not split a text.
 fn body(own: &MemberHealth<'_>, alarms: &Alarms) -> (StatusCode, String) {
     let alarms = reasons(own, alarms);
-    let is_healthy = own.serves && alarms.iter().all(|reason| reason.member != own.member);
+    let is_healthy = own.is_serving && alarms.iter().all(|reason| reason.member != own.member);
     let messages: Vec<String> = alarms
         .iter()
         .map(|Reason { member, kind, text }| format!("ALARM {kind} of member {member:x}: {text}"))
@@ -171,7 +171,7 @@ mod tests {
     use crate::wire::command::{Command, CommandWithId, RequestId};
 
     /// Raises these alarms for the first of two members, and returns the alarms and both member IDs.
-    fn alarms_of_the_first(kinds: &[AlarmKind]) -> (Alarms, u64, u64) {
+    fn alarms_on_first_member(kinds: &[AlarmKind]) -> (Alarms, u64, u64) {
         let member = |n| Member::bootstrap(n, &[format!("http://{n}:1")], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member("a"), member("b")]));
         let ids = machine.membership.ids();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     fn healthy(member: u64) -> MemberHealth<'static> {
-        MemberHealth { member, disk_alarm: None, fault: None, serves: true }
+        MemberHealth { member, disk_alarm: None, fault: None, is_serving: true }
     }
 
     fn json(own: &MemberHealth<'_>, alarms: &Alarms) -> (u16, serde_json::Value) {
@@ -194,31 +194,32 @@ mod tests {
     }
 
     #[test]
-    fn without_alarms_the_body_is_etcds() {
-        let (none, me, _) = alarms_of_the_first(&[]);
-        assert_eq!(body(&healthy(me), &none), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
-        let (status, text) = body(&MemberHealth { serves: false, ..healthy(me) }, &none);
+    fn body_without_alarms_matches_etcd() {
+        let (no_alarms, me, _) = alarms_on_first_member(&[]);
+        assert_eq!(body(&healthy(me), &no_alarms), (StatusCode::OK, "{\"health\":\"true\"}".to_owned()));
+        let (status, text) = body(&MemberHealth { is_serving: false, ..healthy(me) }, &no_alarms);
         assert_eq!((status.as_u16(), text.as_str()), (503, "{\"health\":\"false\"}\n"));
     }
 
     #[test]
     fn alarm_makes_its_member_unhealthy_and_is_reported_by_all_members() {
-        let (alarms, bad, good) = alarms_of_the_first(&[AlarmKind::Corrupt]);
+        let (alarms, bad, good) = alarms_on_first_member(&[AlarmKind::Corrupt]);
         for (member, status, health) in [(bad, 503, "false"), (good, 200, "true")] {
             let (got, response) = json(&healthy(member), &alarms);
             assert_eq!((got, response["health"].as_str()), (status, Some(health)));
             let text = "a \"quoted\"; text";
             assert_eq!(response["reason"], format!("ALARM CORRUPT of member {bad:x}: {text}"));
-            let one = serde_json::json!([{"member": format!("{bad:x}"), "alarm": "CORRUPT", "text": text}]);
-            assert_eq!(response["alarms"], one);
+            let expected =
+                serde_json::json!([{"member": format!("{bad:x}"), "alarm": "CORRUPT", "text": text}]);
+            assert_eq!(response["alarms"], expected);
         }
     }
 
     #[test]
     fn disk_alarm_is_reported_once_alongside_other_alarms() {
-        let (alarms, me, other) = alarms_of_the_first(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
+        let (alarms, me, other) = alarms_on_first_member(&[AlarmKind::NoSpace, AlarmKind::Corrupt]);
         let (status, response) = json(
-            &MemberHealth { disk_alarm: Some("no space: 3 MiB"), serves: false, ..healthy(me) },
+            &MemberHealth { disk_alarm: Some("no space: 3 MiB"), is_serving: false, ..healthy(me) },
             &alarms,
         );
         let kinds = |response: &serde_json::Value| -> Vec<String> {
@@ -232,7 +233,7 @@ mod tests {
         assert_eq!(response["alarms"][0]["text"], "no space: 3 MiB", "the current text must win");
         // One member's disk alarm does not replace another member's.
         let (_, response) = json(
-            &MemberHealth { disk_alarm: Some("no space: 9 MiB"), serves: false, ..healthy(other) },
+            &MemberHealth { disk_alarm: Some("no space: 9 MiB"), is_serving: false, ..healthy(other) },
             &alarms,
         );
         assert_eq!(kinds(&response).len(), 3, "{response}");
@@ -240,8 +241,8 @@ mod tests {
 
     #[test]
     fn checkpoint_fault_makes_the_member_unhealthy() {
-        let (none, me, _) = alarms_of_the_first(&[]);
-        let (status, response) = json(&MemberHealth { fault: Some("no space"), ..healthy(me) }, &none);
+        let (no_alarms, me, _) = alarms_on_first_member(&[]);
+        let (status, response) = json(&MemberHealth { fault: Some("no space"), ..healthy(me) }, &no_alarms);
         assert_eq!((status, &response["alarms"][0]["alarm"]), (503, &"IMAGE".into()));
         assert_eq!(response["reason"], format!("ALARM IMAGE of member {me:x}: no space"));
     }

@@ -171,7 +171,7 @@ mod tests {
         &[0x9d, 0x29, 0xae, 0xe3, 0x0c, 0x04, 0x4e, 0xae, 0x05, 0xc0, 0xb8, 0x6e, 0x09, 0x97, 0x5f];
 
     #[test]
-    fn the_huffman_code_is_that_of_the_rfc() {
+    fn huffman_decoding_matches_the_rfc() {
         for (coded, text) in [
             (EXAMPLE, Some(&b"www.example.com"[..])),
             (URL, Some(b"http://127.0.0.1:2379")),

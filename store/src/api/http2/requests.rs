@@ -28,7 +28,7 @@ pub struct RequestFrames {
     /// The number of bytes to pass through before the next frame begins.
     skip: usize,
     /// An incomplete frame header or header block, buffered until the rest arrives.
-    held: Vec<u8>,
+    buffered: Vec<u8>,
     blocks: HeaderBlocks,
 }
 
@@ -41,7 +41,7 @@ enum BlockError {
 
 impl Default for RequestFrames {
     fn default() -> RequestFrames {
-        RequestFrames { skip: PREFACE.len(), held: Vec::new(), blocks: HeaderBlocks::default() }
+        RequestFrames { skip: PREFACE.len(), buffered: Vec::new(), blocks: HeaderBlocks::default() }
     }
 }
 
@@ -49,19 +49,19 @@ impl RequestFrames {
     /// Processes received bytes and returns the bytes to forward instead, or `None` to forward them
     /// unchanged.
     pub fn pass(&mut self, received: &[u8]) -> Option<Vec<u8>> {
-        let mut held = std::mem::take(&mut self.held);
+        let mut held = std::mem::take(&mut self.buffered);
         let was_held = !held.is_empty();
         if was_held {
             held.extend_from_slice(received);
         }
         let bytes = if was_held { &held } else { received };
         let mut at = 0;
-        let mut passed = Vec::new();
+        let mut output = Vec::new();
         let mut copied = 0;
         loop {
             let skipped = self.skip.min(bytes.len() - at);
-            self.skip = self.skip - skipped;
-            at = at + skipped;
+            self.skip -= skipped;
+            at += skipped;
             let Some(head) = FrameHead::read(&bytes[at..]) else { break };
             if head.kind != HEADERS {
                 self.skip = FRAME_HEAD + head.length;
@@ -74,8 +74,8 @@ impl RequestFrames {
                 Err(BlockError::Invalid) => self.skip = usize::MAX,
                 Ok(block) => {
                     if let Some(repaired) = self.blocks.repair(&block.fields) {
-                        passed.extend_from_slice(&bytes[copied..at]);
-                        write_block(head, &[block.priority, &repaired].concat(), &mut passed);
+                        output.extend_from_slice(&bytes[copied..at]);
+                        write_block(head, &[block.priority, &repaired].concat(), &mut output);
                         copied = at + block.frames_bytes;
                     }
                     at += block.frames_bytes;
@@ -85,10 +85,10 @@ impl RequestFrames {
         if !was_held && copied == 0 && at == bytes.len() {
             return None;
         }
-        passed.extend_from_slice(&bytes[copied..at]);
+        output.extend_from_slice(&bytes[copied..at]);
         // A block that trickles in is not copied for each piece.
-        self.held = if was_held && at == 0 { held } else { bytes[at..].to_vec() };
-        Some(passed)
+        self.buffered = if was_held && at == 0 { held } else { bytes[at..].to_vec() };
+        Some(output)
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
     }
 
     /// Returns the bytes that are forwarded when `frames` arrive `size` bytes at a time.
-    fn passed(frames: &[u8], size: usize) -> Vec<u8> {
+    fn forwarded(frames: &[u8], size: usize) -> Vec<u8> {
         let mut requests = RequestFrames::default();
         let sent = [PREFACE, frames].concat();
         let passed =
@@ -188,7 +188,7 @@ mod tests {
         let sent = [&bad[..], &others, &in_pieces.concat(), &bad].concat();
         let expected = [&repaired[..], &others, &joined, &repaired].concat();
         for size in 1..=PREFACE.len() + sent.len() {
-            assert_eq!(passed(&sent, size), expected, "{size} bytes at a time");
+            assert_eq!(forwarded(&sent, size), expected, "{size} bytes at a time");
         }
     }
 
@@ -196,13 +196,13 @@ mod tests {
     fn frames_before_the_first_request_do_not_wait_for_it() {
         const SETTINGS: u8 = 4;
         let settings = frame(SETTINGS, 0, &[]);
-        assert_eq!(passed(&settings, usize::MAX), settings);
+        assert_eq!(forwarded(&settings, usize::MAX), settings);
     }
 
     #[test]
     fn malformed_input_is_forwarded_unchanged() {
         for bytes in [vec![0xff; 40], frame(HEADERS, END_HEADERS, &[0x41, 0xff, 0xff])] {
-            assert_eq!(passed(&bytes, usize::MAX), bytes);
+            assert_eq!(forwarded(&bytes, usize::MAX), bytes);
         }
     }
 
@@ -213,15 +213,15 @@ mod tests {
             let (first, rest) = fields.split_at(MAX_PAYLOAD);
             [frame(HEADERS, 0, first), frame(CONTINUATION, END_HEADERS, rest)].concat()
         };
-        assert_eq!(passed(&block(b"\x41\x02##"), 1000), block(b"\x41\x01x"));
+        assert_eq!(forwarded(&block(b"\x41\x02##"), 1000), block(b"\x41\x01x"));
     }
 
     #[test]
-    fn a_block_without_end_is_left_to_the_library() {
+    fn unterminated_block_is_forwarded_unchanged() {
         for payload in [&[][..], &[0x83; MAX_PAYLOAD]] {
             let sent =
                 [frame(HEADERS, 0, b"\x83"), frame(CONTINUATION, 0, payload).repeat(MAX_FRAMES)].concat();
-            assert_eq!(passed(&sent, 1000), sent);
+            assert_eq!(forwarded(&sent, 1000), sent);
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
         #[test]
         fn noise_is_passed_on_the_same_in_any_pieces(flags: u8, fields: Vec<u8>, rest: Vec<u8>, size in 1..50_usize) {
             let sent = [frame(HEADERS, flags, &fields), rest].concat();
-            prop_assert_eq!(passed(&sent, size), passed(&sent, usize::MAX));
+            prop_assert_eq!(forwarded(&sent, size), forwarded(&sent, usize::MAX));
         }
     }
 }

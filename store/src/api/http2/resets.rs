@@ -65,11 +65,11 @@ mod tests {
     #[test]
     fn only_protocol_errors_are_reported_for_any_write_size() {
         let reset = |code: u8| [0, 0, 4, RST_STREAM, 0, 0, 0, 0, 1, 0, 0, 0, code];
-        let data_that_looks_like_one = [&[0, 0, 13, 0, 0, 0, 0, 0, 1][..], &reset(1)].concat();
+        let data_resembling_reset = [&[0, 0, 13, 0, 0, 0, 0, 0, 1][..], &reset(1)].concat();
         let settings = [0, 0, 0, 4, 1, 0, 0, 0, 0];
         let go_away = [0, 0, 10, GOAWAY, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 9, b'n', b'o'];
         // The error codes are 1 (`PROTOCOL_ERROR`), 8 (`CANCEL`) and 9 (`COMPRESSION_ERROR`).
-        let sent = [&settings[..], &data_that_looks_like_one, &reset(8), &go_away, &reset(1)].concat();
+        let sent = [&settings[..], &data_resembling_reset, &reset(8), &go_away, &reset(1)].concat();
         for size in 1..=sent.len() {
             let mut resets = ResetScanner::default();
             let mut reported = Vec::new();

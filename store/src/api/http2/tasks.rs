@@ -65,7 +65,7 @@ impl Wake for BitWaker {
 
 /// The requests in progress on a connection. Dropping this cancels them.
 pub(in crate::api) struct RequestTasks {
-    new: NewRequests,
+    new_requests: NewRequests,
     running: FuturesUnordered<RequestFuture>,
     wakeups: Arc<Wakeups>,
     requests_waker: Waker,
@@ -74,11 +74,17 @@ pub(in crate::api) struct RequestTasks {
 
 impl RequestTasks {
     /// Creates an empty set that runs the futures which are spawned on `new_requests`.
-    pub(in crate::api) fn new(new: NewRequests) -> RequestTasks {
+    pub(in crate::api) fn new_requests(new_requests: NewRequests) -> RequestTasks {
         let wakeups = Arc::<Wakeups>::default();
         let [requests_waker, connection_waker] =
             [REQUESTS, CONNECTION].map(|bit| Waker::from(Arc::new(BitWaker(Arc::clone(&wakeups), bit))));
-        RequestTasks { new, running: FuturesUnordered::new(), wakeups, requests_waker, connection_waker }
+        RequestTasks {
+            new_requests,
+            running: FuturesUnordered::new(),
+            wakeups,
+            requests_waker,
+            connection_waker,
+        }
     }
 
     /// Polls the requests and their connection until the connection ends.
@@ -101,7 +107,7 @@ impl RequestTasks {
                 if polled.is_ready() {
                     return polled;
                 }
-                let new = std::mem::take(&mut *self.new.0.lock());
+                let new = std::mem::take(&mut *self.new_requests.0.lock());
                 if !new.is_empty() {
                     self.running.extend(new);
                     state.fetch_or(REQUESTS, SeqCst);
@@ -140,13 +146,13 @@ mod tests {
     fn only_events_from_outside_wake_the_task() {
         let new = NewRequests::default();
         let wakes = Arc::<CountingWaker>::default();
-        let mut tasks = RequestTasks::new(new.clone());
+        let mut tasks = RequestTasks::new_requests(new.clone());
         let (applied, outcome) = oneshot::channel();
         let mut connection = pin!(async {
-            let (answer, answered) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             new.execute(std::future::pending());
-            new.execute(async move { answer.send(outcome.await.unwrap()).unwrap() });
-            answered.await.unwrap()
+            new.execute(async move { sender.send(outcome.await.unwrap()).unwrap() });
+            receiver.await.unwrap()
         });
         let waker = Waker::from(Arc::clone(&wakes));
         let mut poll = || tasks.poll_with(connection.as_mut(), &mut Context::from_waker(&waker));
@@ -164,8 +170,8 @@ mod tests {
             Poll::<()>::Pending
         }));
         let waker = Waker::from(Arc::clone(&wakes));
-        let polled =
-            RequestTasks::new(NewRequests::default()).poll_with(busy, &mut Context::from_waker(&waker));
+        let polled = RequestTasks::new_requests(NewRequests::default())
+            .poll_with(busy, &mut Context::from_waker(&waker));
         assert_eq!((polled, wakes.0.load(SeqCst)), (Poll::Pending, 1));
     }
 }

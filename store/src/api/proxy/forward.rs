@@ -46,12 +46,12 @@ pub(crate) struct Targets {
 
 impl Targets {
     pub(crate) fn new(tls: Option<ClientTls>, dial_timeout: Duration, failure_backoff: Duration) -> Targets {
-        let with_alpn = |side: &ClientTls, protocols: [&[u8]; 2]| {
-            let mut config = ClientConfig::clone(&side.config);
-            let mut side = side.clone();
+        let with_alpn = |client_tls: &ClientTls, protocols: [&[u8]; 2]| {
+            let mut config = ClientConfig::clone(&client_tls.config);
+            let mut client_tls = client_tls.clone();
             config.alpn_protocols = protocols.map(<[u8]>::to_vec).into();
-            side.config = Arc::new(config);
-            side
+            client_tls.config = Arc::new(config);
+            client_tls
         };
         let tls = tls.map(|config| {
             [with_alpn(&config, [PROXIED_HTTP1, HTTP1]), with_alpn(&config, [PROXIED_HTTP2, HTTP2])]
@@ -205,12 +205,12 @@ fn parse_head(bytes: &[u8]) -> ParsedHead {
         Ok(httparse::Status::Partial) if bytes.len() < MAX_HEADER_BYTES => return ParsedHead::Partial,
         _ => return ParsedHead::Other,
     };
-    let reads = matches!(request.method, Some("GET" | "HEAD" | "OPTIONS"));
+    let is_read = matches!(request.method, Some("GET" | "HEAD" | "OPTIONS"));
     let has_body = request.headers.iter().any(|header| {
         let is = |name| header.name.eq_ignore_ascii_case(name);
         is("transfer-encoding") || is("upgrade") || is("content-length") && header.value != b"0"
     });
-    if reads && !has_body { ParsedHead::Read(length) } else { ParsedHead::Other }
+    if is_read && !has_body { ParsedHead::Read(length) } else { ParsedHead::Other }
 }
 
 /// Forwards requests as long as they are reads. Any other request is rejected, and the connection is closed.
@@ -256,23 +256,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_connection_begins_with_another_server_and_avoids_those_that_failed() {
+    fn dial_order_rotates_and_puts_failed_servers_last() {
         let targets = Targets::new(None, Duration::from_secs(1), LONG);
         let target = |port| ProxyTarget { host: "h".to_owned(), port, is_https: false };
         assert!(targets.dial_order().is_empty());
         assert!(targets.set(vec![target(1), target(2), target(3)]));
-        let turn = || targets.dial_order().into_iter().map(|target| target.port).collect::<Vec<_>>();
-        let turns = [turn(), turn(), turn()];
+        let next_order = || targets.dial_order().into_iter().map(|target| target.port).collect::<Vec<_>>();
+        let orders = [next_order(), next_order(), next_order()];
         assert!(
-            turns.iter().all(|turn| turn.len() == 3)
-                && turns[0][0] != turns[1][0]
-                && turns[1][0] != turns[2][0]
+            orders.iter().all(|next_order| next_order.len() == 3)
+                && orders[0][0] != orders[1][0]
+                && orders[1][0] != orders[2][0]
         );
         targets.set_last_failure(&target(2), Some(now()));
-        assert!((0..3).all(|_| turn().last() == Some(&2)));
+        assert!((0..3).all(|_| next_order().last() == Some(&2)));
         // The failure is remembered when the list changes.
         assert!(targets.set(vec![target(2), target(3)]) && !targets.set(vec![target(2), target(3)]));
-        assert!((0..3).all(|_| turn() == [3, 2]));
+        assert!((0..3).all(|_| next_order() == [3, 2]));
     }
     #[test]
     fn read_only_requests_are_recognized() {

@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 use weft_common::url::{self, HostPort, HostPortError};
 
 use super::forward::{ProxyAccess, ProxyTarget, Targets};
-use crate::api::admission::connections_of_this_process;
+use crate::api::admission::process_connection_limit;
 use crate::api::proxy;
 use crate::net::dns;
 use crate::net::socket::Listener;
@@ -38,7 +38,7 @@ fn target(endpoint: &str) -> anyhow::Result<ProxyTarget> {
     let address = url::parts(endpoint).map_or(endpoint, |(_, address, _)| address);
     let address = match HostPort::parse(address) {
         Ok(address) if address.host().is_empty() => Err(HostPortError::NoHost),
-        read => read.and_then(HostPort::for_connections),
+        parsed => parsed.and_then(HostPort::check_connectable),
     };
     let address = address.with_context(|| format!("--endpoints: {endpoint:?}"))?;
     let port = address.port().unwrap_or(PORT);
@@ -62,7 +62,7 @@ impl Gateway {
             tracing::info!(listen = self.listen, members = ?self.endpoints, "forwarding clients");
             let upstreams = Targets::new(None, DIAL_TIMEOUT, self.retry);
             upstreams.set(targets);
-            let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+            let slots = Arc::new(Semaphore::new(process_connection_limit() / 2));
             tokio::select! {
                 () = proxy::accept(Listener::Tcp(listener), None, Arc::new(upstreams), ProxyAccess::All, slots) => {}
                 _ = signals.next() => {}

@@ -25,7 +25,7 @@ use weft_common::file::{self, Writers};
 use weft_common::url::socket_path;
 
 use self::forward::{ProxyAccess, ProxyTarget, Targets};
-use super::admission::connections_of_this_process;
+use super::admission::process_connection_limit;
 use super::stream::{send_and_close, tune_client};
 use crate::config::{Config, Scheme, Url};
 use crate::logging::call_site::should_log;
@@ -64,8 +64,8 @@ fn members_file(config: &Config) -> PathBuf {
 
 /// Loads the saved peer URLs. Returns `None` on the first start.
 fn load_peer_urls(config: &Config) -> Option<Vec<Url>> {
-    let known: SavedMembers = serde_json::from_slice(&fs::read(members_file(config)).ok()?).ok()?;
-    Some(parse(&known.peer_urls)).filter(|urls| !urls.is_empty())
+    let saved: SavedMembers = serde_json::from_slice(&fs::read(members_file(config)).ok()?).ok()?;
+    Some(parse(&saved.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
 /// Returns whether a proxy has run with this data directory and saved the members there.
@@ -80,13 +80,13 @@ fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {
 fn save_peer_urls(path: &Path, urls: &[Url]) -> anyhow::Result<()> {
     let dir = path.parent().context("the path has no parent directory")?;
     dirs::make_dirs(dir, "data-dir")?;
-    let known = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
-    file::replace(path, &serde_json::to_vec(&known)?, Writers::One, 0o666, |_| Ok(()))?;
+    let saved = SavedMembers { peer_urls: urls.iter().map(|url| url.text().to_owned()).collect() };
+    file::replace(path, &serde_json::to_vec(&saved)?, Writers::One, 0o666, |_| Ok(()))?;
     Ok(())
 }
 
 /// Warns of a member that the proxy cannot use, because it advertises only Unix sockets.
-fn warn_of_sockets(member: &Member) {
+fn warn_if_only_unix_sockets(member: &Member) {
     let urls = &member.client_urls;
     if urls.is_empty() || !urls.iter().all(|url| socket_path(url).is_some()) {
         return;
@@ -112,21 +112,24 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1], &revoked)?;
     let verifies_clients = server_tls.as_ref().is_some_and(ServerTls::verifies);
     let refresh = if verifies_clients { proxy.refresh.min(REVOCATIONS_INTERVAL) } else { proxy.refresh };
-    let client_tls = tls::client_config(&config.peer_tls, &revoked)?;
+    let peer_port_tls = tls::client_config(&config.peer_tls, &revoked)?;
     let listeners = bind_shared(config.listen_client.clone(), "listen-client-urls").await?;
     // As in etcd, the peer certificates are used if there are no client certificates.
-    let own = tls::client_config(&config.client_tls, &revoked)?;
+    let client_port_tls = tls::client_config(&config.client_tls, &revoked)?;
     let is_generated = config.client_tls.self_signed_validity.is_some();
-    let upstream_tls =
-        if is_generated { client_tls.clone().or(own) } else { own.or_else(|| client_tls.clone()) };
-    let verifies = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
-    if upstream_tls.is_some() && !verifies {
+    let upstream_tls = if is_generated {
+        peer_port_tls.clone().or(client_port_tls)
+    } else {
+        client_port_tls.or_else(|| peer_port_tls.clone())
+    };
+    let verifies_members = [&config.client_tls, &config.peer_tls].iter().any(|tls| tls.trusted_ca.is_some());
+    if upstream_tls.is_some() && !verifies_members {
         tracing::warn!(
             "members are not verified: set --trusted-ca-file, or clients' passwords may be sent to any server that responds"
         );
     }
     let targets = Arc::new(Targets::new(upstream_tls, proxy.dial_timeout, proxy.failure_wait));
-    let slots = Arc::new(Semaphore::new(connections_of_this_process() / 2));
+    let slots = Arc::new(Semaphore::new(process_connection_limit() / 2));
     let access = if proxy.is_readonly { ProxyAccess::Read } else { ProxyAccess::All };
     for (listener, urls) in listeners {
         // The configuration does not allow a proxy's URLs to share a listener.
@@ -135,9 +138,9 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
         let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
         tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots)));
     }
-    let dialler = Dialler::new(client_tls);
-    let named = || config.initial_cluster.values().flatten().cloned().collect();
-    let mut urls = load_peer_urls(config).unwrap_or_else(named);
+    let dialler = Dialler::new(peer_port_tls);
+    let initial_urls = || config.initial_cluster.values().flatten().cloned().collect();
+    let mut urls = load_peer_urls(config).unwrap_or_else(initial_urls);
     let mut is_ready = false;
     let mut log_throttle = LogThrottle::new();
     let mut round = 0;
@@ -152,24 +155,24 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
         };
         revoked.extend(reply.revoked);
         let members = reply.members;
-        members.iter().for_each(warn_of_sockets);
-        let clients = parse(members.iter().flat_map(|member| &member.client_urls));
+        members.iter().for_each(warn_if_only_unix_sockets);
+        let client_urls = parse(members.iter().flat_map(|member| &member.client_urls));
         // New members publish their client URLs only after a moment.
-        let delay = if clients.is_empty() { RETRY_DELAY } else { refresh };
-        let found = clients.iter().map(|url| ProxyTarget {
+        let delay = if client_urls.is_empty() { RETRY_DELAY } else { refresh };
+        let found = client_urls.iter().map(|url| ProxyTarget {
             host: url.host().to_owned(),
             port: url.port(),
             is_https: url.scheme() == Scheme::Https,
         });
-        let peers = parse(members.iter().flat_map(|member| &member.peer_urls));
-        if targets.set(found.collect()) || peers != urls {
-            urls = peers;
+        let peer_urls = parse(members.iter().flat_map(|member| &member.peer_urls));
+        if targets.set(found.collect()) || peer_urls != urls {
+            urls = peer_urls;
             tracing::info!(members = members.len(), "the members have changed");
             if let Err(error) = save_peer_urls(&members_file(config), &urls) {
                 tracing::warn!(%error, "--data-dir: cannot save the list of members");
             }
         }
-        if !is_ready && !clients.is_empty() {
+        if !is_ready && !client_urls.is_empty() {
             is_ready = true;
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
         }

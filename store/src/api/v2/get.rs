@@ -37,15 +37,15 @@ pub(in crate::api) async fn encode_node(
     loop {
         let (index, node) = handle.read_node(get)?;
         let size = v2::get_size_within(&node, large_gets.smallest_class_limit());
-        let made = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
+        let encoded = if let Some(size) = size.filter(|&size| size <= INLINE_GET_BYTES) {
             try_encode((index, &node), size, handle.shared().leader_now_ns(), memory, reservation)
         } else {
             drop(node);
             let permit = large_gets.take(size.unwrap_or(usize::MAX)).await;
             encode_blocking(handle.clone(), memory.clone(), get.clone(), reservation, permit).await?
         };
-        let needed = match made {
-            Ok(made) => return Ok(made),
+        let needed = match encoded {
+            Ok(encoded) => return Ok(encoded),
             Err(needed) => needed,
         };
         reservation = memory.reserve(needed).await;
@@ -60,7 +60,7 @@ async fn encode_blocking(
     reservation: Reservation,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<BodyOrSize, ApiError> {
-    let making = spawn_blocking(move || {
+    let task = spawn_blocking(move || {
         let _permit = permit;
         let (index, node) = handle.read_node(&get)?;
         Ok(try_encode(
@@ -72,7 +72,7 @@ async fn encode_blocking(
         ))
     });
     // The task is cancelled only when this member stops.
-    making.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
+    task.await.unwrap_or_else(|_| Err(ApiError::raft("etcdserver: server stopped")))
 }
 
 /// Encodes a response of about `size` bytes if `reservation` can grow to hold it.

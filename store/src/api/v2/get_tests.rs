@@ -70,8 +70,8 @@ async fn small_response_is_encoded_inline() {
     let (api, _queue) = member();
     let memory = memory(64 << 20);
     let small = get("/1/small");
-    let made = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
-    assert!(matches!(made, Poll::Ready(Ok(_))));
+    let polled = pin!(encode_node(&api, &memory, &small)).poll(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(polled, Poll::Ready(Ok(_))));
 }
 
 #[tokio::test]

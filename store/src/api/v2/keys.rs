@@ -22,7 +22,7 @@ use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::{AccessScope, is_file};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
-use crate::api::response::{cluster_id, json_type};
+use crate::api::response::{set_cluster_id, set_json_content_type};
 use crate::keyspace::v2::Event;
 use crate::os::clock::{now, now_ns, time_until, within};
 use crate::shared::limits::{
@@ -55,7 +55,7 @@ pub(in crate::api) async fn serve(
         // The table of routes allows no other methods.
         _ => Method::Get,
     };
-    let begun = now();
+    let started_at = now();
     let mut label = None;
     let response = match try_serve(api, from, (method, key, scope), parts, body, &mut label).await {
         Ok(response) => response,
@@ -63,7 +63,7 @@ pub(in crate::api) async fn serve(
     };
     // A watch is not finished yet.
     if let Some(name) = label.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
-        let took = now().duration_since(begun);
+        let took = now().duration_since(started_at);
         api.handle.shared().metrics.http.answered(name, response.status().as_u16(), took);
     }
     response
@@ -161,18 +161,20 @@ async fn event_body(
     let memory = api.admission.response_memory(from);
     let size = v2::event_size(event);
     let now_ns = || api.handle.shared().leader_now_ns();
-    let make = || v2::event_body(event, now_ns());
-    if let Ok(body) =
-        within(|| time_until(deadline).max(MIN_RESPONSE_WAIT), build_within_reservation(&memory, size, make))
-            .await
+    let encode = || v2::event_body(event, now_ns());
+    if let Ok(body) = within(
+        || time_until(deadline).max(MIN_RESPONSE_WAIT),
+        build_within_reservation(&memory, size, encode),
+    )
+    .await
     {
         return body;
     }
-    let requests = api.admission.request_memory(from);
-    match requests
+    let request_memory = api.admission.request_memory(from);
+    match request_memory
         .grow(&mut reservation, size)
-        .then(make)
-        .filter(|body| requests.grow(&mut reservation, body.len()))
+        .then(encode)
+        .filter(|body| request_memory.grow(&mut reservation, body.len()))
     {
         Some(body) => with_reservation(body, reservation),
         None => v2::short_event_body(event, now_ns()).into(),
@@ -210,8 +212,8 @@ fn json_response(
     let mut response = Response::new(body);
     *response.status_mut() = status;
     let headers = response.headers_mut();
-    json_type(headers);
-    cluster_id(&api.handle, headers);
+    set_json_content_type(headers);
+    set_cluster_id(&api.handle, headers);
     headers.insert(ETCD_INDEX, HeaderValue::from(index));
     response
 }
@@ -249,10 +251,10 @@ pub(in crate::api) async fn read_json<T: DeserializeOwned>(
     from: SocketAddr,
     body: RequestBody,
 ) -> anyhow::Result<(T, Reservation)> {
-    let read = read_body(api, from, body, MAX_JSON_BYTES).await;
-    let (read, reservation) = read.map_err(|error| anyhow!(error.cause))?;
-    ensure!(count_values(&read) <= MAX_JSON_VALUES, "more than {MAX_JSON_VALUES} values");
-    Ok((serde_json::from_slice(&read)?, reservation))
+    let bytes = read_body(api, from, body, MAX_JSON_BYTES).await;
+    let (bytes, reservation) = bytes.map_err(|error| anyhow!(error.cause))?;
+    ensure!(count_values(&bytes) <= MAX_JSON_VALUES, "more than {MAX_JSON_VALUES} values");
+    Ok((serde_json::from_slice(&bytes)?, reservation))
 }
 
 /// Reads a whole body of at most `max_bytes` bytes, and returns it with its reservation. A large body may
@@ -277,8 +279,8 @@ where
     B: Body<Data = Bytes> + Unpin,
     B::Error: std::fmt::Display,
 {
-    let mut begun = now();
-    let mut read = BytesMut::new();
+    let mut started_at = now();
+    let mut buffer = BytesMut::new();
     let mut reservation = Reservation::default();
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     // Reject the body by its announced length, before the client sends it.
@@ -287,39 +289,39 @@ where
     }
     loop {
         // A body without an announced length may grow to the maximum size, so reserve that much.
-        let needed = if read.len() > announced.max(UNCOUNTED_BYTES) { max_bytes } else { announced };
+        let needed = if buffer.len() > announced.max(UNCOUNTED_BYTES) { max_bytes } else { announced };
         // Boxed, so that the futures of small requests stay small.
         if needed > UNCOUNTED_BYTES
             && Box::pin(admission.reserve_request(from, connection, &mut reservation, needed)).await?
         {
             // The wait is not the client's fault.
-            begun = now();
+            started_at = now();
         }
-        let limit = || time_until(begun + body_timeout(read.len()));
-        let Ok(frame) = within(limit, body.frame()).await else {
+        let time_left = || time_until(started_at + body_timeout(buffer.len()));
+        let Ok(frame) = within(time_left, body.frame()).await else {
             return Err(ApiError::body_timeout(format!(
                 "the form did not arrive in time: {} bytes within {} seconds",
-                read.len(),
-                body_timeout(read.len()).as_secs()
+                buffer.len(),
+                body_timeout(buffer.len()).as_secs()
             )));
         };
         let Some(frame) = frame else {
-            if !reservation.is_none() {
-                admission.request_memory(from).shrink(&mut reservation, read.len());
+            if !reservation.is_empty() {
+                admission.request_memory(from).shrink(&mut reservation, buffer.len());
             }
-            return Ok((read.freeze(), reservation));
+            return Ok((buffer.freeze(), reservation));
         };
         // Error code 210 is etcd's "Invalid POST form".
         let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
-        let bytes = read.len() + data.len();
+        let bytes = buffer.len() + data.len();
         if bytes > max_bytes {
             return Err(ApiError::too_large());
         }
-        if bytes == announced && read.is_empty() && body.is_end_stream() {
+        if bytes == announced && buffer.is_empty() && body.is_end_stream() {
             return Ok((data, reservation));
         }
-        read.extend_from_slice(&data);
+        buffer.extend_from_slice(&data);
     }
 }
 

@@ -54,9 +54,9 @@ async fn read(admission: &Admission, form: Parts) -> Result<(Bytes, Reservation)
 #[tokio::test]
 async fn form_is_reassembled_and_its_size_is_limited() {
     let admission = Admission::small();
-    let (form, share) = read(&admission, parts(10, 1 << 20)).await.unwrap();
-    assert_eq!((form.len(), share.is_none()), (10 << 20, false));
-    drop(share);
+    let (form, reservation) = read(&admission, parts(10, 1 << 20)).await.unwrap();
+    assert_eq!((form.len(), reservation.is_empty()), (10 << 20, false));
+    drop(reservation);
     let error = read(&admission, parts(10 * 1024 + 1, 1 << 10)).await.unwrap_err();
     assert_eq!((error.status(), error.cause.as_str()), (400, "http: POST too large"));
     let declared = Parts { declared: (10 << 20) + 1, parts: VecDeque::new() };
@@ -83,7 +83,7 @@ async fn a_form_of_unknown_length_keeps_only_the_memory_that_it_has_needed() {
     let admission = Admission::small();
     let held = std::iter::from_fn(|| read(&admission, parts(2, UNCOUNTED_BYTES)).now_or_never());
     let held: Vec<_> = held.take(20).map(Result::unwrap).collect();
-    assert!(held.len() == 20 && held.iter().all(|(_, share)| !share.is_none()));
+    assert!(held.len() == 20 && held.iter().all(|(_, reservation)| !reservation.is_empty()));
 }
 
 #[tokio::test]
@@ -94,14 +94,14 @@ async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
     let event = machine.tree.apply(&set).unwrap().event;
     let (api, _queue) = testing::member(machine);
     let fill = |memory: ClientMemory| -> Vec<Reservation> {
-        let take = |mut share| memory.grow(&mut share, 20 << 10).then_some(share);
+        let take = |mut reservation| memory.grow(&mut reservation, 20 << 10).then_some(reservation);
         std::iter::from_fn(|| take(Reservation::default())).collect()
     };
-    let answer = || event_body(&api, FROM, &event, now(), Reservation::default());
-    let answers = fill(api.admission.response_memory(FROM));
+    let respond = || event_body(&api, FROM, &event, now(), Reservation::default());
+    let responses = fill(api.admission.response_memory(FROM));
     let forms = fill(api.admission.request_memory(FROM));
-    assert!(answer().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
+    assert!(respond().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);
-    assert!(answer().await.len() > 100 << 10);
-    drop(answers);
+    assert!(respond().await.len() > 100 << 10);
+    drop(responses);
 }

@@ -14,7 +14,7 @@ use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::identity::Credentials;
 use crate::api::membership::{self, MembershipError, NOT_CAPABLE};
-use crate::api::response::{cluster_id, empty, json, message, not_allowed, text};
+use crate::api::response::{empty, json, message, not_allowed, set_cluster_id, text};
 use crate::auth::access::{AccessLevel, Api};
 use crate::state_machine::MemberRefusal;
 use crate::state_machine::membership::Member;
@@ -34,7 +34,7 @@ pub(in crate::api) async fn serve(
         "leader" if parts.method == Method::GET => leader(api),
         id => member(api, from, access, parts, id, body).await,
     };
-    cluster_id(&api.handle, response.headers_mut());
+    set_cluster_id(&api.handle, response.headers_mut());
     response
 }
 
@@ -51,14 +51,14 @@ async fn member(
         Method::GET => message(StatusCode::NOT_FOUND, "Not found"),
         Method::PUT | Method::DELETE => match u64::from_str_radix(id, 16) {
             Err(_) => message(StatusCode::NOT_FOUND, &format!("No such member: {id}")),
-            Ok(number) => {
+            Ok(member_id) => {
                 let changed = if parts.method == Method::DELETE {
-                    membership::remove(api, access, number).await.map_err(|why| refusal(&why, id))
+                    membership::remove(api, access, member_id).await.map_err(|why| error_response(&why, id))
                 } else {
                     match peer_urls(api, from, parts, body).await {
-                        Ok(urls) => membership::update(api, access, number, &urls)
+                        Ok(urls) => membership::update(api, access, member_id, &urls)
                             .await
-                            .map_err(|why| refusal(&why, id)),
+                            .map_err(|why| error_response(&why, id)),
                         Err(response) => Err(response),
                     }
                 };
@@ -94,7 +94,7 @@ async fn peer_urls(
 
 /// Builds the response to a failed membership change. Go clients show the text of a 4xx, and treat a 5xx as a
 /// broken member.
-fn refusal(why: &MembershipError, id: &str) -> Response<ResponseBody> {
+fn error_response(why: &MembershipError, id: &str) -> Response<ResponseBody> {
     match why {
         MembershipError::NotCapable => message(StatusCode::PRECONDITION_FAILED, NOT_CAPABLE),
         MembershipError::Urls(text) => message(StatusCode::BAD_REQUEST, text),
@@ -139,7 +139,7 @@ async fn members(
             Err(response) => response,
             Ok(urls) => match membership::add(api, access, &urls, false).await {
                 Ok(member) => member_response(StatusCode::CREATED, &member),
-                Err(why) => refusal(&why, ""),
+                Err(why) => error_response(&why, ""),
             },
         },
         // The member ID is missing. etcd sends no `Allow` header here.

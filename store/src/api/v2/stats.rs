@@ -84,7 +84,7 @@ fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
             *sum += rate;
         }
     }
-    let up = now().duration_since(since);
+    let uptime = now().duration_since(since);
     let mut out = "{\"name\":".to_owned();
     write_lossy_string(&mut out, &shared.name);
     let _ = write!(
@@ -95,8 +95,8 @@ fn self_body(shared: &SharedState, peers: &[(u64, Arc<PeerStats>)]) -> String {
         if leadership.is_leader { "StateLeader" } else { "StateFollower" },
         time(shared.started),
         if leadership.leader == 0 { String::new() } else { format!("{:x}", leadership.leader) },
-        duration::format(up),
-        time(wall_clock().checked_sub(up).unwrap_or(shared.started)),
+        duration::format(uptime),
+        time(wall_clock().checked_sub(uptime).unwrap_or(shared.started)),
         received,
     );
     // As in etcd, rates that are zero are omitted.

@@ -13,7 +13,7 @@ use crate::api::authorize::{AccessCheck, ConfirmError, v2_refusal};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::identity::Credentials;
-use crate::api::response::{cluster_id, json, json_type, message, not_allowed, not_found};
+use crate::api::response::{json, message, not_allowed, not_found, set_cluster_id, set_json_content_type};
 use crate::auth::access::{AccessLevel, Api};
 use crate::consensus::replica::ProposalMemory;
 use crate::keyspace::v2::TreeOp;
@@ -46,15 +46,15 @@ pub(in crate::api) async fn serve(
     if name.contains('/') || kind == "enable" && !name.is_empty() {
         return message(StatusCode::BAD_REQUEST, "Invalid path");
     }
-    let answered = match kind {
+    let result = match kind {
         "enable" => enable(api, access, method).await,
         "users" => user(api, from, access, name, method, body).await,
         _ => role(api, from, access, name, method, body).await,
     };
-    let mut response = answered.unwrap_or_else(|refusal| {
+    let mut response = result.unwrap_or_else(|refusal| {
         message(StatusCode::from_u16(refusal.status).unwrap_or(StatusCode::BAD_REQUEST), &refusal.why)
     });
-    cluster_id(&api.handle, response.headers_mut());
+    set_cluster_id(&api.handle, response.headers_mut());
     response
 }
 
@@ -64,7 +64,7 @@ fn json_response(status: StatusCode, value: &impl Serialize) -> Response<Respons
 
 fn empty_response() -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Full(None));
-    json_type(response.headers_mut());
+    set_json_content_type(response.headers_mut());
     response
 }
 
@@ -77,16 +77,16 @@ fn read_users<T>(api: &ApiContext, read: impl FnOnce(V2Users<'_>) -> T) -> T {
 async fn change<T>(
     api: &ApiContext,
     access: AccessCheck<'_>,
-    make: impl Fn(V2Users<'_>) -> Result<(Vec<TreeOp>, T), V2UserRefusal>,
+    build_ops: impl Fn(V2Users<'_>) -> Result<(Vec<TreeOp>, T), V2UserRefusal>,
 ) -> Result<T, V2UserRefusal> {
     let failed = |why: String| V2UserRefusal { status: 500, why };
     for _ in 0..MAX_ATTEMPTS {
-        let bytes = read_users(api, &make).map_or(0, |(ops, _)| encoded_len(&ops));
+        let bytes = read_users(api, &build_ops).map_or(0, |(ops, _)| encoded_len(&ops));
         let memory = access.confirm(api, bytes).await.map_err(|why| match why {
             ConfirmError::Denied(_) => V2UserRefusal { status: 401, why: v2_refusal(api, access.level) },
             ConfirmError::Failed(error) => failed(error.cause),
         })?;
-        let (ops, changed) = read_users(api, &make)?;
+        let (ops, changed) = read_users(api, &build_ops)?;
         match propose_all(api, ops, memory).await {
             Ok(()) => return Ok(changed),
             // The entry was removed (100), changed (101) or created (105) meanwhile.
@@ -177,18 +177,18 @@ async fn user(
         }
         Method::PUT => {
             let (mut request, _reservation): (V2User, _) =
-                read_json(api, from, body).await.map_err(invalid)?;
+                read_json(api, from, body).await.map_err(invalid_json)?;
             if request.user != name {
-                return Err(refused("User JSON name does not match the name in the URL"));
+                return Err(bad_request("User JSON name does not match the name in the URL"));
             }
             if !request.password.is_empty() {
-                let hashed = api.identities.hash(from.ip(), std::mem::take(&mut request.password)).await;
-                request.password = hashed.map_err(|why| refused(&why.to_string()))?;
+                let hashed = api.authenticator.hash(from.ip(), std::mem::take(&mut request.password)).await;
+                request.password = hashed.map_err(|why| bad_request(&why.to_string()))?;
             }
-            let make = |users: V2Users<'_>| {
+            let build_ops = |users: V2Users<'_>| {
                 users.put_user(&request).map(|(op, user, is_new)| (vec![op], (user, is_new)))
             };
-            let (user, is_new) = change(api, access, make).await?;
+            let (user, is_new) = change(api, access, build_ops).await?;
             let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };
             Ok(json_response(status, &V2User { password: String::new(), ..user }))
         }
@@ -216,14 +216,15 @@ async fn role(
     match *method {
         Method::GET => Ok(json_response(StatusCode::OK, &read_users(api, |users| users.role(name))?)),
         Method::PUT => {
-            let (request, _reservation): (V2Role, _) = read_json(api, from, body).await.map_err(invalid)?;
+            let (request, _reservation): (V2Role, _) =
+                read_json(api, from, body).await.map_err(invalid_json)?;
             if request.role != name {
-                return Err(refused("Role JSON name does not match the name in the URL"));
+                return Err(bad_request("Role JSON name does not match the name in the URL"));
             }
-            let make = |users: V2Users<'_>| {
+            let build_ops = |users: V2Users<'_>| {
                 users.put_role(&request).map(|(op, role, is_new)| (vec![op], (role, is_new)))
             };
-            let (role, is_new) = change(api, access, make).await?;
+            let (role, is_new) = change(api, access, build_ops).await?;
             Ok(json_response(if is_new { StatusCode::CREATED } else { StatusCode::OK }, &role))
         }
         _ => {
@@ -233,11 +234,11 @@ async fn role(
     }
 }
 
-fn refused(why: &str) -> V2UserRefusal {
+fn bad_request(why: &str) -> V2UserRefusal {
     V2UserRefusal { status: 400, why: why.to_owned() }
 }
 
 /// Returns etcd's generic error for an invalid body, whatever the cause.
-fn invalid(_why: anyhow::Error) -> V2UserRefusal {
-    refused("Invalid JSON in request body.")
+fn invalid_json(_why: anyhow::Error) -> V2UserRefusal {
+    bad_request("Invalid JSON in request body.")
 }

@@ -55,7 +55,7 @@ impl PastEvents {
     ///
     /// # Errors
     /// Code 401 if the history no longer reaches back that far.
-    fn read(&mut self, tree: &Tree, unread: &UnreadEvents) -> Result<(), TreeError> {
+    fn prefetch(&mut self, tree: &Tree, unread: &UnreadEvents) -> Result<(), TreeError> {
         let mut events = 0;
         let mut bytes = 0;
         while self.next <= self.last {
@@ -68,8 +68,8 @@ impl PastEvents {
             if !fits(events, bytes, slot.bytes()) {
                 break;
             }
-            events = events + 1;
-            bytes = bytes + slot.bytes();
+            events += 1;
+            bytes += slot.bytes();
             self.next = event.index() + 1;
             self.prefetched.push_back(slot);
         }
@@ -94,7 +94,7 @@ pub(crate) struct V2Watch {
     waiting: Option<MemoryWait>,
     reservation: Reservation,
     memory: ClientMemory,
-    stream: bool,
+    is_stream: bool,
     scope: AccessScope,
     shared: Arc<SharedState>,
     admission: Arc<Admission>,
@@ -114,7 +114,7 @@ impl V2Watch {
         (path, scope): (String, AccessScope),
         recursive: bool,
         since: u64,
-        stream: bool,
+        is_stream: bool,
     ) -> Result<V2Watch, ApiError> {
         let shared = api.handle.shared();
         let admission = &api.admission;
@@ -127,17 +127,17 @@ impl V2Watch {
         let since = if since == 0 { index + 1 } else { since };
         let prefetched = VecDeque::new();
         let mut past = PastEvents { path: path.clone(), recursive, next: since, last: index, prefetched };
-        past.read(&machine.tree, &admission.unread)?;
-        if !stream && !past.prefetched.is_empty() {
+        past.prefetch(&machine.tree, &admission.unread)?;
+        if !is_stream && !past.prefetched.is_empty() {
             past.prefetched.truncate(1);
             past.next = past.last + 1;
         }
         let queue = Arc::<EventQueue>::default();
         let mut guard = None;
-        if stream || past.prefetched.is_empty() {
+        if is_stream || past.prefetched.is_empty() {
             // The state machine is still locked, so no event can be missed between the history and the hub.
             let since = since.max(index + 1);
-            let request = WatchRequest { path: path.clone(), recursive, stream, since };
+            let request = WatchRequest { path: path.clone(), recursive, stream: is_stream, since };
             let sender = EventSender::new(&queue, &admission.unread);
             let id = shared.hub.lock().add(request, sender);
             guard = Some(WatchGuard { shared: Arc::clone(shared), path, id });
@@ -150,7 +150,7 @@ impl V2Watch {
             waiting: None,
             reservation: Reservation::default(),
             memory: admission.response_memory(from),
-            stream,
+            is_stream,
             scope,
             shared: Arc::clone(shared),
             admission: Arc::clone(admission),
@@ -162,7 +162,7 @@ impl V2Watch {
 
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Arc<Event>>> {
         if self.past.prefetched.is_empty() && !self.past.is_done() {
-            let read = self.past.read(&self.shared.machine.read().tree, &self.admission.unread);
+            let read = self.past.prefetch(&self.shared.machine.read().tree, &self.admission.unread);
             if read.is_err() {
                 return Poll::Ready(self.end_too_slow());
             }
@@ -230,7 +230,7 @@ impl WatchBody for V2Watch {
     }
 
     fn is_stream(&self) -> bool {
-        self.stream
+        self.is_stream
     }
 }
 
@@ -278,10 +278,10 @@ mod tests {
         PastEvents { path, recursive: false, next, last: tree.index(), prefetched: VecDeque::new() }
     }
 
-    fn all(past: &mut PastEvents, tree: &Tree, unread: &UnreadEvents) -> Vec<u64> {
+    fn replay_all(past: &mut PastEvents, tree: &Tree, unread: &UnreadEvents) -> Vec<u64> {
         let mut seen = Vec::new();
         while !past.is_done() {
-            past.read(tree, unread).unwrap();
+            past.prefetch(tree, unread).unwrap();
             assert!(past.prefetched.len() <= WATCHER_BACKLOG);
             seen.extend(past.prefetched.drain(..).filter_map(|slot| slot.event()).map(|event| event.index()));
         }
@@ -313,7 +313,7 @@ mod tests {
     fn history_is_replayed_in_batches_up_to_the_start_of_the_watch() {
         let mut tree = Tree::new();
         let unread = UnreadEvents::new(1 << 30);
-        let wanted: Vec<u64> = (0..450)
+        let expected: Vec<u64> = (0..450)
             .map(|_| {
                 set(&mut tree, "/1/b");
                 set(&mut tree, "/1/a")
@@ -321,7 +321,7 @@ mod tests {
             .collect();
         let mut past = past(&tree, 1);
         set(&mut tree, "/1/a");
-        assert_eq!(all(&mut past, &tree, &unread), wanted);
+        assert_eq!(replay_all(&mut past, &tree, &unread), expected);
     }
 
     #[test]
@@ -332,11 +332,11 @@ mod tests {
             set(&mut tree, "/1/a");
         }
         let mut past = past(&tree, 1);
-        past.read(&tree, &unread).unwrap();
+        past.prefetch(&tree, &unread).unwrap();
         past.prefetched.clear();
         for _ in 0..1000 {
             set(&mut tree, "/1/b");
         }
-        assert!(past.read(&tree, &unread).is_err());
+        assert!(past.prefetch(&tree, &unread).is_err());
     }
 }

@@ -40,7 +40,7 @@ async fn read_users<T>(
 }
 
 async fn hash(caller: &Caller, password: String) -> Result<String, GrpcStatus> {
-    let hashed = caller.api.identities.hash(caller.from.ip(), password).await;
+    let hashed = caller.api.authenticator.hash(caller.from.ip(), password).await;
     hashed.map_err(|why| GrpcStatus::new(GrpcCode::InvalidArgument, format!("etcdserver: {why}")))
 }
 
@@ -90,7 +90,7 @@ pub(super) async fn authenticate(
         if users.is_enabled { Ok(hash.filter(|hash| !hash.is_empty())) } else { Err(UserRefusal::NotEnabled) }
     };
     let (header, hash) = read_users(caller, find).await?;
-    if !caller.api.identities.verify_password(caller.from.ip(), &password, hash.as_deref()).await {
+    if !caller.api.authenticator.verify_password(caller.from.ip(), &password, hash.as_deref()).await {
         caller.api.admission.log_client_error(caller.from, "wrong name or password", &name);
         return Err(UserRefusal::WrongPassword.into());
     }
@@ -99,7 +99,7 @@ pub(super) async fn authenticate(
     if find(machine.keyspace.users())? != hash {
         return Err(UserRefusal::WrongPassword.into());
     }
-    let token = caller.api.identities.issue_token(machine.keyspace.users(), &name)?;
+    let token = caller.api.authenticator.issue_token(machine.keyspace.users(), &name)?;
     Ok(AuthenticateResponse { header, token })
 }
 
@@ -108,8 +108,8 @@ pub(super) async fn user_add(
     request: AuthUserAddRequest,
 ) -> Result<AuthUserAddResponse, GrpcStatus> {
     let AuthUserAddRequest { name, password, options, .. } = request;
-    let has_none = options.is_some_and(|options| options.no_password);
-    let password = if has_none { String::new() } else { hash(caller, password).await? };
+    let no_password = options.is_some_and(|options| options.no_password);
+    let password = if no_password { String::new() } else { hash(caller, password).await? };
     Ok(AuthUserAddResponse {
         header: change(caller, UserChangeKind::AddUser(NewUser { name, password })).await?,
     })
@@ -127,10 +127,13 @@ pub(super) async fn user_change_password(
     caller: &Caller,
     request: AuthUserChangePasswordRequest,
 ) -> Result<AuthUserChangePasswordResponse, GrpcStatus> {
-    let (_, kept) =
+    let (_, hash_override) =
         read_users(caller, |users| Ok(users.hash_override(&request.name, &request.password))).await?;
-    let hashed_password =
-        if let Some(kept) = kept { kept.to_owned() } else { hash(caller, request.password).await? };
+    let hashed_password = if let Some(hash_override) = hash_override {
+        hash_override.to_owned()
+    } else {
+        hash(caller, request.password).await?
+    };
     let request = AuthUserChangePasswordRequest { name: request.name, hashed_password, ..Default::default() };
     Ok(AuthUserChangePasswordResponse {
         header: change(caller, UserChangeKind::ChangePassword(request)).await?,
@@ -199,8 +202,8 @@ pub(super) async fn role_get(
     request: AuthRoleGetRequest,
 ) -> Result<AuthRoleGetResponse, GrpcStatus> {
     let find = |users: &Users| {
-        let own = users.users.get(&caller.user).is_some_and(|user| user.roles.contains(&request.role));
-        if !own {
+        let has_role = users.users.get(&caller.user).is_some_and(|user| user.roles.contains(&request.role));
+        if !has_role {
             users.check_root(&caller.user)?;
         }
         let role = users.roles.get(&request.role).ok_or(UserRefusal::NoRole)?;

@@ -80,7 +80,7 @@ impl Caller {
         let user = if is_open {
             String::new()
         } else {
-            api.identities.v3_user(api.handle.shared(), &credentials)?
+            api.authenticator.v3_user(api.handle.shared(), &credentials)?
         };
         let needs_leader = parts.headers.get("hasleader").is_some_and(|value| value == "true");
         let caller = Caller {
@@ -153,12 +153,12 @@ impl Caller {
             }
         });
         Box::pin(unfold((messages, lost), |(mut messages, mut lost)| async move {
-            let answer = tokio::select! {
+            let message = tokio::select! {
                 biased;
-                answer = messages.next() => answer?,
+                message = messages.next() => message?,
                 () = &mut lost => Err(GrpcStatus::no_leader()),
             };
-            Some((answer, (messages, lost)))
+            Some((message, (messages, lost)))
         }))
     }
 
@@ -285,7 +285,7 @@ impl Caller {
     /// # Errors
     /// The token is no longer valid.
     pub(super) fn current_user(&self, is_in_use: bool) -> Result<String, UserRefusal> {
-        self.api.identities.v3_user_of_stream(self.shared(), &self.credentials, is_in_use)
+        self.api.authenticator.v3_user_of_stream(self.shared(), &self.credentials, is_in_use)
     }
 
     /// Reserves write memory for a request and replicates it.
@@ -372,19 +372,19 @@ impl Caller {
     /// `load` or [`Caller::serialize`] failed.
     pub(super) async fn encode_loaded<M: Message + Clone + 'static>(
         &self,
-        work: LoadCost,
+        cost: LoadCost,
         load: impl Fn(&Caller) -> Result<M, GrpcStatus> + Send + Sync + 'static,
     ) -> Result<Bytes, GrpcStatus> {
-        if work.bytes <= INLINE_GET_BYTES && work.reads <= INLINE_READS {
+        if cost.bytes <= INLINE_GET_BYTES && cost.reads <= INLINE_READS {
             return self.encode(&load(self)?).await;
         }
-        let making = self.clone();
+        let cloned_caller = self.clone();
         // Boxed, so that the futures of small reads stay small.
         Box::pin(encode_blocking(
             &self.api,
             self.from,
-            work.bytes,
-            Arc::new(move || making.serialize(&load(&making)?)),
+            cost.bytes,
+            Arc::new(move || cloned_caller.serialize(&load(&cloned_caller)?)),
         ))
         .await
     }
@@ -403,7 +403,7 @@ impl Caller {
         if bytes <= UNCOUNTED_BYTES {
             return self.serialize(message);
         }
-        let as_request = async move {
+        let request_reservation = async move {
             sleep(MIN_RESPONSE_WAIT).await;
             // Base64 adds a third.
             let bytes = if self.json.is_some() { bytes / 3 * 4 } else { bytes };
@@ -413,7 +413,7 @@ impl Caller {
             tokio::select! {
                 biased;
                 sent = self.encode(message) => sent,
-                share = as_request, if bytes <= MAX_FORM_BYTES => Ok(with_reservation(self.serialize(message)?, share)),
+                share = request_reservation, if bytes <= MAX_FORM_BYTES => Ok(with_reservation(self.serialize(message)?, share)),
             }
         };
         // Boxed, so that the futures of small writes stay small.
@@ -425,10 +425,10 @@ impl Caller {
     /// # Errors
     /// The message cannot be converted to JSON, which is an internal error.
     pub(super) fn serialize(&self, message: &impl Message) -> Result<Bytes, GrpcStatus> {
-        let sent = encode(message);
+        let encoded = encode(message);
         match &self.json {
-            None => Ok(sent),
-            Some(kind) => to_json(kind, &sent).map(Bytes::from),
+            None => Ok(encoded),
+            Some(descriptor) => to_json(descriptor, &encoded).map(Bytes::from),
         }
     }
 }
@@ -447,8 +447,8 @@ async fn leader_lost(shared: &SharedState, grace_period: Duration) {
             // The member is stopping and will close the connection.
             return std::future::pending().await;
         }
-        let back = pin!(leadership.wait_for(|now| now.0.leader != 0));
-        if timeout(grace_period, back).await.is_err() {
+        let leader_found = pin!(leadership.wait_for(|now| now.0.leader != 0));
+        if timeout(grace_period, leader_found).await.is_err() {
             return;
         }
     }

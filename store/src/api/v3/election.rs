@@ -48,24 +48,24 @@ pub(super) async fn proclaim(
     caller: &Caller,
     request: ProclaimRequest,
 ) -> Result<ProclaimResponse, GrpcStatus> {
-    let leader = request.leader.ok_or_else(no_key)?;
+    let leader = request.leader.ok_or_else(missing_leader_key)?;
     Ok(ProclaimResponse { header: set(caller, leader, request.value).await? })
 }
 
 async fn set(caller: &Caller, leader: LeaderKey, value: Bytes) -> Result<Option<ResponseHeader>, GrpcStatus> {
     let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..PutRequest::default() };
     let txn = if_created_at(&leader.key, leader.rev, Request::RequestPut(put), None);
-    let answer = kv::write_txn(caller, txn).await?;
-    if answer.succeeded { Ok(answer.header) } else { Err(failed("election: not leader")) }
+    let response = kv::write_txn(caller, txn).await?;
+    if response.succeeded { Ok(response.header) } else { Err(failed("election: not leader")) }
 }
 
 pub(super) async fn leader(caller: &Caller, request: LeaderRequest) -> Result<LeaderResponse, GrpcStatus> {
     caller.linearize().await?;
-    let answer = find(caller, &prefix(&request.name))?;
-    if answer.kv.is_none() { Err(failed("election: no leader")) } else { Ok(answer) }
+    let response = find_leader(caller, &prefix(&request.name))?;
+    if response.kv.is_none() { Err(failed("election: no leader")) } else { Ok(response) }
 }
 
-fn find(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
+fn find_leader(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
     let mut found = local_range(caller, &oldest(prefix))?;
     caller.fill_header(&mut found.header);
     Ok(LeaderResponse { header: found.header, kv: found.kvs.into_iter().next() })
@@ -73,13 +73,13 @@ fn find(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcStatus> {
 
 /// Gives up the leadership, or withdraws a waiting candidate.
 pub(super) async fn resign(caller: &Caller, request: ResignRequest) -> Result<ResignResponse, GrpcStatus> {
-    let leader = request.leader.ok_or_else(no_key)?;
+    let leader = request.leader.ok_or_else(missing_leader_key)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
     let txn = if_created_at(&leader.key, leader.rev, Request::RequestDeleteRange(delete), None);
     Ok(ResignResponse { header: kv::write_txn(caller, txn).await?.header })
 }
 
-fn no_key() -> GrpcStatus {
+fn missing_leader_key() -> GrpcStatus {
     failed("\"leader\" field must be provided")
 }
 
@@ -87,14 +87,14 @@ fn no_key() -> GrpcStatus {
 pub(super) fn observe(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let state = (caller.clone(), requests, None::<ObservedElection>, caller.take_stream()?);
     Ok(Box::pin(unfold(state, |(caller, mut requests, mut observed, permit)| async move {
-        let answer = match &mut observed {
+        let response = match &mut observed {
             Some(observed) => observed.next().await,
             None => match requests.next().await.transpose()?.and_then(decode::<LeaderRequest>) {
                 Ok(request) => observed.insert(ObservedElection::new(&caller, &request)).next().await,
                 Err(status) => Err(status),
             },
         };
-        Some((answer.map(|answer| encode(&answer)), (caller, requests, observed, permit)))
+        Some((response.map(|response| encode(&response)), (caller, requests, observed, permit)))
     })))
 }
 
@@ -122,7 +122,7 @@ impl ObservedElection {
     async fn next(&mut self) -> Result<LeaderResponse, GrpcStatus> {
         loop {
             let Some(followed) = &mut self.followed else {
-                let found = find(&self.caller, &self.prefix)?;
+                let found = find_leader(&self.caller, &self.prefix)?;
                 let revision = found.header.as_ref().map_or(0, |header| header.revision);
                 self.follow(found.kv.as_ref().map(|leader| &leader.key), revision);
                 if found.kv.is_some() {

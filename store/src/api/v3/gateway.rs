@@ -24,7 +24,7 @@ use crate::api::admission::memory::with_reservation;
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
-use crate::api::response::{json, json_type, text};
+use crate::api::response::{json, set_json_content_type, text};
 use crate::api::v2::keys::read_body;
 use crate::auth::access::{Rpc, find_json_rpc};
 use crate::os::clock::now;
@@ -50,7 +50,7 @@ pub(in crate::api) async fn serve(
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
-    let Some(found) = find_json_rpc(path) else {
+    let Some(rpc) = find_json_rpc(path) else {
         return text(StatusCode::NOT_FOUND, "Not Found\n");
     };
     if parts.method != Method::POST {
@@ -60,17 +60,17 @@ pub(in crate::api) async fn serve(
         );
     }
     // Gateway requests count as gRPC calls in the metrics, because etcd turns them into gRPC calls.
-    let begun = now();
+    let started_at = now();
     let calls = &api.handle.shared().metrics.calls;
-    calls.started(found.path, found.is_stream, None);
-    let answered = call(api, from, found, parts, body).await;
-    match &answered {
+    calls.started(rpc.path, rpc.is_stream, None);
+    let result = call(api, from, rpc, parts, body).await;
+    match &result {
         // A stream is not finished yet.
-        Ok(_) if found.is_stream => {}
-        Ok(_) => calls.handled(found.path, false, begun, None),
-        Err(status) => calls.handled(found.path, found.is_stream, begun, Some(status.code.name())),
+        Ok(_) if rpc.is_stream => {}
+        Ok(_) => calls.handled(rpc.path, false, started_at, None),
+        Err(status) => calls.handled(rpc.path, rpc.is_stream, started_at, Some(status.code.name())),
     }
-    answered.unwrap_or_else(|status| json(status.http(), error(&status)))
+    result.unwrap_or_else(|status| json(status.http(), error(&status)))
 }
 
 async fn call(
@@ -83,10 +83,11 @@ async fn call(
     let caller = Caller::admit(api, from, body.connection(), rpc, parts).await?;
     let method = method(rpc.path).expect("a test checks that every call has a descriptor");
     let output = method.output();
-    let (read, reservation) = read_body(api, from, body, json_bytes(api.v3.max_request_bytes)).await?;
-    let parse = |read| JsonRequests::new(method.input(), read, api.v3.max_txn_ops);
+    let (json_body, reservation) =
+        read_body(api, from, body, max_json_bytes(api.v3.max_request_bytes)).await?;
+    let parse = |json_body| JsonRequests::new(method.input(), json_body, api.v3.max_txn_ops);
     if !rpc.is_stream {
-        let mut requests = parse(read);
+        let mut requests = parse(json_body);
         let request = requests.next().transpose()?.unwrap_or_default();
         // No further request is expected, but trailing garbage is an error.
         drop(requests.next().transpose()?);
@@ -97,7 +98,7 @@ async fn call(
             UnaryResponse::Chunked(..) => Err(GrpcStatus::unexpected_result()),
         };
     }
-    let requests = parse(with_reservation(read, reservation));
+    let requests = parse(with_reservation(json_body, reservation));
     let messages = services::stream(&caller, rpc, CallRequests::Json(Box::new(requests)))?;
     let lines = unfold((output, Some(messages)), |(output, messages)| async move {
         let mut messages = messages?;
@@ -115,25 +116,25 @@ async fn call(
     });
     let stream = MessageStream::without_trailers(Box::pin(lines)).counted(&caller.api, rpc);
     let mut response = Response::new(ResponseBody::Stream(Box::new(stream)));
-    json_type(response.headers_mut());
+    set_json_content_type(response.headers_mut());
     Ok(response)
 }
 
 /// Returns the maximum JSON body size for a request of `max_request_bytes`. Base64 adds a third, and there
 /// may be white space.
-fn json_bytes(max_request_bytes: usize) -> usize {
+fn max_json_bytes(max_request_bytes: usize) -> usize {
     2 * max_request_bytes + GRPC_OVERHEAD_BYTES
 }
 
 /// Converts a stream message to JSON. A large message is converted on a blocking thread.
-async fn translate(kind: &MessageDescriptor, sent: Bytes) -> Result<String, GrpcStatus> {
-    if sent.len() <= INLINE_BYTES {
-        return to_json(kind, &sent);
+async fn translate(descriptor: &MessageDescriptor, encoded: Bytes) -> Result<String, GrpcStatus> {
+    if encoded.len() <= INLINE_BYTES {
+        return to_json(descriptor, &encoded);
     }
-    let kind = kind.clone();
+    let descriptor = descriptor.clone();
     // The task is cancelled only when this member stops.
     let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
-    spawn_blocking(move || to_json(&kind, &sent)).await.map_err(stopped)?
+    spawn_blocking(move || to_json(&descriptor, &encoded)).await.map_err(stopped)?
 }
 
 /// Returns the JSON body of an error response.
@@ -159,12 +160,12 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_base64_and_long_numbers_strings() {
+    fn bytes_become_base64_and_64_bit_integers_become_strings() {
         let kv = KeyValue { key: "foo".into(), mod_revision: 3, ..KeyValue::default() };
         let header = Some(ResponseHeader { revision: 3, ..ResponseHeader::default() });
-        let answer = RangeResponse { header, kvs: vec![kv], more: false, count: 1 };
+        let response = RangeResponse { header, kvs: vec![kv], more: false, count: 1 };
         assert_eq!(
-            to_json(&method("/etcdserverpb.KV/Range").unwrap().output(), &encode(&answer)).unwrap(),
+            to_json(&method("/etcdserverpb.KV/Range").unwrap().output(), &encode(&response)).unwrap(),
             r#"{"header":{"revision":"3"},"kvs":[{"key":"Zm9v","mod_revision":"3"}],"count":"1"}"#
         );
     }

@@ -42,23 +42,23 @@ pub(in crate::api) async fn serve(
     let calls = &api.handle.shared().metrics.calls;
     // Only known paths become metric labels.
     let (label, is_stream) = found.map_or(("", false), |rpc| (rpc.path, rpc.is_stream));
-    let begun = now();
-    let client = parts.headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
-    calls.started(label, is_stream, client);
-    let answered = match found {
+    let started_at = now();
+    let client_version = parts.headers.get(CLIENT_VERSION).and_then(|version| version.to_str().ok());
+    calls.started(label, is_stream, client_version);
+    let result = match found {
         Some(found) => match Caller::admit(api, from, body.connection(), found, parts).await {
             Ok(caller) => call(&caller, found, body).await,
             Err(status) => Err(status),
         },
         None => Err(services::unknown(parts.uri.path())),
     };
-    match &answered {
+    match &result {
         // A stream is not finished yet.
         Ok(_) if is_stream => {}
-        Ok(_) => calls.handled(label, is_stream, begun, None),
-        Err(status) => calls.handled(label, is_stream, begun, Some(status.code.name())),
+        Ok(_) => calls.handled(label, is_stream, started_at, None),
+        Err(status) => calls.handled(label, is_stream, started_at, Some(status.code.name())),
     }
-    let (body, failed) = match answered {
+    let (body, failed) = match result {
         Ok(body) => (body, None),
         Err(status) => (ResponseBody::Full(None), Some(status)),
     };
@@ -88,8 +88,8 @@ async fn call(caller: &Caller, rpc: &'static Rpc, body: RequestBody) -> Result<R
     calls.received(path, request.len());
     let (bytes, body) = match services::unary(caller, rpc, request, reservation).await? {
         UnaryResponse::Whole(message) => (message.len(), ResponseBody::Message(Some(message))),
-        UnaryResponse::Chunked(bytes, pieces) => {
-            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(pieces))))
+        UnaryResponse::Chunked(bytes, chunks) => {
+            (bytes, ResponseBody::Stream(Box::new(MessageStream::new(chunks))))
         }
     };
     calls.sent(path, bytes);

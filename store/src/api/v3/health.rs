@@ -18,12 +18,12 @@ pub(super) async fn check(
     if !request.service.is_empty() {
         return Err(GrpcStatus::new(GrpcCode::NotFound, "unknown service"));
     }
-    Ok(response(serves(caller)))
+    Ok(response(is_serving(caller)))
 }
 
 /// Returns whether this member counts as serving. As in etcd, it does even without a leader, because a probe
 /// that restarted members for that would only delay the election.
-fn serves(caller: &Caller) -> bool {
+fn is_serving(caller: &Caller) -> bool {
     !caller.shared().is_stalled()
 }
 
@@ -69,14 +69,14 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedRe
             None => None,
         };
         let mut leadership = caller.shared().leadership.subscribe();
-        let now = loop {
-            let now = serves(&caller);
-            if Some(now) != last_sent {
-                break now;
+        let current = loop {
+            let current = is_serving(&caller);
+            if Some(current) != last_sent {
+                break current;
             }
             // This fails only when the member is stopping.
             leadership.changed().await.ok()?;
         };
-        Some((Ok(encode(&response(now))), (caller, requests, Some(SentStatus::Serves(now)), permit)))
+        Some((Ok(encode(&response(current))), (caller, requests, Some(SentStatus::Serves(current)), permit)))
     })))
 }

@@ -24,10 +24,10 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
     if !request.serializable {
         caller.linearize().await?;
     }
-    let begun = now();
-    let answer = read_range(caller, request).await;
-    caller.shared().metrics.keyspace.time_range(answer.is_ok(), now() - begun);
-    answer
+    let started_at = now();
+    let response = read_range(caller, request).await;
+    caller.shared().metrics.keyspace.time_range(response.is_ok(), now() - started_at);
+    response
 }
 
 async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryResponse, GrpcStatus> {
@@ -40,17 +40,17 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryRespo
             if is_grpc { machine.keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)? } else { None };
         if let Some(large) = large {
             drop(machine);
-            caller.shared().metrics.keyspace.read();
+            caller.shared().metrics.keyspace.count_range();
             return range_stream::chunked_response(caller, large);
         }
         machine.keyspace.select(&request)?
     };
-    caller.shared().metrics.keyspace.read();
+    caller.shared().metrics.keyspace.count_range();
     caller
         .encode_loaded(selection.load_cost(), move |caller| {
-            let mut answer = selection.load(&request)?;
-            caller.fill_header(&mut answer.header);
-            Ok(answer)
+            let mut response = selection.load(&request)?;
+            caller.fill_header(&mut response.header);
+            Ok(response)
         })
         .await
         .map(UnaryResponse::Whole)
@@ -59,11 +59,11 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryRespo
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
-    let V3Response::Put(mut answer) = caller.propose(V3Op::Put(request)).await? else {
+    let V3Response::Put(mut response) = caller.propose(V3Op::Put(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.fill_header(&mut answer.header);
-    Ok(answer)
+    caller.fill_header(&mut response.header);
+    Ok(response)
 }
 
 pub(super) async fn delete_range(
@@ -71,11 +71,11 @@ pub(super) async fn delete_range(
     request: DeleteRangeRequest,
 ) -> Result<DeleteRangeResponse, GrpcStatus> {
     check::delete_range(&request)?;
-    let V3Response::DeleteRange(mut answer) = caller.propose(V3Op::DeleteRange(request)).await? else {
+    let V3Response::DeleteRange(mut response) = caller.propose(V3Op::DeleteRange(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.fill_header(&mut answer.header);
-    Ok(answer)
+    caller.fill_header(&mut response.header);
+    Ok(response)
 }
 
 /// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
@@ -85,8 +85,8 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
         Box::pin(restrict_for_worker(caller, &mut request)).await?;
     }
     let Some(reads) = check::as_read_only(&request) else {
-        let answer = write_txn(caller, request).await?;
-        return caller.encode_write_response(&answer).await;
+        let response = write_txn(caller, request).await?;
+        return caller.encode_write_response(&response).await;
     };
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if !reads.are_serializable {
@@ -98,12 +98,12 @@ pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Byte
         keyspace.users().check_txn(&caller.user, &request, keyspace.leases())?;
         keyspace.select_txn(&request)?
     };
-    caller.shared().metrics.keyspace.read_txn(selection.ranges());
+    caller.shared().metrics.keyspace.count_read_txn(selection.ranges());
     caller
         .encode_loaded(selection.load_cost(), move |caller| {
-            let mut answer = selection.load(&request)?;
-            caller.fill_header(&mut answer.header);
-            Ok(answer)
+            let mut response = selection.load(&request)?;
+            caller.fill_header(&mut response.header);
+            Ok(response)
         })
         .await
 }
@@ -122,11 +122,11 @@ pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<Tx
     if check::has_puts(&request) {
         caller.check_quota().await?;
     }
-    let V3Response::Txn(mut answer) = caller.propose(V3Op::Txn(request)).await? else {
+    let V3Response::Txn(mut response) = caller.propose(V3Op::Txn(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
-    caller.fill_header(&mut answer.header);
-    Ok(answer)
+    caller.fill_header(&mut response.header);
+    Ok(response)
 }
 
 /// Compacts the history before a revision. Memory and disk space are freed a little later, even if the client asks to wait for that

@@ -22,18 +22,18 @@ pub(super) async fn encode_blocking(
     api: &ApiContext,
     from: SocketAddr,
     bytes: usize,
-    make: Arc<dyn Fn() -> Result<Bytes, GrpcStatus> + Send + Sync>,
+    encode: Arc<dyn Fn() -> Result<Bytes, GrpcStatus> + Send + Sync>,
 ) -> Result<Bytes, GrpcStatus> {
     let memory = api.admission.response_memory(from);
     let mut needed = bytes;
     loop {
         let mut reservation = memory.reserve(needed).await;
         let permit = api.admission.large_gets.take(needed).await;
-        let make = Arc::clone(&make);
+        let encode = Arc::clone(&encode);
         let task = spawn_blocking(move || {
             // Hold the permit until the work is done, even if the client has disconnected.
             let _permit = permit;
-            make()
+            encode()
         });
         // The task is cancelled only when this member stops.
         let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use super::caller::Caller;
 use super::messages::{EncodedResponses, encode};
-use super::requests::{CallRequests, read};
+use super::requests::{CallRequests, decode_stream_request};
 use crate::api::grpc_status::GrpcStatus;
 use crate::api::worker_access::WorkerRefusal;
 use crate::auth::permission::KeyAccess;
@@ -63,19 +63,19 @@ pub(super) async fn revoke(
 /// Renews one lease for each request on the stream. Responses are sent in the order of the requests.
 pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let permit = caller.take_stream()?;
-    let (answers, mut answered) = mpsc::channel(MAX_RENEWALS_IN_FLIGHT);
-    let state = (caller.clone(), Some(requests), answers.clone());
-    let renewals = unfold(state, |(caller, requests, answers)| async move {
+    let (sender, mut receiver) = mpsc::channel(MAX_RENEWALS_IN_FLIGHT);
+    let state = (caller.clone(), Some(requests), sender.clone());
+    let renewals = unfold(state, |(caller, requests, sender)| async move {
         let mut requests = requests?;
-        let slot = answers.clone().reserve_owned().await.ok()?;
-        let request = read(&caller, "lease-keepalive", requests.next().await).transpose()?;
+        let slot = sender.clone().reserve_owned().await.ok()?;
+        let request = decode_stream_request(&caller, "lease-keepalive", requests.next().await).transpose()?;
         // After an error there is nothing more to read.
         let requests = request.is_ok().then_some(requests);
         let renewal = {
             let caller = caller.clone();
             async move { (slot, async { Ok::<_, GrpcStatus>(encode(&renew(&caller, request?).await?)) }.await) }
         };
-        Some((renewal, (caller, requests, answers)))
+        Some((renewal, (caller, requests, sender)))
     });
     // Renewals run in their own task, each with a reserved slot for its response. They must finish and
     // release their reservations even if the client stops reading.
@@ -87,10 +87,10 @@ pub(super) fn keep_alive(caller: &Caller, requests: CallRequests) -> Result<Enco
         });
         tokio::select! {
             () = renewing => {}
-            () = answers.closed() => {}
+            () = sender.closed() => {}
         }
     });
-    Ok(Box::pin(poll_fn(move |cx| answered.poll_recv(cx))))
+    Ok(Box::pin(poll_fn(move |cx| receiver.poll_recv(cx))))
 }
 
 async fn renew(
@@ -121,8 +121,8 @@ pub(super) async fn time_to_live(
     let shared = caller.shared();
     // Only the leader has the monotonic clock by which leases expire. Followers know the leader's wall clock,
     // which differs from the monotonic clock by any adjustments since the leader started.
-    let leads = shared.leadership.borrow().0.is_leader;
-    let now_ns = if leads { steady_ns() } else { shared.leader_now_ns() };
+    let is_leader = shared.leadership.borrow().0.is_leader;
+    let now_ns = if is_leader { steady_ns() } else { shared.leader_now_ns() };
     let machine = shared.machine.read();
     let users = machine.keyspace.users();
     let leases = machine.keyspace.leases();

@@ -87,12 +87,12 @@ pub(super) async fn alarm(caller: &Caller, request: AlarmRequest) -> Result<Alar
             Ok(AlarmResponse { header: caller.header_now(), alarms: vec![raised] })
         }
         AlarmAction::Deactivate => {
-            let ended = cleared_by(found, member_id, kind);
-            for &RaisedAlarm { member, kind, .. } in &ended {
+            let cleared = cleared_by(found, member_id, kind);
+            for &RaisedAlarm { member, kind, .. } in &cleared {
                 let command = Command::Alarm { member, kind, raise: false, text: String::new() };
                 propose(caller, command).await?;
             }
-            Ok(AlarmResponse { header: caller.header_now(), alarms: to_messages(&ended) })
+            Ok(AlarmResponse { header: caller.header_now(), alarms: to_messages(&cleared) })
         }
     }
 }
@@ -146,9 +146,12 @@ fn alarms(alarms: &Alarms, wanted: Option<AlarmKind>) -> Vec<RaisedAlarm> {
 
 /// Returns the alarms that a request for this member and kind clears. Member 0 means the alarm that names no member. If there is no such alarm,
 /// or no kind is given, it means all members.
-fn cleared_by(found: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
-    let is_one = kind.is_some() && found.iter().any(|alarm| alarm.reported_member == member);
-    found.into_iter().filter(|alarm| alarm.reported_member == member || member == 0 && !is_one).collect()
+fn cleared_by(raised: Vec<RaisedAlarm>, member: u64, kind: Option<AlarmKind>) -> Vec<RaisedAlarm> {
+    let has_exact_match = kind.is_some() && raised.iter().any(|alarm| alarm.reported_member == member);
+    raised
+        .into_iter()
+        .filter(|alarm| alarm.reported_member == member || member == 0 && !has_exact_match)
+        .collect()
 }
 
 /// Transfers leadership to another voter. The call must be sent to the leader.
@@ -220,14 +223,17 @@ mod tests {
     fn alarm_without_a_member_is_cleared_separately() {
         let raised = |member, kind, reported_member| RaisedAlarm { member, kind, reported_member };
         let own = raised(7, AlarmKind::NoSpace, 7);
-        let free = raised(8, AlarmKind::NoSpace, 0);
+        let memberless = raised(8, AlarmKind::NoSpace, 0);
         let other = raised(7, AlarmKind::Corrupt, 7);
-        let ended = |found: &[RaisedAlarm], member, kind| cleared_by(found.to_vec(), member, kind);
-        let full = Some(AlarmKind::NoSpace);
-        assert_eq!(ended(&[own, free], 0, full), [free]);
-        assert_eq!(ended(&[own, free], 7, full), [own]);
-        assert_eq!(ended(&[own], 0, full), [own]);
-        assert_eq!(ended(&[own, free, other], 0, None), [own, free, other]);
-        assert_eq!((own.text(), free.text()), ("memberID:7 alarm:NOSPACE ".into(), "alarm:NOSPACE ".into()));
+        let cleared = |active: &[RaisedAlarm], member, kind| cleared_by(active.to_vec(), member, kind);
+        let no_space = Some(AlarmKind::NoSpace);
+        assert_eq!(cleared(&[own, memberless], 0, no_space), [memberless]);
+        assert_eq!(cleared(&[own, memberless], 7, no_space), [own]);
+        assert_eq!(cleared(&[own], 0, no_space), [own]);
+        assert_eq!(cleared(&[own, memberless, other], 0, None), [own, memberless, other]);
+        assert_eq!(
+            (own.text(), memberless.text()),
+            ("memberID:7 alarm:NOSPACE ".into(), "alarm:NOSPACE ".into())
+        );
     }
 }

@@ -39,11 +39,11 @@ pub(super) fn encode_start(message: &impl prost::Message, more: usize) -> Bytes 
 }
 
 /// Converts a length-prefixed gRPC message to JSON.
-pub(super) fn to_json(kind: &MessageDescriptor, sent: &Bytes) -> Result<String, GrpcStatus> {
+pub(super) fn to_json(descriptor: &MessageDescriptor, encoded: &Bytes) -> Result<String, GrpcStatus> {
     let internal =
         |error: &dyn std::fmt::Display| GrpcStatus::new(GrpcCode::Internal, format!("etcdserver: {error}"));
-    let message =
-        DynamicMessage::decode(kind.clone(), sent.slice(PREFIX_BYTES..)).map_err(|error| internal(&error))?;
+    let message = DynamicMessage::decode(descriptor.clone(), encoded.slice(PREFIX_BYTES..))
+        .map_err(|error| internal(&error))?;
     let mut text = Vec::new();
     let options = SerializeOptions::new().use_proto_field_name(true);
     message
@@ -78,14 +78,14 @@ struct CountedCall {
     api: Arc<ApiContext>,
     path: &'static str,
     sent: CallTraffic,
-    begun: Instant,
+    started_at: Instant,
     failure: Option<GrpcCode>,
 }
 
 impl Drop for CountedCall {
     fn drop(&mut self) {
         let calls = &self.api.handle.shared().metrics.calls;
-        calls.handled(self.path, true, self.begun, self.failure.map(GrpcCode::name));
+        calls.handled(self.path, true, self.started_at, self.failure.map(GrpcCode::name));
     }
 }
 
@@ -104,7 +104,10 @@ impl MessageStream {
         let api = Arc::clone(api);
         let path = rpc.path;
         let [_, sent] = api.handle.shared().metrics.calls.stream(path);
-        MessageStream { counted: Some(CountedCall { api, path, sent, begun: now(), failure: None }), ..self }
+        MessageStream {
+            counted: Some(CountedCall { api, path, sent, started_at: now(), failure: None }),
+            ..self
+        }
     }
 }
 

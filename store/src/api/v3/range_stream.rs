@@ -44,11 +44,11 @@ struct StreamedRange {
 
 impl StreamedRange {
     async fn open(caller: Caller, requests: CallRequests) -> Result<StreamedRange, GrpcStatus> {
-        let (request, arrived) = only_request(&caller, requests).await?;
+        let (request, receive_memory) = only_request(&caller, requests).await?;
         let memory = caller
             .reserve_for_decoding(request.len() + parsed_bytes(PATH, &request, caller.api.v3.max_txn_ops)?)
             .await;
-        drop(arrived);
+        drop(receive_memory);
         let request = decode(request)?;
         check::range(&request)?;
         check_streamable(&request)?;
@@ -60,7 +60,7 @@ impl StreamedRange {
             keyspace.users().check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
             keyspace.open_range(&request)?
         };
-        caller.shared().metrics.keyspace.read();
+        caller.shared().metrics.keyspace.count_range();
         Ok(StreamedRange { caller, request, rest: Some(cursor), _memory: memory })
     }
 
@@ -96,7 +96,7 @@ pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<
         let text = format!("grpc: a list of {length} bytes is too large for one message: read it in pages");
         return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, text));
     }
-    let pieces = try_unfold((caller.clone(), Some(cursor), bytes), |(caller, cursor, left)| async move {
+    let chunks = try_unfold((caller.clone(), Some(cursor), bytes), |(caller, cursor, left)| async move {
         if left == 0 {
             return Ok(None);
         }
@@ -110,7 +110,7 @@ pub(super) fn chunked_response(caller: &Caller, range: MeasuredRange) -> Result<
         let left = left.checked_sub(piece.len()).ok_or_else(GrpcStatus::unexpected_result)?;
         Ok::<_, GrpcStatus>(Some((piece, (caller, rest, left))))
     });
-    Ok(UnaryResponse::Chunked(length, Box::pin(once(std::future::ready(Ok(start))).chain(pieces))))
+    Ok(UnaryResponse::Chunked(length, Box::pin(once(std::future::ready(Ok(start))).chain(chunks))))
 }
 
 /// Reads and encodes a chunk. Also returns the rest of the range.
@@ -138,10 +138,11 @@ async fn only_request(
     caller: &Caller,
     mut requests: CallRequests,
 ) -> Result<(Bytes, Reservation), GrpcStatus> {
-    let late = |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
+    let timed_out =
+        |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
     let request = timeout(body_timeout(caller.api.v3.max_request_bytes), requests.next_with_reservation())
         .await
-        .map_err(late)?;
+        .map_err(timed_out)?;
     request?.ok_or_else(|| GrpcStatus::new(GrpcCode::Internal, "grpc: the call has no request"))
 }
 

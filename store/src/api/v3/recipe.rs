@@ -62,12 +62,12 @@ impl QueuedKey {
         let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
         let txn = if_created_at(&key, 0, Request::RequestPut(put), Some(Request::RequestRange(get)));
         // etcd's recipes drop the gRPC code of this error, so do the same.
-        let answer = kv::write_txn(caller, txn).await.map_err(|status| match status.code {
+        let txn_response = kv::write_txn(caller, txn).await.map_err(|status| match status.code {
             GrpcCode::NotFound => GrpcStatus::new(GrpcCode::Unknown, status.message),
             _ => status,
         })?;
-        let revision = answer.header.map_or(0, |header| header.revision);
-        let found = answer.responses.into_iter().find_map(|response| match response.response {
+        let revision = txn_response.header.map_or(0, |header| header.revision);
+        let found = txn_response.responses.into_iter().find_map(|response| match response.response {
             Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => None,
         });
@@ -79,7 +79,7 @@ impl QueuedKey {
     /// Waits until all older keys have been deleted.
     pub(super) async fn wait(&self) -> Result<(), GrpcStatus> {
         loop {
-            let (revision, before) = {
+            let (revision, predecessor) = {
                 let found = self.local_range(&RangeRequest {
                     max_create_revision: self.created - 1,
                     sort_order: SortOrder::Descend as i32,
@@ -87,9 +87,9 @@ impl QueuedKey {
                 })?;
                 (found.header.map_or(0, |header| header.revision), found.kvs.into_iter().next())
             };
-            let Some(before) = before else { return Ok(()) };
+            let Some(predecessor) = predecessor else { return Ok(()) };
             let watch = WatchCreateRequest {
-                key: before.key,
+                key: predecessor.key,
                 start_revision: revision + 1,
                 filters: vec![FilterType::Noput as i32],
                 ..WatchCreateRequest::default()

@@ -20,16 +20,16 @@ use crate::wire::v3_request::POOL;
 pub(super) fn info(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
     let permit = caller.take_stream()?;
     Ok(Box::pin(unfold((requests, permit), |(mut requests, permit)| async move {
-        let answer = match requests.next().await {
+        let response = match requests.next().await {
             Ok(None) => return None,
-            Ok(Some(request)) => decode(request).map(|request| encode(&answer(request))),
+            Ok(Some(request)) => decode(request).map(|request| encode(&respond_to(request))),
             Err(status) => Err(status),
         };
-        Some((answer, (requests, permit)))
+        Some((response, (requests, permit)))
     })))
 }
 
-fn answer(request: ServerReflectionRequest) -> ServerReflectionResponse {
+fn respond_to(request: ServerReflectionRequest) -> ServerReflectionResponse {
     let found = match &request.message_request {
         Some(MessageRequest::ListServices(_)) => Ok(services()),
         Some(MessageRequest::FileByFilename(name)) => {
@@ -62,12 +62,12 @@ fn services() -> MessageResponse {
 
 /// Returns whether a file defines a service, message or enum of that name, or a method of such a service.
 fn defines(file: &FileDescriptor, name: &str) -> bool {
-    let is_it = |full_name: &str| {
+    let matches_name = |full_name: &str| {
         name == full_name || name.strip_prefix(full_name).is_some_and(|rest| rest.starts_with('.'))
     };
-    file.services().any(|service| is_it(service.full_name()))
-        || file.messages().any(|message| is_it(message.full_name()))
-        || file.enums().any(|one| is_it(one.full_name()))
+    file.services().any(|service| matches_name(service.full_name()))
+        || file.messages().any(|message| matches_name(message.full_name()))
+        || file.enums().any(|one| matches_name(one.full_name()))
 }
 
 /// Returns the descriptors of a file and of all files that it imports.
@@ -88,7 +88,7 @@ mod tests {
 
     fn ask(request: MessageRequest) -> MessageResponse {
         let request = ServerReflectionRequest { message_request: Some(request), ..Default::default() };
-        answer(request).message_response.unwrap_or_else(|| panic!("no answer"))
+        respond_to(request).message_response.unwrap_or_else(|| panic!("no answer"))
     }
 
     #[test]

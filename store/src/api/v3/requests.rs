@@ -46,7 +46,7 @@ impl CallRequests {
 
 /// Decodes a request of a stream. An unreadable request ends the stream. Unless the client disconnected or
 /// timed out, the failure is counted under `api`, which is etcd's metrics label for the stream.
-pub(super) fn read<M: prost::Message + Default>(
+pub(super) fn decode_stream_request<M: prost::Message + Default>(
     caller: &Caller,
     api: &str,
     request: Result<Option<Bytes>, GrpcStatus>,
@@ -103,7 +103,7 @@ impl RequestFrames {
 
     /// Returns the next message with its memory reservation, or `None` at the end of the body.
     pub(super) async fn next(&mut self) -> Result<Option<(Bytes, Reservation)>, GrpcStatus> {
-        let mut begun = now();
+        let mut started_at = now();
         loop {
             if let Some(message) = self.take()? {
                 if let Some(received) = &self.received {
@@ -112,25 +112,25 @@ impl RequestFrames {
                 return Ok(Some((message, std::mem::take(&mut self.reservation))));
             }
             if self.reserve().await? {
-                begun = now();
+                started_at = now();
             }
-            let read = self.whole.len() + self.partial.len();
-            let late =
+            let buffered_bytes = self.whole.len() + self.partial.len();
+            let timed_out =
                 |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
-            let frame = if self.is_stream && read == 0 {
+            let frame = if self.is_stream && buffered_bytes == 0 {
                 // No timeout: a stream may be idle for hours.
                 self.body.frame().await
             } else {
-                let limit = || time_until(begun + body_timeout(read));
-                within(limit, self.body.frame()).await.map_err(late)?
+                let time_left = || time_until(started_at + body_timeout(buffered_bytes));
+                within(time_left, self.body.frame()).await.map_err(timed_out)?
             };
             let Some(frame) = frame else {
-                let broken =
+                let truncated =
                     || GrpcStatus::new(GrpcCode::Internal, "grpc: the request ends within a message");
-                return if read == 0 { Ok(None) } else { Err(broken()) };
+                return if buffered_bytes == 0 { Ok(None) } else { Err(truncated()) };
             };
-            let gone = |error: hyper::Error| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
-            if let Ok(data) = frame.map_err(gone)?.into_data() {
+            let disconnected = |error: hyper::Error| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
+            if let Ok(data) = frame.map_err(disconnected)?.into_data() {
                 self.add(data);
             }
         }
@@ -138,8 +138,8 @@ impl RequestFrames {
 
     /// Reserves memory for a partly received message. Returns whether it had to wait.
     async fn reserve(&mut self) -> Result<bool, GrpcStatus> {
-        let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
-        let length = message_length(read, self.max_bytes)?.filter(|length| *length > UNCOUNTED_BYTES);
+        let buffered: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
+        let length = message_length(buffered, self.max_bytes)?.filter(|length| *length > UNCOUNTED_BYTES);
         let Some(length) = length else { return Ok(false) };
         let connection = self.body.connection();
         // Boxed, so that the futures of small calls stay small.
@@ -158,9 +158,9 @@ impl RequestFrames {
 
     /// Removes and returns the next message if it has been received completely.
     fn take(&mut self) -> Result<Option<Bytes>, GrpcStatus> {
-        let read: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
-        let Some(length) = message_length(read, self.max_bytes)? else { return Ok(None) };
-        if read.len() < PREFIX_BYTES + length {
+        let buffered: &[u8] = if self.partial.is_empty() { &self.whole } else { &self.partial };
+        let Some(length) = message_length(buffered, self.max_bytes)? else { return Ok(None) };
+        if buffered.len() < PREFIX_BYTES + length {
             return Ok(None);
         }
         if !self.partial.is_empty() {
@@ -172,8 +172,8 @@ impl RequestFrames {
 }
 
 /// Parses the length prefix at the start of `buffered`. Returns `None` if the prefix is incomplete.
-fn message_length(read: &[u8], max_bytes: usize) -> Result<Option<usize>, GrpcStatus> {
-    let Some(&[compressed, a, b, c, d]) = read.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+fn message_length(buffered: &[u8], max_bytes: usize) -> Result<Option<usize>, GrpcStatus> {
+    let Some(&[compressed, a, b, c, d]) = buffered.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
     if compressed != 0 {
         return Err(GrpcStatus::new(GrpcCode::Unimplemented, "grpc: compressed requests are not supported"));
     }

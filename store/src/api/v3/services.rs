@@ -58,8 +58,8 @@ pub(super) async fn unary(
     let path = rpc.path;
     let _memory = caller.reserve_for_decoding(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
     if !path.starts_with("/etcdserverpb.KV/") {
-        let may_last_for_ever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
-        let _reservation = (!may_last_for_ever).then_some(reservation);
+        let may_block_forever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
+        let _reservation = (!may_block_forever).then_some(reservation);
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryResponse::Whole);
     }
     // Keys and values are slices of the request, so a write holds its reservation while it is queued, and no
@@ -69,17 +69,17 @@ pub(super) async fn unary(
     let whole = match path {
         "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
-            let answer = kv::put(caller, decode(request)?).await?;
-            caller.encode_write_response(&answer).await
+            let response = kv::put(caller, decode(request)?).await?;
+            caller.encode_write_response(&response).await
         }
         "/etcdserverpb.KV/DeleteRange" => {
-            let answer = kv::delete_range(caller, decode(request)?).await?;
-            caller.encode_write_response(&answer).await
+            let response = kv::delete_range(caller, decode(request)?).await?;
+            caller.encode_write_response(&response).await
         }
         "/etcdserverpb.KV/Txn" => kv::txn(caller, decode(request)?).await,
         "/etcdserverpb.KV/Compact" => {
-            let answer = kv::compact(caller, decode(request)?).await?;
-            caller.encode(&answer).await
+            let response = kv::compact(caller, decode(request)?).await?;
+            caller.encode(&response).await
         }
         _ => Err(unknown(path)),
     };

@@ -51,9 +51,9 @@ impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
         self.left = self.left.saturating_sub(self.chunk.len() as u64);
         let blob = std::mem::take(&mut self.chunk).into();
-        let answer = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
+        let response = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
         // This fails when the client has disconnected.
-        self.sender.blocking_send(Ok(encode(&answer))).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.sender.blocking_send(Ok(encode(&response))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 }
 

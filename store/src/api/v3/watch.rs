@@ -16,7 +16,7 @@ use futures_util::stream::unfold;
 
 use super::caller::Caller;
 use super::messages::EncodedResponses;
-use super::requests::{CallRequests, read};
+use super::requests::{CallRequests, decode_stream_request};
 use crate::api::admission::permits::StreamPermit;
 use crate::api::grpc_status::GrpcStatus;
 use crate::api::worker_access;
@@ -49,7 +49,7 @@ struct WatchCall {
 
 /// Serves a stream of watches.
 pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
-    let watching = WatchCall {
+    let call = WatchCall {
         caller: caller.clone(),
         requests,
         has_ended: false,
@@ -59,9 +59,9 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedRe
         parts: Vec::new().into_iter(),
         _permit: caller.take_stream()?,
     };
-    Ok(Box::pin(unfold(watching, |mut watching| async move {
-        let answer = watching.next().await;
-        Some((answer, watching))
+    Ok(Box::pin(unfold(call, |mut call| async move {
+        let response = call.next().await;
+        Some((response, call))
     })))
 }
 
@@ -72,32 +72,33 @@ impl WatchCall {
             return self.caller.encode(&part).await;
         }
         loop {
-            let is_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
-            let request =
-                if let Some(request) = is_ahead.then(|| self.requests.next().now_or_never()).flatten() {
-                    self.ahead += 1;
-                    request
-                } else {
-                    tokio::select! {
-                        biased;
-                        notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
-                            let is_response = !matches!(notice.content, NotificationContent::Events { .. });
-                            self.ahead = self.ahead.saturating_sub(is_response.into());
-                            let most = self.caller.api.v3.max_request_bytes;
-                            let mut parts = split(self.response(notice), most).into_iter();
-                            let Some(first) = parts.next() else { continue };
-                            self.parts = parts;
-                            return self.caller.encode(&first).await;
-                        }
-                        request = self.requests.next(), if !self.has_ended => {
-                            // No notification is pending. Resetting the count also discards requests that get
-                            // no response.
-                            self.ahead = 0;
-                            request
-                        }
+            let can_read_ahead = !self.has_ended && self.ahead < REQUESTS_AHEAD;
+            let request = if let Some(request) =
+                can_read_ahead.then(|| self.requests.next().now_or_never()).flatten()
+            {
+                self.ahead += 1;
+                request
+            } else {
+                tokio::select! {
+                    biased;
+                    notice = poll_fn(|cx| self.stream.poll_next(cx)) => {
+                        let is_response = !matches!(notice.content, NotificationContent::Events { .. });
+                        self.ahead = self.ahead.saturating_sub(is_response.into());
+                        let max_bytes = self.caller.api.v3.max_request_bytes;
+                        let mut parts = split(self.response(notice), max_bytes).into_iter();
+                        let Some(first) = parts.next() else { continue };
+                        self.parts = parts;
+                        return self.caller.encode(&first).await;
                     }
-                };
-            match read(&self.caller, "watch", request)? {
+                    request = self.requests.next(), if !self.has_ended => {
+                        // No notification is pending. Resetting the count also discards requests that get
+                        // no response.
+                        self.ahead = 0;
+                        request
+                    }
+                }
+            };
+            match decode_stream_request(&self.caller, "watch", request)? {
                 Some(request) => {
                     if let Some(refused) = self.submit(request) {
                         self.ahead = self.ahead.saturating_sub(1);
@@ -156,54 +157,54 @@ impl WatchCall {
     /// Builds the response for a notification, and also returns whether the client accepts fragments.
     fn response(&self, notice: Notification) -> (WatchResponse, bool) {
         let Notification { id: watch_id, revision, content } = notice;
-        let mut answer =
+        let mut response =
             WatchResponse { header: self.caller.header(revision), watch_id, ..WatchResponse::default() };
         match content {
-            NotificationContent::Created => answer.created = true,
+            NotificationContent::Created => response.created = true,
             NotificationContent::Refused(refused) => {
-                answer.created = true;
-                answer.canceled = true;
-                answer.cancel_reason = refused.to_string();
+                response.created = true;
+                response.canceled = true;
+                response.cancel_reason = refused.to_string();
             }
             NotificationContent::Canceled(compacted) => {
-                answer.canceled = true;
-                answer.compact_revision = compacted;
+                response.canceled = true;
+                response.compact_revision = compacted;
             }
             NotificationContent::Progress => {}
             NotificationContent::Events { events, options } => {
-                answer.events = events.iter().map(|event| message(event, options.prev_kv)).collect();
-                return (answer, options.fragment);
+                response.events = events.iter().map(|event| to_proto_event(event, options.prev_kv)).collect();
+                return (response, options.fragment);
             }
         }
-        (answer, false)
+        (response, false)
     }
 }
 
-fn message(event: &WatchEvent, with_before: bool) -> mvccpb::Event {
+fn to_proto_event(event: &WatchEvent, with_prev_kv: bool) -> mvccpb::Event {
     let kind = if event.change.record.is_delete { EventType::Delete } else { EventType::Put };
-    let prev_kv = event.prev_kv.as_ref().filter(|_| with_before).cloned();
+    let prev_kv = event.prev_kv.as_ref().filter(|_| with_prev_kv).cloned();
     mvccpb::Event { r#type: kind as i32, kv: Some(event.change.kv().clone()), prev_kv }
 }
 
 /// Splits a response into fragments of at most about `max_bytes` bytes, if it is large and the client accepts
 /// fragments.
-fn split((answer, in_parts): (WatchResponse, bool), max_bytes: usize) -> Vec<WatchResponse> {
+fn split((response, accepts_fragments): (WatchResponse, bool), max_bytes: usize) -> Vec<WatchResponse> {
     use prost::Message as _;
 
-    if !in_parts || answer.encoded_len() < max_bytes {
-        return vec![answer];
+    if !accepts_fragments || response.encoded_len() < max_bytes {
+        return vec![response];
     }
-    let WatchResponse { header, watch_id, events, .. } = answer;
+    let WatchResponse { header, watch_id, events, .. } = response;
     let part = || WatchResponse { header, watch_id, fragment: true, ..WatchResponse::default() };
     let mut parts = vec![part()];
     let mut bytes = 0;
     for event in events {
-        let more = event.encoded_len();
-        if bytes > 0 && bytes + more >= max_bytes {
+        let event_bytes = event.encoded_len();
+        if bytes > 0 && bytes + event_bytes >= max_bytes {
             parts.push(part());
             bytes = 0;
         }
-        bytes += more;
+        bytes += event_bytes;
         if let Some(last) = parts.last_mut() {
             last.events.push(event);
         }
@@ -225,12 +226,13 @@ mod tests {
             kv: Some(mvccpb::KeyValue { value: vec![1; bytes].into(), ..Default::default() }),
             ..Default::default()
         };
-        let answer = WatchResponse { events: [70, 30, 200, 5].map(event).into(), ..WatchResponse::default() };
-        assert_eq!(split((answer.clone(), false), 100), vec![answer.clone()]);
-        let parts = split((answer.clone(), true), 100);
-        let shown: Vec<_> = parts.iter().map(|part| (part.events.len(), part.fragment)).collect();
-        assert_eq!(shown, [(1, true), (1, true), (1, true), (1, false)]);
+        let response =
+            WatchResponse { events: [70, 30, 200, 5].map(event).into(), ..WatchResponse::default() };
+        assert_eq!(split((response.clone(), false), 100), vec![response.clone()]);
+        let parts = split((response.clone(), true), 100);
+        let summary: Vec<_> = parts.iter().map(|part| (part.events.len(), part.fragment)).collect();
+        assert_eq!(summary, [(1, true), (1, true), (1, true), (1, false)]);
         let events: Vec<_> = parts.into_iter().flat_map(|part| part.events).collect();
-        assert_eq!(events, answer.events);
+        assert_eq!(events, response.events);
     }
 }

@@ -27,7 +27,7 @@ struct LineCounts {
 
 #[derive(Debug, Default)]
 struct LineCount {
-    since: u64,
+    window_start: u64,
     logged: Vec<String>,
     held_back: u64,
 }
@@ -44,8 +44,8 @@ impl WarningLimiter {
         let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = counts.now;
         let count = counts.by_call_site.entry((file, line)).or_default();
-        if now - count.since >= WINDOW {
-            count.since = now;
+        if now - count.window_start >= WINDOW {
+            count.window_start = now;
             count.logged = Vec::new();
         }
         if count.logged.len() >= BURST || count.logged.iter().any(|logged| logged == text) {
@@ -82,8 +82,8 @@ impl Drain for ToTracing {
     type Err = Never;
 
     fn log(&self, record: &Record<'_>, _: &OwnedKVList) -> Result<(), Never> {
-        let verbose = !matches!(record.level(), Level::Critical | Level::Error | Level::Warning);
-        if verbose && !tracing::enabled!(target: "raft", tracing::Level::DEBUG) {
+        let is_verbose = !matches!(record.level(), Level::Critical | Level::Error | Level::Warning);
+        if is_verbose && !tracing::enabled!(target: "raft", tracing::Level::DEBUG) {
             return Ok(());
         }
         let mut fields = FieldText(String::new());

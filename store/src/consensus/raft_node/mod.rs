@@ -315,8 +315,8 @@ impl<L: LogStore> RaftNode<L> {
     pub fn has_caught_up(&self, id: u64) -> bool {
         let committed = self.raw.raft.raft_log.committed;
         self.raw.raft.prs().get(id).is_some_and(|progress| {
-            let follows = progress.state == ProgressState::Replicate && progress.recent_active;
-            follows && progress.matched + MAX_PROMOTION_LAG >= committed
+            let is_replicating = progress.state == ProgressState::Replicate && progress.recent_active;
+            is_replicating && progress.matched + MAX_PROMOTION_LAG >= committed
         })
     }
 
@@ -371,7 +371,7 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Transfers leadership to the most up-to-date voter, preferring active ones. `allowed_ids` limits the
     /// candidates. Returns the ID of the chosen voter, if there is one.
-    pub fn transfer_leadership(&mut self, among: Option<&[u64]>) -> Option<u64> {
+    pub fn transfer_leadership(&mut self, allowed_ids: Option<&[u64]>) -> Option<u64> {
         if !self.leadership().is_leader {
             return None;
         }
@@ -380,7 +380,7 @@ impl<L: LogStore> RaftNode<L> {
         let is_candidate = |id: &u64| {
             *id != me
                 && members.conf().voters().contains(*id)
-                && among.is_none_or(|wanted| wanted.contains(id))
+                && allowed_ids.is_none_or(|wanted| wanted.contains(id))
         };
         let candidates = members.iter().filter(|(id, _)| is_candidate(id));
         let (&to, _) = candidates.max_by_key(|(_, progress)| (progress.recent_active, progress.matched))?;
@@ -480,7 +480,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Returns whether all messages that carry a term are held until a disk write completes. The leader then
     /// gets no responses from this member, and sends it no entries.
     pub fn is_holding_messages(&self) -> bool {
-        self.pending_readies.front().is_some_and(|unsaved| unsaved.ready <= self.messages_wait_for)
+        self.pending_readies.front().is_some_and(|pending| pending.ready <= self.messages_wait_for)
     }
 
     /// Index of the last entry that the log has made durable.
@@ -494,14 +494,14 @@ impl<L: LogStore> RaftNode<L> {
     /// [`RaftNodeError`]; the member must stop.
     pub fn process(&mut self) -> Result<Option<Effects>, RaftNodeError> {
         let mut effects = Effects::default();
-        let mut is_busy = self.advance_persisted(&mut effects.messages)?;
+        let mut made_progress = self.advance_persisted(&mut effects.messages)?;
         if self.raw.has_ready() {
-            is_busy = true;
+            made_progress = true;
             self.write(&mut effects)?;
             self.advance_persisted(&mut effects.messages)?;
         }
         self.add_committed(&mut effects.committed)?;
-        Ok((is_busy || !effects.committed.is_empty()).then_some(effects))
+        Ok((made_progress || !effects.committed.is_empty()).then_some(effects))
     }
 
     /// Returns the messages whose entries have become durable, and whether there is more to process.
@@ -525,8 +525,8 @@ impl<L: LogStore> RaftNode<L> {
         }
         let change = entries.iter().rfind(|entry| is_change(entry));
         self.pending_change = change.map(|entry| entry.index).or(self.pending_change);
-        let saves_commit = self.must_persist_commit();
-        if saves_commit {
+        let must_sync_commit = self.must_persist_commit();
+        if must_sync_commit {
             self.messages_wait_for = ready.number();
             self.entries_wait_for = ready.number();
         }
@@ -542,7 +542,7 @@ impl<L: LogStore> RaftNode<L> {
         }
         let log = &mut self.raw.mut_store().log;
         if !entries.is_empty() || hard_state.is_some() {
-            log.append(entries, hard_state.as_ref(), ready.must_sync() || saves_commit)?;
+            log.append(entries, hard_state.as_ref(), ready.must_sync() || must_sync_commit)?;
         }
         let number = ready.number();
         self.pending_readies.push_back(PendingReady {
@@ -592,38 +592,38 @@ impl<L: LogStore> RaftNode<L> {
     }
 
     /// Holds a message until the `Ready` with this number is durable. If it already is, adds the message to `send_now`.
-    fn send_after(&mut self, ready: u64, mut message: Message, at_once: &mut Vec<Message>) {
+    fn send_after(&mut self, ready: u64, mut message: Message, send_now: &mut Vec<Message>) {
         self.fix_append_start(&mut message);
-        match self.pending_readies.binary_search_by_key(&ready, |unsaved| unsaved.ready) {
+        match self.pending_readies.binary_search_by_key(&ready, |pending| pending.ready) {
             Ok(at) => self.pending_readies[at].messages.push(message),
-            Err(_) => at_once.push(message),
+            Err(_) => send_now.push(message),
         }
     }
 
     /// Reports each `Ready` that has become durable to raft, and adds the messages that waited for it to
     /// `messages`. Returns whether any `Ready` has become durable.
     fn advance_persisted(&mut self, messages: &mut Vec<Message>) -> Result<bool, RaftNodeError> {
-        let saved = self.raw.mut_store().log.appends_synced()?;
-        let mut is_any = false;
-        while self.pending_readies.front().is_some_and(|unsaved| unsaved.appends <= saved) {
-            let Some(unsaved) = self.pending_readies.pop_front() else { break };
-            is_any = true;
-            self.raw.on_persist_ready(unsaved.ready);
-            messages.extend(unsaved.messages);
+        let synced_appends = self.raw.mut_store().log.appends_synced()?;
+        let mut has_advanced = false;
+        while self.pending_readies.front().is_some_and(|pending| pending.appends <= synced_appends) {
+            let Some(pending) = self.pending_readies.pop_front() else { break };
+            has_advanced = true;
+            self.raw.on_persist_ready(pending.ready);
+            messages.extend(pending.messages);
         }
-        if is_any {
+        if has_advanced {
             self.advance_applied();
         }
-        Ok(is_any)
+        Ok(has_advanced)
     }
 
     /// Turns `entries` into the next committed entries to apply, and applies their membership changes to
     /// raft. Drops the entries that were already returned, and reads from the log if the next committed entry
     /// is missing.
     fn add_committed(&mut self, entries: &mut Vec<Entry>) -> Result<(), RaftNodeError> {
-        let is_saving =
-            self.pending_readies.front().is_some_and(|unsaved| unsaved.ready <= self.entries_wait_for);
-        if is_saving || self.must_persist_commit() {
+        let is_syncing_commit =
+            self.pending_readies.front().is_some_and(|pending| pending.ready <= self.entries_wait_for);
+        if is_syncing_commit || self.must_persist_commit() {
             entries.clear();
             return Ok(());
         }

@@ -29,7 +29,7 @@ fn start(log: MemLog, applied: Position) -> Result<RaftNode<MemLog>, RaftNodeErr
 
 fn mismatch(log: MemLog, applied: Position) -> LogMismatch {
     match start(log, applied).err() {
-        Some(RaftNodeError::LogMismatch(misfit)) => misfit,
+        Some(RaftNodeError::LogMismatch(mismatch)) => mismatch,
         other => panic!("{other:?}"),
     }
 }
@@ -44,18 +44,18 @@ fn marked() -> MemLog {
 
 /// Returns the log as it is after a power loss that follows the installation of a snapshot.
 fn replaced() -> MemLog {
-    let mut core = start(log(), OLD).unwrap();
+    let mut node = start(log(), OLD).unwrap();
     let mut message = Message { from: 2, to: 1, term: 2, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
     let meta = message.mut_snapshot().mut_metadata();
     meta.index = NEW.index;
     meta.term = NEW.term;
     meta.set_conf_state(ConfState { voters: vec![1, 2, 3], ..ConfState::default() });
-    core.step(message).unwrap();
-    assert!(core.process().unwrap().unwrap().snapshot.is_some());
-    let mut left = core.log().clone();
-    left.crash();
-    left
+    node.step(message).unwrap();
+    assert!(node.process().unwrap().unwrap().snapshot.is_some());
+    let mut crashed_log = node.log().clone();
+    crashed_log.crash();
+    crashed_log
 }
 
 /// Returns the truncation position, the last index, and the position of the snapshot that is being installed.
@@ -118,6 +118,6 @@ fn a_log_that_has_lost_entries_is_refused() {
 
 #[test]
 fn an_empty_log_begins_at_the_position_of_the_applied_state() {
-    let core = start(MemLog::default(), OLD).unwrap();
-    assert_eq!(core.log().truncated(), OLD);
+    let node = start(MemLog::default(), OLD).unwrap();
+    assert_eq!(node.log().truncated(), OLD);
 }

@@ -167,18 +167,18 @@ impl<L: LogStore> Storage for RaftStorage<L> {
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
         let mut snapshots = self.snapshots.borrow_mut();
-        let least = request_index.max(self.log.truncated().index);
+        let min_index = request_index.max(self.log.truncated().index);
         // A member refuses a snapshot whose configuration does not include it. Without this check, a snapshot
         // from before the member joined would be resent forever.
-        let serves = |snapshot: &Snapshot| {
+        let is_usable = |snapshot: &Snapshot| {
             let meta = snapshot.get_metadata();
-            meta.index >= least && change::from_conf_state(meta.get_conf_state()).has(to)
+            meta.index >= min_index && change::from_conf_state(meta.get_conf_state()).has(to)
         };
         match &snapshots.ready {
-            Some(snapshot) if serves(snapshot) => Ok(snapshot.clone()),
+            Some(snapshot) if is_usable(snapshot) => Ok(snapshot.clone()),
             _ => {
                 snapshots.ready = None;
-                snapshots.wanted = Some(SnapshotRequest { index: least });
+                snapshots.wanted = Some(SnapshotRequest { index: min_index });
                 Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable))
             }
         }

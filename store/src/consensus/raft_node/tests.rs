@@ -31,15 +31,15 @@ fn entry(data: Bytes) -> Entry {
 const START: Position = Position { index: 3, term: 1 };
 
 struct TestMember {
-    core: RaftNode<MemLog>,
+    node: RaftNode<MemLog>,
     /// The index and the data of each applied entry.
     applied: Vec<(u64, Vec<u8>)>,
 }
 
 /// Processes all pending work, and returns the messages to send.
-fn sent(core: &mut RaftNode<MemLog>) -> Vec<Message> {
+fn drain_messages(node: &mut RaftNode<MemLog>) -> Vec<Message> {
     let mut sent = Vec::new();
-    while let Some(effects) = core.process().unwrap() {
+    while let Some(effects) = node.process().unwrap() {
         sent.extend(effects.messages);
     }
     sent
@@ -56,7 +56,7 @@ struct TestCluster {
     leaders: BTreeMap<u64, u64>,
 }
 
-fn core(id: u64, applied: Position, log: MemLog) -> RaftNode<MemLog> {
+fn new_node(id: u64, applied: Position, log: MemLog) -> RaftNode<MemLog> {
     let fixed_election_ticks = Some(10 + usize::try_from(id).unwrap() * 2);
     let config = RaftNodeConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
     RaftNode::new(&config, vec![1, 2, 3], applied, log).unwrap()
@@ -69,7 +69,8 @@ fn encode(applied: &[(u64, Vec<u8>)]) -> Vec<u8> {
 
 impl TestCluster {
     fn new(seed: u64) -> TestCluster {
-        let member = |id| (id, TestMember { core: core(id, START, MemLog::default()), applied: Vec::new() });
+        let member =
+            |id| (id, TestMember { node: new_node(id, START, MemLog::default()), applied: Vec::new() });
         TestCluster {
             members: [1, 2, 3].into_iter().map(member).collect(),
             in_flight: Vec::new(),
@@ -82,7 +83,7 @@ impl TestCluster {
 
     fn process(&mut self, id: u64) {
         let member = self.members.get_mut(&id).unwrap();
-        while let Some(effects) = member.core.process().unwrap() {
+        while let Some(effects) = member.node.process().unwrap() {
             self.in_flight.extend(effects.messages);
             if let Some(snapshot) = effects.snapshot {
                 member.applied = serde_json::from_slice(snapshot.get_data()).unwrap();
@@ -90,47 +91,53 @@ impl TestCluster {
             for entry in effects.committed {
                 assert!(entry.index > member.applied.last().map_or(START.index, |(index, _)| *index));
                 let data = entry.data.to_vec();
-                let promised = self.committed.entry(entry.index).or_insert_with(|| data.clone());
-                assert_eq!(*promised, data, "member {id} applied something else at {}", entry.index);
+                let committed_data = self.committed.entry(entry.index).or_insert_with(|| data.clone());
+                assert_eq!(*committed_data, data, "member {id} applied something else at {}", entry.index);
                 member.applied.push((entry.index, data));
-                member.core.record_applied(entry.index);
+                member.node.record_applied(entry.index);
             }
         }
-        if member.core.take_snapshot_request().is_some() {
+        if member.node.take_snapshot_request().is_some() {
             let index = member.applied.last().map_or(START.index, |(index, _)| *index);
-            let term = member.core.log().term(index).unwrap().unwrap_or(START.term);
-            member.core.provide_snapshot(Position { index, term }, encode(&member.applied));
+            let term = member.node.log().term(index).unwrap().unwrap_or(START.term);
+            member.node.provide_snapshot(Position { index, term }, encode(&member.applied));
         }
-        let now = member.core.leadership();
-        if now.is_leader {
-            assert_eq!(*self.leaders.entry(now.term).or_insert(id), id, "two leaders in term {}", now.term);
+        let leadership = member.node.leadership();
+        if leadership.is_leader {
+            assert_eq!(
+                *self.leaders.entry(leadership.term).or_insert(id),
+                id,
+                "two leaders in term {}",
+                leadership.term
+            );
         }
     }
 
     fn deliver(&mut self) {
-        let mut wire = std::mem::take(&mut self.in_flight);
-        while !wire.is_empty() {
-            let at = usize::try_from(self.rng.below(wire.len().min(3) as u64)).unwrap();
-            let message = wire.remove(at);
-            let lost = self.partitioned.is_some_and(|cut| message.to == cut || message.from == cut)
-                || self.rng.below(20) == 0;
+        let mut in_flight = std::mem::take(&mut self.in_flight);
+        while !in_flight.is_empty() {
+            let at = usize::try_from(self.rng.below(in_flight.len().min(3) as u64)).unwrap();
+            let message = in_flight.remove(at);
+            let lost =
+                self.partitioned.is_some_and(|isolated| message.to == isolated || message.from == isolated)
+                    || self.rng.below(20) == 0;
             let to = message.to;
             let is_snapshot = message.get_msg_type() == raft::eraftpb::MessageType::MsgSnapshot;
             if lost {
                 // The sender of a snapshot notices that it did not arrive, and must tell raft.
                 if is_snapshot {
-                    self.members.get_mut(&message.from).unwrap().core.report_snapshot(to, false);
+                    self.members.get_mut(&message.from).unwrap().node.report_snapshot(to, false);
                 }
                 continue;
             }
             if self.rng.below(20) == 0 {
-                self.members.get_mut(&to).unwrap().core.step(message.clone()).unwrap();
+                self.members.get_mut(&to).unwrap().node.step(message.clone()).unwrap();
             }
             let from = message.from;
-            self.members.get_mut(&to).unwrap().core.step(message).unwrap();
+            self.members.get_mut(&to).unwrap().node.step(message).unwrap();
             self.process(to);
             if is_snapshot {
-                self.members.get_mut(&from).unwrap().core.report_snapshot(to, true);
+                self.members.get_mut(&from).unwrap().node.report_snapshot(to, true);
             }
         }
     }
@@ -139,7 +146,7 @@ impl TestCluster {
     /// state returns to an older checkpoint.
     fn crash(&mut self, id: u64) {
         let member = &self.members[&id];
-        let mut log = member.core.log().clone();
+        let mut log = member.node.log().clone();
         log.crash();
         let floor = log.truncated().index;
         let kept = usize::try_from(self.rng.below(member.applied.len() as u64 + 1)).unwrap();
@@ -151,15 +158,15 @@ impl TestCluster {
             None => START,
             Some((index, _)) => Position { index: *index, term: log.term(*index).unwrap().unwrap() },
         };
-        self.members.insert(id, TestMember { core: core(id, position, log), applied });
+        self.members.insert(id, TestMember { node: new_node(id, position, log), applied });
     }
 
     fn round(&mut self, round: u64) {
         for id in [1, 2, 3] {
-            self.members.get_mut(&id).unwrap().core.tick();
+            self.members.get_mut(&id).unwrap().node.tick();
             if self.rng.below(3) == 0 {
                 let data = |n| Bytes::from(format!("{round}-{id}-{n}"));
-                let _ = self.members.get_mut(&id).unwrap().core.propose([entry(data(1)), entry(data(2))]);
+                let _ = self.members.get_mut(&id).unwrap().node.propose([entry(data(1)), entry(data(2))]);
             }
             self.process(id);
         }
@@ -172,7 +179,7 @@ impl TestCluster {
             4 => {
                 let member = self.members.get_mut(&victim).unwrap();
                 if let Some((index, _)) = member.applied.last() {
-                    member.core.compact(*index).unwrap();
+                    member.node.compact(*index).unwrap();
                 }
             }
             _ => {}
@@ -190,7 +197,7 @@ fn committed_entries_survive_crashes_partitions_and_compaction() {
         cluster.partitioned = None;
         for _ in 0..120 {
             for id in [1, 2, 3] {
-                cluster.members.get_mut(&id).unwrap().core.tick();
+                cluster.members.get_mut(&id).unwrap().node.tick();
                 cluster.process(id);
             }
             cluster.deliver();
@@ -200,11 +207,11 @@ fn committed_entries_survive_crashes_partitions_and_compaction() {
             "seed {seed}: hardly any progress ({})",
             cluster.committed.len()
         );
-        let promised: Vec<(u64, Vec<u8>)> = cluster.committed.clone().into_iter().collect();
-        let has_caught_up = |member: &TestMember| member.applied.len() + 3 >= promised.len();
+        let committed: Vec<(u64, Vec<u8>)> = cluster.committed.clone().into_iter().collect();
+        let has_caught_up = |member: &TestMember| member.applied.len() + 3 >= committed.len();
         for (id, member) in &cluster.members {
             assert!(has_caught_up(member), "seed {seed}: member {id} did not catch up");
-            assert_eq!(member.applied, promised[..member.applied.len()], "seed {seed}: member {id}");
+            assert_eq!(member.applied, committed[..member.applied.len()], "seed {seed}: member {id}");
         }
     }
 }
@@ -223,15 +230,15 @@ fn cluster_with_leader() -> (TestCluster, u64) {
     let leader = (0..100)
         .find_map(|_| {
             for id in [1, 2, 3] {
-                cluster.members.get_mut(&id).unwrap().core.tick();
+                cluster.members.get_mut(&id).unwrap().node.tick();
                 cluster.process(id);
             }
             cluster.deliver();
-            cluster.members.iter().find(|(_, m)| m.core.leadership().is_leader).map(|(&id, _)| id)
+            cluster.members.iter().find(|(_, m)| m.node.leadership().is_leader).map(|(&id, _)| id)
         })
         .unwrap();
     for _ in 0..5 {
-        cluster.members.get_mut(&leader).unwrap().core.tick();
+        cluster.members.get_mut(&leader).unwrap().node.tick();
         cluster.process(leader);
         cluster.deliver();
     }
@@ -242,10 +249,10 @@ fn cluster_with_leader() -> (TestCluster, u64) {
 fn leadership_is_transferred_only_to_the_given_members() {
     let (mut cluster, leader) = cluster_with_leader();
     for to in [1, 2, 3].into_iter().filter(|id| *id != leader) {
-        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+        let node = &mut cluster.members.get_mut(&leader).unwrap().node;
         // Both have the whole log, so either could lead.
-        assert_eq!(core.transfer_leadership(Some(&[to, leader])), Some(to));
-        assert_eq!(core.transfer_leadership(Some(&[leader, 77])), None);
+        assert_eq!(node.transfer_leadership(Some(&[to, leader])), Some(to));
+        assert_eq!(node.transfer_leadership(Some(&[leader, 77])), None);
     }
 }
 
@@ -254,19 +261,19 @@ fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
     let (mut cluster, leader) = cluster_with_leader();
     let follower = if leader == 1 { 2 } else { 1 };
     let learner = ConfigChange::Simple(vec![RoleChange::AddLearner(4)]);
-    let refused = cluster.members.get_mut(&follower).unwrap().core.change_members(&learner);
+    let refused = cluster.members.get_mut(&follower).unwrap().node.change_members(&learner);
     assert_eq!(refused, Err(ChangeRefused::NotLeader));
-    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
     for impossible in
         [ConfigChange::LeaveJoint, ConfigChange::Joint([1, 2, 3].map(RoleChange::Remove).to_vec())]
     {
-        let refused = core.change_members(&impossible);
+        let refused = node.change_members(&impossible);
         assert!(matches!(refused, Err(ChangeRefused::Invalid(_))), "{impossible:?}: {refused:?}");
     }
-    core.change_members(&learner).unwrap();
-    assert_eq!(core.change_members(&learner), Err(ChangeRefused::Pending));
+    node.change_members(&learner).unwrap();
+    assert_eq!(node.change_members(&learner), Err(ChangeRefused::Pending));
     assert_eq!(
-        core.voters(),
+        node.voters(),
         Voters::from(vec![1, 2, 3]),
         "the change must not take effect before it is applied"
     );
@@ -275,107 +282,112 @@ fn only_a_leader_proposes_membership_changes_and_only_valid_ones() {
 #[test]
 fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
     let (mut cluster, leader) = cluster_with_leader();
-    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(leader)])).unwrap();
-    let left: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+    node.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(leader)])).unwrap();
+    let remaining: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let elected = (0..200).find_map(|_| {
         for id in [1, 2, 3] {
-            cluster.members.get_mut(&id).unwrap().core.tick();
+            cluster.members.get_mut(&id).unwrap().node.tick();
             cluster.process(id);
         }
         cluster.deliver();
-        let leads = |id: &&u64| cluster.members[*id].core.leadership().is_leader;
-        left.iter().find(leads).copied().filter(|_| !cluster.members[&leader].core.leadership().is_leader)
+        let leads = |id: &&u64| cluster.members[*id].node.leadership().is_leader;
+        remaining
+            .iter()
+            .find(leads)
+            .copied()
+            .filter(|_| !cluster.members[&leader].node.leadership().is_leader)
     });
-    let new = elected.expect("one of the remaining members must replace the old leader");
-    assert_eq!(cluster.members[&new].core.voters(), Voters::from(left));
+    let new_leader = elected.expect("one of the remaining members must replace the old leader");
+    assert_eq!(cluster.members[&new_leader].node.voters(), Voters::from(remaining));
 }
 
 /// The member refuses a snapshot from before it joined, so the leader would resend such a snapshot forever.
 #[test]
 fn a_new_member_gets_a_snapshot_whose_configuration_includes_it() {
     let (mut cluster, leader) = cluster_with_leader();
-    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    let last = core.log().last_index();
-    let before = Position { index: last, term: core.log().term(last).unwrap().unwrap() };
-    core.provide_snapshot(before, Vec::new());
-    core.change_members(&ConfigChange::Simple(vec![RoleChange::AddLearner(4)])).unwrap();
-    sent(core);
-    let term = core.leadership().term;
-    let mut answer =
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+    let last = node.log().last_index();
+    let before = Position { index: last, term: node.log().term(last).unwrap().unwrap() };
+    node.provide_snapshot(before, Vec::new());
+    node.change_members(&ConfigChange::Simple(vec![RoleChange::AddLearner(4)])).unwrap();
+    drain_messages(node);
+    let term = node.leadership().term;
+    let mut response =
         Message { from: leader % 3 + 1, to: leader, term, index: last + 1, ..Message::default() };
-    answer.set_msg_type(MessageType::MsgAppendResponse);
-    core.step(answer).unwrap();
-    sent(core);
-    assert!(core.voters().has(4));
-    core.compact(last).unwrap();
-    let refusal = Message { from: 4, to: leader, term: core.leadership().term, ..Message::default() };
+    response.set_msg_type(MessageType::MsgAppendResponse);
+    node.step(response).unwrap();
+    drain_messages(node);
+    assert!(node.voters().has(4));
+    node.compact(last).unwrap();
+    let refusal = Message { from: 4, to: leader, term: node.leadership().term, ..Message::default() };
     let mut refusal = Message { index: last + 1, reject: true, ..refusal };
     refusal.set_msg_type(MessageType::MsgAppendResponse);
-    let snapshots = |core: &mut RaftNode<MemLog>| {
-        let sent = sent(core);
+    let snapshots = |node: &mut RaftNode<MemLog>| {
+        let sent = drain_messages(node);
         let snapshots = sent.iter().filter(|m| m.get_msg_type() == MessageType::MsgSnapshot);
         snapshots.map(|m| (m.to, m.get_snapshot().get_metadata().index)).collect::<Vec<_>>()
     };
-    snapshots(core);
+    snapshots(node);
     for index in [last + 1, last] {
-        core.step(Message { index, ..refusal.clone() }).unwrap();
+        node.step(Message { index, ..refusal.clone() }).unwrap();
     }
-    assert_eq!(snapshots(core), []);
-    assert!(core.take_snapshot_request().is_some(), "the leader must request a newer snapshot");
-    core.provide_snapshot(Position { index: last + 1, ..before }, Vec::new());
-    let mut heard = Message { reject: false, index: 0, ..refusal };
-    heard.set_msg_type(MessageType::MsgHeartbeatResponse);
-    core.step(heard).unwrap();
-    assert_eq!(snapshots(core), [(4, last + 1)]);
+    assert_eq!(snapshots(node), []);
+    assert!(node.take_snapshot_request().is_some(), "the leader must request a newer snapshot");
+    node.provide_snapshot(Position { index: last + 1, ..before }, Vec::new());
+    let mut heartbeat_response = Message { reject: false, index: 0, ..refusal };
+    heartbeat_response.set_msg_type(MessageType::MsgHeartbeatResponse);
+    node.step(heartbeat_response).unwrap();
+    assert_eq!(snapshots(node), [(4, last + 1)]);
 }
 
 /// The raft crate may add entries to an unsent append message without checking that they follow its position.
 #[test]
 fn the_position_of_an_append_is_just_before_its_first_entry() {
     let (mut cluster, leader) = cluster_with_leader();
-    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    let term = core.leadership().term;
-    let last = core.log().last_index();
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+    let term = node.leadership().term;
+    let last = node.log().last_index();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
-    sent(core);
-    let mut answer = Message { from: others[0], to: leader, term, index: last + 1, ..Message::default() };
-    answer.set_msg_type(MessageType::MsgAppendResponse);
+    node.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    drain_messages(node);
+    let mut response = Message { from: others[0], to: leader, term, index: last + 1, ..Message::default() };
+    response.set_msg_type(MessageType::MsgAppendResponse);
     // One follower has the entry. That commits it and leads to an append message that only carries the new
     // commit index. The other follower refuses that index at once.
-    core.step(answer.clone()).unwrap();
-    let refusal = Message { from: others[1], reject: true, reject_hint: last, log_term: term, ..answer };
-    core.step(refusal).unwrap();
-    let sent = sent(core);
+    node.step(response.clone()).unwrap();
+    let refusal = Message { from: others[1], reject: true, reject_hint: last, log_term: term, ..response };
+    node.step(refusal).unwrap();
+    let sent = drain_messages(node);
     let appends = sent.iter().filter(|m| m.to == others[1] && !m.entries.is_empty());
-    let begins: Vec<(u64, u64, u64)> = appends.map(|m| (m.index, m.log_term, m.entries[0].index)).collect();
-    assert_eq!(begins, [(last, term, last + 1)]);
+    let positions: Vec<(u64, u64, u64)> =
+        appends.map(|m| (m.index, m.log_term, m.entries[0].index)).collect();
+    assert_eq!(positions, [(last, term, last + 1)]);
 }
 
 #[test]
 fn malformed_appends_are_refused_without_a_response() {
     let (mut cluster, leader) = cluster_with_leader();
     let follower = if leader == 1 { 2 } else { 1 };
-    let core = &mut cluster.members.get_mut(&follower).unwrap().core;
-    let term = core.leadership().term;
-    let last = core.log().last_index();
+    let node = &mut cluster.members.get_mut(&follower).unwrap().node;
+    let term = node.leadership().term;
+    let last = node.log().last_index();
     let mut append = Message { from: leader, to: follower, term, index: last + 2, ..Message::default() };
     append.set_msg_type(MessageType::MsgAppend);
-    core.step(append.clone()).unwrap_err();
+    node.step(append.clone()).unwrap_err();
     append.index = last;
-    append.log_term = core.log().term(last).unwrap().unwrap();
+    append.log_term = node.log().term(last).unwrap().unwrap();
     append.set_entries(vec![Entry { index: last + 2, term, ..Entry::default() }].into());
-    core.step(append).unwrap_err();
-    assert_eq!(sent(core), []);
+    node.step(append).unwrap_err();
+    assert_eq!(drain_messages(node), []);
 }
 
 /// Processes all pending work. Returns the type and index of each sent message, and the index of the last
 /// entry that was returned as committed.
-fn processed(core: &mut RaftNode<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
+fn processed(node: &mut RaftNode<MemLog>) -> (Vec<(MessageType, u64)>, Option<u64>) {
     let mut sent = Vec::new();
     let mut committed = None;
-    while let Some(effects) = core.process().unwrap() {
+    while let Some(effects) = node.process().unwrap() {
         sent.extend(effects.messages.iter().map(|message| (message.get_msg_type(), message.index)));
         committed = effects.committed.last().map(|entry| entry.index).or(committed);
     }
@@ -386,10 +398,10 @@ fn processed(core: &mut RaftNode<MemLog>) -> (Vec<(MessageType, u64)>, Option<u6
 fn follower_with_stalled_disk_acknowledges_no_entries_but_applies_and_reads() {
     let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
-    let core = &mut cluster.members.get_mut(&id).unwrap().core;
-    let term = core.leadership().term;
-    let last = core.log().last_index();
-    core.log_mut().stall(true);
+    let node = &mut cluster.members.get_mut(&id).unwrap().node;
+    let term = node.leadership().term;
+    let last = node.log().last_index();
+    node.log_mut().stall(true);
     let message = |kind| {
         let mut message = Message { from: leader, to: id, term, commit: last + 1, ..Message::default() };
         message.set_msg_type(kind);
@@ -397,32 +409,32 @@ fn follower_with_stalled_disk_acknowledges_no_entries_but_applies_and_reads() {
     };
     let mut append = Message { index: last, log_term: term, ..message(MessageType::MsgAppend) };
     append.set_entries(vec![Entry { index: last + 1, term, ..Entry::default() }].into());
-    core.step(append).unwrap();
+    node.step(append).unwrap();
     assert_eq!(
-        processed(core),
+        processed(node),
         (vec![], Some(last + 1)),
         "the committed entry must be returned, but not acknowledged"
     );
-    core.step(message(MessageType::MsgHeartbeat)).unwrap();
-    core.read_index(b"question".to_vec());
-    let kinds: Vec<_> = processed(core).0.into_iter().map(|(kind, _)| kind).collect();
+    node.step(message(MessageType::MsgHeartbeat)).unwrap();
+    node.read_index(b"question".to_vec());
+    let kinds: Vec<_> = processed(node).0.into_iter().map(|(kind, _)| kind).collect();
     assert_eq!(kinds, [MessageType::MsgHeartbeatResponse, MessageType::MsgReadIndex]);
     // The follower starts no election, because it could not persist its vote.
-    (0..50).for_each(|_| core.tick());
-    assert_eq!((processed(core).0, core.leadership().term), (vec![], term));
-    core.log_mut().stall(false);
-    assert_eq!(processed(core).0, [(MessageType::MsgAppendResponse, last + 1)]);
-    assert!(core.is_persisted() && core.persisted_index() == last + 1);
+    (0..50).for_each(|_| node.tick());
+    assert_eq!((processed(node).0, node.leadership().term), (vec![], term));
+    node.log_mut().stall(false);
+    assert_eq!(processed(node).0, [(MessageType::MsgAppendResponse, last + 1)]);
+    assert!(node.is_persisted() && node.persisted_index() == last + 1);
 }
 
 #[test]
 fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() {
     let (mut cluster, leader) = cluster_with_leader();
     let id = leader % 3 + 1;
-    let core = &mut cluster.members.get_mut(&id).unwrap().core;
-    let term = core.leadership().term;
-    let new = core.log().last_index() + 100;
-    core.log_mut().stall(true);
+    let node = &mut cluster.members.get_mut(&id).unwrap().node;
+    let term = node.leadership().term;
+    let snapshot_index = node.log().last_index() + 100;
+    node.log_mut().stall(true);
     let message = |kind| {
         let mut message = Message { from: leader, to: id, term, ..Message::default() };
         message.set_msg_type(kind);
@@ -430,53 +442,64 @@ fn follower_keeps_working_and_acknowledges_a_snapshot_only_once_it_is_durable() 
     };
     let mut snapshot = message(MessageType::MsgSnapshot);
     let meta = snapshot.mut_snapshot().mut_metadata();
-    meta.index = new;
+    meta.index = snapshot_index;
     meta.term = term;
     meta.set_conf_state(raft::eraftpb::ConfState { voters: vec![1, 2, 3], ..Default::default() });
-    core.step(snapshot).unwrap();
-    let effects = core.process().unwrap().unwrap();
-    assert_eq!(effects.snapshot.map(|snapshot| snapshot.get_metadata().index), Some(new));
+    node.step(snapshot).unwrap();
+    let effects = node.process().unwrap().unwrap();
+    assert_eq!(effects.snapshot.map(|snapshot| snapshot.get_metadata().index), Some(snapshot_index));
     assert_eq!(effects.messages, []);
-    core.step(message(MessageType::MsgHeartbeat)).unwrap();
-    assert_eq!(processed(core).0, [(MessageType::MsgHeartbeatResponse, 0)]);
+    node.step(message(MessageType::MsgHeartbeat)).unwrap();
+    assert_eq!(processed(node).0, [(MessageType::MsgHeartbeatResponse, 0)]);
     // The follower must not campaign while its log is not durable.
-    core.step(message(MessageType::MsgTimeoutNow)).unwrap();
-    let mut append =
-        Message { index: new, log_term: term, commit: new + 1, ..message(MessageType::MsgAppend) };
-    append.set_entries(vec![Entry { index: new + 1, term, ..Entry::default() }].into());
-    core.step(append).unwrap();
-    assert_eq!(processed(core), (vec![], Some(new + 1)), "the entry after the snapshot must be returned");
-    core.record_applied(new - 100);
-    core.log_mut().stall(false);
-    let saved = [(MessageType::MsgAppendResponse, new), (MessageType::MsgAppendResponse, new + 1)];
-    assert_eq!(processed(core).0, saved);
-    assert!(core.is_persisted() && core.can_campaign());
+    node.step(message(MessageType::MsgTimeoutNow)).unwrap();
+    let mut append = Message {
+        index: snapshot_index,
+        log_term: term,
+        commit: snapshot_index + 1,
+        ..message(MessageType::MsgAppend)
+    };
+    append.set_entries(vec![Entry { index: snapshot_index + 1, term, ..Entry::default() }].into());
+    node.step(append).unwrap();
+    assert_eq!(
+        processed(node),
+        (vec![], Some(snapshot_index + 1)),
+        "the entry after the snapshot must be returned"
+    );
+    node.record_applied(snapshot_index - 100);
+    node.log_mut().stall(false);
+    let acks = [
+        (MessageType::MsgAppendResponse, snapshot_index),
+        (MessageType::MsgAppendResponse, snapshot_index + 1),
+    ];
+    assert_eq!(processed(node).0, acks);
+    assert!(node.is_persisted() && node.can_campaign());
 }
 
 #[test]
 fn a_leader_whose_disk_stalls_commits_what_the_others_have_saved() {
     let (mut cluster, leader) = cluster_with_leader();
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
-    let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-    let term = core.leadership().term;
-    let last = core.log().last_index();
-    core.log_mut().stall(true);
-    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
-    let mut answer = Message { to: leader, term, index: last + 1, ..Message::default() };
-    answer.set_msg_type(MessageType::MsgAppendResponse);
-    assert_eq!(processed(core).1, None);
-    core.step(Message { from: others[0], ..answer.clone() }).unwrap();
+    let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+    let term = node.leadership().term;
+    let last = node.log().last_index();
+    node.log_mut().stall(true);
+    node.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    let mut response = Message { to: leader, term, index: last + 1, ..Message::default() };
+    response.set_msg_type(MessageType::MsgAppendResponse);
+    assert_eq!(processed(node).1, None);
+    node.step(Message { from: others[0], ..response.clone() }).unwrap();
     assert_eq!(
-        processed(core).1,
+        processed(node).1,
         None,
         "an entry that only one of three members has persisted must not be committed"
     );
-    core.step(Message { from: others[1], ..answer }).unwrap();
-    assert_eq!(processed(core).1, Some(last + 1));
-    core.record_applied(last + 1);
-    core.log_mut().stall(false);
+    node.step(Message { from: others[1], ..response }).unwrap();
+    assert_eq!(processed(node).1, Some(last + 1));
+    node.record_applied(last + 1);
+    node.log_mut().stall(false);
     assert_eq!(
-        (processed(core).1, core.persisted_index()),
+        (processed(node).1, node.persisted_index()),
         (None, last + 1),
         "the entry must be returned only once"
     );
@@ -498,161 +521,161 @@ fn message_from(from: u64, kind: MessageType, term: u64) -> Message {
 
 #[test]
 fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
-    let mut core = first_member(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
-    core.log_mut().stall(true);
-    core.campaign();
-    assert!(core.leadership().is_leader);
-    assert_eq!(processed(&mut core), (vec![], None));
-    core.tick();
-    assert_eq!(processed(&mut core), (vec![], None));
-    core.log_mut().stall(false);
+    let mut node = first_member(Voters { learners: [2].into(), ..Voters::from(vec![1]) });
+    node.log_mut().stall(true);
+    node.campaign();
+    assert!(node.leadership().is_leader);
+    assert_eq!(processed(&mut node), (vec![], None));
+    node.tick();
+    assert_eq!(processed(&mut node), (vec![], None));
+    node.log_mut().stall(false);
     let held = [(MessageType::MsgAppend, START.index), (MessageType::MsgHeartbeat, 0)];
-    assert_eq!(processed(&mut core), (held.to_vec(), Some(START.index + 1)));
+    assert_eq!(processed(&mut node), (held.to_vec(), Some(START.index + 1)));
     // From now on, the leader sends entries to the learner in parallel with its own disk write.
-    let answer = message_from(2, MessageType::MsgAppendResponse, core.leadership().term);
-    core.step(Message { index: START.index + 1, ..answer }).unwrap();
-    sent(&mut core);
-    core.log_mut().stall(true);
-    core.propose([entry(Bytes::from_static(b"x"))]).unwrap();
-    assert_eq!(processed(&mut core), (vec![(MessageType::MsgAppend, START.index + 1)], None));
+    let response = message_from(2, MessageType::MsgAppendResponse, node.leadership().term);
+    node.step(Message { index: START.index + 1, ..response }).unwrap();
+    drain_messages(&mut node);
+    node.log_mut().stall(true);
+    node.propose([entry(Bytes::from_static(b"x"))]).unwrap();
+    assert_eq!(processed(&mut node), (vec![(MessageType::MsgAppend, START.index + 1)], None));
 }
 
 #[test]
 fn a_heartbeat_of_a_new_term_is_answered_once_that_term_is_saved() {
-    let mut core = first_member(vec![1, 2, 3].into());
-    core.log_mut().stall(true);
+    let mut node = first_member(vec![1, 2, 3].into());
+    node.log_mut().stall(true);
     for _ in 0..2 {
-        core.step(message_from(2, MessageType::MsgHeartbeat, 5)).unwrap();
-        assert_eq!(sent(&mut core), []);
+        node.step(message_from(2, MessageType::MsgHeartbeat, 5)).unwrap();
+        assert_eq!(drain_messages(&mut node), []);
     }
-    core.log_mut().stall(false);
-    assert_eq!(processed(&mut core).0, [(MessageType::MsgHeartbeatResponse, 0); 2]);
+    node.log_mut().stall(false);
+    assert_eq!(processed(&mut node).0, [(MessageType::MsgHeartbeatResponse, 0); 2]);
 }
 
 /// The last voter may still receive messages from a leader that has left the cluster.
 #[test]
 fn a_lone_voter_is_not_elected_with_unsaved_entries() {
     for is_passed_to_log in [false, true] {
-        let mut core = first_member(vec![1].into());
-        core.step(message_from(2, MessageType::MsgHeartbeat, 2)).unwrap();
-        sent(&mut core);
-        core.log_mut().stall(true);
+        let mut node = first_member(vec![1].into());
+        node.step(message_from(2, MessageType::MsgHeartbeat, 2)).unwrap();
+        drain_messages(&mut node);
+        node.log_mut().stall(true);
         let entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
         let append = message_from(2, MessageType::MsgAppend, 2);
-        core.step(Message { index: START.index, log_term: START.term, entries, ..append }).unwrap();
+        node.step(Message { index: START.index, log_term: START.term, entries, ..append }).unwrap();
         if is_passed_to_log {
-            sent(&mut core);
+            drain_messages(&mut node);
         }
-        core.step(message_from(2, MessageType::MsgTimeoutNow, 2)).unwrap();
-        core.campaign();
-        assert!(!core.leadership().is_leader);
-        core.log_mut().stall(false);
-        sent(&mut core);
-        (0..11).for_each(|_| core.tick());
-        assert!(core.leadership().is_leader);
+        node.step(message_from(2, MessageType::MsgTimeoutNow, 2)).unwrap();
+        node.campaign();
+        assert!(!node.leadership().is_leader);
+        node.log_mut().stall(false);
+        drain_messages(&mut node);
+        (0..11).for_each(|_| node.tick());
+        assert!(node.leadership().is_leader);
     }
 }
 
 #[test]
 fn a_deposed_leader_does_not_put_its_entries_after_those_of_the_next_one() {
-    let mut core = first_member(vec![1, 2, 3].into());
-    let theirs = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
+    let mut node = first_member(vec![1, 2, 3].into());
+    let new_leader_entries = vec![Entry { index: START.index + 1, term: 2, ..Entry::default() }].into();
     let append =
         Message { index: START.index, log_term: START.term, ..message_from(2, MessageType::MsgAppend, 4) };
-    core.step(Message { entries: theirs, ..append.clone() }).unwrap();
+    node.step(Message { entries: new_leader_entries, ..append.clone() }).unwrap();
     // Raft batched this message while this member led term 3, when the preceding entry was also of term 3.
     let entries = vec![Entry { index: START.index + 2, term: 3, ..Entry::default() }].into();
     let mut batched = Message { from: 1, to: 3, term: 3, entries, ..append };
-    core.fix_append_start(&mut batched);
+    node.fix_append_start(&mut batched);
     assert_eq!((batched.index, batched.log_term, batched.entries.len()), (START.index, START.term, 0));
 }
 
 /// Returns member 1 as the leader of the voters 1 and 2 and the learner 3, and the response of member 2 that
 /// commits the removal of `id`.
 fn removing_one_of_two(id: u64) -> (RaftNode<MemLog>, Message) {
-    let mut core = first_member(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
+    let mut node = first_member(Voters { learners: [3].into(), ..Voters::from(vec![1, 2]) });
     let term = START.term + 1;
-    core.campaign();
+    node.campaign();
     for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
-        core.step(message_from(2, kind, term)).unwrap();
-        sent(&mut core);
+        node.step(message_from(2, kind, term)).unwrap();
+        drain_messages(&mut node);
     }
-    let saved_up_to = |index| Message { index, ..message_from(2, MessageType::MsgAppendResponse, term) };
-    core.step(saved_up_to(START.index + 1)).unwrap();
-    sent(&mut core);
-    core.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(id)])).unwrap();
-    sent(&mut core);
-    let answer = saved_up_to(core.last_index());
-    (core, answer)
+    let ack_up_to = |index| Message { index, ..message_from(2, MessageType::MsgAppendResponse, term) };
+    node.step(ack_up_to(START.index + 1)).unwrap();
+    drain_messages(&mut node);
+    node.change_members(&ConfigChange::Simple(vec![RoleChange::Remove(id)])).unwrap();
+    drain_messages(&mut node);
+    let response = ack_up_to(node.last_index());
+    (node, response)
 }
 
 #[test]
 fn a_removed_leader_stays_until_the_last_voter_knows_of_the_commit() {
-    let (mut core, answer) = removing_one_of_two(1);
-    let removal = answer.index;
-    let term = answer.term;
-    core.step(answer).unwrap();
-    assert_eq!((processed(&mut core).1, core.committed()), (None, removal));
-    let knows =
+    let (mut node, response) = removing_one_of_two(1);
+    let removal = response.index;
+    let term = response.term;
+    node.step(response).unwrap();
+    assert_eq!((processed(&mut node).1, node.committed()), (None, removal));
+    let commit_ack =
         |from| Message { commit: removal, ..message_from(from, MessageType::MsgHeartbeatResponse, term) };
-    core.step(knows(3)).unwrap();
-    assert_eq!(processed(&mut core).1, None, "a learner's response must not release the removal");
-    core.step(knows(2)).unwrap();
-    assert_eq!(processed(&mut core).1, Some(removal));
-    assert!(!core.leadership().is_leader);
+    node.step(commit_ack(3)).unwrap();
+    assert_eq!(processed(&mut node).1, None, "a learner's response must not release the removal");
+    node.step(commit_ack(2)).unwrap();
+    assert_eq!(processed(&mut node).1, Some(removal));
+    assert!(!node.leadership().is_leader);
 }
 
 #[test]
 fn remaining_voter_persists_the_commit_of_a_removal_before_sending_it() {
-    let (mut core, answer) = removing_one_of_two(2);
-    let removal = answer.index;
-    core.log_mut().stall(true);
-    core.step(answer).unwrap();
-    assert_eq!(processed(&mut core), (vec![], None));
-    core.tick();
-    assert_eq!(processed(&mut core), (vec![], None));
-    core.log_mut().stall(false);
+    let (mut node, response) = removing_one_of_two(2);
+    let removal = response.index;
+    node.log_mut().stall(true);
+    node.step(response).unwrap();
+    assert_eq!(processed(&mut node), (vec![], None));
+    node.tick();
+    assert_eq!(processed(&mut node), (vec![], None));
+    node.log_mut().stall(false);
     let heartbeat = (MessageType::MsgHeartbeat, 0);
     let expected = vec![(MessageType::MsgAppend, removal), heartbeat, heartbeat];
-    assert_eq!(processed(&mut core), (expected, Some(removal)));
+    assert_eq!(processed(&mut node), (expected, Some(removal)));
 
     // Restart after the other voter has left, from a checkpoint that predates the removal.
-    let mut log = core.log().clone();
+    let mut log = node.log().clone();
     log.crash();
     let config =
         RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-    let mut core = RaftNode::new(&config, vec![1, 2], START, log).unwrap();
-    assert_eq!(processed(&mut core).1, Some(removal));
-    core.record_applied(removal);
-    (0..11).for_each(|_| core.tick());
-    assert!(core.leadership().is_leader);
+    let mut node = RaftNode::new(&config, vec![1, 2], START, log).unwrap();
+    assert_eq!(processed(&mut node).1, Some(removal));
+    node.record_applied(removal);
+    (0..11).for_each(|_| node.tick());
+    assert!(node.leadership().is_leader);
 }
 
 #[test]
 fn reads_are_confirmed_by_a_quorum_only() {
     let (mut cluster, leader) = cluster_with_leader();
-    let ask = |cluster: &mut TestCluster| {
-        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-        core.read_index(b"question".to_vec());
+    let request_read = |cluster: &mut TestCluster| {
+        let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+        node.read_index(b"question".to_vec());
         let mut sent = Vec::new();
         let mut reads = 0;
-        while let Some(effects) = core.process().unwrap() {
+        while let Some(effects) = node.process().unwrap() {
             sent.extend(effects.messages);
             reads += effects.reads.len();
         }
         (sent, reads)
     };
-    let (sent, reads) = ask(&mut cluster);
+    let (sent, reads) = request_read(&mut cluster);
     assert_eq!(reads, 0, "the read was confirmed before any follower responded");
     let mut confirmed = 0;
     for message in sent {
         let to = message.to;
-        let other = &mut cluster.members.get_mut(&to).unwrap().core;
+        let other = &mut cluster.members.get_mut(&to).unwrap().node;
         other.step(message).unwrap();
-        for answer in self::sent(other) {
-            let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-            core.step(answer).unwrap();
-            while let Some(effects) = core.process().unwrap() {
+        for answer in self::drain_messages(other) {
+            let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+            node.step(answer).unwrap();
+            while let Some(effects) = node.process().unwrap() {
                 confirmed += effects.reads.len();
             }
         }
@@ -662,39 +685,40 @@ fn reads_are_confirmed_by_a_quorum_only() {
 
 #[test]
 fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
-    for is_own in [true, false] {
+    for is_local_request in [true, false] {
         let (mut cluster, leader) = cluster_with_leader();
-        let core = &mut cluster.members.get_mut(&leader).unwrap().core;
-        let repeat = |core: &mut RaftNode<MemLog>| {
-            if is_own {
-                return core.read_index(b"repeated".to_vec());
+        let node = &mut cluster.members.get_mut(&leader).unwrap().node;
+        let repeat = |node: &mut RaftNode<MemLog>| {
+            if is_local_request {
+                return node.read_index(b"repeated".to_vec());
             }
             let entries = vec![entry(Bytes::from_static(b"repeated"))].into();
             let request = message_from(leader % 3 + 1, MessageType::MsgReadIndex, 0);
-            core.step(Message { to: leader, entries, ..request }).unwrap();
+            node.step(Message { to: leader, entries, ..request }).unwrap();
         };
-        let answers = |core: &mut RaftNode<MemLog>| -> Vec<Message> {
-            let heartbeats = sent(core).into_iter().filter(|m| m.get_msg_type() == MessageType::MsgHeartbeat);
-            let answer = |asked: Message| {
-                let answer = message_from(asked.to, MessageType::MsgHeartbeatResponse, asked.term);
-                Message { to: leader, context: asked.context, ..answer }
+        let heartbeat_responses = |node: &mut RaftNode<MemLog>| -> Vec<Message> {
+            let heartbeats =
+                drain_messages(node).into_iter().filter(|m| m.get_msg_type() == MessageType::MsgHeartbeat);
+            let response = |heartbeat: Message| {
+                let response = message_from(heartbeat.to, MessageType::MsgHeartbeatResponse, heartbeat.term);
+                Message { to: leader, context: heartbeat.context, ..response }
             };
-            heartbeats.map(answer).collect()
+            heartbeats.map(response).collect()
         };
-        let confirms_later_read = |core: &mut RaftNode<MemLog>, answer: &Message| {
-            core.step(answer.clone()).unwrap();
-            let reads = core.process().unwrap().unwrap_or_default().reads;
+        let confirms_later_read = |node: &mut RaftNode<MemLog>, response: &Message| {
+            node.step(response.clone()).unwrap();
+            let reads = node.process().unwrap().unwrap_or_default().reads;
             reads.iter().any(|read| read.request_ctx.starts_with(b"later"))
         };
-        repeat(core);
-        let first = answers(core);
-        confirms_later_read(core, &first[0]);
+        repeat(node);
+        let first = heartbeat_responses(node);
+        confirms_later_read(node, &first[0]);
         // The others may have elected a new leader since they answered.
-        core.read_index(b"later".to_vec());
-        repeat(core);
-        let fresh = answers(core);
-        assert!(!confirms_later_read(core, &first[1]));
-        assert!(confirms_later_read(core, &fresh[0]));
+        node.read_index(b"later".to_vec());
+        repeat(node);
+        let fresh = heartbeat_responses(node);
+        assert!(!confirms_later_read(node, &first[1]));
+        assert!(confirms_later_read(node, &fresh[0]));
     }
 }
 
@@ -704,36 +728,36 @@ fn a_late_answer_to_a_repeated_request_confirms_no_later_read() {
 fn entries_are_kept_for_active_followers() {
     let (mut cluster, leader) = cluster_with_leader();
     let offline = if leader == 3 { 1 } else { 3 };
-    let last = |cluster: &TestCluster| cluster.members[&leader].core.log().last_index();
-    let needed = |cluster: &TestCluster| cluster.members[&leader].core.needed_after();
-    let go_on = |cluster: &mut TestCluster| {
+    let last = |cluster: &TestCluster| cluster.members[&leader].node.log().last_index();
+    let needed = |cluster: &TestCluster| cluster.members[&leader].node.needed_after();
+    let keep_writing = |cluster: &mut TestCluster| {
         for _ in 0..25 {
             let member = cluster.members.get_mut(&leader).unwrap();
-            member.core.tick();
-            let _ = member.core.propose([entry(Bytes::from_static(b"more"))]);
+            member.node.tick();
+            let _ = member.node.propose([entry(Bytes::from_static(b"more"))]);
             cluster.process(leader);
             cluster.deliver();
         }
     };
-    let begun = last(&cluster);
+    let initial_last = last(&cluster);
     cluster.partitioned = Some(offline);
-    cluster.members.get_mut(&leader).unwrap().core.propose([entry(Bytes::from_static(b"one"))]).unwrap();
+    cluster.members.get_mut(&leader).unwrap().node.propose([entry(Bytes::from_static(b"one"))]).unwrap();
     cluster.process(leader);
     assert!(
-        needed(&cluster).unwrap() <= begun,
+        needed(&cluster).unwrap() <= initial_last,
         "entries must be kept until the follower is reported unreachable"
     );
-    cluster.members.get_mut(&leader).unwrap().core.report_unreachable(offline);
-    go_on(&mut cluster);
+    cluster.members.get_mut(&leader).unwrap().node.report_unreachable(offline);
+    keep_writing(&mut cluster);
     let kept = needed(&cluster).unwrap();
-    assert!(kept > begun + 10, "only the active follower may hold back compaction: {kept}");
+    assert!(kept > initial_last + 10, "only the active follower may hold back compaction: {kept}");
 
-    cluster.members.get_mut(&leader).unwrap().core.compact(kept).unwrap();
+    cluster.members.get_mut(&leader).unwrap().node.compact(kept).unwrap();
     cluster.partitioned = None;
     let mut sending = None;
     for _ in 0..50 {
         let member = cluster.members.get_mut(&leader).unwrap();
-        member.core.tick();
+        member.node.tick();
         cluster.process(leader);
         sending = cluster.in_flight.iter().find(|m| m.get_msg_type() == MessageType::MsgSnapshot).cloned();
         if sending.is_some() {
@@ -750,7 +774,7 @@ fn entries_are_kept_for_active_followers() {
     // The remaining member: the three IDs add up to 6.
     let follower = if offline == 3 { 3 - leader } else { 6 - leader - offline };
     assert_eq!(
-        cluster.members[&follower].core.needed_after(),
+        cluster.members[&follower].node.needed_after(),
         None,
         "a follower must not keep entries for other members"
     );

@@ -53,8 +53,8 @@ pub(super) fn refusal_reason(message: &Message, status: &RaftStatus<'_>) -> Opti
             "it commits entries that this member does not have: this member's raft log was lost or belongs to another member",
         ),
         MessageType::MsgAppendResponse if status.is_leader && message.term == status.term => {
-            let beyond = message.index.max(message.reject_hint) > status.last_index;
-            beyond.then_some("it acknowledges entries that the leader does not have")
+            let is_beyond_log = message.index.max(message.reject_hint) > status.last_index;
+            is_beyond_log.then_some("it acknowledges entries that the leader does not have")
         }
         _ => None,
     }
@@ -78,19 +78,19 @@ fn check_entry_type(entry: &Entry, is_request: bool) -> Option<&'static str> {
 fn check_append(message: &Message, status: &RaftStatus<'_>) -> Option<&'static str> {
     let mut index = message.index;
     let mut term = message.log_term;
-    let follows = message.entries.iter().all(|entry| {
+    let is_contiguous = message.entries.iter().all(|entry| {
         index += 1;
-        let follows = entry.index == index && (term..=message.term).contains(&entry.term);
+        let is_contiguous = entry.index == index && (term..=message.term).contains(&entry.term);
         term = entry.term;
-        follows
+        is_contiguous
     });
     // The crate treats the term of an entry that it does not have as 0, so an append after such an entry
     // would match.
-    if !follows || (message.log_term == 0 && message.index > 0) {
+    if !is_contiguous || (message.log_term == 0 && message.index > 0) {
         return Some("its entries do not follow each other, or the entry before them has no term");
     }
-    let later = message.index >= status.committed;
-    (later && message.log_term < (status.term_of)(status.committed))
+    let is_after_commit = message.index >= status.committed;
+    (is_after_commit && message.log_term < (status.term_of)(status.committed))
         .then_some("the entry before its entries has a lower term than the committed ones")
 }
 

@@ -138,15 +138,15 @@ mod tests {
 
     /// Applies entries with values of `bytes` bytes until a checkpoint sync is due; returns how many entries that
     /// took.
-    fn until_checkpoint(mut applying: EntryApplier, bytes: usize) -> u64 {
+    fn until_checkpoint(mut applier: EntryApplier, bytes: usize) -> u64 {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let mut machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
         let data = command(bytes);
         for count in 1.. {
             let index = machine.applied.index + 1;
             let entry = Entry { index, term: 1, data: data.clone().into(), ..Entry::default() };
-            applying.apply(&mut machine, &entry).unwrap();
-            if applying.checkpoint_sync_due(&machine) != Due::No {
+            applier.apply(&mut machine, &entry).unwrap();
+            if applier.checkpoint_sync_due(&machine) != Due::No {
                 return count;
             }
         }
@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn checkpoint_sync_is_due_after_enough_entries_or_bytes() {
-        let applying = || EntryApplier::new(500, 1);
-        assert_eq!(until_checkpoint(applying(), 10), 500);
-        let large = until_checkpoint(applying(), 1 << 20);
+        let applier = || EntryApplier::new(500, 1);
+        assert_eq!(until_checkpoint(applier(), 10), 500);
+        let large = until_checkpoint(applier(), 1 << 20);
         assert_eq!(large, CHECKPOINT_BYTES.div_ceil(entry_bytes(&command(1 << 20))));
     }
 

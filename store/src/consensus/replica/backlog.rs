@@ -76,10 +76,10 @@ impl Backlog {
 
     /// Whether entries from the leader are being dropped.
     pub(super) fn is_refusing(&self, unapplied: Unapplied) -> bool {
-        self.refusing && self.reaches(self.half(), unapplied)
+        self.refusing && self.reaches(self.half_limit(), unapplied)
     }
 
-    fn half(&self) -> Unapplied {
+    fn half_limit(&self) -> Unapplied {
         Unapplied { entries: self.max.entries / 2, bytes: self.max.bytes / 2 }
     }
 
@@ -91,7 +91,7 @@ impl Backlog {
     /// Whether `entries` from the leader may go into the log, given the committed entries that are not
     /// applied.
     pub(super) fn admit(&mut self, entries: &[Entry], unapplied: Unapplied) -> bool {
-        self.refusing = self.reaches(if self.refusing { self.half() } else { self.max }, unapplied);
+        self.refusing = self.reaches(if self.refusing { self.half_limit() } else { self.max }, unapplied);
         if !self.refusing {
             self.arrived.entries += entries.len() as u64;
             self.arrived.bytes += bytes(entries);
@@ -111,18 +111,19 @@ impl Backlog {
     pub(super) fn track_progress(
         &mut self,
         has_pending_work: bool,
-        done: u64,
+        completed: u64,
         unapplied: Unapplied,
         now: Instant,
         tick: Duration,
     ) -> bool {
-        let (last_done, since) = self.last_progress;
+        let (last_completed, since) = self.last_progress;
         let ticks =
-            if self.reaches(self.half(), unapplied) { STUCK_TICKS } else { SMALL_BACKLOG_STUCK_TICKS };
-        let stuck =
-            has_pending_work && done == last_done && now.saturating_duration_since(since) >= tick * ticks;
-        if stuck || !has_pending_work || done != last_done {
-            self.last_progress = (done, now);
+            if self.reaches(self.half_limit(), unapplied) { STUCK_TICKS } else { SMALL_BACKLOG_STUCK_TICKS };
+        let stuck = has_pending_work
+            && completed == last_completed
+            && now.saturating_duration_since(since) >= tick * ticks;
+        if stuck || !has_pending_work || completed != last_completed {
+            self.last_progress = (completed, now);
         }
         stuck
     }

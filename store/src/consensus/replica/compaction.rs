@@ -56,18 +56,18 @@ impl LogSizes {
     /// # Errors
     /// [`LogError`].
     pub(super) fn measure(log: &impl LogStore, applied: u64) -> Result<LogSizes, LogError> {
-        let mut tail = LogSizes::empty_after(log.truncated().index);
+        let mut sizes = LogSizes::empty_after(log.truncated().index);
         let end = applied.min(log.last_index()) + 1;
-        while tail.last + 1 < end {
-            let entries = log.entries(tail.last + 1, end, READ_BYTES)?;
+        while sizes.last + 1 < end {
+            let entries = log.entries(sizes.last + 1, end, READ_BYTES)?;
             if entries.is_empty() {
                 break;
             }
             for entry in &entries {
-                tail.push(entry.index, entry_bytes(&entry.data));
+                sizes.push(entry.index, entry_bytes(&entry.data));
             }
         }
-        Ok(tail)
+        Ok(sizes)
     }
 
     /// The sizes of an empty log that begins after `index`.
@@ -101,13 +101,13 @@ impl LogSizes {
 
     /// Returns the size of the entries after `index`, overestimated by at most [`STEP_BYTES`].
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
-        let at = self.sums.partition_point(|(sum, _)| *sum <= index);
+        let at = self.sums.partition_point(|(sum_index, _)| *sum_index <= index);
         let before = at.checked_sub(1).and_then(|at| self.sums.get(at)).or(self.sums.front());
         before.map_or(0, |(_, bytes)| self.total - bytes)
     }
 
     /// Returns the lowest recorded index after which the entries take at most `bytes` bytes.
-    fn within(&self, bytes: u64) -> u64 {
+    fn first_index_within(&self, bytes: u64) -> u64 {
         let at = self.sums.partition_point(|(_, before)| self.total - before > bytes);
         self.sums.get(at).map_or(self.last, |(index, _)| *index)
     }
@@ -123,17 +123,20 @@ impl LogSizes {
     /// Like [`LogSizes::compaction_index`], for a disk that is nearly full: more than [`CATCH_UP_BYTES_WHEN_LOW`] is kept only
     /// for a follower that needs it, and at most [`CATCH_UP_BYTES`].
     pub(super) fn compaction_index_when_low(&self, durable: u64, needed: Option<u64>) -> u64 {
-        let default_index = durable.min(self.within(CATCH_UP_BYTES_WHEN_LOW));
-        needed.map_or(default_index, |needed| default_index.min(needed.max(self.within(CATCH_UP_BYTES))))
+        let default_index = durable.min(self.first_index_within(CATCH_UP_BYTES_WHEN_LOW));
+        needed.map_or(default_index, |needed| {
+            default_index.min(needed.max(self.first_index_within(CATCH_UP_BYTES)))
+        })
     }
 
     /// The index up to which the log can be dropped when the state at `durable` is on disk. At most `entries`
     /// entries and [`CATCH_UP_BYTES`] are kept; up to [`HELD_BYTES`] if a follower needs the entries after
     /// `needed`.
     pub(super) fn compaction_index(&self, durable: u64, entries: u64, needed: Option<u64>) -> u64 {
-        let default_index = durable.saturating_sub(entries).max(self.within(CATCH_UP_BYTES)).min(durable);
+        let default_index =
+            durable.saturating_sub(entries).max(self.first_index_within(CATCH_UP_BYTES)).min(durable);
         match needed {
-            Some(needed) => default_index.min(needed.max(self.within(HELD_BYTES))),
+            Some(needed) => default_index.min(needed.max(self.first_index_within(HELD_BYTES))),
             None => default_index,
         }
     }
@@ -151,20 +154,20 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn tail(first: u64, sizes: impl IntoIterator<Item = u64>) -> LogSizes {
-        let mut tail = LogSizes::empty_after(first - 1);
+    fn log_sizes(first: u64, sizes: impl IntoIterator<Item = u64>) -> LogSizes {
+        let mut log = LogSizes::empty_after(first - 1);
         for (bytes, index) in sizes.into_iter().zip(first..) {
-            tail.push(index, bytes);
+            log.push(index, bytes);
         }
-        tail
+        log
     }
 
     #[test]
     fn the_log_is_limited_by_entries_and_by_bytes() {
-        let small = tail(1, std::iter::repeat_n(100, 20_000));
+        let small = log_sizes(1, std::iter::repeat_n(100, 20_000));
         assert_eq!(small.compaction_index(20_000, 5000, None), 15_000);
         assert_eq!(small.compaction_index(4000, 5000, None), 0);
-        let large = tail(1, std::iter::repeat_n(MIB, 1000));
+        let large = log_sizes(1, std::iter::repeat_n(MIB, 1000));
         assert_eq!(large.compaction_index(1000, 5000, None), 1000 - 64);
         assert_eq!(
             large.compaction_index(900, 5000, None),
@@ -175,7 +178,7 @@ mod tests {
 
     #[test]
     fn entries_are_kept_for_a_slow_follower_up_to_a_limit() {
-        let log = tail(1, std::iter::repeat_n(MIB, 1000));
+        let log = log_sizes(1, std::iter::repeat_n(MIB, 1000));
         assert_eq!(
             log.compaction_index(1000, 5000, Some(990)),
             936,
@@ -188,7 +191,7 @@ mod tests {
 
     #[test]
     fn on_a_nearly_full_disk_only_entries_that_a_follower_needs_are_kept() {
-        let log = tail(1, std::iter::repeat_n(MIB, 1000));
+        let log = log_sizes(1, std::iter::repeat_n(MIB, 1000));
         assert_eq!(log.compaction_index_when_low(900, None), 900);
         assert_eq!(log.compaction_index_when_low(1000, Some(990)), 990);
         assert_eq!(
@@ -197,7 +200,7 @@ mod tests {
             "entries after the durable index must be kept"
         );
         assert_eq!(log.compaction_index_when_low(1000, Some(3)), 1000 - 64);
-        let small = tail(1, std::iter::repeat_n(1000, 20_000));
+        let small = log_sizes(1, std::iter::repeat_n(1000, 20_000));
         let kept = 20_000 - small.compaction_index_when_low(20_000, None);
         assert!((700..=1048).contains(&kept), "{kept} entries are kept for a briefly unreachable follower");
     }
@@ -208,9 +211,9 @@ mod tests {
         let entries =
             (11..=60).map(|index| Entry { index, data: vec![0; 1 << 20].into(), ..Entry::default() });
         log.append(entries.collect(), None, true).unwrap();
-        let tail = LogSizes::measure(&log, 50).unwrap();
+        let sizes = LogSizes::measure(&log, 50).unwrap();
         assert_eq!(
-            tail.bytes_after(10),
+            sizes.bytes_after(10),
             40 * (MIB + ENTRY_OVERHEAD_BYTES),
             "entries after 50 must not be counted until they are committed"
         );
@@ -226,14 +229,14 @@ mod tests {
             dropped in 0u64..200,
             bound in 0u64..100 * MIB,
         ) {
-            let mut tail = tail(1, sizes.iter().copied());
+            let mut tail = log_sizes(1, sizes.iter().copied());
             let last = sizes.len() as u64;
             tail.drop_until(dropped.min(last));
             let after = |index: u64| sizes[usize::try_from(index).unwrap()..].iter().sum::<u64>();
             for index in dropped.min(last)..=last {
                 prop_assert!((after(index)..=after(index) + STEP_BYTES + 2 * MIB).contains(&tail.bytes_after(index)));
             }
-            let kept = tail.within(bound);
+            let kept = tail.first_index_within(bound);
             prop_assert!(after(kept) <= bound);
             if kept > dropped {
                 prop_assert!(after(kept) + STEP_BYTES + 2 * MIB > bound);
@@ -242,7 +245,7 @@ mod tests {
 
         #[test]
         fn sums_take_little_memory(count in 1u64..3000) {
-            let tail = tail(1, std::iter::repeat_n(1000, usize::try_from(count).unwrap()));
+            let tail = log_sizes(1, std::iter::repeat_n(1000, usize::try_from(count).unwrap()));
             prop_assert!(tail.sums.len() as u64 <= count * 1000 / STEP_BYTES * 2 + 4, "{}", tail.sums.len());
         }
     }

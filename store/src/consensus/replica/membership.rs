@@ -23,19 +23,19 @@ pub(super) struct Removal {
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// If this member leads, brings raft's configuration one step closer to the list of members.
     pub(super) fn reconcile_members(&mut self, context: &impl ReplicaContext) {
-        let steps = context.member_steps();
+        let steps = context.pending_role_changes();
         if self.settings.strict_removals && !self.withdraw_removal(&steps, context) {
             return;
         }
         for step in &steps {
             match *step {
                 RoleChange::Remove(id) if id == self.settings.member => {
-                    if self.core.is_transferring_leadership() {
+                    if self.node.is_transferring_leadership() {
                         return;
                     }
                     // The next leader will remove this member.
                     let stays = |id: &u64| !steps.contains(&RoleChange::Remove(*id));
-                    let others: Vec<u64> = self.core.voters().voters.into_iter().filter(stays).collect();
+                    let others: Vec<u64> = self.node.voters().voters.into_iter().filter(stays).collect();
                     self.transfer_leadership(Some(&others));
                     return;
                 }
@@ -44,10 +44,10 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                 {
                     continue;
                 }
-                RoleChange::AddVoter(id) if !self.core.has_caught_up(id) => continue,
+                RoleChange::AddVoter(id) if !self.node.has_caught_up(id) => continue,
                 RoleChange::Remove(_) | RoleChange::AddVoter(_) | RoleChange::AddLearner(_) => {}
             }
-            match self.core.change_members(&ConfigChange::Simple(vec![*step])) {
+            match self.node.change_members(&ConfigChange::Simple(vec![*step])) {
                 Ok(()) => {
                     tracing::info!(?step, "changing the raft configuration to match the member list");
                     return;
@@ -80,18 +80,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         // timeout.
         let has_timed_out = self.now.saturating_duration_since(since) >= self.settings.request_timeout / 2;
         let Some(id) = stuck.filter(|_| has_timed_out) else { return true };
-        if self.core.has_pending_change()
+        if self.node.has_pending_change()
             || !self.propose_internal(Command::Members(MemberChange::Keep { id }))
         {
             return true;
         }
         let member = format!("{id:x}");
         tracing::warn!(%member, "not removing the member: the remaining active voters would not form a quorum");
-        self.removal = Removal { withdrawn_at: self.core.last_index(), ..Removal::default() };
+        self.removal = Removal { withdrawn_at: self.node.last_index(), ..Removal::default() };
         false
     }
 
     fn has_quorum_without(&self, id: u64, context: &impl ReplicaContext) -> bool {
-        self.core.has_quorum_without(id, |other| context.is_connected(other))
+        self.node.has_quorum_without(id, |other| context.is_connected(other))
     }
 }

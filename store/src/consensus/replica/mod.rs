@@ -39,7 +39,7 @@
 pub mod apply;
 pub mod backlog;
 pub mod compaction;
-pub mod duties;
+pub mod maintenance;
 pub mod membership;
 pub mod proposals;
 pub mod reads;
@@ -66,7 +66,7 @@ use crate::wire::command::{Command, CommandWithId, RequestId};
 use crate::wire::raft_message;
 use backlog::{Backlog, Unapplied};
 use compaction::LogSizes;
-use duties::Duties;
+use maintenance::MaintenanceScheduler;
 use membership::Removal;
 use proposals::Proposals;
 pub use proposals::{Proposal, ProposalMemory, ProposalQueueFull};
@@ -181,14 +181,14 @@ pub trait ReplicaContext {
     /// Returns the role changes that would make raft's configuration match the member list: see
     /// [`Machine::pending_role_changes`](crate::state_machine::Machine::pending_role_changes). Must not
     /// block.
-    fn member_steps(&self) -> Vec<RoleChange>;
+    fn pending_role_changes(&self) -> Vec<RoleChange>;
 
     /// The command for the next consistency check, if there is anything to compare:
     /// [`ConsistencyChecks::next`](crate::state_machine::ConsistencyChecks::next).
     ///
     /// # Errors
     /// [`StateBusy`] if the applied state is locked.
-    fn check(&self) -> Result<Option<Command>, StateBusy>;
+    fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy>;
 
     /// The alarm that this member must raise or clear, if the applied state does not show it yet:
     /// [`ConsistencyChecks::pending_alarm`](crate::state_machine::ConsistencyChecks::pending_alarm).
@@ -202,7 +202,7 @@ pub trait ReplicaContext {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingSecret {
     /// The new secret, drawn at random.
-    pub new: Vec<u8>,
+    pub secret: Vec<u8>,
     /// Whether logins are impossible until the secret is applied.
     pub is_urgent: bool,
 }
@@ -231,12 +231,12 @@ pub struct RoundResult {
 
 /// The state and logic of one member's raft thread. `R` is the handle of a client that waits for a read.
 pub struct Replica<L: LogStore, R> {
-    core: RaftNode<L>,
+    node: RaftNode<L>,
     settings: ReplicaSettings,
     proposals: Proposals,
     reads: QuorumReads<R>,
     renewals: Renewals,
-    duties: Duties,
+    maintenance: MaintenanceScheduler,
     backlog: Backlog,
     /// The commit index, and when it last changed or covered the whole log.
     last_commit: (u64, Instant),
@@ -261,8 +261,8 @@ pub struct Replica<L: LogStore, R> {
 
 impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Creates a member whose state is applied up to `applied`. Reads the whole log to measure its size.
-    pub fn new(core: RaftNode<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
-        let log_sizes = LogSizes::measure(core.log(), applied).unwrap_or_else(|error| {
+    pub fn new(node: RaftNode<L>, applied: u64, settings: ReplicaSettings, now: Instant) -> Replica<L, R> {
+        let log_sizes = LogSizes::measure(node.log(), applied).unwrap_or_else(|error| {
             tracing::error!(%error, "cannot measure the raft log; its existing entries are not counted");
             LogSizes::empty_after(applied)
         });
@@ -273,7 +273,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             renewals: Renewals::new(settings.tick),
             last_commit: (0, now),
             blocked: None,
-            duties: Duties::new(&settings, now),
+            maintenance: MaintenanceScheduler::new(&settings, now),
             backlog: Backlog::new(settings.max_unapplied, now),
             leadership: Leadership::default(),
             applied,
@@ -284,7 +284,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             now,
             unblocked: false,
             next_tick: now + settings.tick,
-            core,
+            node,
             settings,
         }
     }
@@ -297,7 +297,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// The leader and the term, as far as this member knows.
     pub fn leadership(&self) -> Leadership {
-        self.core.leadership()
+        self.node.leadership()
     }
 
     /// How far the leader's clock is ahead of this member's, in nanoseconds. Clients are shown the remaining
@@ -308,11 +308,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Index of the last committed entry.
     pub fn committed(&self) -> u64 {
-        self.core.committed()
+        self.node.committed()
     }
 
     pub fn log(&self) -> &L {
-        self.core.log()
+        self.node.log()
     }
 
     /// Queues an entry to replicate. The next round proposes it together with the others.
@@ -329,12 +329,12 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// # Errors
     /// [`ChangeRefused`]: the change has not been proposed.
     pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
-        self.core.change_members(change)
+        self.node.change_members(change)
     }
 
     /// Returns the current raft configuration of this member.
     pub fn voters(&self) -> Voters {
-        self.core.voters()
+        self.node.voters()
     }
 
     /// Queues a linearizable read. [`Replica::record_applied`] returns it when the applied state can serve it.
@@ -358,13 +358,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                 Err(InvalidMessage(why)) => self.log_refused(from, why),
             };
         }
-        if self.core.leadership().is_leader
-            && self.renewals.intercept_request(&message, self.core.committed())
+        if self.node.leadership().is_leader
+            && self.renewals.intercept_request(&message, self.node.committed())
         {
             return;
         }
-        let appends = kind == MessageType::MsgAppend && !message.entries.is_empty();
-        if appends && !self.backlog.admit(&message.entries, self.unapplied()) {
+        let has_entries = kind == MessageType::MsgAppend && !message.entries.is_empty();
+        if has_entries && !self.backlog.admit(&message.entries, self.unapplied()) {
             return;
         }
         let clock = raft_message::clock(&message);
@@ -375,9 +375,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                 tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
             }
         }
-        if let Err(InvalidMessage(why)) = self.core.step(message) {
+        if let Err(InvalidMessage(why)) = self.node.step(message) {
             self.log_refused(from, why);
-        } else if kind == MessageType::MsgHeartbeat && self.core.leadership().leader == from {
+        } else if kind == MessageType::MsgHeartbeat && self.node.leadership().leader == from {
             match clock {
                 Some(leader_ns) => self.leader_clock.observe(leader_ns, now.wall_ns),
                 // A leader whose release predates the v3 API sends heartbeats without its clock.
@@ -393,7 +393,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !message.entries.iter().all(is_command) {
             return Err(InvalidMessage("it proposes an entry that is not a valid command"));
         }
-        self.core.validate(message)
+        self.node.validate(message)
     }
 
     /// Logs that a message from `from` was refused; repeated messages are throttled. The time of the last
@@ -406,12 +406,12 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Whether everything that was given to the log is durable.
     pub fn is_persisted(&self) -> bool {
-        self.core.is_persisted()
+        self.node.is_persisted()
     }
 
     /// Returns whether the backlog of unapplied or unpersisted entries is full, so that this member accepts
     /// no more entries.
-    pub fn is_behind(&self) -> bool {
+    pub fn is_backlog_full(&self) -> bool {
         self.backlog.is_full(self.unapplied())
     }
 
@@ -422,43 +422,44 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     }
 
     fn track_stall(&mut self) {
-        let is_blocked =
-            self.core.is_holding_messages() || self.is_behind() || self.backlog.is_refusing(self.unapplied());
-        let done = self.completed_index();
-        let unchanged = self.blocked.filter(|(before, _)| *before == done);
-        self.blocked = is_blocked.then_some(unchanged.unwrap_or((done, self.now)));
+        let is_blocked = self.node.is_holding_messages()
+            || self.is_backlog_full()
+            || self.backlog.is_refusing(self.unapplied());
+        let completed = self.completed_index();
+        let unchanged = self.blocked.filter(|(before, _)| *before == completed);
+        self.blocked = is_blocked.then_some(unchanged.unwrap_or((completed, self.now)));
     }
 
     /// Returns the amount of committed entries that are not yet applied or not yet persisted. It includes the
     /// entries in the apply thread's queue.
     fn unapplied(&self) -> Unapplied {
         // While a snapshot is being installed, the log begins after it.
-        let done = self.completed_index().max(self.log_sizes.first());
+        let completed = self.completed_index().max(self.log_sizes.first());
         Unapplied {
-            entries: self.log_sizes.last().saturating_sub(done),
-            bytes: self.log_sizes.bytes_after(done),
+            entries: self.log_sizes.last().saturating_sub(completed),
+            bytes: self.log_sizes.bytes_after(completed),
         }
     }
 
     /// The index up to which entries are both applied and on disk.
     fn completed_index(&self) -> u64 {
-        self.applied.min(self.core.persisted_index())
+        self.applied.min(self.node.persisted_index())
     }
 
     /// Tells raft that member `id` could not be reached.
     pub fn report_unreachable(&mut self, id: u64) {
-        self.core.report_unreachable(id);
+        self.node.report_unreachable(id);
     }
 
     /// Tells raft whether the snapshot for member `to` was sent.
     pub fn report_snapshot(&mut self, to: u64, sent: bool) {
-        self.core.report_snapshot(to, sent);
+        self.node.report_snapshot(to, sent);
     }
 
     /// If this member is the leader, transfers leadership to the most up-to-date voter. `allowed_ids` limits the
     /// candidates.
-    pub fn transfer_leadership(&mut self, among: Option<&[u64]>) {
-        if let Some(to) = self.core.transfer_leadership(among) {
+    pub fn transfer_leadership(&mut self, allowed_ids: Option<&[u64]>) {
+        if let Some(to) = self.node.transfer_leadership(allowed_ids) {
             tracing::info!(to = format_args!("{to:x}"), "transferring leadership");
         }
     }
@@ -469,7 +470,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let index = self.log_sizes.compaction_index(
             durable,
             self.settings.catch_up_entries,
-            self.core.needed_after(),
+            self.node.needed_after(),
         );
         self.compact(index);
     }
@@ -477,18 +478,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Like [`Replica::record_durable`], for a disk that is nearly full: also drops entries that no follower is
     /// known to need, and frees the disk space that the log has reserved.
     pub fn shrink(&mut self, durable: u64) {
-        self.compact(self.log_sizes.compaction_index_when_low(durable, self.core.needed_after()));
-        self.core.shrink();
+        self.compact(self.log_sizes.compaction_index_when_low(durable, self.node.needed_after()));
+        self.node.shrink();
     }
 
     /// Compacts the log up to `index`, but never beyond the last entry that raft knows to be applied: an
     /// election reads the entries after that one.
     fn compact(&mut self, index: u64) {
         let index = index.min(self.applied);
-        if index <= self.core.log().truncated().index {
+        if index <= self.node.log().truncated().index {
             return;
         }
-        match self.core.compact(index) {
+        match self.node.compact(index) {
             Ok(()) => {
                 self.log_sizes.drop_until(index);
                 let entries = self.log_sizes.last().saturating_sub(index);
@@ -511,20 +512,20 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// plus [`ReplicaSettings::catch_up_entries`], capped at the applied index. `bytes` is the size of all
     /// committed entries in the log minus [`compaction::CATCH_UP_BYTES`].
     pub fn log_since_checkpoint(&self) -> (u64, u64) {
-        let truncated = self.core.log().truncated().index;
+        let truncated = self.node.log().truncated().index;
         let index = self.applied.min(truncated + self.settings.catch_up_entries);
         (index, self.log_sizes.bytes_after(truncated).saturating_sub(compaction::CATCH_UP_BYTES))
     }
 
     /// Returns the index of the snapshot that is kept for sending to followers, if there is one.
     pub fn snapshot_index(&self) -> Option<u64> {
-        self.core.snapshot_index()
+        self.node.snapshot_index()
     }
 
     /// Provides the snapshot that [`ApplyTask::MakeSnapshot`] asked for: the state at `position`. The raft
     /// messages to followers carry `data`, which may be empty if the state is transferred separately.
     pub fn provide_snapshot(&mut self, position: Position, data: Vec<u8>) {
-        self.core.provide_snapshot(position, data);
+        self.node.provide_snapshot(position, data);
     }
 
     /// Runs one round: proposes the queued entries, ticks, sends ReadIndex requests, and writes the log.
@@ -538,22 +539,22 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(context);
-        let behind = self.is_behind();
-        if behind {
-            self.proposals.defer(&mut self.core, now, context);
+        let was_backlog_full = self.is_backlog_full();
+        if was_backlog_full {
+            self.proposals.defer(&mut self.node, now, context);
         } else {
-            refused.extend(self.proposals.propose_fresh(&mut self.core, now, context));
+            refused.extend(self.proposals.propose_fresh(&mut self.node, now, context));
         }
         let is_late = self.leadership.is_leader && now.monotonic > self.next_tick + self.settings.tick;
         if now.monotonic >= self.next_tick {
             // After a pause of the whole process, one tick is enough. Missed ticks are not made up for,
             // because messages from other members must be handled before an election starts.
             self.next_tick = now.monotonic + self.settings.tick;
-            self.core.tick();
-            if !behind {
-                refused.extend(self.proposals.retry_held(&mut self.core, now, context));
+            self.node.tick();
+            if !was_backlog_full {
+                refused.extend(self.proposals.retry_held(&mut self.node, now, context));
             }
-            self.propose_duties(now, context);
+            self.propose_maintenance(now, context);
             self.step_down_if_stuck();
             if let Some(request) =
                 self.renewals.request_promises(self.settings.member, now.monotonic, context)
@@ -565,27 +566,27 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
         self.unblocked = false;
         self.promise_renewals(context);
-        let before = self.leadership;
+        let previous_leadership = self.leadership;
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
-            let busy =
-                self.reads.ask(&mut self.core, now.monotonic) | self.process(&mut messages, &mut promises)?;
+            let made_progress = self.reads.send_request(&mut self.node, now.monotonic)
+                | self.process(&mut messages, &mut promises)?;
             if self.update_leadership() {
                 self.propose_version(context);
-                refused.extend(self.proposals.retry_held(&mut self.core, now, context));
-            } else if !busy {
+                refused.extend(self.proposals.retry_held(&mut self.node, now, context));
+            } else if !made_progress {
                 break;
             }
         }
         self.track_stall();
         // The backlog has cleared in this round, so the next round is due at once.
-        self.unblocked |= behind && !self.is_behind();
-        if let Some(wanted) = self.core.take_snapshot_request() {
+        self.unblocked |= was_backlog_full && !self.is_backlog_full();
+        if let Some(wanted) = self.node.take_snapshot_request() {
             tracing::info!(at_least = wanted.index, "a follower is far behind: creating a snapshot");
             self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
         }
-        let leadership = (self.leadership != before).then_some(self.leadership);
+        let leadership = (self.leadership != previous_leadership).then_some(self.leadership);
         annotate_heartbeats(&mut messages, now.wall_ns);
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
@@ -595,7 +596,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// # Errors
     /// [`RaftNodeError`]; the member must stop.
     pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), RaftNodeError> {
-        let (mut messages, is_due) = self.core.poll_log()?;
+        let (mut messages, is_due) = self.node.poll_log()?;
         annotate_heartbeats(&mut messages, wall_ns);
         Ok((messages, is_due))
     }
@@ -603,25 +604,25 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Returns whether any work is waiting for entries to be applied. If so, the apply thread must trigger
     /// another round when it makes progress.
     pub fn waits_for_apply(&self) -> bool {
-        let held_up = !self.backlog.tasks.is_empty() || self.is_behind();
-        held_up || self.reads.wait_for_apply() || self.duties.is_expiring()
+        let has_backlog = !self.backlog.tasks.is_empty() || self.is_backlog_full();
+        has_backlog || self.reads.is_waiting_for_apply() || self.maintenance.is_expiring()
     }
 
     /// Records that the state is applied up to `index`. Returns the reads that it can serve now.
     pub fn record_applied(&mut self, index: u64) -> Vec<R> {
         if index > self.applied {
-            let behind = self.is_behind();
+            let was_backlog_full = self.is_backlog_full();
             self.applied = index;
-            self.core.record_applied(index);
-            self.unblocked |= (behind && !self.is_behind()) || self.duties.is_expiring();
+            self.node.record_applied(index);
+            self.unblocked |= (was_backlog_full && !self.is_backlog_full()) || self.maintenance.is_expiring();
         }
         self.reads.take_ready(index)
     }
 
     /// Whether the snapshot at this index is still to be installed.
     pub fn is_install_pending(&self, index: u64) -> bool {
-        let is_it = |work: &ApplyTask| matches!(work, ApplyTask::Install(snapshot) if snapshot.get_metadata().index == index);
-        self.backlog.tasks.iter().any(is_it)
+        let installs_snapshot = |task: &ApplyTask| matches!(task, ApplyTask::Install(snapshot) if snapshot.get_metadata().index == index);
+        self.backlog.tasks.iter().any(installs_snapshot)
     }
 
     /// Returns the tasks for the apply thread, in order. The caller removes as many as fit into that thread's
@@ -637,7 +638,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         messages: &mut Vec<Message>,
         promises: &mut Vec<Promise>,
     ) -> Result<bool, RaftNodeError> {
-        let Some(mut effects) = self.core.process()? else { return Ok(false) };
+        let Some(mut effects) = self.node.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
         if let Some(snapshot) = effects.snapshot {
             self.log_sizes = LogSizes::empty_after(snapshot.get_metadata().index);
@@ -660,11 +661,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Updates the known leader and term. Returns whether they have changed.
     fn update_leadership(&mut self) -> bool {
-        let new = self.core.leadership();
+        let new = self.node.leadership();
         let changed = new != self.leadership;
         if changed {
             self.leadership = new;
-            self.duties.reset(self.core.last_index(), self.now);
+            self.maintenance.reset(self.node.last_index(), self.now);
             self.renewals.reset();
             self.removal = Removal::default();
             if new.is_leader {
@@ -679,18 +680,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// no quorum can write to disk, so no quorum can vote, and the cluster would have no leader to confirm
     /// reads and renew leases.
     fn step_down_if_stuck(&mut self) {
-        let is_waiting = self.is_behind() || !self.core.is_persisted();
-        let done = self.completed_index();
+        let has_pending_work = self.is_backlog_full() || !self.node.is_persisted();
+        let completed = self.completed_index();
         let unapplied = self.unapplied();
-        let stuck = self.backlog.track_progress(is_waiting, done, unapplied, self.now, self.settings.tick);
-        let committed = self.core.committed();
-        if committed != self.last_commit.0 || committed == self.core.last_index() {
+        let is_stuck =
+            self.backlog.track_progress(has_pending_work, completed, unapplied, self.now, self.settings.tick);
+        let committed = self.node.committed();
+        if committed != self.last_commit.0 || committed == self.node.last_index() {
             self.last_commit = (committed, self.now);
         }
-        let commits = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
-        if stuck && commits && self.core.leadership().is_leader {
+        let is_committing = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
+        if is_stuck && is_committing && self.node.leadership().is_leader {
             let applied = self.applied;
-            let saved = self.core.persisted_index();
+            let saved = self.node.persisted_index();
             tracing::warn!(
                 applied,
                 saved,
@@ -703,17 +705,17 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Proposes the maintenance commands that are due at this tick. Every member proposes its own alarms. The
     /// leader also proposes key expiry, lease operations, a token secret, consistency checks, and changes to
     /// raft's configuration.
-    fn propose_duties(&mut self, now: Now, context: &impl ReplicaContext) {
-        if let Some(command) = self.duties.pending_alarm(now, || context.pending_alarm()) {
+    fn propose_maintenance(&mut self, now: Now, context: &impl ReplicaContext) {
+        if let Some(command) = self.maintenance.pending_alarm(now, || context.pending_alarm()) {
             self.propose_internal(command);
         }
         self.propose_expiry(now, context);
         self.propose_leases(now, context);
         self.propose_secret(context);
-        if !self.core.leadership().is_leader || self.is_behind() {
+        if !self.node.leadership().is_leader || self.is_backlog_full() {
             return;
         }
-        if let Some(command) = self.duties.check(now, || context.check()) {
+        if let Some(command) = self.maintenance.check(now, || context.next_consistency_check()) {
             self.propose_internal(command);
         }
         self.reconcile_members(context);
@@ -721,46 +723,46 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// If this member is the leader, proposes an `Expire` command for v2 keys when one is due.
     fn propose_expiry(&mut self, now: Now, context: &impl ReplicaContext) {
-        if !self.core.leadership().is_leader || self.is_behind() {
+        if !self.node.leadership().is_leader || self.is_backlog_full() {
             return;
         }
-        let Some(command) = self.duties.expire(now, self.applied, context.next_expiry()) else { return };
+        let Some(command) = self.maintenance.expire(now, self.applied, context.next_expiry()) else { return };
         let Command::Expire { now_ns, .. } = command else { return };
         if self.propose_internal(command) {
-            self.duties.record_expiry_proposed(self.core.last_index(), now_ns);
+            self.maintenance.record_expiry_proposed(self.node.last_index(), now_ns);
         }
     }
 
     /// If this member is the leader, proposes the lease operations that are due: it restarts or resumes all
     /// TTLs once per term, writes lease checkpoints and the promised renewals, and revokes expired leases.
     fn propose_leases(&mut self, now: Now, context: &impl ReplicaContext) {
-        if !self.core.leadership().is_leader || self.is_behind() || context.api() != ClusterApi::V3 {
+        if !self.node.leadership().is_leader || self.is_backlog_full() || context.api() != ClusterApi::V3 {
             return;
         }
         let all_can_apply = || {
-            common_level(&self.core.voters(), self.settings.member, &self.levels)
+            common_level(&self.node.voters(), self.settings.member, &self.levels)
                 >= Some(raft_message::LEASE_CHECKPOINTS)
         };
         let times = (context.next_lease_end(), context.lease_checkpoint());
-        let ops = self.duties.leases(now, self.applied, times, all_can_apply);
+        let ops = self.maintenance.leases(now, self.applied, times, all_can_apply);
         let Some(last) = ops.last() else { return };
         let ends_ns = matches!(last, v3::request::V3Op::ExpireLeases(_)).then_some(now.steady_ns);
         let entry =
             |op| internal_entry(Command::V3(Box::new(v3::request::V3Request::internal(now.steady_ns, op))));
-        if self.core.propose(ops.into_iter().map(entry)).is_ok() {
-            self.duties.record_leases_proposed(self.core.last_index(), ends_ns);
+        if self.node.propose(ops.into_iter().map(entry)).is_ok() {
+            self.maintenance.record_leases_proposed(self.node.last_index(), ends_ns);
         }
     }
 
     /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
     fn promise_renewals(&mut self, context: &impl ReplicaContext) {
         // Right after a change of leader, `maintenance` still has the state of the previous term.
-        if !self.leadership.is_leader || self.leadership != self.core.leadership() {
+        if !self.leadership.is_leader || self.leadership != self.node.leadership() {
             return;
         }
-        for answer in self.renewals.answer(&mut self.duties, self.applied, context) {
-            let from = answer.from;
-            if let Err(InvalidMessage(why)) = self.core.step(answer) {
+        for response in self.renewals.answer(&mut self.maintenance, self.applied, context) {
+            let from = response.from;
+            if let Err(InvalidMessage(why)) = self.node.step(response) {
                 self.log_refused(from, why);
             }
         }
@@ -769,47 +771,47 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// If this member is the leader, proposes the cluster version when it is unset or can be raised. As in
     /// etcd, this happens at the start of the term, so that it precedes the first client write.
     fn propose_version(&mut self, context: &impl ReplicaContext) {
-        if !self.core.leadership().is_leader {
+        if !self.node.leadership().is_leader {
             return;
         }
-        let core = &self.core;
+        let node = &self.node;
         let levels = &self.levels;
-        let possible = || match common_level(&core.voters(), self.settings.member, levels) {
+        let supported_api = || match common_level(&node.voters(), self.settings.member, levels) {
             None => ClusterApi::Undecided,
             Some(0) => ClusterApi::V2,
             Some(_) => ClusterApi::V3,
         };
-        let Some(command) = self.duties.version(possible, || context.api()) else { return };
+        let Some(command) = self.maintenance.version(supported_api, || context.api()) else { return };
         if self.propose_internal(command.clone()) {
-            self.duties.record_version_proposed(&command);
+            self.maintenance.record_version_proposed(&command);
         }
     }
 
     /// If this member is the leader, proposes a token secret when the current one is missing or too short.
     /// Proposes nothing if a member is known not to support that command.
     fn propose_secret(&mut self, context: &impl ReplicaContext) {
-        if !self.core.leadership().is_leader || self.duties.is_secret_in_flight(self.applied) {
+        if !self.node.leadership().is_leader || self.maintenance.is_secret_in_flight(self.applied) {
             return;
         }
-        let Some(MissingSecret { new, is_urgent }) = context.missing_secret() else { return };
+        let Some(MissingSecret { secret, is_urgent }) = context.missing_secret() else { return };
         // The level is unknown until every member has responded to a heartbeat, and a member that has not
         // responded may run a release that cannot apply the command. So only an urgent secret is proposed
         // while the level is unknown. A secret is urgent when it is missing after a restore from a backup,
         // and in that case the members were restored by a release that supports the command.
-        let level = common_level(&self.core.voters(), self.settings.member, &self.levels);
+        let level = common_level(&self.node.voters(), self.settings.member, &self.levels);
         if level.map_or(!is_urgent, |level| level < raft_message::SECRETS) {
             return;
         }
-        let change = users::UserChange { kind: Some(users::UserChangeKind::RenewSecret(new)) };
+        let change = users::UserChange { kind: Some(users::UserChangeKind::RenewSecret(secret)) };
         let request = v3::request::V3Request::internal(0, v3::request::V3Op::Users(change));
         if self.propose_internal(Command::V3(Box::new(request))) {
-            self.duties.record_secret_proposed(self.core.last_index());
+            self.maintenance.record_secret_proposed(self.node.last_index());
         }
     }
 
     /// Proposes a command that no client waits for. Returns whether raft accepted it.
     fn propose_internal(&mut self, command: Command) -> bool {
-        self.core.propose([internal_entry(command)]).is_ok()
+        self.node.propose([internal_entry(command)]).is_ok()
     }
 }
 

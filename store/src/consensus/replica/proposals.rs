@@ -101,12 +101,12 @@ impl Proposals {
     /// forwarded entries on to the leader.
     pub(super) fn defer<L: LogStore>(
         &mut self,
-        core: &mut RaftNode<L>,
+        node: &mut RaftNode<L>,
         now: Now,
         context: &impl ReplicaContext,
     ) {
         self.fresh.retain(|waiting| waiting.deadline > now.monotonic);
-        if core.leadership().is_leader {
+        if node.leadership().is_leader {
             let mut capacity = MAX_FORWARDED_BYTES;
             self.fresh.retain(|waiting| try_reserve(&mut capacity, waiting));
             return;
@@ -115,37 +115,37 @@ impl Proposals {
         let (forwarded, own) = fresh.into_iter().partition(|waiting| waiting.number.is_none());
         self.fresh = own;
         // No client of this member waits for these, so refusals are ignored.
-        self.propose(core, forwarded, now, context);
+        self.propose(node, forwarded, now, context);
     }
 
     /// Proposes the queued entries, which may have waited long if applying was behind. Returns the numbers
     /// of those that were refused.
     pub(super) fn propose_fresh<L: LogStore>(
         &mut self,
-        core: &mut RaftNode<L>,
+        node: &mut RaftNode<L>,
         now: Now,
         context: &impl ReplicaContext,
     ) -> Vec<u64> {
         let fresh = std::mem::take(&mut self.fresh);
-        self.propose(core, fresh, now, context)
+        self.propose(node, fresh, now, context)
     }
 
     /// Proposes the entries that waited for a leader. Returns the numbers of those that were refused.
     pub(super) fn retry_held<L: LogStore>(
         &mut self,
-        core: &mut RaftNode<L>,
+        node: &mut RaftNode<L>,
         now: Now,
         context: &impl ReplicaContext,
     ) -> Vec<u64> {
         let held = std::mem::take(&mut self.held);
-        self.propose(core, held, now, context)
+        self.propose(node, held, now, context)
     }
 
     /// Proposes the entries in as few messages as possible, without those past their deadline. Entries that
     /// raft does not accept wait for a leader, and so do those that would be lost on their way to it.
     fn propose<L: LogStore>(
         &mut self,
-        core: &mut RaftNode<L>,
+        node: &mut RaftNode<L>,
         mut waiting: Vec<WaitingEntry>,
         now: Now,
         context: &impl ReplicaContext,
@@ -154,7 +154,7 @@ impl Proposals {
         if waiting.is_empty() {
             return Vec::new();
         }
-        let Leadership { leader, is_leader, .. } = core.leadership();
+        let Leadership { leader, is_leader, .. } = node.leadership();
         if !is_leader && !context.is_connected(leader) {
             return self.hold(waiting.into_iter(), MAX_HELD);
         }
@@ -173,7 +173,7 @@ impl Proposals {
                 bytes <= MAX_PROPOSAL_BYTES
             });
             let (batch, others) = rest.split_at(fits.count().max(1));
-            if core.propose(batch.iter().map(entry)) == Err(ProposalDropped) {
+            if node.propose(batch.iter().map(entry)) == Err(ProposalDropped) {
                 break;
             }
             rest = others;
@@ -186,14 +186,14 @@ impl Proposals {
 
     /// Holds entries for a later retry, with at most `limit` from this member's clients. Returns the request
     /// numbers of those that were refused.
-    fn hold(&mut self, dropped: impl Iterator<Item = WaitingEntry>, limit: usize) -> Vec<u64> {
+    fn hold(&mut self, entries: impl Iterator<Item = WaitingEntry>, limit: usize) -> Vec<u64> {
         let held: u64 = self.held.iter().map(WaitingEntry::forwarded_bytes).sum();
         let mut capacity = MAX_FORWARDED_BYTES.saturating_sub(held);
-        let mut own = self.held.iter().filter(|waiting| waiting.number.is_some()).count();
+        let mut own_count = self.held.iter().filter(|waiting| waiting.number.is_some()).count();
         let mut refused = Vec::new();
-        for waiting in dropped {
-            own += usize::from(waiting.number.is_some());
-            if own <= limit && try_reserve(&mut capacity, &waiting) {
+        for waiting in entries {
+            own_count += usize::from(waiting.number.is_some());
+            if own_count <= limit && try_reserve(&mut capacity, &waiting) {
                 self.held.push(waiting);
             } else {
                 refused.extend(waiting.number);

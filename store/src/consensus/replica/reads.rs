@@ -35,7 +35,7 @@ pub(super) struct QuorumReads<R> {
     member: u64,
     sequence: u64,
     waiting: Vec<R>,
-    asked: Option<ReadIndexRequest<R>>,
+    in_flight: Option<ReadIndexRequest<R>>,
     /// The confirmed reads, each batch with the index that must be applied before it is served.
     confirmed: VecDeque<(u64, Vec<R>)>,
 }
@@ -43,7 +43,7 @@ pub(super) struct QuorumReads<R> {
 #[derive(Debug)]
 struct ReadIndexRequest<R> {
     sequence: u64,
-    at: Instant,
+    sent_at: Instant,
     waiters: Vec<R>,
 }
 
@@ -52,7 +52,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
     /// process from those before a restart, whose responses may still arrive.
     pub(super) fn new(member: u64, incarnation: u32) -> QuorumReads<R> {
         let sequence = u64::from(incarnation) << 32;
-        QuorumReads { member, sequence, waiting: Vec::new(), asked: None, confirmed: VecDeque::new() }
+        QuorumReads { member, sequence, waiting: Vec::new(), in_flight: None, confirmed: VecDeque::new() }
     }
 
     pub(super) fn enqueue(&mut self, waiter: R) {
@@ -61,25 +61,25 @@ impl<R: ReadWaiter> QuorumReads<R> {
 
     /// Sends a ReadIndex request if reads wait and none is in flight, or repeats one that was not answered in
     /// time. Returns whether it sent one.
-    pub(super) fn ask<L: LogStore>(&mut self, core: &mut RaftNode<L>, now: Instant) -> bool {
-        self.waiting.retain(|asker| !asker.is_gone());
-        if let Some(request) = &mut self.asked {
-            let again = now.duration_since(request.at) >= RETRY;
-            if again {
-                request.at = now;
-                core.read_index(context(self.member, request.sequence));
+    pub(super) fn send_request<L: LogStore>(&mut self, node: &mut RaftNode<L>, now: Instant) -> bool {
+        self.waiting.retain(|waiter| !waiter.is_gone());
+        if let Some(request) = &mut self.in_flight {
+            let should_retry = now.duration_since(request.sent_at) >= RETRY;
+            if should_retry {
+                request.sent_at = now;
+                node.read_index(context(self.member, request.sequence));
             }
-            return again;
+            return should_retry;
         }
-        let ask = !self.waiting.is_empty() && core.leadership().leader != 0;
-        if ask {
+        let should_send = !self.waiting.is_empty() && node.leadership().leader != 0;
+        if should_send {
             self.sequence += 1;
             let waiters = std::mem::take(&mut self.waiting);
             waiters.iter().for_each(R::close);
-            self.asked = Some(ReadIndexRequest { sequence: self.sequence, at: now, waiters });
-            core.read_index(context(self.member, self.sequence));
+            self.in_flight = Some(ReadIndexRequest { sequence: self.sequence, sent_at: now, waiters });
+            node.read_index(context(self.member, self.sequence));
         }
-        ask
+        should_send
     }
 
     /// Handles the leader's answer to the request with this context: a state applied up to `index` can serve
@@ -87,12 +87,12 @@ impl<R: ReadWaiter> QuorumReads<R> {
     pub(super) fn confirm(&mut self, context: &[u8], index: u64) {
         // The context begins with the member ID and the sequence number, of 8 bytes each.
         let sequence = context.get(8..16).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-        if let Some(request) = self.asked.take_if(|asked| Some(asked.sequence) == sequence) {
+        if let Some(request) = self.in_flight.take_if(|pending| Some(pending.sequence) == sequence) {
             self.confirmed.push_back((index, request.waiters));
         }
     }
 
-    pub(super) fn wait_for_apply(&self) -> bool {
+    pub(super) fn is_waiting_for_apply(&self) -> bool {
         !self.confirmed.is_empty()
     }
 
@@ -100,7 +100,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
     pub(super) fn take_ready(&mut self, applied: u64) -> Vec<R> {
         let mut ready = Vec::new();
         while self.confirmed.front().is_some_and(|(index, _)| *index <= applied) {
-            ready.extend(self.confirmed.pop_front().into_iter().flat_map(|(_, askers)| askers));
+            ready.extend(self.confirmed.pop_front().into_iter().flat_map(|(_, waiters)| waiters));
         }
         ready
     }

@@ -17,7 +17,7 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::duties::Duties;
+use super::maintenance::MaintenanceScheduler;
 use super::{ReplicaContext, StateBusy};
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
@@ -148,17 +148,17 @@ impl Renewals {
     /// raft sends them back when a quorum has confirmed this leader.
     pub(super) fn answer(
         &mut self,
-        duties: &mut Duties,
+        maintenance: &mut MaintenanceScheduler,
         applied: u64,
         context: &impl ReplicaContext,
     ) -> Vec<Message> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while let Some(pending) = self.requests.front().filter(|pending| pending.committed <= applied) {
             let mut promises = Vec::new();
             for (number, renewal) in &pending.renewals {
                 match context.renewable(renewal) {
-                    Err(StateBusy) => return answers,
-                    Ok(Some(times)) if duties.promise(renewal.lease, times.ends_ns, applied) => {
+                    Err(StateBusy) => return responses,
+                    Ok(Some(times)) if maintenance.promise(renewal.lease, times.ends_ns, applied) => {
                         promises.push(Promise { number: *number, ttl_s: times.ttl_s });
                     }
                     // If the lease has expired or the user lacks permission, the client gets the result when
@@ -166,10 +166,10 @@ impl Renewals {
                     Ok(_) => {}
                 }
             }
-            answers.extend(request(pending.from, RESPONSE_PREFIX, &promises));
+            responses.extend(request(pending.from, RESPONSE_PREFIX, &promises));
             self.requests.pop_front();
         }
-        answers
+        responses
     }
 }
 
@@ -179,11 +179,11 @@ pub(super) fn promises(context: &[u8]) -> Option<Vec<Promise>> {
 }
 
 /// A ReadIndex request of member `from` that carries `items`, unless there are none.
-fn request(from: u64, kind: &[u8], items: &[impl Serialize]) -> Option<Message> {
+fn request(from: u64, prefix: &[u8], items: &[impl Serialize]) -> Option<Message> {
     if items.is_empty() {
         return None;
     }
-    let data = postcard::to_extend(items, kind.to_vec()).ok()?.into();
+    let data = postcard::to_extend(items, prefix.to_vec()).ok()?.into();
     let mut message = Message { from, ..Message::default() };
     message.set_msg_type(MessageType::MsgReadIndex);
     message.mut_entries().push(Entry { data, ..Entry::default() });
@@ -192,6 +192,6 @@ fn request(from: u64, kind: &[u8], items: &[impl Serialize]) -> Option<Message> 
 
 /// Decodes the items of a context that begins with `prefix`. Ignores the suffix that the leader has added to
 /// make the context unique.
-fn decode<T: DeserializeOwned>(kind: &[u8], context: &[u8]) -> Option<Vec<T>> {
-    postcard::take_from_bytes(context.strip_prefix(kind)?).ok().map(|(items, _)| items)
+fn decode<T: DeserializeOwned>(prefix: &[u8], context: &[u8]) -> Option<Vec<T>> {
+    postcard::take_from_bytes(context.strip_prefix(prefix)?).ok().map(|(items, _)| items)
 }

@@ -15,7 +15,7 @@ use crate::storage::raft_log::mem::MemLog;
 const TICK: Duration = Duration::from_millis(100);
 /// The time to live of all leases, in seconds and in ticks.
 const TTL_S: i64 = 3;
-const TTL: u32 = 30;
+const TTL_TICKS: u32 = 30;
 const ALL: [usize; 3] = [0, 1, 2];
 
 struct NoReader;
@@ -56,10 +56,10 @@ impl ReplicaContext for State {
     fn api(&self) -> ClusterApi {
         ClusterApi::V3
     }
-    fn member_steps(&self) -> Vec<RoleChange> {
+    fn pending_role_changes(&self) -> Vec<RoleChange> {
         Vec::new()
     }
-    fn check(&self) -> Result<Option<Command>, StateBusy> {
+    fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy> {
         Ok(None)
     }
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy> {
@@ -69,11 +69,11 @@ impl ReplicaContext for State {
 
 struct TestCluster {
     members: Vec<(Replica<MemLog, NoReader>, State)>,
-    begin: Instant,
+    start: Instant,
     ticks: u32,
     requests: u64,
     /// The TTL in the response to each renewal, by request number.
-    answers: BTreeMap<u64, i64>,
+    responses: BTreeMap<u64, i64>,
     /// The member whose messages are lost, in both directions.
     cut_off: Option<u64>,
     /// The member that applies nothing.
@@ -91,13 +91,13 @@ impl TestCluster {
     }
 
     fn with_checkpoints(lease_checkpoints: bool) -> TestCluster {
-        let begin = crate::os::clock::now();
+        let start = crate::os::clock::now();
         let member = |id| {
             let listed = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
             let machine = Machine::bootstrap(Membership::bootstrap(vec![listed]));
             let fixed_election_ticks = Some(10 + 2 * usize::try_from(id).unwrap());
             let config = RaftNodeConfig { id, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks };
-            let core = RaftNode::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
+            let node = RaftNode::new(&config, vec![1, 2, 3], machine.applied, MemLog::default()).unwrap();
             let settings = ReplicaSettings {
                 lease_checkpoints,
                 member: id,
@@ -111,22 +111,22 @@ impl TestCluster {
                 strict_removals: true,
                 expire_batch_size: 10,
             };
-            let replica = Replica::new(core, machine.applied.index, settings, begin);
+            let replica = Replica::new(node, machine.applied.index, settings, start);
             (replica, State { machine, awaited: BTreeSet::new() })
         };
         let mut cluster = TestCluster {
             members: (1..=3).map(member).collect(),
-            begin,
+            start,
             ticks: 0,
             requests: 0,
-            answers: BTreeMap::new(),
+            responses: BTreeMap::new(),
             cut_off: None,
             not_applying: None,
             has_earlier_leader: false,
             without_checkpoints: None,
         };
         cluster.advance(20);
-        assert!(cluster.leads(0));
+        assert!(cluster.is_leader(0));
         for id in [1, 2] {
             cluster.request(0, V3Op::GrantLease(GrantLease { id, ttl_s: TTL_S }));
         }
@@ -137,10 +137,10 @@ impl TestCluster {
 
     fn now(&self) -> Now {
         let steady_ns = i64::from(self.ticks) * 100_000_000;
-        Now { monotonic: self.begin + TICK * self.ticks, wall_ns: steady_ns, steady_ns }
+        Now { monotonic: self.start + TICK * self.ticks, wall_ns: steady_ns, steady_ns }
     }
 
-    fn leads(&self, member: usize) -> bool {
+    fn is_leader(&self, member: usize) -> bool {
         self.members[member].0.leadership().is_leader
     }
 
@@ -150,7 +150,7 @@ impl TestCluster {
 
     fn stall(&mut self, members: &[usize], stalls: bool) {
         for member in members {
-            self.members[*member].0.core.log_mut().stall(stalls);
+            self.members[*member].0.node.log_mut().stall(stalls);
         }
     }
 
@@ -174,7 +174,7 @@ impl TestCluster {
     fn renew(&mut self, member: usize, lease: i64) -> Option<i64> {
         let number = self.request(member, V3Op::RenewLease(lease));
         self.advance(10);
-        self.answers.get(&number).copied()
+        self.responses.get(&number).copied()
     }
 
     fn advance(&mut self, ticks: u32) {
@@ -190,7 +190,8 @@ impl TestCluster {
         let (replica, state) = &mut self.members[member];
         let me = replica.settings.member;
         let result = replica.round(now, &*state).unwrap();
-        let mut answers: Vec<_> = result.promises.iter().map(|given| (given.number, given.ttl_s)).collect();
+        let mut responses: Vec<_> =
+            result.promises.iter().map(|promise| (promise.number, promise.ttl_s)).collect();
         while self.not_applying != Some(me)
             && let Some(ApplyTask::Apply(entries)) = replica.tasks().pop_front()
         {
@@ -199,12 +200,12 @@ impl TestCluster {
                 let Some(applied) = applied.filter(|applied| applied.id.member == me) else { continue };
                 let number = applied.id.number;
                 if let CommandResponse::V3(Ok(V3Response::Renewed(ttl_s))) = applied.into_response() {
-                    answers.push((number, ttl_s));
+                    responses.push((number, ttl_s));
                 }
             }
             replica.record_applied(state.machine.applied.index);
         }
-        self.answers.extend(answers.into_iter().filter(|(number, _)| state.awaited.remove(number)));
+        self.responses.extend(responses.into_iter().filter(|(number, _)| state.awaited.remove(number)));
         let has_sent = !result.messages.is_empty();
         for mut message in result.messages {
             if self.cut_off.is_some_and(|id| id == me || id == message.to) {
@@ -216,7 +217,7 @@ impl TestCluster {
             }
             let to = &mut self.members[usize::try_from(message.to).unwrap() - 1].0;
             if self.has_earlier_leader && message.get_msg_type() == MessageType::MsgReadIndex {
-                to.core.step(message).unwrap();
+                to.node.step(message).unwrap();
             } else {
                 to.step(message, now);
             }
@@ -236,7 +237,7 @@ fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
         cluster.stall(&ALL, false);
         cluster.advance(5);
         assert!(ALL.iter().all(|member| cluster.has_lease(*member, 1) && !cluster.has_lease(*member, 2)));
-        cluster.advance(TTL);
+        cluster.advance(TTL_TICKS);
         assert!(!cluster.has_lease(0, 1), "the lease must expire once it is no longer renewed");
     }
 }
@@ -259,13 +260,13 @@ fn leases_renew_and_expire_when_each_sync_takes_longer_than_their_ttl() {
 #[test]
 fn a_promise_is_kept_although_the_renewal_never_reached_the_log() {
     let mut cluster = TestCluster::new();
-    cluster.advance(TTL - 10);
+    cluster.advance(TTL_TICKS - 10);
     let now = cluster.now();
     let (replica, state) = &mut cluster.members[1];
     state.awaited.insert(77);
     replica.renewals.track(77, Renewal { lease: 1, user: String::new() }, now.monotonic);
-    cluster.advance(TTL);
-    assert_eq!(cluster.answers.get(&77), Some(&TTL_S));
+    cluster.advance(TTL_TICKS);
+    assert_eq!(cluster.responses.get(&77), Some(&TTL_S));
     assert!(cluster.has_lease(0, 1) && !cluster.has_lease(0, 2));
 }
 
@@ -280,7 +281,7 @@ fn no_promise_for_a_lease_whose_expiry_is_in_the_log() {
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
     cluster.advance(1);
-    assert_eq!(cluster.answers.get(&cluster.requests), Some(&0));
+    assert_eq!(cluster.responses.get(&cluster.requests), Some(&0));
     assert!(!cluster.has_lease(0, 1) && cluster.has_lease(0, 2));
 }
 
@@ -309,7 +310,7 @@ fn a_leader_of_an_earlier_release_renews_through_the_log_alone() {
     assert_eq!(cluster.renew(1, 1), None);
     cluster.stall(&ALL, false);
     cluster.advance(1);
-    assert_eq!(cluster.answers.get(&cluster.requests), Some(&TTL_S));
+    assert_eq!(cluster.responses.get(&cluster.requests), Some(&TTL_S));
 }
 
 #[test]
@@ -332,7 +333,7 @@ fn a_former_leader_whose_disk_hangs_goes_on_renewing() {
     for second in 0..50 {
         assert_eq!(cluster.renew(0, 1), Some(TTL_S), "second {second}");
     }
-    assert!(!cluster.leads(0) && cluster.has_lease(1, 1) && !cluster.has_lease(1, 2));
+    assert!(!cluster.is_leader(0) && cluster.has_lease(1, 1) && !cluster.has_lease(1, 2));
     let stalled = |cluster: &TestCluster| ALL.map(|member| cluster.members[member].0.is_stalled());
     assert_eq!(stalled(&cluster), [true, false, false]);
     cluster.stall(&[0], false);
@@ -347,7 +348,7 @@ fn leader_stays_while_no_quorum_can_persist_a_vote() {
     for second in 0..70 {
         assert_eq!(cluster.renew(2, 1), Some(TTL_S), "second {second}");
     }
-    assert!(cluster.leads(0));
+    assert!(cluster.is_leader(0));
 }
 
 #[test]
@@ -360,7 +361,7 @@ fn a_pause_of_the_process_does_not_count_as_waiting_for_the_disk() {
     let now = cluster.now();
     cluster.members[0].0.step(heartbeat, now);
     cluster.round(0);
-    assert!(cluster.members[0].0.core.is_holding_messages() && !cluster.members[0].0.is_stalled());
+    assert!(cluster.members[0].0.node.is_holding_messages() && !cluster.members[0].0.is_stalled());
 }
 
 #[test]
@@ -371,12 +372,12 @@ fn remaining_ttl_survives_leader_change_only_if_all_members_support_lease_checkp
     // Lets 20 s pass, and cuts off the leader until another one leads. Returns the seconds that the lease has left then.
     let change_leader = |cluster: &mut TestCluster| {
         cluster.advance(200);
-        let former = ALL.into_iter().find(|member| cluster.leads(*member)).unwrap();
+        let former = ALL.into_iter().find(|member| cluster.is_leader(*member)).unwrap();
         cluster.cut_off = Some(former as u64 + 1);
         cluster.advance(40);
         cluster.cut_off = None;
         cluster.advance(5);
-        assert!(!cluster.leads(former) && !cluster.leads(2));
+        assert!(!cluster.is_leader(former) && !cluster.is_leader(2));
         let lease = cluster.members[0].1.machine.keyspace.leases().get(3).unwrap();
         lease.remaining_ns(cluster.now().steady_ns) / 1_000_000_000
     };

@@ -108,10 +108,10 @@ impl ReplicaContext for TestContext {
     fn api(&self) -> ClusterApi {
         self.api
     }
-    fn member_steps(&self) -> Vec<RoleChange> {
+    fn pending_role_changes(&self) -> Vec<RoleChange> {
         self.member_steps.clone()
     }
-    fn check(&self) -> Result<Option<Command>, StateBusy> {
+    fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy> {
         if self.busy { Err(StateBusy) } else { Ok(self.check.clone()) }
     }
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy> {
@@ -139,9 +139,9 @@ impl TestReplica {
     fn new(voters: &[u64]) -> TestReplica {
         let config =
             RaftNodeConfig { id: 1, election_ticks: 10, heartbeat_ticks: 1, fixed_election_ticks: Some(10) };
-        let mut core = RaftNode::new(&config, voters.to_vec(), START, CountedLog::default()).unwrap();
+        let mut node = RaftNode::new(&config, voters.to_vec(), START, CountedLog::default()).unwrap();
         if voters == [1] {
-            core.campaign();
+            node.campaign();
         }
         let settings = ReplicaSettings {
             lease_checkpoints: false,
@@ -157,7 +157,7 @@ impl TestReplica {
             expire_batch_size: 10,
         };
         let now = begin();
-        let replica = Replica::new(core, START.index, settings, now);
+        let replica = Replica::new(node, START.index, settings, now);
         let context = TestContext { api: ClusterApi::V3, ..TestContext::default() };
         TestReplica { replica, context, sent: Vec::new(), now, wall_ns: 77 }
     }
@@ -209,8 +209,8 @@ impl TestReplica {
     }
 
     /// Elects this member with the vote of member 2, which then acknowledges all entries.
-    fn lead_with_two(&mut self) {
-        while self.sent(MessageType::MsgRequestPreVote).is_empty() {
+    fn become_leader(&mut self) {
+        while self.take_sent(MessageType::MsgRequestPreVote).is_empty() {
             self.round_after(100);
         }
         self.step(MessageType::MsgRequestPreVoteResponse, |_| ());
@@ -231,8 +231,8 @@ impl TestReplica {
     fn take_commands(&mut self) -> (Vec<CommandWithId>, u64) {
         let mut commands = Vec::new();
         let mut last = 0;
-        while let Some(work) = self.replica.tasks().pop_front() {
-            let ApplyTask::Apply(entries) = work else { panic!("unexpected snapshot task") };
+        while let Some(task) = self.replica.tasks().pop_front() {
+            let ApplyTask::Apply(entries) = task else { panic!("unexpected snapshot task") };
             last = entries.last().unwrap().index;
             let data = entries.iter().filter(|entry| !entry.data.is_empty());
             commands.extend(data.map(|entry| CommandWithId::decode(&entry.data).unwrap()));
@@ -247,7 +247,7 @@ impl TestReplica {
         commands.into_iter().map(|envelope| envelope.command).collect()
     }
 
-    fn numbers(&mut self) -> Vec<u64> {
+    fn take_request_numbers(&mut self) -> Vec<u64> {
         self.take_commands().0.iter().map(|envelope| envelope.id.number).collect()
     }
 
@@ -259,7 +259,7 @@ impl TestReplica {
         self.replica.step(message, now);
     }
 
-    fn sent(&mut self, kind: MessageType) -> Vec<Message> {
+    fn take_sent(&mut self, kind: MessageType) -> Vec<Message> {
         self.sent.drain(..).filter(|message| message.get_msg_type() == kind).collect()
     }
 }
@@ -271,7 +271,7 @@ fn proposals_of_one_round_are_written_together() {
     let writes = fixture.replica.log().1;
     (1..=100).for_each(|number| fixture.propose(number, 1000));
     fixture.round();
-    assert_eq!(fixture.numbers(), (1..=100).collect::<Vec<_>>());
+    assert_eq!(fixture.take_request_numbers(), (1..=100).collect::<Vec<_>>());
     assert_eq!(fixture.replica.log().1, writes + 1);
 }
 
@@ -282,11 +282,11 @@ fn proposals_wait_for_a_leader_until_their_deadline() {
     fixture.propose(2, 5000);
     fixture.round();
     fixture.round_after(200);
-    assert!(fixture.sent(MessageType::MsgPropose).is_empty());
+    assert!(fixture.take_sent(MessageType::MsgPropose).is_empty());
     fixture.step(MessageType::MsgHeartbeat, |_| ());
     assert_eq!(fixture.round().leadership.unwrap().leader, 2);
-    let passed_on = fixture.sent(MessageType::MsgPropose);
-    let entries: Vec<_> = passed_on.iter().flat_map(|message| message.entries.iter()).collect();
+    let forwarded = fixture.take_sent(MessageType::MsgPropose);
+    let entries: Vec<_> = forwarded.iter().flat_map(|message| message.entries.iter()).collect();
     assert_eq!(
         entries.len(),
         1,
@@ -304,12 +304,12 @@ fn proposals_wait_for_a_connection_to_the_leader() {
     fixture.propose(1, 5000);
     fixture.round();
     assert!(
-        fixture.sent(MessageType::MsgPropose).is_empty(),
+        fixture.take_sent(MessageType::MsgPropose).is_empty(),
         "a proposal must not be sent without a connection"
     );
     fixture.context.cut_off = false;
     fixture.round_after(100);
-    assert_eq!(fixture.sent(MessageType::MsgPropose).len(), 1);
+    assert_eq!(fixture.take_sent(MessageType::MsgPropose).len(), 1);
 }
 
 /// A leader that has just been restarted does not know yet who leads, and others still send it their proposals.
@@ -328,11 +328,11 @@ fn leaderless_member_holds_forwarded_proposals_until_their_deadline() {
     (0..6).for_each(|_| drop(fixture.round_after(900)));
     forward(&mut fixture, 2);
     fixture.round_after(100);
-    assert!(fixture.sent(MessageType::MsgPropose).is_empty());
+    assert!(fixture.take_sent(MessageType::MsgPropose).is_empty());
     fixture.step(MessageType::MsgHeartbeat, |message| message.term = 100);
     fixture.round();
-    let passed_on = fixture.sent(MessageType::MsgPropose);
-    let numbers = passed_on.iter().flat_map(|message| message.entries.iter());
+    let forwarded = fixture.take_sent(MessageType::MsgPropose);
+    let numbers = forwarded.iter().flat_map(|message| message.entries.iter());
     let numbers: Vec<_> =
         numbers.map(|entry| CommandWithId::decode(&entry.data).unwrap().id.number).collect();
     assert_eq!(numbers, [2], "the expired proposal must be dropped");
@@ -403,7 +403,7 @@ fn proposals_wait_while_applying_is_behind() {
     assert_eq!(first.len(), 63);
     fixture.round();
     assert_eq!(
-        fixture.numbers().len(),
+        fixture.take_request_numbers().len(),
         0,
         "entries that are queued for the apply thread must still count as unapplied"
     );
@@ -411,7 +411,7 @@ fn proposals_wait_while_applying_is_behind() {
     fixture.replica.record_applied(last);
     assert!(fixture.replica.next_tick() <= fixture.now, "the next round must be due at once");
     fixture.round();
-    assert_eq!(first.len() + fixture.numbers().len(), 100);
+    assert_eq!(first.len() + fixture.take_request_numbers().len(), 100);
 }
 
 /// An election reads the entries after the last one that raft knows to be applied.
@@ -445,7 +445,7 @@ fn an_expired_proposal_is_dropped_when_applying_has_caught_up() {
     fixture.now += Duration::from_millis(500);
     fixture.replica.record_applied(last);
     fixture.round();
-    assert_eq!(fixture.numbers(), [80], "the expired proposals must be dropped");
+    assert_eq!(fixture.take_request_numbers(), [80], "the expired proposals must be dropped");
 }
 
 #[test]
@@ -456,10 +456,14 @@ fn a_follower_takes_no_entries_while_applying_is_behind() {
     }
     let (_, last) = fixture.take_commands();
     assert_eq!(last, 3 + BACKLOG_LIMIT.entries);
-    fixture.sent(MessageType::MsgAppendResponse);
+    fixture.take_sent(MessageType::MsgAppendResponse);
     fixture.step(MessageType::MsgHeartbeat, |message| message.commit = last);
     fixture.round();
-    assert_eq!(fixture.sent(MessageType::MsgHeartbeatResponse).len(), 1, "heartbeats must still be answered");
+    assert_eq!(
+        fixture.take_sent(MessageType::MsgHeartbeatResponse).len(),
+        1,
+        "heartbeats must still be answered"
+    );
     // Entries are accepted again only when the backlog is below half of the limit.
     fixture.replica.record_applied(4);
     fixture.append(last + 1, 1, "");
@@ -470,7 +474,7 @@ fn a_follower_takes_no_entries_while_applying_is_behind() {
     fixture.replica.record_applied(last);
     // The leader finds out which entries are missing.
     fixture.append(last + 3, 1, "");
-    let answers = fixture.sent(MessageType::MsgAppendResponse);
+    let answers = fixture.take_sent(MessageType::MsgAppendResponse);
     assert!(answers.last().is_some_and(|answer| answer.reject && answer.reject_hint == last + 1));
     fixture.append(last + 2, 2, "");
     assert_eq!(fixture.replica.log().last_index(), last + 3);
@@ -494,7 +498,7 @@ fn the_backlog_is_limited_by_bytes_also_within_a_round() {
 fn forwarded_proposals_wait_up_to_a_limit_while_applying_is_behind() {
     let mut fixture = TestReplica::new(&[1]);
     fixture.round();
-    let pass_on = |fixture: &mut TestReplica, number, value: &str| {
+    let forward = |fixture: &mut TestReplica, number, value: &str| {
         let data = TestReplica::command(number, value).into();
         fixture.step(MessageType::MsgPropose, |message| {
             message.term = 0;
@@ -502,21 +506,21 @@ fn forwarded_proposals_wait_up_to_a_limit_while_applying_is_behind() {
         });
         fixture.round();
     };
-    (0..100).for_each(|number| pass_on(&mut fixture, number, ""));
+    (0..100).for_each(|number| forward(&mut fixture, number, ""));
     let (first, last) = fixture.take_commands();
     assert_eq!(first.len(), 63);
     fixture.replica.record_applied(last);
     fixture.round();
-    assert_eq!(first.len() + fixture.numbers().len(), 100);
+    assert_eq!(first.len() + fixture.take_request_numbers().len(), 100);
     // The queue holds at most 16 MiB, in addition to the entries that are accepted until the backlog is full.
-    (0..400).for_each(|number| pass_on(&mut fixture, number, &"x".repeat(100 << 10)));
+    (0..400).for_each(|number| forward(&mut fixture, number, &"x".repeat(100 << 10)));
     let mut kept = 0;
     loop {
-        let (some, last) = fixture.take_commands();
-        if some.is_empty() {
+        let (batch, last) = fixture.take_commands();
+        if batch.is_empty() {
             break;
         }
-        kept += some.len();
+        kept += batch.len();
         fixture.replica.record_applied(last);
         fixture.round();
     }
@@ -526,33 +530,33 @@ fn forwarded_proposals_wait_up_to_a_limit_while_applying_is_behind() {
 #[test]
 fn a_leader_that_has_stopped_applying_transfers_leadership() {
     let mut fixture = TestReplica::new(&[1, 2]);
-    fixture.lead_with_two();
-    let handed_over = |fixture: &mut TestReplica| fixture.sent(MessageType::MsgTimeoutNow).len();
+    fixture.become_leader();
+    let count_transfers = |fixture: &mut TestReplica| fixture.take_sent(MessageType::MsgTimeoutNow).len();
     // Advances the time, while the other member sends only the acknowledgements that keep this one the
     // leader. Returns the number of leadership transfers.
-    let pass = |fixture: &mut TestReplica, ticks: u32| {
-        let mut times = 0;
+    let advance = |fixture: &mut TestReplica, ticks: u32| {
+        let mut transfers = 0;
         for _ in 0..ticks {
             let last = fixture.replica.log().last_index();
             fixture.acknowledge(last);
             fixture.round_after(100);
-            times += handed_over(fixture);
+            transfers += count_transfers(fixture);
         }
-        times
+        transfers
     };
-    assert_eq!(pass(&mut fixture, 40), 0, "one unapplied entry must not cause a transfer");
+    assert_eq!(advance(&mut fixture, 40), 0, "one unapplied entry must not cause a transfer");
     (0..100).for_each(|number| fixture.propose(number, 1000));
     fixture.round();
     let last = fixture.replica.log().last_index();
     fixture.acknowledge(last);
     fixture.round();
-    assert!(fixture.replica.is_behind());
-    assert_eq!(pass(&mut fixture, 25), 0);
+    assert!(fixture.replica.is_backlog_full());
+    assert_eq!(advance(&mut fixture, 25), 0);
     fixture.replica.record_applied(5);
-    assert_eq!(pass(&mut fixture, 25), 0, "progress must restart the timer");
-    assert_eq!(pass(&mut fixture, 10), 1);
+    assert_eq!(advance(&mut fixture, 25), 0, "progress must restart the timer");
+    assert_eq!(advance(&mut fixture, 10), 1);
     fixture.replica.record_applied(last);
-    assert_eq!(pass(&mut fixture, 100), 0);
+    assert_eq!(advance(&mut fixture, 100), 0);
 }
 
 #[test]
@@ -580,13 +584,13 @@ fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
     fixture.step(MessageType::MsgHeartbeat, |_| ());
     fixture.replica.read(NumberedReader(2));
     fixture.round();
-    let first = fixture.sent(MessageType::MsgReadIndex);
+    let first = fixture.take_sent(MessageType::MsgReadIndex);
     assert_eq!(first.len(), 1);
     fixture.replica.read(NumberedReader(4));
     fixture.round_after(299);
-    assert!(fixture.sent(MessageType::MsgReadIndex).is_empty());
+    assert!(fixture.take_sent(MessageType::MsgReadIndex).is_empty());
     fixture.round_after(1);
-    let again = fixture.sent(MessageType::MsgReadIndex);
+    let again = fixture.take_sent(MessageType::MsgReadIndex);
     assert_eq!(again[0].entries[0].data, first[0].entries[0].data);
     assert_eq!(CLOSED_READERS.take(), [2], "a batch must stay open until its request is sent");
     fixture.step(MessageType::MsgReadIndexResp, |message| {
@@ -599,7 +603,7 @@ fn an_unanswered_read_request_is_repeated_and_later_reads_share_the_next_one() {
         [NumberedReader(2)],
         "reader 4 arrived after the request, so it must wait"
     );
-    assert_eq!(fixture.sent(MessageType::MsgReadIndex).len(), 1, "reader 4 must get its own request");
+    assert_eq!(fixture.take_sent(MessageType::MsgReadIndex).len(), 1, "reader 4 must get its own request");
 }
 
 #[test]
@@ -613,7 +617,7 @@ fn a_leader_first_sets_the_version_and_then_proposes_expiry() {
         fixture.take_commands().0.into_iter().map(|envelope| envelope.command).collect();
     assert_eq!(commands[0], Command::SetClusterVersion("3.5.0".into()));
     fixture.round_after(500);
-    assert!(fixture.numbers().is_empty(), "no expiry must be proposed while no key has a TTL");
+    assert!(fixture.take_request_numbers().is_empty(), "no expiry must be proposed while no key has a TTL");
     fixture.context.next_expiry = Some(1000);
     let mut commands = Vec::new();
     for _ in 0..10 {
@@ -707,7 +711,7 @@ fn logged(act: impl FnOnce()) -> String {
 #[test]
 fn warnings_about_invalid_messages_are_rate_limited() {
     let mut fixture = TestReplica::new(&[1, 2]);
-    let thousand = |fixture: &mut TestReplica| {
+    let send_invalid_messages = |fixture: &mut TestReplica| {
         logged(|| {
             for _ in 0..1000 {
                 fixture.step(MessageType::MsgTransferLeader, |_| ());
@@ -725,13 +729,13 @@ fn warnings_about_invalid_messages_are_rate_limited() {
         ["leadership transfer", "not a valid command", "MsgReadIndexResp"]
             .map(|text| log.lines().filter(|line| line.contains(text)).count())
     };
-    assert_eq!(count(&thousand(&mut fixture)), [1, 1, 1]);
-    assert_eq!(count(&thousand(&mut fixture)), [0, 0, 0]);
+    assert_eq!(count(&send_invalid_messages(&mut fixture)), [1, 1, 1]);
+    assert_eq!(count(&send_invalid_messages(&mut fixture)), [0, 0, 0]);
     for _ in 0..301 {
         fixture.round_after(100);
     }
     fixture.step(MessageType::MsgHeartbeat, |_| ());
-    let log = thousand(&mut fixture);
+    let log = send_invalid_messages(&mut fixture);
     assert_eq!(count(&log), [1, 1, 1]);
     assert_eq!(log.matches("held_back=1999").count(), 3, "{log}");
 }
@@ -762,7 +766,7 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
     for _ in 0..25 {
         follower.round_after(100);
         follower.step(MessageType::MsgHeartbeat, |_| ());
-        for message in follower.sent(MessageType::MsgPropose) {
+        for message in follower.take_sent(MessageType::MsgPropose) {
             proposed.extend(
                 message.entries.iter().map(|entry| CommandWithId::decode(&entry.data).unwrap().command),
             );
@@ -779,10 +783,10 @@ fn a_leader_proposes_periodic_checks_and_every_member_its_own_alarms() {
 #[test]
 fn removal_that_would_leave_no_quorum_is_withdrawn() {
     let mut fixture = TestReplica::new(&[1, 2, 3]);
-    fixture.lead_with_two();
+    fixture.become_leader();
     fixture.apply_all();
     fixture.context.member_steps = vec![RoleChange::Remove(2)];
-    let mut pass = |ticks: u32| {
+    let mut advance = |ticks: u32| {
         let mut commands = Vec::new();
         for _ in 0..ticks {
             fixture.round_after(100);
@@ -794,8 +798,8 @@ fn removal_that_would_leave_no_quorum_is_withdrawn() {
         commands.retain(|command| matches!(command, Command::Members(_)));
         commands
     };
-    assert_eq!(pass(20), []);
-    assert_eq!(pass(10), [Command::Members(MemberChange::Keep { id: 2 })]);
+    assert_eq!(advance(20), []);
+    assert_eq!(advance(10), [Command::Members(MemberChange::Keep { id: 2 })]);
 }
 
 #[test]
@@ -814,7 +818,7 @@ fn follower_tracks_the_leaders_clock_from_heartbeats() {
 fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
     let mut fixture = TestReplica::new(&[1, 2]);
     fixture.context.api = ClusterApi::V2;
-    fixture.lead_with_two();
+    fixture.become_leader();
     let mut versions = |has_v3: bool| {
         fixture.step(MessageType::MsgHeartbeatResponse, |message| {
             if has_v3 {
@@ -835,8 +839,8 @@ fn the_version_rises_once_every_member_applies_requests_of_the_v3_api() {
 #[test]
 fn missing_token_secret_is_proposed_once_all_members_support_it() {
     let mut fixture = TestReplica::new(&[1, 2]);
-    fixture.context.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: false });
-    fixture.lead_with_two();
+    fixture.context.missing_secret = Some(MissingSecret { secret: vec![7], is_urgent: false });
+    fixture.become_leader();
     let mut secrets = |level: Option<u64>| {
         if let Some(level) = level {
             fixture
@@ -846,8 +850,8 @@ fn missing_token_secret_is_proposed_once_all_members_support_it() {
         let last = fixture.replica.log().last_index();
         fixture.acknowledge(last);
         fixture.round();
-        let is_one = |command: &Command| matches!(command, Command::V3(_));
-        fixture.apply_all().into_iter().filter(is_one).count()
+        let is_secret = |command: &Command| matches!(command, Command::V3(_));
+        fixture.apply_all().into_iter().filter(is_secret).count()
     };
     assert_eq!(secrets(None), 0, "the secret must wait until the level of member 2 is known");
     assert_eq!(secrets(Some(raft_message::V3)), 0, "the secret must wait until member 2 supports it");
@@ -857,8 +861,8 @@ fn missing_token_secret_is_proposed_once_all_members_support_it() {
 #[test]
 fn token_secret_is_proposed_without_waiting_after_a_restore() {
     let mut fixture = TestReplica::new(&[1, 2, 3]);
-    fixture.context.missing_secret = Some(MissingSecret { new: vec![7], is_urgent: true });
-    fixture.lead_with_two();
+    fixture.context.missing_secret = Some(MissingSecret { secret: vec![7], is_urgent: true });
+    fixture.become_leader();
     fixture.apply_all();
     fixture.round_after(100);
     let last = fixture.replica.log().last_index();

@@ -111,8 +111,8 @@ mod tests {
         assert_eq!(observe(-120 * SECOND - LATE_NS / 2), -120 * SECOND + 5 - SLEW_NS);
         assert_eq!(observe(30 * SECOND), 30 * SECOND);
         assert_eq!(observe(0), 0);
-        for odd in [i64::MIN, i64::MIN, i64::MAX, i64::MAX] {
-            clock.observe(odd, 500 * SECOND);
+        for extreme_ns in [i64::MIN, i64::MIN, i64::MAX, i64::MAX] {
+            clock.observe(extreme_ns, 500 * SECOND);
         }
     }
 
@@ -121,8 +121,8 @@ mod tests {
     #[test]
     fn an_entry_without_a_valid_time_to_live_is_unchanged() {
         assert_eq!(with_leader_expiry(entry(set(Some(7)), None)), set(Some(7)));
-        let odd = Entry { context: vec![1, 2, 3].into(), ..entry(set(Some(7)), None) };
-        assert_eq!(with_leader_expiry(odd), set(Some(7)));
+        let malformed = Entry { context: vec![1, 2, 3].into(), ..entry(set(Some(7)), None) };
+        assert_eq!(with_leader_expiry(malformed), set(Some(7)));
         let version = CommandWithId {
             id: RequestId { member: 0, number: 0 },
             command: Command::SetClusterVersion("3".into()),

@@ -14,8 +14,8 @@ use super::{Bolt, BoltError, Bucket, Layout};
 type Elements = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl Bucket for Elements {
-    fn for_each(&self, take: &mut ElementVisitor<'_>) -> io::Result<()> {
-        self.iter().try_for_each(|(key, value)| take(key, value))
+    fn for_each(&self, visit: &mut ElementVisitor<'_>) -> io::Result<()> {
+        self.iter().try_for_each(|(key, value)| visit(key, value))
     }
 }
 

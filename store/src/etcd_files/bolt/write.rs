@@ -9,7 +9,7 @@ use super::{
 };
 
 /// The page size in bytes.
-const PAGE: usize = 4096;
+const PAGE_BYTES: usize = 4096;
 /// The maximum number of elements in a page, whose `count` field has 16 bits.
 const MAX_ELEMENTS: usize = 0xffff;
 /// The first data page. Pages 0 and 1 are the meta pages, and page 2 is the freelist.
@@ -70,7 +70,7 @@ impl<'a> Layout<'a> {
 
     /// Returns the size of the file in bytes.
     pub fn size(&self) -> u64 {
-        self.pages * PAGE as u64
+        self.pages * PAGE_BYTES as u64
     }
 
     /// Writes the file.
@@ -120,7 +120,7 @@ impl<'a> Layout<'a> {
 
 /// Returns the number of pages that are needed to hold `bytes` bytes.
 fn pages(bytes: usize) -> u64 {
-    bytes.div_ceil(PAGE).max(1) as u64
+    bytes.div_ceil(PAGE_BYTES).max(1) as u64
 }
 
 /// Distributes the elements of a bucket over pages. An empty bucket has an empty page.
@@ -129,7 +129,7 @@ fn leaves(bucket: &dyn Bucket) -> io::Result<Vec<LeafPage>> {
     bucket.for_each(&mut |key, value| {
         let bytes = HEADER_BYTES + key.len() + value.len();
         match leaves.last_mut() {
-            Some(last) if last.bytes + bytes <= PAGE && last.count < MAX_ELEMENTS => {
+            Some(last) if last.bytes + bytes <= PAGE_BYTES && last.count < MAX_ELEMENTS => {
                 last.count += 1;
                 last.bytes += bytes;
             }
@@ -198,7 +198,7 @@ fn group(level: &[(Vec<u8>, u64)]) -> Vec<&[(Vec<u8>, u64)]> {
         let mut bytes = HEADER_BYTES;
         for (key, _) in rest {
             bytes += HEADER_BYTES + key.len();
-            if count >= 2 && bytes > PAGE || count == MAX_ELEMENTS {
+            if count >= 2 && bytes > PAGE_BYTES || count == MAX_ELEMENTS {
                 break;
             }
             count += 1;
@@ -261,36 +261,36 @@ impl PageBuilder {
         bytes.extend_from_slice(&u32::try_from(pages - 1).map_err(io::Error::other)?.to_le_bytes());
         // The offset of the next key, relative to the first element header.
         let mut offset = HEADER_BYTES * self.elements.len();
-        for (number, (key, element)) in self.elements.iter().enumerate() {
-            let from_here = u32::try_from(offset - HEADER_BYTES * number).map_err(io::Error::other)?;
-            let value = match element {
+        for (number, (key_size, element)) in self.elements.iter().enumerate() {
+            let relative_offset = u32::try_from(offset - HEADER_BYTES * number).map_err(io::Error::other)?;
+            let value_size = match element {
                 Element::Child(child) => {
-                    bytes.extend_from_slice(&from_here.to_le_bytes());
-                    bytes.extend_from_slice(&key.to_le_bytes());
+                    bytes.extend_from_slice(&relative_offset.to_le_bytes());
+                    bytes.extend_from_slice(&key_size.to_le_bytes());
                     bytes.extend_from_slice(&child.to_le_bytes());
                     0
                 }
                 Element::Value { flags, size } => {
-                    for word in [*flags, from_here, *key, *size] {
+                    for word in [*flags, relative_offset, *key_size, *size] {
                         bytes.extend_from_slice(&word.to_le_bytes());
                     }
                     *size
                 }
             };
-            offset += (key + value) as usize;
+            offset += (key_size + value_size) as usize;
         }
         to.write_all(&bytes)?;
         to.write_all(&self.data)?;
         let padding =
-            usize::try_from(pages).map_err(io::Error::other)? * PAGE - bytes.len() - self.data.len();
-        to.write_all(&[0; PAGE][..padding])
+            usize::try_from(pages).map_err(io::Error::other)? * PAGE_BYTES - bytes.len() - self.data.len();
+        to.write_all(&[0; PAGE_BYTES][..padding])
     }
 }
 
 /// Builds a meta page. `transaction` is 0 or 1, and also serves as the page's ID.
-fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE] {
+fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE_BYTES] {
     let mut body = Vec::with_capacity(META_BYTES + 8);
-    for number in [MAGIC, VERSION, u32::try_from(PAGE).expect("the page size fits in a u32"), 0] {
+    for number in [MAGIC, VERSION, u32::try_from(PAGE_BYTES).expect("the page size fits in a u32"), 0] {
         body.extend_from_slice(&number.to_le_bytes());
     }
     // The 0 is the root bucket's sequence, and the 2 is the page number of the empty freelist.
@@ -298,7 +298,7 @@ fn meta(transaction: u64, root: u64, pages: u64) -> [u8; PAGE] {
         body.extend_from_slice(&number.to_le_bytes());
     }
     body.extend_from_slice(&checksum(&body).to_le_bytes());
-    let mut page = [0; PAGE];
+    let mut page = [0; PAGE_BYTES];
     page[..8].copy_from_slice(&transaction.to_le_bytes());
     page[8..10].copy_from_slice(&META_PAGE.to_le_bytes());
     page[HEADER_BYTES..HEADER_BYTES + body.len()].copy_from_slice(&body);

@@ -79,7 +79,7 @@ impl ConfChange {
         // etcd allows one learner at a time.
         let exceeds_learner_limit = new.is_learner && members.iter().any(|(_, member)| member.is_learner);
 
-        let adds = ![REMOVE, UPDATE].contains(&self.kind);
+        let is_add = ![REMOVE, UPDATE].contains(&self.kind);
         let path = format!("{MEMBERS}/{id}/{ATTRIBUTES}");
         let value = |member: &EtcdMember| serde_json::to_string(member).unwrap_or_default();
         let create =
@@ -91,13 +91,13 @@ impl ConfChange {
                 create(removed, String::new()),
             ],
             (UPDATE, Some(_)) if !url_in_use => vec![update(path, value(&new))],
-            (_, Some(old)) if adds && new.is_promote && old.is_learner => {
+            (_, Some(old)) if is_add && new.is_promote && old.is_learner => {
                 vec![update(
                     path,
                     value(&EtcdMember { peer_urls: old.peer_urls.clone(), ..EtcdMember::default() }),
                 )]
             }
-            (_, None) if adds && !new.is_promote && !url_in_use && !exceeds_learner_limit => {
+            (_, None) if is_add && !new.is_promote && !url_in_use && !exceeds_learner_limit => {
                 vec![create(path, value(&new))]
             }
             _ => Vec::new(),

@@ -82,14 +82,14 @@ fn file_error(path: &Path) -> impl Fn(io::Error) -> EtcdDirError + '_ {
 
 /// Returns the sorted paths of the files in `dir` that have the given extension. A missing directory counts
 /// as empty.
-fn files(dir: &Path, end: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
+fn files(dir: &Path, wanted_extension: &str) -> Result<Vec<PathBuf>, EtcdDirError> {
     let entries = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(file_error(dir))?,
     };
     let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
     let mut paths = paths.map_err(file_error(dir))?;
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == end));
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == wanted_extension));
     paths.sort();
     Ok(paths)
 }
@@ -192,12 +192,12 @@ pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
         let read = log.read(&bytes, number + 1 == logs.len());
         read.map_err(|why| EtcdDirError::File(path.clone(), why.to_owned()))?;
     }
-    let new: Vec<WalEntry> = log.entries.into_iter().filter(|entry| entry.index > applied).collect();
-    if let Some(first) = new.first().filter(|first| first.index > applied + 1) {
+    let unapplied: Vec<WalEntry> = log.entries.into_iter().filter(|entry| entry.index > applied).collect();
+    if let Some(first) = unapplied.first().filter(|first| first.index > applied + 1) {
         return Err(EtcdDirError::Gap(applied + 1, first.index - 1));
     }
     let mut v3_changes = Vec::new();
-    for entry in &new {
+    for entry in &unapplied {
         match requests::read(entry) {
             EntryContent::V2(steps) => steps.into_iter().for_each(|step| step.apply(&mut tree)),
             EntryContent::V3(request) => v3_changes.push(request),

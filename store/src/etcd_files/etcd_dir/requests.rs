@@ -8,7 +8,7 @@ use super::wal::WalEntry;
 use crate::keyspace::v2::{Tree, TreeOp};
 
 /// The limit to pass to `Tree::expire`. etcd deletes all expired keys in one step, so there is no limit.
-const ALL: usize = usize::MAX;
+const NO_LIMIT: usize = usize::MAX;
 
 /// A request of the v2 API (`etcdserverpb.Request`). Paths and values are bytes, because clients may send
 /// invalid UTF-8.
@@ -73,7 +73,7 @@ impl TreeChange {
     pub(super) fn apply(self, tree: &mut Tree) {
         match self {
             TreeChange::Change(op) => drop(tree.apply(&op)),
-            TreeChange::Expire(now_ns) => drop(tree.expire(now_ns, ALL)),
+            TreeChange::Expire(now_ns) => drop(tree.expire(now_ns, NO_LIMIT)),
             TreeChange::Members(change) => change.apply(tree),
         }
     }
@@ -122,18 +122,18 @@ fn decode_v2(request: EtcdV2Request) -> EntryContent {
     let refresh = refresh.unwrap_or_default();
     let prev_index = Some(prev_index).filter(|index| *index > 0);
     let prev_value = Some(prev_value).filter(|value| !value.is_empty());
-    let compares = prev_index.is_some() || prev_value.is_some();
+    let is_conditional = prev_index.is_some() || prev_value.is_some();
     let op = match method.as_str() {
         "POST" => TreeOp::Create { path, dir, value, expires_ns, in_order: true },
         "PUT" if prev_exist == Some(false) => {
             TreeOp::Create { path, dir, value, expires_ns, in_order: false }
         }
-        "PUT" if compares => {
+        "PUT" if is_conditional => {
             TreeOp::CompareAndSwap { path, prev_value, prev_index, value, expires_ns, refresh }
         }
         "PUT" if prev_exist == Some(true) => TreeOp::Update { path, value, expires_ns, refresh },
         "PUT" => TreeOp::Set { path, dir, value, expires_ns, refresh },
-        "DELETE" if compares => TreeOp::CompareAndDelete { path, prev_value, prev_index },
+        "DELETE" if is_conditional => TreeOp::CompareAndDelete { path, prev_value, prev_index },
         "DELETE" => TreeOp::Delete { path, dir, recursive },
         "SYNC" => return EntryContent::V2(vec![TreeChange::Expire(time_ns)]),
         _ => return EntryContent::Nothing,

@@ -56,14 +56,14 @@ fn log_spans_files_and_only_the_last_may_be_torn() {
     // Even in the last file, only a record with an unwritten sector counts as torn.
     let long = entry(5, &[7; 2000]);
     let (three, _) = file(0, &[entry(1, b"a"), long, entry(6, b"e")]);
-    let with = |change: &dyn Fn(&mut [u8])| {
+    let read_modified = |change: &dyn Fn(&mut [u8])| {
         let mut changed = three.clone();
         change(&mut changed);
         read(&[], &changed)
     };
-    assert_eq!(with(&|_| {}).unwrap().len(), 3);
-    assert_eq!(with(&|file| file[1024..1536].fill(0)).unwrap(), all[..1]);
-    assert_eq!(with(&|file| file[1100] ^= 1), Err("it is damaged"));
+    assert_eq!(read_modified(&|_| {}).unwrap().len(), 3);
+    assert_eq!(read_modified(&|file| file[1024..1536].fill(0)).unwrap(), all[..1]);
+    assert_eq!(read_modified(&|file| file[1100] ^= 1), Err("it is damaged"));
 }
 
 #[test]

@@ -131,7 +131,7 @@ impl Replay {
         if self.is_blocked_by_alarm(&logged.operation) {
             return Ok(());
         }
-        let enables = matches!(logged.operation, EtcdV3Op::EnableAuth(()));
+        let enables_auth = matches!(logged.operation, EtcdV3Op::EnableAuth(()));
         let EtcdV3Request { header, .. } = &logged;
         let user = header.user.clone();
         let auth_revision = header.auth_revision;
@@ -150,7 +150,7 @@ impl Replay {
         let before = keyspace.users().revision;
         drop(keyspace.apply(V3Request { user, ..V3Request::internal(0, op) })?);
         // Enabling authentication does not advance etcd's auth revision.
-        self.auth_revision += u64::from(keyspace.users().revision > before && !enables);
+        self.auth_revision += u64::from(keyspace.users().revision > before && !enables_auth);
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl Replay {
     /// Returns whether an active alarm makes etcd reject this operation.
     fn is_blocked_by_alarm(&self, operation: &EtcdV3Op) -> bool {
         let is_raised = |kind: AlarmType| self.alarms.iter().any(|(_, raised)| *raised == kind as i32);
-        let (adds, is_auth_change) = match operation {
+        let (needs_space, is_auth_change) = match operation {
             EtcdV3Op::Put(_) | EtcdV3Op::GrantLease(_) => (true, false),
             EtcdV3Op::Txn(txn) => {
                 let mut ops = txn.success.iter().chain(&txn.failure);
@@ -175,7 +175,7 @@ impl Replay {
             EtcdV3Op::DeleteRange(_) | EtcdV3Op::Compact(_) | EtcdV3Op::RevokeLease(_) => (false, false),
             _ => (false, true),
         };
-        (adds && is_raised(AlarmType::Nospace)) || (!is_auth_change && is_raised(AlarmType::Corrupt))
+        (needs_space && is_raised(AlarmType::Nospace)) || (!is_auth_change && is_raised(AlarmType::Corrupt))
     }
 }
 

@@ -35,7 +35,7 @@ fn put(key: &'static str) -> EtcdV3Op {
     EtcdV3Op::Put(PutRequest { key: key.into(), ..PutRequest::default() })
 }
 
-fn add(name: &str, password: &str) -> EtcdV3Op {
+fn add_user(name: &str, password: &str) -> EtcdV3Op {
     let name = name.to_owned();
     let password = password.to_owned();
     EtcdV3Op::AddUser(AuthUserAddRequest { name, password, ..AuthUserAddRequest::default() })
@@ -54,8 +54,14 @@ fn with_users() -> (Replay, Keyspace) {
     let grant =
         EtcdV3Op::GrantPermission(AuthRoleGrantPermissionRequest { name: "r".to_owned(), perm: Some(perm) });
     let role = EtcdV3Op::AddRole(AuthRoleAddRequest { name: "r".to_owned() });
-    let steps =
-        [add("root", "x"), add("u", "y"), role, grant, grant_role("u", "r"), grant_role("root", "root")];
+    let steps = [
+        add_user("root", "x"),
+        add_user("u", "y"),
+        role,
+        grant,
+        grant_role("u", "r"),
+        grant_role("root", "root"),
+    ];
     for step in steps.into_iter().chain([EtcdV3Op::EnableAuth(())]) {
         replay.apply(EtcdV3Request::anonymous(step), &mut keyspace).unwrap();
     }
@@ -67,38 +73,38 @@ fn with_users() -> (Replay, Keyspace) {
 fn requests_are_decoded_with_etcd_field_numbers() {
     // `InternalRaftRequest { header: { ID: 5, username: "u", auth_revision: 3 }, … }`
     let header = b"\xa2\x06\x07\x08\x05\x12\x01u\x18\x03";
-    for (data, wanted) in [
+    for (data, expected) in [
         (&b"\x22\x03\x0a\x01a"[..], Some(put("a"))),
         (b"\x42\x04\x08\x3c\x10\x07", Some(EtcdV3Op::GrantLease(LeaseGrantRequest { ttl: 60, id: 7 }))),
         (b"\xc2\x3e\x00", Some(EtcdV3Op::EnableAuth(()))),
         (b"\x9a\x3f\x00", Some(EtcdV3Op::DisableAuth(()))),
-        (b"\xe2\x44\x06\x0a\x01u\x12\x01p", Some(add("u", "p"))),
+        (b"\xe2\x44\x06\x0a\x01u\x12\x01p", Some(add_user("u", "p"))),
         (b"\x82\x45\x06\x0a\x01u\x12\x01r", Some(grant_role("u", "r"))),
         // A login and a lease checkpoint are ignored.
         (b"\xa2\x3f\x03\x0a\x01u", None),
         (b"\x5a\x00", None),
     ] {
-        let wanted = wanted.map(|wanted| EtcdV3Request::by_user(wanted, "u", 3));
-        assert_eq!(read(&[data, header].concat()), wanted, "{data:x?}");
+        let expected = expected.map(|expected| EtcdV3Request::by_user(expected, "u", 3));
+        assert_eq!(read(&[data, header].concat()), expected, "{data:x?}");
     }
 }
 
 #[test]
 fn requests_are_authorized_against_the_users_at_apply_time() {
-    for (name, revision, is_done) in
+    for (name, revision, is_allowed) in
         [("u", 7, true), ("root", 7, true), ("u", 6, false), ("root", 6, false), ("", 0, false)]
     {
         let (mut replay, mut keyspace) = with_users();
         replay.apply(EtcdV3Request::by_user(put("a"), name, revision), &mut keyspace).unwrap();
-        assert_eq!(keyspace.len(), usize::from(is_done), "{name} at {revision}");
+        assert_eq!(keyspace.len(), usize::from(is_allowed), "{name} at {revision}");
         replay.apply(EtcdV3Request::by_user(put("b"), name, revision), &mut keyspace).unwrap();
-        assert_eq!(keyspace.len(), if is_done && name == "root" { 2 } else { usize::from(is_done) });
+        assert_eq!(keyspace.len(), if is_allowed && name == "root" { 2 } else { usize::from(is_allowed) });
     }
     let (mut replay, mut keyspace) = with_users();
     // Only root may change users, and a stale auth revision does not prevent that.
     replay.apply(EtcdV3Request::by_user(EtcdV3Op::DisableAuth(()), "u", 7), &mut keyspace).unwrap();
     assert!(keyspace.users().is_enabled);
-    replay.apply(EtcdV3Request::by_user(add("v", "z"), "root", 1), &mut keyspace).unwrap();
+    replay.apply(EtcdV3Request::by_user(add_user("v", "z"), "root", 1), &mut keyspace).unwrap();
     replay.apply(EtcdV3Request::by_user(put("a"), "u", 7), &mut keyspace).unwrap();
     assert!(
         keyspace.is_empty(),
@@ -135,20 +141,22 @@ fn passwords_of_all_etcd_versions_replay_deterministically() {
     let (mut replay, mut keyspace) = with_users();
     let hash = "$2a$10$N9qo8uLOickgx2ZMRZoMyeIjZAgcfl7p92ldGxad68LJZdL17lhWy";
     let hashed_password = BASE64_STANDARD.encode(hash);
-    let newer = AuthUserAddRequest { name: "n".to_owned(), hashed_password, ..AuthUserAddRequest::default() };
+    let with_hash =
+        AuthUserAddRequest { name: "n".to_owned(), hashed_password, ..AuthUserAddRequest::default() };
     let options = Some(UserAddOptions { no_password: true });
-    let none = AuthUserAddRequest { name: "c".to_owned(), options, ..AuthUserAddRequest::default() };
+    let without_password =
+        AuthUserAddRequest { name: "c".to_owned(), options, ..AuthUserAddRequest::default() };
     let name = "c".to_owned();
     let password = "p".to_owned();
     let change = AuthUserChangePasswordRequest { name, password, ..AuthUserChangePasswordRequest::default() };
-    let to_none = AuthUserChangePasswordRequest { name: "u".to_owned(), ..Default::default() };
-    for wanted in [
-        EtcdV3Op::AddUser(newer),
-        EtcdV3Op::AddUser(none),
+    let to_empty_password = AuthUserChangePasswordRequest { name: "u".to_owned(), ..Default::default() };
+    for operation in [
+        EtcdV3Op::AddUser(with_hash),
+        EtcdV3Op::AddUser(without_password),
         EtcdV3Op::ChangePassword(change),
-        EtcdV3Op::ChangePassword(to_none),
+        EtcdV3Op::ChangePassword(to_empty_password),
     ] {
-        replay.apply(EtcdV3Request::by_user(wanted, "root", 7), &mut keyspace).unwrap();
+        replay.apply(EtcdV3Request::by_user(operation, "root", 7), &mut keyspace).unwrap();
     }
     assert_eq!((&*users(&keyspace)["n"].password, &*users(&keyspace)["c"].password), (hash, ""));
     assert_eq!(users(&keyspace)["u"].password, password::LOCKED);
@@ -163,7 +171,7 @@ fn active_alarms_reject_writes() {
         EtcdV3Op::Alarm(AlarmRequest { action: action as i32, member_id: 3, alarm: alarm as i32 })
     };
     let delete = || EtcdV3Op::DeleteRange(DeleteRangeRequest { key: "a".into(), ..Default::default() });
-    for (wanted, keys) in [
+    for (operation, expected_keys) in [
         (put("a"), 1),
         (alarm(AlarmAction::Activate, AlarmType::Nospace), 1),
         (put("b"), 1),
@@ -172,10 +180,10 @@ fn active_alarms_reject_writes() {
         (put("a"), 1),
         (alarm(AlarmAction::Activate, AlarmType::Corrupt), 1),
         (delete(), 1),
-        (add("root", "x"), 1),
+        (add_user("root", "x"), 1),
     ] {
-        replay.apply(EtcdV3Request::anonymous(wanted.clone()), &mut keyspace).unwrap();
-        assert_eq!(keyspace.len(), keys, "{wanted:?}");
+        replay.apply(EtcdV3Request::anonymous(operation.clone()), &mut keyspace).unwrap();
+        assert_eq!(keyspace.len(), expected_keys, "{operation:?}");
     }
     assert_eq!(keyspace.users().users.len(), 1);
 }

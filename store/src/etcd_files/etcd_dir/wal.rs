@@ -91,9 +91,9 @@ impl WalContent {
     fn verify_checksum(&mut self, record: &WalRecord) -> bool {
         if record.kind == CRC {
             // A CRC record starts each file and carries the checksum over from the previous file.
-            let fits = self.crc == 0 || self.crc == record.crc;
+            let is_valid = self.crc == 0 || self.crc == record.crc;
             self.crc = record.crc;
-            return fits;
+            return is_valid;
         }
         self.crc = crc32c::crc32c_append(self.crc, &record.data);
         self.crc == record.crc

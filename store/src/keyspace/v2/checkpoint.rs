@@ -54,9 +54,9 @@ pub enum TreeCheckpointError {
 impl Tree {
     /// Returns every node except the root, with directories before their children.
     pub fn stored_nodes(&self) -> Vec<(String, StoredNode)> {
-        fn walk(node: &Node, at: &str, into: &mut Vec<(String, StoredNode)>) {
+        fn walk(node: &Node, dir_path: &str, into: &mut Vec<(String, StoredNode)>) {
             for (name, child) in node.children().into_iter().flatten() {
-                let path = path::join(at, name);
+                let path = path::join(dir_path, name);
                 into.push((path.clone(), child.into()));
                 walk(child, &path, into);
             }

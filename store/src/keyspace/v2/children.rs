@@ -117,18 +117,18 @@ impl<N: Clone> Children<N> {
 /// greater than all names of a full chunk, a new chunk is started instead, so that names inserted in order
 /// leave full chunks behind.
 fn make_room<N: Clone>(chunks: &mut Vec<ChildrenChunk<N>>, chunk: usize, name: &str) -> usize {
-    let begin = |from: &str, nodes| ChildrenChunk { from: from.into(), nodes: Arc::new(nodes) };
+    let new_chunk = |from: &str, nodes| ChildrenChunk { from: from.into(), nodes: Arc::new(nodes) };
     let Some(full) = chunks.get_mut(chunk) else {
-        chunks.push(begin(name, BTreeMap::new()));
+        chunks.push(new_chunk(name, BTreeMap::new()));
         return chunk;
     };
     if full.nodes.len() < CHUNK_ENTRIES || full.nodes.contains_key(name) {
         return chunk;
     }
-    let last = full.nodes.last_key_value().is_none_or(|(last, _)| **last < *name);
-    let right = match full.nodes.keys().nth(CHUNK_ENTRIES / 2).filter(|_| !last).cloned() {
-        None => begin(name, BTreeMap::new()),
-        Some(middle) => begin(&middle, Arc::make_mut(&mut full.nodes).split_off(&middle)),
+    let is_after_last = full.nodes.last_key_value().is_none_or(|(is_after_last, _)| **is_after_last < *name);
+    let right = match full.nodes.keys().nth(CHUNK_ENTRIES / 2).filter(|_| !is_after_last).cloned() {
+        None => new_chunk(name, BTreeMap::new()),
+        Some(middle) => new_chunk(&middle, Arc::make_mut(&mut full.nodes).split_off(&middle)),
     };
     let goes_right = *right.from <= *name;
     chunks.insert(chunk + 1, right);

@@ -15,9 +15,9 @@ fn node(n: u64) -> Node {
 /// Checks the invariants.
 fn assert_invariants(children: &Children<Node>) {
     assert!(children.chunks.iter().all(|chunk| (1..=CHUNK_ENTRIES).contains(&chunk.nodes.len())));
-    for two in children.chunks.windows(2) {
-        assert!(two[0].nodes.keys().all(|name| **name < *two[1].from), "{:?}", two[1].from);
-        assert!(two[1].nodes.keys().all(|name| **name >= *two[1].from), "{:?}", two[1].from);
+    for pair in children.chunks.windows(2) {
+        assert!(pair[0].nodes.keys().all(|name| **name < *pair[1].from), "{:?}", pair[1].from);
+        assert!(pair[1].nodes.keys().all(|name| **name >= *pair[1].from), "{:?}", pair[1].from);
     }
     assert!(children.iter().is_sorted_by(|(a, _), (b, _)| a < b));
 }

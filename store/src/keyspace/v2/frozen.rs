@@ -146,8 +146,8 @@ impl<'a> ListedNode<'a> {
     /// Returns the children to list, sorted by name and excluding hidden ones.
     pub fn children(self) -> impl Iterator<Item = (&'a str, ListedNode<'a>)> {
         self.below().into_iter().flat_map(|(depth, children)| {
-            let shown = children.iter().filter(|(name, _)| !path::is_hidden_name(name));
-            shown.map(move |(name, node)| (name, ListedNode { node, depth }))
+            let visible = children.iter().filter(|(name, _)| !path::is_hidden_name(name));
+            visible.map(move |(name, node)| (name, ListedNode { node, depth }))
         })
     }
 
@@ -170,11 +170,11 @@ impl<'a> ListedNode<'a> {
 
 fn walk<E>(
     node: &Node,
-    at: &str,
+    dir_path: &str,
     visit: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>,
 ) -> Result<(), E> {
     for (name, child) in node.children().into_iter().flatten() {
-        let path = path::join(at, name);
+        let path = path::join(dir_path, name);
         visit(&path, child.into())?;
         walk(child, &path, visit)?;
     }

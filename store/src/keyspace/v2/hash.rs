@@ -69,10 +69,10 @@ impl Hasher {
 
     /// Adds bytes. The result does not depend on how they are divided among calls.
     pub fn write(&mut self, mut bytes: &[u8]) {
-        let held = self.len % 8;
+        let tail_len = self.len % 8;
         self.len += bytes.len() as u64;
-        if held > 0 {
-            for at in held..8 {
+        if tail_len > 0 {
+            for at in tail_len..8 {
                 let Some((&byte, rest)) = bytes.split_first() else { return };
                 self.tail |= u64::from(byte) << (8 * at);
                 bytes = rest;

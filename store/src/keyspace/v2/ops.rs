@@ -275,8 +275,8 @@ impl Tree {
             self.expiries.insert((at, path.to_owned()));
         }
         if prev.is_some() {
-            let Some(place) = self.find_mut(path) else { unreachable!("prev was read from {path}") };
-            *place = node;
+            let Some(slot) = self.find_mut(path) else { unreachable!("prev was read from {path}") };
+            *slot = node;
             return Ok((view, prev));
         }
         self.len += 1;
@@ -287,11 +287,11 @@ impl Tree {
                 unreachable!("`find` has found no file on this path: {path}");
             };
             parent = children.get_or_insert_with(name, || {
-                let made = Node::dir(next, None);
-                self.sum.add(&parent_path[..end], &made);
+                let new_dir = Node::dir(next, None);
+                self.sum.add(&parent_path[..end], &new_dir);
                 self.dirty.insert(parent_path[..end].into());
                 self.len += 1;
-                made
+                new_dir
             });
         }
         parent.insert(path::name(path), node);

@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn cleaning_follows_go() {
-        for (given, want) in [
+        for (input, want) in [
             ("", "/"),
             ("/", "/"),
             ("a", "/a"),
@@ -112,7 +112,7 @@ mod tests {
             ("/a/.", "/a"),
             ("/a/.b/", "/a/.b"),
         ] {
-            assert_eq!(clean(given), want, "{given}");
+            assert_eq!(clean(input), want, "{input}");
         }
     }
 

@@ -35,10 +35,10 @@ fn swap(path: &str, prev_value: Option<&str>, prev_index: Option<u64>) -> TreeOp
 
 /// Returns the node at `path` with the children that a response would list.
 fn view_of(tree: &Tree, path: &str, recursive: bool) -> NodeView {
-    fn view(at: &str, shown: ListedNode<'_>) -> NodeView {
-        let mut node = shown.node.view(at);
+    fn view(at: &str, listed: ListedNode<'_>) -> NodeView {
+        let mut node = listed.node.view(at);
         // A loop uses less stack per level than `collect`, even in unoptimised builds.
-        for (name, child) in shown.children() {
+        for (name, child) in listed.children() {
             node.nodes.push(view(&path::join(at, name), child));
         }
         node
@@ -105,7 +105,7 @@ fn errors_have_etcds_code_and_cause() {
         expires_ns: Some(1),
         refresh: true,
     };
-    let forget =
+    let compare_and_delete =
         TreeOp::CompareAndDelete { path: "/1".into(), prev_value: Some("x".into()), prev_index: None };
     for (op, want) in [
         (set("/1/f/below", ""), (104, "/1/f")),
@@ -127,7 +127,7 @@ fn errors_have_etcds_code_and_cause() {
         (swap("/1/f", Some("q"), Some(10)), (101, "[q != v] [10 != 1]")),
         (swap("/1/no", Some("q"), None), (100, "/1/no")),
         (refresh, (100, "/1/no")),
-        (forget, (102, "/1")),
+        (compare_and_delete, (102, "/1")),
     ] {
         let (code, cause) = failure(&mut tree, &op);
         assert_eq!((code, cause.as_str()), want, "{op:?}");
@@ -185,8 +185,8 @@ fn nodes_expire_in_time_order_and_a_directory_in_one_event() {
     tree.apply(&set_expiring("/1/early", false, 20)).unwrap();
     assert_eq!(tree.next_expiry(), Some(20));
     assert!(tree.expire(19, usize::MAX).is_empty());
-    let gone: Vec<_> = tree.expire(45, usize::MAX).iter().map(|o| o.event.node.path.to_string()).collect();
-    assert_eq!(gone, ["/1/early", "/1/d"]);
+    let expired: Vec<_> = tree.expire(45, usize::MAX).iter().map(|o| o.event.node.path.to_string()).collect();
+    assert_eq!(expired, ["/1/early", "/1/d"]);
     assert_eq!(tree.index(), 6);
     tree.apply(&set("/1/late", "stays")).unwrap();
     assert!(tree.next_expiry().is_none() && tree.expire(i64::MAX, usize::MAX).is_empty());
@@ -201,12 +201,12 @@ fn expiry_stops_at_the_limit_but_removes_a_directory_whole() {
     for (name, at) in [("a", 11), ("b", 13), ("c", 14), ("e", 20)] {
         tree.apply(&set_expiring(&format!("/1/{name}"), false, at)).unwrap();
     }
-    let mut gone = || -> Vec<String> {
+    let mut expire_batch = || -> Vec<String> {
         tree.expire(15, 2).iter().map(|outcome| outcome.event.node.path.to_string()).collect()
     };
-    assert_eq!(gone(), ["/1/a", "/1/d"]);
-    assert_eq!(gone(), ["/1/b", "/1/c"]);
-    assert_eq!(gone(), [""; 0]);
+    assert_eq!(expire_batch(), ["/1/a", "/1/d"]);
+    assert_eq!(expire_batch(), ["/1/b", "/1/c"]);
+    assert_eq!(expire_batch(), [""; 0]);
     assert_eq!(tree.next_expiry(), Some(20));
 }
 

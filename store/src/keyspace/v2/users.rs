@@ -106,14 +106,14 @@ impl Permissions {
         [&self.kv.read, &self.kv.write].into_iter().flatten().all(BTreeSet::is_empty)
     }
 
-    fn permits(&self, wanted: V2Access<'_>) -> bool {
-        let patterns = if wanted.is_write { &self.kv.write } else { &self.kv.read };
+    fn permits(&self, access: V2Access<'_>) -> bool {
+        let patterns = if access.is_write { &self.kv.write } else { &self.kv.read };
         patterns.iter().flatten().any(|pattern| match pattern.strip_suffix('*') {
-            Some(prefix) if wanted.is_content => {
-                wanted.key.starts_with(prefix) || prefix.strip_suffix('/') == Some(wanted.key)
+            Some(prefix) if access.is_content => {
+                access.key.starts_with(prefix) || prefix.strip_suffix('/') == Some(access.key)
             }
-            Some(prefix) => wanted.key.starts_with(prefix),
-            None => !wanted.is_recursive && wanted.key == pattern,
+            Some(prefix) => access.key.starts_with(prefix),
+            None => !access.is_recursive && access.key == pattern,
         })
     }
 }
@@ -198,8 +198,8 @@ impl V2Users<'_> {
     /// The names of all roles.
     pub fn role_names(self) -> Vec<String> {
         let mut names = self.names("/2/roles");
-        let place = names.partition_point(|name| **name < *ROOT);
-        names.insert(place, ROOT.to_owned());
+        let position = names.partition_point(|name| **name < *ROOT);
+        names.insert(position, ROOT.to_owned());
         names
     }
 
@@ -214,13 +214,13 @@ impl V2Users<'_> {
     }
 
     /// Returns whether `user` is allowed this access. `None` stands for a guest.
-    pub fn permits(self, user: Option<&V2User>, wanted: V2Access<'_>) -> bool {
+    pub fn permits(self, user: Option<&V2User>, access: V2Access<'_>) -> bool {
         match user {
-            Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permits(wanted)),
+            Some(user) => self.roles_of(user).iter().any(|role| role.permissions.permits(access)),
             // As in etcd, a guest's permission on a key also covers recursive access to it.
             None => self
                 .role(GUEST)
-                .is_ok_and(|role| role.permissions.permits(V2Access { is_recursive: false, ..wanted })),
+                .is_ok_and(|role| role.permissions.permits(V2Access { is_recursive: false, ..access })),
         }
     }
 
@@ -231,9 +231,9 @@ impl V2Users<'_> {
     /// Fails if the request is invalid, changes nothing, or conflicts with the stored user.
     pub fn put_user(self, request: &V2User) -> Result<(TreeOp, V2User, bool), V2UserRefusal> {
         let name = &request.user;
-        let changes = !request.grant.is_empty() || !request.revoke.is_empty();
+        let has_changes = !request.grant.is_empty() || !request.revoke.is_empty();
         let has_roles = request.roles.as_ref().is_some_and(|roles| !roles.is_empty());
-        if changes && has_roles {
+        if has_changes && has_roles {
             return Err(V2UserRefusal {
                 status: 400,
                 why: "User JSON contains both roles and grant/revoke".to_owned(),
@@ -243,7 +243,7 @@ impl V2Users<'_> {
             .ok_or_else(|| V2UserRefusal::new(400, format_args!("{name:?} cannot be the name of a user")))?;
         let old = self.stored_user(name);
         match old {
-            None if changes => Err(V2UserRefusal::new(404, format_args!("User {name} doesn't exist."))),
+            None if has_changes => Err(V2UserRefusal::new(404, format_args!("User {name} doesn't exist."))),
             None if request.password.is_empty() => {
                 Err(V2UserRefusal::new(400, format_args!("Cannot create user {name} with an empty password")))
             }
@@ -258,8 +258,8 @@ impl V2Users<'_> {
             Some((old, index)) => {
                 let user = old.updated(request)?;
                 if user == old {
-                    let how = "User not updated. Use grant/revoke/password to update the user.";
-                    return Err(V2UserRefusal::new(400, how));
+                    let message = "User not updated. Use grant/revoke/password to update the user.";
+                    return Err(V2UserRefusal::new(400, message));
                 }
                 Ok((swap(path, index, &user), user, false))
             }
@@ -287,8 +287,8 @@ impl V2Users<'_> {
     pub fn put_role(self, request: &V2Role) -> Result<(TreeOp, V2Role, bool), V2UserRefusal> {
         let name = &request.role;
         let is_empty = |one: &Option<Permissions>| one.as_ref().is_none_or(Permissions::is_empty);
-        let changes = !is_empty(&request.grant) || !is_empty(&request.revoke);
-        if changes && !request.permissions.is_empty() {
+        let has_changes = !is_empty(&request.grant) || !is_empty(&request.revoke);
+        if has_changes && !request.permissions.is_empty() {
             return Err(V2UserRefusal {
                 status: 400,
                 why: "Role JSON contains both permissions and grant/revoke".to_owned(),
@@ -298,17 +298,19 @@ impl V2Users<'_> {
         let path = role_path(name)
             .ok_or_else(|| V2UserRefusal::new(400, format_args!("{name:?} cannot be the name of a role")))?;
         match self.stored_role(name) {
-            None if changes => Err(V2UserRefusal::new(404, format_args!("Role {name} doesn't exist."))),
+            None if has_changes => Err(V2UserRefusal::new(404, format_args!("Role {name} doesn't exist."))),
             None => {
                 let role = V2Role { grant: None, revoke: None, ..request.clone() };
                 Ok((create(path, &role), role, true))
             }
-            Some(_) if !changes => Err(V2UserRefusal::new(409, format_args!("Role {name} already exists."))),
+            Some(_) if !has_changes => {
+                Err(V2UserRefusal::new(409, format_args!("Role {name} already exists.")))
+            }
             Some((old, index)) => {
                 let role = old.updated(request)?;
                 if role == old {
-                    let how = "Role not updated. Use grant/revoke to update the role.";
-                    return Err(V2UserRefusal::new(400, how));
+                    let message = "Role not updated. Use grant/revoke to update the role.";
+                    return Err(V2UserRefusal::new(400, message));
                 }
                 Ok((swap(path, index, &role), role, false))
             }
@@ -390,20 +392,21 @@ impl V2Role {
         let KeyPermissions { read, write } = self.permissions.kv.clone();
         let granted = request.grant.as_ref().map(|grant| &grant.kv);
         let revoked = request.revoke.as_ref().map(|revoke| &revoke.kv);
-        let change =
-            |now: Option<BTreeSet<String>>, pick: fn(&KeyPermissions) -> &Option<BTreeSet<String>>, what| {
-                let mut now = now.unwrap_or_default();
-                for pattern in granted.and_then(|granted| pick(granted).as_ref()).into_iter().flatten() {
-                    if !now.insert(pattern.clone()) {
-                        let why = format!("Granting duplicate {what} permission {pattern}");
-                        return Err(V2UserRefusal::new(409, why));
-                    }
+        let change = |patterns: Option<BTreeSet<String>>,
+                      pick: fn(&KeyPermissions) -> &Option<BTreeSet<String>>,
+                      access_kind| {
+            let mut patterns = patterns.unwrap_or_default();
+            for pattern in granted.and_then(|granted| pick(granted).as_ref()).into_iter().flatten() {
+                if !patterns.insert(pattern.clone()) {
+                    let why = format!("Granting duplicate {access_kind} permission {pattern}");
+                    return Err(V2UserRefusal::new(409, why));
                 }
-                for pattern in revoked.and_then(|revoked| pick(revoked).as_ref()).into_iter().flatten() {
-                    now.remove(pattern);
-                }
-                Ok(Some(now))
-            };
+            }
+            for pattern in revoked.and_then(|revoked| pick(revoked).as_ref()).into_iter().flatten() {
+                patterns.remove(pattern);
+            }
+            Ok(Some(patterns))
+        };
         let kv = KeyPermissions {
             read: change(read, |kv| &kv.read, "read")?,
             write: change(write, |kv| &kv.write, "write")?,
@@ -495,12 +498,12 @@ mod tests {
     fn wildcard_patterns_match_by_prefix() {
         let tree = tree();
         let users = V2Users(&tree);
-        let of_key = |key| V2Access { key, is_content: false, is_recursive: false, is_write: false };
-        let may_do = |name: &str, wanted| users.permits(Some(&users.user(name).unwrap()), wanted);
+        let read_of = |key| V2Access { key, is_content: false, is_recursive: false, is_write: false };
+        let may_do = |name: &str, access| users.permits(Some(&users.user(name).unwrap()), access);
         let may = |name: &str, key, is_recursive, is_write| {
-            may_do(name, V2Access { is_recursive, is_write, ..of_key(key) })
+            may_do(name, V2Access { is_recursive, is_write, ..read_of(key) })
         };
-        let may_list = |key| may_do("u", V2Access { is_content: true, is_recursive: true, ..of_key(key) });
+        let may_list = |key| may_do("u", V2Access { is_content: true, is_recursive: true, ..read_of(key) });
         assert!(may("u", "/a/x", false, false) && may("u", "/one", false, false));
         assert!(may_list("/a") && may_list("/a/x") && !may_list("/") && !may_list("/one"));
         assert!(
@@ -511,7 +514,7 @@ mod tests {
         assert!(may("u", "/a/b", false, true) && !may("u", "/a/c", false, true));
         assert!(may("root", "/", true, true) && may("root", "/", false, false));
         assert!(
-            !users.permits(None, of_key("/")),
+            !users.permits(None, read_of("/")),
             "a guest must be refused while the guest role does not exist"
         );
     }
@@ -520,8 +523,8 @@ mod tests {
     fn user_and_role_changes_return_etcd_messages() {
         let mut tree = tree();
         let users = V2Users(&tree);
-        let why = |refused: V2UserRefusal| (refused.status, refused.why);
-        for (asked, status, text) in [
+        let status_and_text = |refused: V2UserRefusal| (refused.status, refused.why);
+        for (request, status, text) in [
             (r#"{"user":"n"}"#, 400, "auth: Cannot create user n with an empty password"),
             (r#"{"user":"n","grant":["r"]}"#, 404, "auth: User n doesn't exist."),
             (r#"{"user":"u","grant":["r"]}"#, 409, "auth: Granting duplicate role r for user u"),
@@ -529,10 +532,13 @@ mod tests {
             (r#"{"user":"u"}"#, 400, "auth: User not updated. Use grant/revoke/password to update the user."),
             (r#"{"user":"../x","password":"p"}"#, 400, "auth: \"../x\" cannot be the name of a user"),
         ] {
-            assert_eq!(why(users.put_user(&user(asked)).unwrap_err()), (status, text.to_owned()));
+            assert_eq!(
+                status_and_text(users.put_user(&user(request)).unwrap_err()),
+                (status, text.to_owned())
+            );
         }
-        assert_eq!(why(users.put_role(&V2Role::root()).unwrap_err()).0, 403);
-        assert_eq!(why(users.put_role(&role(r#"{"role":"r"}"#)).unwrap_err()).0, 409);
+        assert_eq!(status_and_text(users.put_role(&V2Role::root()).unwrap_err()).0, 403);
+        assert_eq!(status_and_text(users.put_role(&role(r#"{"role":"r"}"#)).unwrap_err()).0, 409);
         let (grant, changed, is_new) = users.put_user(&user(r#"{"user":"u","grant":["s"]}"#)).unwrap();
         assert_eq!(json(&changed), r#"{"user":"u","password":"x","roles":["gone","r","s"]}"#);
         assert!(!is_new);
@@ -551,7 +557,7 @@ mod tests {
                 )
         );
         assert_eq!(users.role_names(), ["guest", "r", "root"]);
-        assert_eq!(why(users.enable().unwrap_err()), (409, "auth: already enabled".to_owned()));
+        assert_eq!(status_and_text(users.enable().unwrap_err()), (409, "auth: already enabled".to_owned()));
         assert_eq!(users.delete_user(ROOT).unwrap_err().status, 403);
     }
 }

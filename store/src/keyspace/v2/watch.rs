@@ -104,12 +104,12 @@ impl<S: EventSink> Hub<S> {
         }
     }
 
-    fn notify_at(&mut self, at: &str, event: &Arc<Event>, exact: bool) {
-        let Some(watchers) = self.by_path.get_mut(at) else { return };
+    fn notify_at(&mut self, watched_path: &str, event: &Arc<Event>, exact: bool) {
+        let Some(watchers) = self.by_path.get_mut(watched_path) else { return };
         let key = &*event.node.path;
         let before = watchers.len();
         watchers.retain(|_, watcher| {
-            let is_match = (exact || (watcher.request.recursive && !path::is_hidden_from(at, key)))
+            let is_match = (exact || (watcher.request.recursive && !path::is_hidden_from(watched_path, key)))
                 && event.index() >= watcher.request.since;
             // A watcher that is not a stream is removed after one event, and so is one whose sink did not
             // accept the event.
@@ -117,7 +117,7 @@ impl<S: EventSink> Hub<S> {
         });
         self.count -= before - watchers.len();
         if watchers.is_empty() {
-            self.by_path.remove(at);
+            self.by_path.remove(watched_path);
         }
     }
 }

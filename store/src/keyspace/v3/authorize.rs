@@ -23,10 +23,10 @@ impl Users {
             V3Op::DeleteRange(delete) => self.check_delete(name, delete),
             V3Op::Txn(txn) => self.check_txn(name, txn, leases),
             V3Op::RevokeLease(id) | V3Op::RenewLease(id) => {
-                self.check_known(name)?;
+                self.check_has_name(name)?;
                 self.check_lease(name, KeyAccess::Write, *id, leases)
             }
-            V3Op::GrantLease(_) => self.check_known(name),
+            V3Op::GrantLease(_) => self.check_has_name(name),
             V3Op::Compact(_)
             | V3Op::Users(_)
             | V3Op::ExpireLeases(_)

@@ -33,7 +33,7 @@ pub struct RangeCursor {
     range_end: Bytes,
     keys_only: bool,
     /// The revision that is read.
-    at: i64,
+    revision: i64,
     /// The number of keys that remain to be sent.
     remaining: usize,
     /// The totals of the whole range, which are sent with the last chunk.
@@ -84,8 +84,8 @@ impl Keyspace {
     /// # Errors
     /// Returns a [`V3Refusal`] if the revision cannot be read.
     pub fn open_range(&self, request: &RangeRequest) -> Result<RangeCursor, V3Refusal> {
-        let at = self.resolve_revision(request.revision)?;
-        let count = self.index.count(KeyRange::new(&request.key, &request.range_end), at);
+        let revision = self.resolve_revision(request.revision)?;
+        let count = self.index.count(KeyRange::new(&request.key, &request.range_end), revision);
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
         let (remaining, more) =
             if request.count_only { (0, false) } else { (count.min(limit), count > limit) };
@@ -93,7 +93,7 @@ impl Keyspace {
             key: request.key.clone(),
             range_end: request.range_end.clone(),
             keys_only: request.keys_only,
-            at,
+            revision,
             remaining,
             summary: Summary { revision: self.revision, count, more },
             is_measured: false,
@@ -133,7 +133,7 @@ impl Keyspace {
     /// # Errors
     /// [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
-        let at = if cursor.is_measured { cursor.at } else { self.resolve_revision(cursor.at)? };
+        let at = if cursor.is_measured { cursor.revision } else { self.resolve_revision(cursor.revision)? };
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);
         let mut rows = Vec::new();
         let mut bytes = 0;

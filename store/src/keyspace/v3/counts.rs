@@ -68,8 +68,8 @@ impl KeyCounts {
             // Merge the empty block into the previous one.
             let first = KeyBytes::clone(first);
             let removed = self.0.remove(&first)?;
-            let (_, was_live) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
-            was_live.changed = was_live.changed.max(removed.changed);
+            let (_, previous) = self.0.range_mut::<[u8], _>(up_to(&first)).next_back()?;
+            previous.changed = previous.changed.max(removed.changed);
         }
         None
     }

@@ -107,13 +107,13 @@ impl KeyHistory {
     }
 
     /// Removes the versions that are unreadable after a compaction at `compacted`.
-    fn prune(&mut self, compacted: i64, mut removed: impl FnMut(Revision)) {
-        let until = self.unreadable(compacted);
-        if until == 0 {
+    fn prune(&mut self, compacted: i64, mut on_removed: impl FnMut(Revision)) {
+        let count = self.unreadable(compacted);
+        if count == 0 {
             return;
         }
-        for version in self.versions.drain(..until) {
-            removed(version.at());
+        for version in self.versions.drain(..count) {
+            on_removed(version.at());
         }
         self.versions.shrink_to_fit();
     }
@@ -286,10 +286,10 @@ impl KeyIndex {
     pub(super) fn restore(&mut self, at: Revision, record: &KeyRecord) {
         let key = KeyBytes::from(&*record.kv.key);
         let history = self.keys.entry(KeyBytes::clone(&key)).or_default();
-        let before = history.latest().is_some();
+        let was_live = history.latest().is_some();
         history.push(at, record);
-        let now = history.latest().is_some();
-        self.update_counts(&key, at, record, [before, now]);
+        let is_live = history.latest().is_some();
+        self.update_counts(&key, at, record, [was_live, is_live]);
     }
 
     /// Returns the sum of the hashes of all changes that are readable between the revisions `compacted` and
@@ -297,9 +297,13 @@ impl KeyIndex {
     pub(super) fn hash_between(&self, compacted: i64, until: i64) -> u64 {
         let mut sum = 0u64;
         for history in self.keys.values() {
-            let passed = history.versions.partition_point(|version| version.main <= compacted);
-            let kept = passed.checked_sub(1).map(|at| history.versions[at]).filter(|kept| !kept.is_delete());
-            let later = history.versions[passed..].iter().take_while(|version| version.main <= until);
+            let compacted_count = history.versions.partition_point(|version| version.main <= compacted);
+            let kept = compacted_count
+                .checked_sub(1)
+                .map(|at| history.versions[at])
+                .filter(|kept| !kept.is_delete());
+            let later =
+                history.versions[compacted_count..].iter().take_while(|version| version.main <= until);
             for version in kept.iter().chain(later) {
                 sum = sum.wrapping_add(version.hash);
             }
@@ -325,17 +329,22 @@ impl KeyIndex {
 
     /// Removes the versions that a compaction at `compacted` has made unreadable, from at most `max_keys` keys.
     /// Returns `false` if pruning was already complete.
-    pub(super) fn prune(&mut self, compacted: i64, keys: usize, mut removed: impl FnMut(Revision)) -> bool {
+    pub(super) fn prune(
+        &mut self,
+        compacted: i64,
+        max_keys: usize,
+        mut on_removed: impl FnMut(Revision),
+    ) -> bool {
         let Some(from) = self.pruning.take() else { return false };
         let mut emptied = Vec::new();
         for (seen, (key, history)) in
             self.keys.range_mut::<[u8], _>(KeyRange::From(&from).bounds()).enumerate()
         {
-            if seen == keys {
+            if seen == max_keys {
                 self.pruning = Some(Arc::clone(key));
                 break;
             }
-            history.prune(compacted, &mut removed);
+            history.prune(compacted, &mut on_removed);
             if history.versions.is_empty() {
                 emptied.push(Arc::clone(key));
             }

@@ -245,16 +245,17 @@ mod checkpoint_tests {
     fn a_new_leaders_clock_shortens_no_lease() {
         let at = |seconds: i64| (1_000_000 + seconds) * SECOND_NS;
         // The new leader's clock is behind or ahead, and it renews one lease before it resumes all.
-        for new in [-500, 500] {
+        for new_leader_s in [-500, 500] {
             let mut leases = V3Leases::default();
             for id in [1, 2] {
                 leases.grant(id, 60, at(0)).unwrap();
             }
             leases.set_checkpoint(at(40));
-            leases.renew(2, at(new));
-            leases.resume_all(leases.checkpoint().unwrap(), at(new + 1));
-            let left = [1, 2].map(|id| leases.get(id).unwrap().remaining_ns(at(new + 1)) / SECOND_NS);
-            assert_eq!(left, [if new < 0 { 60 } else { 20 }, 60]);
+            leases.renew(2, at(new_leader_s));
+            leases.resume_all(leases.checkpoint().unwrap(), at(new_leader_s + 1));
+            let left =
+                [1, 2].map(|id| leases.get(id).unwrap().remaining_ns(at(new_leader_s + 1)) / SECOND_NS);
+            assert_eq!(left, [if new_leader_s < 0 { 60 } else { 20 }, 60]);
         }
     }
 }

@@ -208,7 +208,7 @@ impl Keyspace {
     pub fn apply(&mut self, request: V3Request) -> Result<V3Outcome, ArchiveError> {
         let mut changes = Vec::new();
         match self.execute(request, &mut changes) {
-            Ok(answer) => Ok(V3Outcome { result: Ok(answer), changes }),
+            Ok(response) => Ok(V3Outcome { result: Ok(response), changes }),
             Err(V3Error::Refused(refusal)) => Ok(V3Outcome { result: Err(refusal), changes }),
             Err(V3Error::Archive(error)) => Err(error),
         }
@@ -254,14 +254,14 @@ impl Keyspace {
     /// Removes compacted revisions from at most `max_keys` keys. Returns the number of revisions removed, or
     /// `None` if there is nothing left to prune. Pruning only frees memory and disk space, and is invisible
     /// to readers.
-    pub fn prune(&mut self, keys: usize) -> Option<usize> {
+    pub fn prune(&mut self, max_keys: usize) -> Option<usize> {
         let records = &mut self.records;
         let mut removed = 0;
-        let is_due = self.index.prune(self.compacted, keys, |revision| {
+        let had_work = self.index.prune(self.compacted, max_keys, |revision| {
             removed += 1;
             records.remove(revision);
         });
-        is_due.then_some(removed)
+        had_work.then_some(removed)
     }
 
     /// Returns the changes from revision `from` on, for a watch that starts in the past. The result has at

@@ -43,7 +43,7 @@ pub struct TxnSelection {
     revision: i64,
     succeeded: bool,
     /// One selection for each operation of the branch that is taken.
-    found: Vec<OpSelection>,
+    ops: Vec<OpSelection>,
 }
 
 #[derive(Debug)]
@@ -100,7 +100,7 @@ pub(super) fn load_all(
     archive: Option<&dyn Archive>,
     keys_only: bool,
 ) -> Result<Vec<KeyValue>, ArchiveError> {
-    let wanted = |kv: KeyValue| {
+    let strip_value = |kv: KeyValue| {
         if !keys_only || kv.value.is_empty() {
             return kv;
         }
@@ -111,7 +111,7 @@ pub(super) fn load_all(
     let mut archived = Vec::new();
     for row in rows {
         kvs.push(match row {
-            SelectedRecord::Loaded(record) => wanted(record.kv.clone()),
+            SelectedRecord::Loaded(record) => strip_value(record.kv.clone()),
             SelectedRecord::KeyOnly(kv) => kv.clone(),
             SelectedRecord::Archived(at, _) => {
                 archived.push((*at, kvs.len()));
@@ -122,15 +122,15 @@ pub(super) fn load_all(
     // Sort by revision, so that the archive can read adjacent records together.
     archived.sort_unstable();
     let revisions: Vec<Revision> = archived.iter().map(|(at, _)| *at).collect();
-    let mut places = archived.into_iter();
+    let mut positions = archived.into_iter();
     let mut missing = None;
     if let Some(archive) = archive {
-        archive.get_each(&revisions, &mut |record| match (places.next(), record) {
-            (Some((_, place)), Some(record)) => kvs[place] = wanted(record.kv),
-            (place, _) => missing = missing.or(place),
+        archive.get_each(&revisions, &mut |record| match (positions.next(), record) {
+            (Some((_, position)), Some(record)) => kvs[position] = strip_value(record.kv),
+            (position, _) => missing = missing.or(position),
         })?;
     }
-    match missing.or_else(|| places.next()) {
+    match missing.or_else(|| positions.next()) {
         Some((at, _)) => Err(ArchiveError(format!("the record of revision {} is missing", at.main))),
         None => Ok(kvs),
     }
@@ -179,21 +179,29 @@ impl Keyspace {
         keys_only: bool,
     ) -> impl Iterator<Item = SelectedRecord> {
         self.index.range(keys).filter_map(move |(key, history)| {
-            let (found, bytes) = history.sized_at(at)?;
+            let (revision, bytes) = history.sized_at(at)?;
             if !keys_only {
-                let record = self.records.in_memory(found);
-                return Some(record.map_or(SelectedRecord::Archived(found, bytes), SelectedRecord::Loaded));
+                let record = self.records.in_memory(revision);
+                return Some(
+                    record.map_or(SelectedRecord::Archived(revision, bytes), SelectedRecord::Loaded),
+                );
             }
             let Some(LatestVersion { created, version, lease, .. }) =
-                history.latest().filter(|it| it.at == found)
+                history.latest().filter(|it| it.at == revision)
             else {
-                let archived = SelectedRecord::Archived(found, key.len() + MAX_METADATA_BYTES);
-                return Some(self.records.in_memory(found).map_or(archived, SelectedRecord::Loaded));
+                let archived = SelectedRecord::Archived(revision, key.len() + MAX_METADATA_BYTES);
+                return Some(self.records.in_memory(revision).map_or(archived, SelectedRecord::Loaded));
             };
             let key = Bytes::from_owner(Arc::clone(key));
             let value = Bytes::new();
-            let kv =
-                KeyValue { key, create_revision: created, mod_revision: found.main, version, value, lease };
+            let kv = KeyValue {
+                key,
+                create_revision: created,
+                mod_revision: revision.main,
+                version,
+                value,
+                lease,
+            };
             Some(SelectedRecord::KeyOnly(kv))
         })
     }
@@ -218,36 +226,36 @@ impl Keyspace {
     /// Fails if a range is rejected or a compared value cannot be read.
     pub fn select_txn(&self, txn: &TxnRequest) -> Result<TxnSelection, super::V3Error> {
         let succeeded = self.all_comparisons_hold(txn)?;
-        let found = branch(txn, succeeded).iter().map(|op| match &op.request {
+        let ops = branch(txn, succeeded).iter().map(|op| match &op.request {
             Some(TxnOp::RequestRange(range)) => Ok(OpSelection::Range(self.select(range)?)),
             Some(TxnOp::RequestTxn(inner)) => Ok(OpSelection::Txn(self.select_txn(inner)?)),
             // A read-only transaction has none of these.
             Some(TxnOp::RequestPut(_) | TxnOp::RequestDeleteRange(_)) | None => Ok(OpSelection::Nothing),
         });
-        let found = found.collect::<Result<_, super::V3Error>>()?;
-        Ok(TxnSelection { revision: self.revision, succeeded, found })
+        let ops = ops.collect::<Result<_, super::V3Error>>()?;
+        Ok(TxnSelection { revision: self.revision, succeeded, ops })
     }
 }
 
 impl TxnSelection {
     /// Returns the cost of loading the selected records.
     pub fn load_cost(&self) -> LoadCost {
-        let work = |found: &OpSelection| match found {
+        let cost = |op: &OpSelection| match op {
             OpSelection::Range(selection) => selection.load_cost(),
             OpSelection::Txn(inner) => inner.load_cost(),
             OpSelection::Nothing => LoadCost::default(),
         };
-        self.found.iter().map(work).sum()
+        self.ops.iter().map(cost).sum()
     }
 
     /// Returns the number of range reads, including those in nested transactions.
     pub fn ranges(&self) -> u64 {
-        let ranges = |found: &OpSelection| match found {
+        let ranges = |op: &OpSelection| match op {
             OpSelection::Range(_) => 1,
             OpSelection::Txn(inner) => inner.ranges(),
             OpSelection::Nothing => 0,
         };
-        self.found.iter().map(ranges).sum()
+        self.ops.iter().map(ranges).sum()
     }
 
     /// Loads the records and builds the response. `txn` must be the transaction for which they were selected.
@@ -257,7 +265,7 @@ impl TxnSelection {
     pub fn load(&self, txn: &TxnRequest) -> Result<TxnResponse, ArchiveError> {
         let revision = self.revision;
         let succeeded = self.succeeded;
-        let responses = branch(txn, succeeded).iter().zip(&self.found).map(|(op, found)| {
+        let responses = branch(txn, succeeded).iter().zip(&self.ops).map(|(op, found)| {
             let response = match (&op.request, found) {
                 (Some(TxnOp::RequestRange(range)), OpSelection::Range(selection)) => {
                     Some(TxnAnswer::ResponseRange(selection.load(range)?))

@@ -189,10 +189,11 @@ impl Records {
         };
         // Records that are being written may be in the archive already.
         let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));
-        let first = in_memory().next().map(|(at, _)| *at);
+        let first_in_memory = in_memory().next().map(|(at, _)| *at);
         if let Some(archive) = &self.archive {
             archive.scan(from, &mut |at, record| {
-                let more = first.is_none_or(|first| at < first) && !is_enough(&found, at);
+                let more = first_in_memory.is_none_or(|first_in_memory| at < first_in_memory)
+                    && !is_enough(&found, at);
                 if more {
                     found.push((at, Arc::new(record)));
                 }
@@ -228,13 +229,13 @@ impl Records {
         if self.writing.added.is_empty() && self.writing.removed.is_empty() {
             self.writing = UnwrittenRecords { added: Arc::new(recent), removed: Arc::new(removed) };
         } else {
-            let UnwrittenRecords { added, removed: before } = &mut self.writing;
+            let UnwrittenRecords { added, removed: pending_removals } = &mut self.writing;
             let added = Arc::make_mut(added);
             added.extend(recent);
             for record in removed.iter().filter_map(|at| added.remove(at)) {
                 self.bytes -= bytes_of(&record);
             }
-            Arc::make_mut(before).extend(removed);
+            Arc::make_mut(pending_removals).extend(removed);
         }
         self.writing_bytes = self.bytes;
         self.writing.clone()

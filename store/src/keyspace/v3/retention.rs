@@ -69,11 +69,11 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let mut compactor = Compactor::new(Retention::Time(3 * hour));
         assert_eq!(compactor.interval(), hour);
-        let made: Vec<Option<i64>> = (0..6i32)
+        let revisions: Vec<Option<i64>> = (0..6i32)
             .map(|n| compactor.next(start + hour * n.unsigned_abs(), 10 * i64::from(n) + 2, 12))
             .collect();
         assert_eq!(
-            made,
+            revisions,
             [None, None, None, None, None, Some(22)],
             "revisions 2 and 12 are already compacted, and must be skipped"
         );

@@ -125,14 +125,14 @@ impl FrozenKeyspace {
     /// # Errors
     /// Fails if the archive cannot be read.
     pub fn thaw(&self) -> Result<Keyspace, ArchiveError> {
-        let mut restoring = KeyspaceRestorer::new(&self.summary, &self.leases);
+        let mut restorer = KeyspaceRestorer::new(&self.summary, &self.leases);
         let mut records = RecentRecords::new();
         self.for_each(|at, record| {
-            restoring.add(at, record);
+            restorer.add(at, record);
             records.insert(at, Arc::new(record.clone()));
             Ok::<_, ArchiveError>(())
         })?;
-        let mut keyspace = restoring.finish();
+        let mut keyspace = restorer.finish();
         keyspace.records.load(records);
         Ok(keyspace)
     }
@@ -147,12 +147,12 @@ impl FrozenKeyspace {
     ) -> Result<(), E> {
         let is_retained = |at: &Revision| self.removed.binary_search(at).is_err();
         let in_memory = || self.in_memory.iter().flat_map(|records| records.iter());
-        let first = in_memory().next().map(|(at, _)| *at);
+        let first_in_memory = in_memory().next().map(|(at, _)| *at);
         let mut result = Ok(());
         if let Some(archive) = &self.archive {
             archive.scan(Revision { main: 0, sub: 0 }, &mut |at, record| {
                 // Records that were being written may be both in the archive and in memory.
-                let more = first.is_none_or(|first| at < first);
+                let more = first_in_memory.is_none_or(|first_in_memory| at < first_in_memory);
                 if more && is_retained(&at) {
                     result = visit(at, &record);
                 }
@@ -229,7 +229,7 @@ impl KeyspaceRestorer {
     pub fn finish(self) -> Keyspace {
         let mut keyspace = self.keyspace;
         if let Some((_, users)) = self.users {
-            keyspace.users = Users::stored(&users);
+            keyspace.users = Users::from_stored(&users);
         }
         for (key, history) in keyspace.index.iter() {
             if let Some(latest) = history.latest() {

@@ -60,10 +60,10 @@ impl Archive for MemoryArchive {
     fn scan(
         &self,
         from: Revision,
-        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+        visit: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError> {
         for (at, record) in self.0.lock().unwrap().range(from..) {
-            if !take(*at, record.clone()) {
+            if !visit(*at, record.clone()) {
                 break;
             }
         }
@@ -97,8 +97,8 @@ fn only_effective_writes_increment_the_revision() {
     let delete = |key: &'static str| DeleteRangeRequest { key: key.into(), ..DeleteRangeRequest::default() };
     let nothing = apply(&mut keyspace, V3Op::DeleteRange(delete("b")));
     assert!(nothing.changes.is_empty() && keyspace.revision() == 2);
-    let gone = apply(&mut keyspace, V3Op::DeleteRange(delete("a")));
-    assert!(gone.changes[0].record.is_delete && keyspace.revision() == 3);
+    let deleted = apply(&mut keyspace, V3Op::DeleteRange(delete("a")));
+    assert!(deleted.changes[0].record.is_delete && keyspace.revision() == 3);
     apply(&mut keyspace, V3Op::Put(put("a", "2")));
     let found = keyspace.range(&range("a", "", 0)).unwrap();
     let kv = &found.kvs[0];
@@ -132,13 +132,13 @@ fn transaction_reads_its_own_writes_and_uses_one_revision() {
         failure: vec![],
     };
     let outcome = apply(&mut keyspace, V3Op::Txn(txn.clone()));
-    let Ok(V3Response::Txn(answer)) = outcome.result else { panic!() };
-    assert!(answer.succeeded && answer.header.unwrap().revision == 3);
+    let Ok(V3Response::Txn(response)) = outcome.result else { panic!() };
+    assert!(response.succeeded && response.header.unwrap().revision == 3);
     assert_eq!(
         outcome.changes.iter().map(|change| (change.at.main, change.at.sub)).collect::<Vec<_>>(),
         [(3, 0), (3, 1)]
     );
-    let keys = |at: usize| match answer.responses[at].response.as_ref().unwrap() {
+    let keys = |at: usize| match response.responses[at].response.as_ref().unwrap() {
         TxnAnswer::ResponseRange(found) => {
             (found.header.unwrap().revision, found.kvs.iter().map(|kv| kv.key.clone()).collect::<Vec<_>>())
         }
@@ -159,7 +159,7 @@ fn transaction_selection_is_unaffected_by_later_writes() {
     apply(&mut keyspace, V3Op::Put(put("a", "1")));
     archive.write(&mut keyspace);
     apply(&mut keyspace, V3Op::Put(put("b", "2")));
-    let is_there = Compare {
+    let exists = Compare {
         result: CompareResult::Greater as i32,
         target: CompareTarget::Version as i32,
         key: "b".into(),
@@ -167,12 +167,12 @@ fn transaction_selection_is_unaffected_by_later_writes() {
     };
     let everything = || TxnOp::RequestRange(range("\0", "\0", 0));
     let inner =
-        TxnRequest { compare: vec![is_there], success: ops([everything()]), failure: ops([everything()]) };
+        TxnRequest { compare: vec![exists], success: ops([everything()]), failure: ops([everything()]) };
     let txn = TxnRequest { success: ops([everything(), TxnOp::RequestTxn(inner)]), ..TxnRequest::default() };
     let selection = keyspace.select_txn(&txn).unwrap();
-    let one = keyspace.select(&range("\0", "\0", 0)).unwrap().load_cost();
-    assert_eq!(one.reads, 1);
-    assert_eq!(selection.load_cost(), [one, one].into_iter().sum::<read::LoadCost>());
+    let range_cost = keyspace.select(&range("\0", "\0", 0)).unwrap().load_cost();
+    assert_eq!(range_cost.reads, 1);
+    assert_eq!(selection.load_cost(), [range_cost, range_cost].into_iter().sum::<read::LoadCost>());
     let expected = keyspace.range(&range("\0", "\0", 0)).unwrap();
     assert_eq!(expected.kvs.len(), 2);
 
@@ -215,7 +215,7 @@ fn expired_lease_deletes_its_keys_in_one_revision() {
 
 #[test]
 fn requests_are_checked_as_in_etcd() {
-    let same = |inner: Vec<RequestOp>| TxnRequest { success: inner, ..TxnRequest::default() };
+    let txn_of = |inner: Vec<RequestOp>| TxnRequest { success: inner, ..TxnRequest::default() };
     let a = || TxnOp::RequestPut(put("a", "1"));
     let delete = |end: &'static str| {
         TxnOp::RequestDeleteRange(DeleteRangeRequest {
@@ -227,19 +227,22 @@ fn requests_are_checked_as_in_etcd() {
     let nested =
         TxnOp::RequestTxn(TxnRequest { success: ops([a()]), failure: ops([a()]), ..TxnRequest::default() });
     for (txn, expected) in [
-        (same(ops([a()])), Ok(())),
-        (same(ops([a(), a()])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([a(), delete("b")])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([a(), delete("\0")])), Ok(())),
-        (same(ops([in_nested_txn(a()), in_nested_txn(delete("b"))])), Ok(())),
-        (same(ops([in_nested_txn(delete("b")), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([in_nested_txn(delete("b")), a()])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([in_nested_txn(a()), delete("b")])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([in_nested_txn(a()), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
-        (same(ops([nested.clone()])), Ok(())),
-        (same(ops([nested, a()])), Err(V3Refusal::DuplicateKey)),
-        (same(ops((0..129).map(|n| TxnOp::RequestPut(put(&n.to_string(), ""))))), Err(V3Refusal::TooManyOps)),
-        (same(ops([TxnOp::RequestPut(put("", ""))])), Err(V3Refusal::NoKey)),
+        (txn_of(ops([a()])), Ok(())),
+        (txn_of(ops([a(), a()])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([a(), delete("b")])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([a(), delete("\0")])), Ok(())),
+        (txn_of(ops([in_nested_txn(a()), in_nested_txn(delete("b"))])), Ok(())),
+        (txn_of(ops([in_nested_txn(delete("b")), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([in_nested_txn(delete("b")), a()])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([in_nested_txn(a()), delete("b")])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([in_nested_txn(a()), in_nested_txn(a())])), Err(V3Refusal::DuplicateKey)),
+        (txn_of(ops([nested.clone()])), Ok(())),
+        (txn_of(ops([nested, a()])), Err(V3Refusal::DuplicateKey)),
+        (
+            txn_of(ops((0..129).map(|n| TxnOp::RequestPut(put(&n.to_string(), ""))))),
+            Err(V3Refusal::TooManyOps),
+        ),
+        (txn_of(ops([TxnOp::RequestPut(put("", ""))])), Err(V3Refusal::NoKey)),
     ] {
         assert_eq!(check::txn(&txn, check::MAX_TXN_OPS), expected, "{txn:?}");
     }
@@ -318,8 +321,8 @@ type ModelState = BTreeMap<String, KeyValue>;
 fn check_counts(keyspace: &Keyspace, states: &BTreeMap<i64, ModelState>) -> Result<(), TestCaseError> {
     for (revision, state) in states.iter().filter(|(revision, _)| **revision >= keyspace.compacted()) {
         for (from, end) in (0..8u8).flat_map(|from| (from + 1..9).map(move |end| (name(from), name(end)))) {
-            let asked = RangeRequest { count_only: true, ..range(&from, &end, *revision) };
-            let count = usize::try_from(keyspace.range(&asked).unwrap().count).unwrap();
+            let request = RangeRequest { count_only: true, ..range(&from, &end, *revision) };
+            let count = usize::try_from(keyspace.range(&request).unwrap().count).unwrap();
             let expected = state.range(from.clone()..end.clone()).count();
             prop_assert_eq!(count, expected, "{}..{} at {}", from, end, revision);
         }
@@ -436,15 +439,15 @@ proptest! {
 }
 
 fn snapshot_records(keyspace: &Keyspace) -> Vec<(Revision, KeyRecord)> {
-    let mut sent = Vec::new();
-    let taken = keyspace.freeze(0).for_each(|at, record| {
+    let mut records = Vec::new();
+    let result = keyspace.freeze(0).for_each(|at, record| {
         let mut stored = Vec::new();
         stored::encode(at, record, &mut stored);
-        sent.push(stored::decode(&stored).unwrap());
+        records.push(stored::decode(&stored).unwrap());
         Ok::<_, ArchiveError>(())
     });
-    taken.unwrap();
-    sent
+    result.unwrap();
+    records
 }
 
 proptest! {
@@ -529,8 +532,8 @@ fn keys_only_range_does_not_load_or_retain_values() {
     assert!(keyspace.select(&range("a", "b", 0)).unwrap().load_cost().bytes > 10_000);
     for (revision, reads) in [(3, 0), (2, 1)] {
         let request = RangeRequest { keys_only: true, ..range("a", "b", revision) };
-        let work = keyspace.select(&request).unwrap().load_cost();
-        assert!(work.reads == reads && work.bytes < 100, "{work:?}");
+        let cost = keyspace.select(&request).unwrap().load_cost();
+        assert!(cost.reads == reads && cost.bytes < 100, "{cost:?}");
         let whole = keyspace.range(&range("a", "b", revision)).unwrap().kvs.remove(0);
         assert_eq!(keyspace.range(&request).unwrap().kvs, [KeyValue { value: Bytes::new(), ..whole }]);
     }

@@ -65,13 +65,13 @@ impl Keyspace {
                 Ok(V3Response::Revoked(self.revision))
             }
             V3Op::ExpireLeases(limit) => {
-                let mut ended = 0;
+                let mut expired = 0;
                 for _ in 0..limit {
                     let Some(id) = self.leases.next_expired(now_ns) else { break };
                     self.revoke_lease(id, changes)?;
-                    ended += 1;
+                    expired += 1;
                 }
-                Ok(V3Response::Expired(ended))
+                Ok(V3Response::Expired(expired))
             }
             V3Op::RestartLeases(()) => {
                 self.leases.renew_all(now_ns);
@@ -131,11 +131,11 @@ impl Keyspace {
     fn write<T>(
         &mut self,
         changes: &mut Vec<V3Change>,
-        changing: impl FnOnce(&mut RevisionWriter<'_>) -> Result<T, ArchiveError>,
+        make_changes: impl FnOnce(&mut RevisionWriter<'_>) -> Result<T, ArchiveError>,
     ) -> Result<T, ArchiveError> {
         let before = changes.len();
         let mut write = RevisionWriter { main: self.revision + 1, sub: 0, keyspace: self, changes };
-        let result = changing(&mut write);
+        let result = make_changes(&mut write);
         if changes.len() > before {
             self.revision += 1;
         }
@@ -245,25 +245,26 @@ impl Keyspace {
 }
 
 fn matches(compare: &Compare, kv: &KeyValue) -> bool {
-    let wanted = compare.target_union.as_ref();
+    let operand = compare.target_union.as_ref();
     // An operand whose type does not match the target is treated as absent.
-    let order = match compare.target() {
-        CompareTarget::Version => {
-            kv.version.cmp(if let Some(TargetUnion::Version(number)) = wanted { number } else { &0 })
-        }
-        CompareTarget::Create => kv
-            .create_revision
-            .cmp(if let Some(TargetUnion::CreateRevision(number)) = wanted { number } else { &0 }),
-        CompareTarget::Mod => {
-            kv.mod_revision.cmp(if let Some(TargetUnion::ModRevision(number)) = wanted { number } else { &0 })
-        }
-        CompareTarget::Lease => {
-            kv.lease.cmp(if let Some(TargetUnion::Lease(number)) = wanted { number } else { &0 })
-        }
-        CompareTarget::Value => {
-            (*kv.value).cmp(if let Some(TargetUnion::Value(value)) = wanted { value } else { &[] })
-        }
-    };
+    let order =
+        match compare.target() {
+            CompareTarget::Version => {
+                kv.version.cmp(if let Some(TargetUnion::Version(number)) = operand { number } else { &0 })
+            }
+            CompareTarget::Create => kv
+                .create_revision
+                .cmp(if let Some(TargetUnion::CreateRevision(number)) = operand { number } else { &0 }),
+            CompareTarget::Mod => kv
+                .mod_revision
+                .cmp(if let Some(TargetUnion::ModRevision(number)) = operand { number } else { &0 }),
+            CompareTarget::Lease => {
+                kv.lease.cmp(if let Some(TargetUnion::Lease(number)) = operand { number } else { &0 })
+            }
+            CompareTarget::Value => {
+                (*kv.value).cmp(if let Some(TargetUnion::Value(value)) = operand { value } else { &[] })
+            }
+        };
     match compare.result() {
         CompareResult::Equal => order.is_eq(),
         CompareResult::NotEqual => order.is_ne(),
@@ -373,8 +374,8 @@ impl RevisionWriter<'_> {
 
     /// Reads a range, including the transaction's own earlier writes.
     fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, ArchiveError> {
-        let shown = self.revision();
-        let before = std::mem::replace(&mut self.keyspace.revision, shown);
+        let visible_revision = self.revision();
+        let before = std::mem::replace(&mut self.keyspace.revision, visible_revision);
         let selected = self.keyspace.select(range);
         self.keyspace.revision = before;
         match selected {

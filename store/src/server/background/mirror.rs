@@ -31,7 +31,7 @@ use crate::state_machine::mirror::{
 use crate::wire::command::Command;
 
 /// The maximum number of keys that are written concurrently.
-const CONCURRENT: usize = 64;
+const MAX_CONCURRENT_WRITES: usize = 64;
 /// The delay after a failure, and between checks whether all members support the v3 API.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -39,14 +39,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(in crate::server) async fn run(handle: MemberHandle, prefix: Prefix) {
     let mut leadership = handle.shared().leadership.subscribe();
     let mut mirror = Mirror { handle, prefix, skipped: BTreeMap::new(), unauthenticated_api: None };
-    while leadership.wait_for(|(now, _)| now.is_leader).await.is_ok() {
+    while leadership.wait_for(|(current, _)| current.is_leader).await.is_ok() {
         if mirror.handle.shared().api() != ClusterApi::V3 {
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         }
         tokio::select! {
             () = mirror.run() => {}
-            _ = leadership.wait_for(|(now, _)| !now.is_leader) => {}
+            _ = leadership.wait_for(|(current, _)| !current.is_leader) => {}
         }
     }
 }
@@ -75,7 +75,7 @@ impl Mirror {
             while !has_ended {
                 match self.reconcile().await {
                     Ok(None) => {}
-                    Ok(Some(pause)) => has_ended = timeout(pause, changes.next()).await == Ok(false),
+                    Ok(Some(interval)) => has_ended = timeout(interval, changes.next()).await == Ok(false),
                     Err(error) => {
                         let why = error.to_string();
                         if let Some(Admitted { held_back }) = should_log(&why) {
@@ -91,23 +91,23 @@ impl Mirror {
     /// Performs one step for every key that is out of sync. If all keys were in sync, returns how long to
     /// wait before the next pass.
     async fn reconcile(&mut self) -> Result<Option<Duration>> {
-        let view = self.read_keys().await?;
+        let keys = self.read_keys().await?;
         self.warn_if_unauthenticated();
-        for (name, why) in view.skipped.iter().filter(|(name, _)| !self.skipped.contains_key(*name)) {
+        for (name, why) in keys.skipped.iter().filter(|(name, _)| !self.skipped.contains_key(*name)) {
             tracing::warn!("{}/{name} is not mirrored: {why}", self.prefix.as_str());
         }
-        let steps = view.steps();
+        let steps = keys.steps();
         let is_done = steps.is_empty();
         let writing = steps.into_iter().map(|(name, step)| self.execute_step(name, step));
-        let mut writing = stream::iter(writing).buffer_unordered(CONCURRENT);
+        let mut writing = stream::iter(writing).buffer_unordered(MAX_CONCURRENT_WRITES);
         let mut result = Ok(());
         while let Some(written) = writing.next().await {
             result = result.and(written);
         }
         drop(writing);
-        let pause = view.poll_interval();
-        self.skipped = view.skipped;
-        result.map(|()| is_done.then_some(pause))
+        let interval = keys.poll_interval();
+        self.skipped = keys.skipped;
+        result.map(|()| is_done.then_some(interval))
     }
 
     /// Warns once if only one API requires authentication. Mirroring continues, because the hosts that use
@@ -129,14 +129,14 @@ impl Mirror {
     async fn read_keys(&self) -> Result<OverlayKeys> {
         self.handle.linearize(None).await.map_err(|error| anyhow!(error.cause))?;
         let shared = self.handle.shared();
-        let unread = {
+        let selection = {
             let machine = shared.machine.read();
             OverlaySelection::select(&self.prefix, &machine.tree, &machine.keyspace)?
         };
-        let loaded = tokio::task::spawn_blocking(move || unread.load()).await;
-        let mut view = loaded??;
-        view.set_times(shared.machine.read().keyspace.leases(), now_ns(), steady_ns());
-        Ok(view)
+        let loaded = tokio::task::spawn_blocking(move || selection.load()).await;
+        let mut keys = loaded??;
+        keys.set_times(shared.machine.read().keyspace.leases(), now_ns(), steady_ns());
+        Ok(keys)
     }
 
     /// Executes a step. If the key has changed in the meantime, the step has no effect, and the next pass
@@ -144,7 +144,7 @@ impl Mirror {
     async fn execute_step(&self, name: String, step: MirrorStep) -> Result<()> {
         let key = format_args!("{}/{name}", self.prefix.as_str()).to_string();
         tracing::debug!(key, ?step, "mirroring");
-        let taken_in = match step {
+        let conflicting_keyspace = match step {
             MirrorStep::DeleteV2 { why: DeleteReason::Taken, .. } => Some("v2"),
             MirrorStep::DeleteV3 { why: DeleteReason::Taken, .. } => Some("v3"),
             _ => None,
@@ -154,7 +154,7 @@ impl Mirror {
                 return Ok(());
             }
         }
-        if let Some(side) = taken_in {
+        if let Some(side) = conflicting_keyspace {
             tracing::warn!(key, "another host has this subnet: the lease in the {side} keyspace was deleted");
         }
         Ok(())
@@ -172,9 +172,9 @@ impl Mirror {
             },
             MirrorWrite::V3(op) => {
                 match self.handle.propose_v3(op, None, None).await.map_err(|error| anyhow!(error.cause))? {
-                    Ok(V3Response::Txn(answer)) => Ok(answer.succeeded),
+                    Ok(V3Response::Txn(response)) => Ok(response.succeeded),
                     // A rejection means that a v3 lease no longer exists, or that its ID is already in use.
-                    answer => Ok(answer.is_ok()),
+                    response => Ok(response.is_ok()),
                 }
             }
         }
@@ -216,9 +216,9 @@ impl PrefixWatch {
                 }
                 has_changed = true;
             }
-            while let Poll::Ready(notice) = self.stream.poll_next(cx) {
+            while let Poll::Ready(notification) = self.stream.poll_next(cx) {
                 if matches!(
-                    notice.content,
+                    notification.content,
                     NotificationContent::Canceled(_) | NotificationContent::Refused(_)
                 ) {
                     return Poll::Ready(false);

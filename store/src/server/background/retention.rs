@@ -18,9 +18,9 @@ pub(in crate::server) async fn run(handle: MemberHandle, retention: Retention) {
             let machine = handle.shared().machine.read();
             (machine.keyspace.revision(), machine.keyspace.compacted())
         };
-        let leads =
+        let may_compact =
             handle.shared().leadership.borrow().0.is_leader && handle.shared().api() == ClusterApi::V3;
-        if let Some(revision) = compactor.next(now(), revision, compacted).filter(|_| leads) {
+        if let Some(revision) = compactor.next(now(), revision, compacted).filter(|_| may_compact) {
             match handle
                 .propose_v3(V3Op::Compact(CompactionRequest { revision, physical: false }), None, None)
                 .await

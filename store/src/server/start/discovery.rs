@@ -38,17 +38,17 @@ pub(in crate::server) async fn discover(config: &mut Config) -> anyhow::Result<D
         Some(Discovery::Directory { url, proxy }) => {
             // Use the URL as the cluster token, as etcd does, so that both compute the same IDs.
             config.token.clone_from(&url);
-            let (found, members) =
+            let (outcome, members) =
                 by_directory(config, &url, proxy.as_deref()).await.context("--discovery")?;
             config.initial_cluster = members;
-            Ok(found)
+            Ok(outcome)
         }
         Some(Discovery::Registry(registry)) => {
             config.token.clone_from(&registry.token);
-            let (found, members) =
+            let (outcome, members) =
                 registry::members(config, &registry).await.context("--discovery-endpoints")?;
             config.initial_cluster = members;
-            Ok(found)
+            Ok(outcome)
         }
     }
 }
@@ -58,25 +58,25 @@ async fn by_srv_records(
     domain: &str,
     service: Option<&str>,
 ) -> anyhow::Result<InitialMembers> {
-    let me = &config.name;
-    let mine = &config.advertise_peer;
+    let own_name = &config.name;
+    let own_urls = &config.advertise_peer;
     let suffix = service.map_or_else(String::new, |service| format!("-{service}"));
-    let mut own = Vec::new();
-    for url in mine {
-        own.extend(addresses(url).await?);
+    let mut own_addresses = Vec::new();
+    for url in own_urls {
+        own_addresses.extend(addresses(url).await?);
     }
     let mut cluster = InitialMembers::new();
     let names = [("https", "etcd-server-ssl"), ("http", "etcd-server")]
         .map(|(scheme, service)| (scheme, format!("_{service}{suffix}._tcp.{domain}")));
     for (scheme, target) in dns::any_services(&names).await? {
         let url = Url::parse(&format!("{scheme}://{}", HostPort::new(&target.host, target.port)))?;
-        let is_me = addresses(&url).await?.iter().any(|address| own.contains(address));
+        let is_me = addresses(&url).await?.iter().any(|address| own_addresses.contains(address));
         // Only this member's name matters, because the others publish theirs when they start.
-        let name = if is_me { me.clone() } else { cluster.len().to_string() };
+        let name = if is_me { own_name.clone() } else { cluster.len().to_string() };
         cluster.entry(name).or_default().push(url);
     }
-    if !cluster.contains_key(me) && !config.proxy.is_on {
-        let urls: Vec<&str> = mine.iter().map(Url::text).collect();
+    if !cluster.contains_key(own_name) && !config.proxy.is_on {
+        let urls: Vec<&str> = own_urls.iter().map(Url::text).collect();
         bail!(
             "none of the SRV records of {domain} (_etcd-server-ssl{suffix}._tcp, _etcd-server{suffix}._tcp) leads to \
              --initial-advertise-peer-urls={}",
@@ -110,7 +110,7 @@ async fn by_directory(
     };
     let own = Registration::own(config, &dir, url);
     let mut has_written = false;
-    let mut counted = 0;
+    let mut last_logged_count = 0;
     loop {
         let list = match directory.get(&dir, GetOptions::default()).await {
             Ok(list) => list.node.map(|node| node.nodes).unwrap_or_default(),
@@ -137,8 +137,8 @@ async fn by_directory(
             }
             NextStep::Register | NextStep::Wait => {}
         }
-        if members.len() != counted {
-            counted = members.len();
+        if members.len() != last_logged_count {
+            last_logged_count = members.len();
             log_waiting(url, &members, size);
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -92,13 +92,13 @@ pub(super) fn next_step(
     size: usize,
 ) -> anyhow::Result<NextStep> {
     let is_full = members.len() == size;
-    let is_in = own.is_some_and(|own| members.iter().any(|member| member.id() == own.id()));
-    if let Some(own) = own.filter(|_| is_in || !is_full) {
+    let is_registered = own.is_some_and(|own| members.iter().any(|member| member.id() == own.id()));
+    if let Some(own) = own.filter(|_| is_registered || !is_full) {
         let is_own = |member: &Registration| member.id() == own.id() && member.value == own.value;
         members.iter().filter(|member| !is_own(member)).try_for_each(|other| own.check_no_conflict(other))?;
     }
     if !is_full {
-        return Ok(if own.is_some() && !is_in { NextStep::Register } else { NextStep::Wait });
+        return Ok(if own.is_some() && !is_registered { NextStep::Register } else { NextStep::Wait });
     }
     let mut cluster = InitialMembers::new();
     for (n, member) in members.iter().enumerate() {
@@ -106,7 +106,7 @@ pub(super) fn next_step(
         let parsed = parse_cluster(&member.value).ok();
         cluster.extend(parsed.with_context(|| format!("the value of {} is not NAME=PEER_URL", member.key))?);
     }
-    Ok(NextStep::Start(if is_in { Discovered::Member } else { Discovered::Full }, cluster))
+    Ok(NextStep::Start(if is_registered { Discovered::Member } else { Discovered::Full }, cluster))
 }
 
 #[cfg(test)]

@@ -35,14 +35,14 @@ pub(super) async fn members(
     let own = Registration::own(config, &format!("{directory}/members"), &registry.token);
     let range_end = end_of_prefix(prefix.as_bytes()).into();
     let list = RangeRequest { key: prefix.clone().into(), range_end, ..RangeRequest::default() };
-    let mut counted = 0;
+    let mut last_logged_count = 0;
     loop {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let registration = |kv: &KeyValue| Registration { key: text(&kv.key), value: text(&kv.value) };
         let keys = first_registered(call_with_retry(&store, || store.range(list.clone())).await?.kvs, size);
         let members: Vec<_> = keys.iter().map(registration).collect();
         match next_step(Some(&own).filter(|_| !config.proxy.is_on), &members, size)? {
-            NextStep::Start(found, cluster) => return Ok((found, cluster)),
+            NextStep::Start(outcome, cluster) => return Ok((outcome, cluster)),
             NextStep::Register => {
                 let Registration { key, value } = own.clone();
                 let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
@@ -51,8 +51,8 @@ pub(super) async fn members(
             }
             NextStep::Wait => {}
         }
-        if members.len() != counted {
-            counted = members.len();
+        if members.len() != last_logged_count {
+            last_logged_count = members.len();
             log_waiting(&prefix, &members, size);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -87,7 +87,7 @@ where
 {
     loop {
         match call().await {
-            Ok(answer) => return Ok(answer),
+            Ok(response) => return Ok(response),
             Err(error)
                 if matches!(error.rpc_code(), Some(Code::PermissionDenied | Code::InvalidArgument)) =>
             {

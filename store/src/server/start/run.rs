@@ -36,7 +36,7 @@ use crate::config::{Config, Discovery, Note, Url, V2Support};
 use crate::consensus::raft_node::{RaftNode, RaftNodeConfig};
 use crate::consensus::replica::apply::EntryApplier;
 use crate::consensus::replica::backlog::MAX_UNAPPLIED;
-use crate::consensus::replica::duties::EXPIRE_BATCH_SIZE;
+use crate::consensus::replica::maintenance::EXPIRE_BATCH_SIZE;
 use crate::consensus::replica::{CATCH_UP_ENTRIES, ReplicaSettings};
 use crate::data_dir::mark::Marker;
 use crate::data_dir::{self, OpenedDataDir, replay};
@@ -135,14 +135,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let members: Vec<Member> = machine.membership.members().cloned().collect();
     let me = identity.member_id;
     let start = machine.applied;
-    tracing::info!(
-        member = format_args!("{me:x}"),
-        cluster = format_args!("{:x}", identity.cluster_id),
-        name = config.name,
-        members = members.len(),
-        raft_index = start.index,
-        "starting"
-    );
+    log_start(&config, identity, members.len(), start.index);
     let (inputs, input_queue) = sync_channel(INPUT_QUEUE);
     let table = Arc::new(PeerTable::new(me));
     let links = table.update(&members);
@@ -156,15 +149,9 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     shared.archive = Mutex::new(Some(Arc::clone(&archive)));
     let shared = Arc::new(shared);
     // Accept peers before this member starts, because new members wait for each other's responses.
-    let spool_dir = config.data_dir.join("member").join("snap-in");
-    let spool = Spool::open(&spool_dir, start.index)
-        .with_context(|| format!("--data-dir: cannot prepare {}", spool_dir.display()))?
-        .with_keyspaces(keyspace_dirs.clone());
+    let spool = open_spool(&config, start.index)?.with_keyspaces(keyspace_dirs.clone());
     let acceptor = Arc::new(Acceptor::new(Arc::clone(&shared), Arc::clone(&table), inputs.clone(), spool));
-    for (listener, url) in peer_listeners {
-        let tls = if is_https(&url) { peer_server_tls.clone() } else { None };
-        tokio::spawn(peers::accept(listener, tls, Arc::clone(&acceptor)));
-    }
+    accept_peers(peer_listeners, peer_server_tls.as_ref(), &acceptor);
     if fresh {
         let restored = Marker::restored(&config.data_dir.join("member"));
         tokio::select! {
@@ -187,38 +174,63 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         start_threads(&config, disk, &shared, (peers, Arc::clone(&table)), (inputs.clone(), input_queue))?;
     let handle = MemberHandle::new(Arc::clone(&shared), inputs.clone(), rand::random(), config.election);
     let (stop_serving, stop) = watch::channel(false);
-    clients.spawn(listen::keep_timer());
+    clients.spawn(listen::run_idle_timer());
     let serve = move |listener, port| drop(clients.spawn(listen::serve(listener, port, stop.clone())));
-    let identities = Authenticator::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
-    let api = new_api(&config, handle, table, admission, identities);
+    let authenticator = Authenticator::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
+    let api = new_api(&config, handle, table, admission, authenticator);
     for (listener, urls) in metrics_listeners {
-        let api = Arc::new(ApiContext { is_for_metrics: true, ..api.clone() });
+        let api = Arc::new(ApiContext { is_metrics_only: true, ..api.clone() });
         serve(listener, ClientPort::new(&urls, client_tls.as_ref(), |_| Arc::clone(&api)));
     }
     start_background_tasks(&config, &api.handle);
     let has_data = !fresh && start.index > 0;
     let serving = serve_when_published(&config, api, client_listeners, client_tls, has_data, serve);
-    let ended = wait_for_shutdown(serving, &mut failures, &mut signals, &shared).await?;
+    let reason = wait_for_shutdown(serving, &mut failures, &mut signals, &shared).await?;
 
-    log_shutdown(ended);
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
+    announce_shutdown(reason);
     transfer_leadership(&shared, &inputs, config.election).await;
     let _ = stop_serving.send(true);
     shared.disk.stop();
     stop_threads(threads, &inputs).await;
     match failures.try_recv() {
         Ok((thread, error)) => bail!("{error:#} (in the {thread} thread, while stopping)"),
-        Err(_) => Ok(ended),
+        Err(_) => Ok(reason),
     }
 }
 
-fn log_shutdown(ended: ShutdownReason) {
-    match ended {
+fn log_start(config: &Config, identity: MemberIdentity, members: usize, raft_index: u64) {
+    tracing::info!(
+        member = format_args!("{:x}", identity.member_id),
+        cluster = format_args!("{:x}", identity.cluster_id),
+        name = config.name,
+        members,
+        raft_index,
+        "starting"
+    );
+}
+
+/// Opens the directory in which incoming snapshots are stored.
+fn open_spool(config: &Config, applied_index: u64) -> anyhow::Result<Spool> {
+    let dir = config.data_dir.join("member").join("snap-in");
+    Spool::open(&dir, applied_index).with_context(|| format!("--data-dir: cannot prepare {}", dir.display()))
+}
+
+/// Starts a task for each peer listener. Only the listeners with an `https` URL use `tls`.
+fn accept_peers(listeners: Vec<(Listener, Url)>, tls: Option<&ServerTls>, acceptor: &Arc<Acceptor>) {
+    for (listener, url) in listeners {
+        tokio::spawn(peers::accept(listener, tls.filter(|_| is_https(&url)).cloned(), Arc::clone(acceptor)));
+    }
+}
+
+/// Logs the reason for the shutdown, and notifies systemd.
+fn announce_shutdown(reason: ShutdownReason) {
+    match reason {
         ShutdownReason::Signal(_) => tracing::info!("received a signal to stop, shutting down"),
         ShutdownReason::Removed => {
             tracing::warn!("this member has been removed from its cluster; {}", peers::REMOVED_ADVICE);
         }
     }
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
 }
 
 fn log_notes(config: &Config) {
@@ -308,13 +320,13 @@ fn new_api(
     handle: MemberHandle,
     peers: Arc<PeerTable>,
     admission: Arc<Admission>,
-    identities: Authenticator,
+    authenticator: Authenticator,
 ) -> ApiContext {
     ApiContext {
         handle,
         peers,
         admission,
-        identities: Arc::new(identities),
+        authenticator: Arc::new(authenticator),
         peer_certificate: config.peer_tls.cert.clone(),
         certificates: Arc::new(
             [&config.client_tls, &config.peer_tls].map(|tls| [tls.cert.clone(), tls.trusted_ca.clone()]),
@@ -322,19 +334,19 @@ fn new_api(
         strict_reconfig: config.strict_reconfig,
         max_learners: config.max_learners,
         v3: V3Limits {
-            takes_json: config.v3.gateway,
+            serves_json: config.v3.gateway,
             max_request_bytes: config.v3.max_request_bytes,
             max_txn_ops: config.v3.max_txn_ops,
             quota_bytes: config.v3.quota_bytes,
             min_ttl_s: min_ttl_s(config.election),
         },
-        browsers: Arc::new(BrowserPolicy {
+        browser_policy: Arc::new(BrowserPolicy {
             hosts: config.hosts.clone(),
             checks_hosts: false,
             origins: config.origins.clone(),
         }),
         serves_v2: config.v2 == V2Support::Served,
-        is_for_metrics: false,
+        is_metrics_only: false,
         requires_certificates: requires_certificates(config),
     }
 }
@@ -342,7 +354,7 @@ fn new_api(
 /// Returns whether every connection from another host must present a certificate from a trusted CA.
 fn requires_certificates(config: &Config) -> bool {
     let is_local =
-        |url: &Url| url.socket().is_some() || url.listen_addrs().is_some_and(|at| at.ip().is_loopback());
+        |url: &Url| url.socket().is_some() || url.listen_addr().is_some_and(|at| at.ip().is_loopback());
     let is_protected =
         |urls: &[Url], verifies: bool| urls.iter().all(|url| verifies && is_https(url) || is_local(url));
     let clients = &config.client_tls;
@@ -364,7 +376,7 @@ fn discard_initial_state(state: &SledState) {
 fn warn_about_tls_files(config: &Config) {
     for (prefix, tls) in [("", &config.client_tls), ("peer-", &config.peer_tls)] {
         if let Some(key) = &tls.key
-            && fs::metadata(key).is_ok_and(|found| found.mode() & 0o004 != 0)
+            && fs::metadata(key).is_ok_and(|metadata| metadata.mode() & 0o004 != 0)
         {
             tracing::warn!(
                 "--{prefix}key-file: every user of this host can read {}; run `chmod o= {0}`",
@@ -372,7 +384,7 @@ fn warn_about_tls_files(config: &Config) {
             );
         }
         if let Some(cert) = &tls.cert
-            && let Some(why) = tls::not_valid_now(cert)
+            && let Some(why) = tls::validity_error(cert)
         {
             tracing::warn!("--{prefix}cert-file: {} {why}", cert.display());
         }
@@ -415,17 +427,17 @@ fn start_threads(
         let machine = shared.machine.read();
         (machine.membership.voters.clone(), machine.applied)
     };
-    let core_config = RaftNodeConfig {
+    let raft_config = RaftNodeConfig {
         id: shared.member_id,
         heartbeat_ticks: 1,
         election_ticks: usize::try_from(config.election.as_millis() / config.heartbeat.as_millis())?,
         fixed_election_ticks: None,
     };
-    let alone = voters.is_only(shared.member_id);
+    let is_only_voter = voters.is_only(shared.member_id);
     let log = QueuedLog::new(disk.log, Arc::clone(&shared.log));
-    let mut core = RaftNode::new(&core_config, voters, applied, log)?;
-    if alone {
-        core.campaign();
+    let mut raft_node = RaftNode::new(&raft_config, voters, applied, log)?;
+    if is_only_voter {
+        raft_node.campaign();
     }
     let (tasks, task_queue) = sync_channel(TASK_QUEUE);
     let (jobs, job_queue) = sync_channel(JOB_QUEUE);
@@ -442,7 +454,7 @@ fn start_threads(
         expire_batch_size: EXPIRE_BATCH_SIZE,
         lease_checkpoints: config.lease_checkpoints,
     };
-    let driver = Driver::new(core, input_queue, peers, tasks, Arc::clone(shared), settings);
+    let driver = Driver::new(raft_node, input_queue, peers, tasks, Arc::clone(shared), settings);
     let applier = Applier {
         shared: Arc::clone(shared),
         tasks: task_queue,
@@ -450,35 +462,35 @@ fn start_threads(
         jobs,
         sync_done: None,
         write_done: None,
-        applying: EntryApplier::new(config.snapshot_count, applied.index)
+        entry_applier: EntryApplier::new(config.snapshot_count, applied.index)
             .with_existing_log(driver.log_since_checkpoint()),
         times: shared.metrics.apply_times(),
     };
     let pair = Arc::new(RaftPair::new(driver, inputs.clone()).context("cannot create a timer")?);
-    let watcher = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
+    let space_monitor_args = (disk.space, Arc::clone(shared), inputs.clone(), config.v3.quota_bytes);
     let checkpoint_writer =
         CheckpointWriter::new(disk.state, disk.identity, Arc::clone(shared), job_queue, inputs)
             .with_keyspace(disk.keyspace);
-    let (failed, failures) = mpsc::unbounded_channel();
+    let (failure_sender, failures) = mpsc::unbounded_channel();
     let threads = vec![
-        spawn("raft", &failed, {
+        spawn("raft", &failure_sender, {
             let pair = Arc::clone(&pair);
             move || pair.run_thread().map_err(Into::into)
         })?,
-        spawn("log", &failed, move || pair.run_thread().map_err(Into::into))?,
-        spawn("apply", &failed, move || {
+        spawn("log", &failure_sender, move || pair.run_thread().map_err(Into::into))?,
+        spawn("apply", &failure_sender, move || {
             let shared = Arc::clone(&applier.shared);
-            let ended = applier.run();
+            let result = applier.run();
             shared.watches.stop();
-            ended.map_err(Into::into)
+            result.map_err(Into::into)
         })?,
-        spawn("watch", &failed, {
+        spawn("watch", &failure_sender, {
             let shared = Arc::clone(shared);
             move || watching::run(&shared.watches, &shared.machine).map_err(Into::into)
         })?,
-        spawn("checkpoint", &failed, move || checkpoint_writer.run().map_err(Into::into))?,
-        spawn("space", &failed, move || {
-            let (space, shared, inputs, quota) = watcher;
+        spawn("checkpoint", &failure_sender, move || checkpoint_writer.run().map_err(Into::into))?,
+        spawn("space", &failure_sender, move || {
+            let (space, shared, inputs, quota) = space_monitor_args;
             disk_space::watch(&space, &shared, &inputs, quota);
             Ok(())
         })?,
@@ -522,10 +534,10 @@ fn is_https(url: &Url) -> bool {
 /// Starts a named thread that reports its error or panic to `failure_sender`.
 fn spawn(
     name: &'static str,
-    failed: &mpsc::UnboundedSender<(&'static str, anyhow::Error)>,
+    failure_sender: &mpsc::UnboundedSender<(&'static str, anyhow::Error)>,
     body: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
 ) -> anyhow::Result<thread::JoinHandle<()>> {
-    let failed = failed.clone();
+    let failure_sender = failure_sender.clone();
     let run = move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(body));
         let error = match result {
@@ -533,7 +545,7 @@ fn spawn(
             Ok(Err(error)) => error,
             Err(_) => anyhow::anyhow!("a panic, see above"),
         };
-        let _ = failed.send((name, error));
+        let _ = failure_sender.send((name, error));
     };
     thread::Builder::new()
         .name(name.to_owned())
@@ -564,13 +576,13 @@ async fn serve_when_published(
     if !is_published {
         tracing::warn!("no quorum is reachable: clients can read this member's local data, but cannot write");
     }
-    let api_of = |url: &Url| {
-        let is_loopback = url.listen_addrs().is_some_and(|address| address.ip().is_loopback());
+    let api_for_url = |url: &Url| {
+        let is_loopback = url.listen_addr().is_some_and(|address| address.ip().is_loopback());
         if is_https(url) || !is_loopback {
             return Arc::clone(&api);
         }
-        let browsers = BrowserPolicy { checks_hosts: true, ..(*api.browsers).clone() };
-        Arc::new(ApiContext { browsers: Arc::new(browsers), ..(*api).clone() })
+        let browsers = BrowserPolicy { checks_hosts: true, ..(*api.browser_policy).clone() };
+        Arc::new(ApiContext { browser_policy: Arc::new(browsers), ..(*api).clone() })
     };
     for (listener, urls) in listeners {
         for url in &urls {
@@ -581,7 +593,7 @@ async fn serve_when_published(
                 tracing::warn!(%url, "serving insecure client requests, this is strongly discouraged!");
             }
         }
-        serve(listener, ClientPort::new(&urls, tls.as_ref(), api_of));
+        serve(listener, ClientPort::new(&urls, tls.as_ref(), api_for_url));
     }
     if !is_published {
         published.await;
@@ -638,8 +650,8 @@ async fn transfer_leadership(shared: &SharedState, inputs: &SyncSender<Input>, e
         return;
     }
     let _ = inputs.try_send(Input::TransferLeadership(None));
-    let other = leadership.wait_for(|(now, _)| !now.is_leader && now.leader != 0);
-    if tokio::time::timeout(election, other).await.is_err() {
+    let new_leader = leadership.wait_for(|(current, _)| !current.is_leader && current.leader != 0);
+    if tokio::time::timeout(election, new_leader).await.is_err() {
         tracing::warn!("no other member has taken over leadership");
     }
 }

@@ -46,7 +46,7 @@ pub struct Applier {
     /// too many changes are unwritten.
     pub write_done: Option<Receiver<()>>,
     /// Applies entries, and decides when the checkpoint must be synced.
-    pub applying: EntryApplier,
+    pub entry_applier: EntryApplier,
     /// The metrics for apply latency.
     pub times: ApplyTimes,
 }
@@ -68,27 +68,27 @@ impl Applier {
     }
 
     fn apply(&mut self, entries: Vec<Entry>) -> Result<(), ApplyThreadError> {
-        let mut answers = Vec::with_capacity(entries.len());
+        let mut responses = Vec::with_capacity(entries.len());
         let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
             let compacted = machine.keyspace.compacted();
             let mut members_changed = false;
-            let mut begun = now();
+            let mut started = now();
             for entry in entries {
-                let Some(applied) = self.applying.apply(&mut machine, &entry)? else { continue };
-                if let Ok(done) = &applied.result {
+                let Some(applied) = self.entry_applier.apply(&mut machine, &entry)? else { continue };
+                if let Ok(effect) = &applied.result {
                     members_changed |=
-                        matches!(done, CommandEffect::Members { .. } | CommandEffect::Cluster(_));
+                        matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_));
                     // Notify watchers under the lock, before any client can read a later state.
-                    publish(&self.shared, done);
+                    publish(&self.shared, effect);
                 }
                 if let Some(name) = applied.name {
                     let ended = now();
-                    self.times.add(name, applied.is_success(), ended - begun);
-                    begun = ended;
+                    self.times.add(name, applied.is_success(), ended - started);
+                    started = ended;
                 }
                 if applied.id.member == self.shared.member_id {
-                    answers.push((applied.id.number, applied.into_response()));
+                    responses.push((applied.id.number, applied.into_response()));
                 }
             }
             // Publish the members before the applied index, so that a thread which sees an entry as applied
@@ -98,7 +98,7 @@ impl Applier {
             }
             self.shared.publish_state(&machine);
             let is_compacted = machine.keyspace.compacted() != compacted;
-            (self.applying.checkpoint_sync_due(&machine), checkpoint_write_due(&machine), is_compacted)
+            (self.entry_applier.checkpoint_sync_due(&machine), checkpoint_write_due(&machine), is_compacted)
         };
         if is_compacted {
             // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
@@ -110,17 +110,17 @@ impl Applier {
         // The waiters are woken outside the lock: waking is slow, and every new request needs the lock.
         let waiting: Vec<_> = {
             let mut waiters = self.shared.waiters.lock();
-            answers
+            responses
                 .into_iter()
-                .filter_map(|(number, answer)| Some((waiters.remove(&number)?, answer)))
+                .filter_map(|(number, response)| Some((waiters.remove(&number)?, response)))
                 .collect()
         };
-        for (waiter, answer) in waiting {
-            let _ = waiter.send(Ok(answer));
+        for (waiter, response) in waiting {
+            let _ = waiter.send(Ok(response));
         }
         let index = self.shared.applied.load(Ordering::SeqCst);
         if request_write(&self.jobs, &mut self.sync_done, sync_due, Some(Job::Sync))? {
-            self.applying.record_checkpoint_sync(index);
+            self.entry_applier.record_checkpoint_sync(index);
         }
         request_write(&self.jobs, &mut self.write_done, write_due, None)?;
         Ok(())
@@ -134,8 +134,8 @@ impl Applier {
     }
 
     fn make_snapshot(&self) {
-        let taken = self.shared.machine.read().freeze_whole();
-        *self.shared.snapshot.lock() = Some(taken);
+        let snapshot = self.shared.machine.read().freeze_whole();
+        *self.shared.snapshot.lock() = Some(snapshot);
         let _ = self.inputs.try_send(Input::Wake);
     }
 
@@ -144,12 +144,13 @@ impl Applier {
     /// new state while it is written to disk.
     fn install(&mut self, index: u64) -> Result<(), ApplyThreadError> {
         let restored = {
-            let mut arrived = self.shared.received_states.lock();
-            let at = arrived.iter().position(|state| state.machine.applied.index == index);
-            arrived.swap_remove(at.expect("the raft thread stores a snapshot before it requests the install"))
+            let mut received = self.shared.received_states.lock();
+            let at = received.iter().position(|state| state.machine.applied.index == index);
+            received
+                .swap_remove(at.expect("the raft thread stores a snapshot before it requests the install"))
         };
         tracing::info!(index, "installing a snapshot from the leader");
-        self.applying.record_checkpoint_sync(index);
+        self.entry_applier.record_checkpoint_sync(index);
         let (sender, receiver) = sync_channel(1);
         self.jobs
             .send(Job::Install(Box::new(restored), sender))
@@ -175,7 +176,7 @@ fn request_write(
     due: Due,
     job: Option<Job>,
 ) -> Result<bool, ApplyThreadError> {
-    let is_free = match (due, &*last) {
+    let should_send = match (due, &*last) {
         (Due::No, _) => false,
         (_, None) => true,
         (Due::Soon, Some(last)) => last.try_recv() != Err(TryRecvError::Empty),
@@ -185,27 +186,27 @@ fn request_write(
             true
         }
     };
-    if is_free {
+    if should_send {
         let (sender, receiver) = sync_channel(1);
         for job in job.into_iter().chain([Job::Write(sender)]) {
             jobs.send(job).map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
         }
         *last = Some(receiver);
     }
-    Ok(is_free)
+    Ok(should_send)
 }
 
 /// Sends an applied command's events to the watchers, updates the metrics and the revocation list, and logs
 /// alarms.
-fn publish(shared: &SharedState, done: &CommandEffect) {
-    let outcomes = done.outcomes();
+fn publish(shared: &SharedState, effect: &CommandEffect) {
+    let outcomes = effect.outcomes();
     if !outcomes.is_empty() {
         let mut hub = shared.hub.lock();
         for outcome in outcomes {
             hub.notify(outcome);
         }
     }
-    match done {
+    match effect {
         CommandEffect::V3(outcome) => {
             shared.metrics.count_applied(outcome, shared.leadership.borrow().0.is_leader);
             shared.watches.put_changes(&outcome.changes);

@@ -110,7 +110,7 @@ impl ReplicaContext for DriverContext<'_> {
     fn missing_secret(&self) -> Option<MissingSecret> {
         let secret = self.shared.token_secret();
         (secret != TokenSecret::Valid).then(|| MissingSecret {
-            new: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
+            secret: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
             is_urgent: secret == TokenSecret::Missing,
         })
     }
@@ -119,11 +119,11 @@ impl ReplicaContext for DriverContext<'_> {
         self.shared.api()
     }
 
-    fn member_steps(&self) -> Vec<RoleChange> {
+    fn pending_role_changes(&self) -> Vec<RoleChange> {
         self.shared.members.borrow().steps.clone()
     }
 
-    fn check(&self) -> Result<Option<Command>, StateBusy> {
+    fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy> {
         Ok(self.machine()?.checks.next())
     }
 
@@ -140,7 +140,7 @@ impl ReplicaContext for DriverContext<'_> {
 impl<L: LogStore> Driver<L> {
     /// Creates the driver, with a replica at the applied index of `shared`.
     pub fn new(
-        core: RaftNode<L>,
+        raft_node: RaftNode<L>,
         inputs: Receiver<Input>,
         (peers, table): (Peers, Arc<PeerTable>),
         tasks: SyncSender<ApplyTask>,
@@ -148,7 +148,7 @@ impl<L: LogStore> Driver<L> {
         settings: ReplicaSettings,
     ) -> Driver<L> {
         let applied = shared.applied.load(Ordering::Acquire);
-        let replica = Replica::new(core, applied, settings, now());
+        let replica = Replica::new(raft_node, applied, settings, now());
         let members = MemberLinks { list: shared.members.subscribe(), table };
         Driver {
             replica,
@@ -228,11 +228,11 @@ impl<L: LogStore> Driver<L> {
         if self.replica.is_persisted() {
             self.shared.disk.record_write_succeeded();
         }
-        let wanted = self
+        let to_install = self
             .received_snapshots
             .drain(..)
             .filter(|state| self.replica.is_install_pending(state.machine.applied.index));
-        self.shared.received_states.lock().extend(wanted);
+        self.shared.received_states.lock().extend(to_install);
         self.permits.clear();
         self.shared.metrics.late_heartbeats.inc_by(result.is_late.into());
         for number in result.refused {
@@ -269,9 +269,9 @@ impl<L: LogStore> Driver<L> {
                 self.permits.extend(delivery.permit);
                 self.replica.step(delivery.message, time());
             }
-            Input::Snapshot(arrived) => {
-                self.replica.step(arrived.message, time());
-                self.received_snapshots.push(arrived.restored);
+            Input::Snapshot(received) => {
+                self.replica.step(received.message, time());
+                self.received_snapshots.push(received.restored);
             }
             Input::Unreachable(id) => self.replica.report_unreachable(id),
             Input::SnapshotSent { to, sent } => {
@@ -287,7 +287,7 @@ impl<L: LogStore> Driver<L> {
                 self.replica.shrink(index);
             }
             Input::Wake => {}
-            Input::TransferLeadership(among) => self.replica.transfer_leadership(among.as_deref()),
+            Input::TransferLeadership(candidates) => self.replica.transfer_leadership(candidates.as_deref()),
             Input::Removed { by } => self.shared.members.send_modify(|view| view.removed_by = Some(by)),
             Input::Stop => self.stopping = true,
         }
@@ -368,7 +368,7 @@ mod tests {
     use crate::storage::checkpoint::MemberIdentity;
 
     #[test]
-    fn the_raft_thread_does_not_wait_while_the_state_is_changed() {
+    fn raft_thread_does_not_block_while_the_state_is_locked() {
         let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
         let identity = MemberIdentity { cluster_id: 1, member_id: member.id };
         let machine = Machine::bootstrap(Membership::bootstrap(vec![member]));
@@ -379,12 +379,15 @@ mod tests {
         let peers = Peers::start(Vec::new(), dialler, inputs, runtime.handle().clone());
         let context = DriverContext { peers: &peers, shared: &shared };
         assert_eq!(
-            (context.check(), context.pending_alarm(), context.api()),
+            (context.next_consistency_check(), context.pending_alarm(), context.api()),
             (Ok(None), Ok(None), ClusterApi::Undecided)
         );
         // Take the write lock on this thread, so that a blocking read would deadlock.
         let mut machine = shared.machine.write();
-        assert_eq!((context.check(), context.pending_alarm()), (Err(StateBusy), Err(StateBusy)));
+        assert_eq!(
+            (context.next_consistency_check(), context.pending_alarm()),
+            (Err(StateBusy), Err(StateBusy))
+        );
         let op = crate::keyspace::v2::TreeOp::Set {
             path: "/1/k".to_owned(),
             dir: false,

@@ -84,9 +84,9 @@ impl RaftPair {
             self.wake_other_in(SLOW_WRITE);
             writer.write_next();
             let _ = self.timer.unset();
-            let back = self.driver.lock().take();
-            if let Some(back) = back {
-                driver = back;
+            let reclaimed = self.driver.lock().take();
+            if let Some(reclaimed) = reclaimed {
+                driver = reclaimed;
                 driver.handle_log_progress()?;
                 continue;
             }
@@ -108,9 +108,9 @@ impl RaftPair {
         Ok(())
     }
 
-    fn wake_other_in(&self, time: Duration) {
-        let time = TimeSpec::nanoseconds(i64::try_from(time.as_nanos()).unwrap_or(i64::MAX));
+    fn wake_other_in(&self, delay: Duration) {
+        let delay = TimeSpec::nanoseconds(i64::try_from(delay.as_nanos()).unwrap_or(i64::MAX));
         // Fails only for an invalid time.
-        let _ = self.timer.set(Expiration::OneShot(time), TimerSetTimeFlags::empty());
+        let _ = self.timer.set(Expiration::OneShot(delay), TimerSetTimeFlags::empty());
     }
 }

@@ -30,10 +30,10 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
     let mut watches = Watches::new(rand::random(), host_memory::cap_budget(MAX_V3_WATCH_BYTES));
     let mut streams = 0usize;
     let period = inbox.progress_interval().unwrap_or(YEAR);
-    let next = || now() + period;
-    let mut remind_at = next();
+    let next_deadline = || now() + period;
+    let mut next_progress_at = next_deadline();
     loop {
-        let deadline = if watches.needs_catch_up() { now() } else { remind_at };
+        let deadline = if watches.needs_catch_up() { now() } else { next_progress_at };
         let Some(items) = inbox.take(deadline, streams == 0) else { return Ok(()) };
         let mut changes = Vec::new();
         for item in items {
@@ -67,9 +67,9 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
         }
         inbox.totals().watches.store(watches.len(), Ordering::Relaxed);
         inbox.totals().unsynced.store(watches.unsynced(), Ordering::Relaxed);
-        if now() >= remind_at {
+        if now() >= next_progress_at {
             watches.send_periodic_progress();
-            remind_at = next();
+            next_progress_at = next_deadline();
         }
     }
 }

@@ -70,8 +70,8 @@ impl Drop for TestWatchThread {
 async fn received_revisions(stream: &WatchStream, last: i64) -> Vec<i64> {
     let mut revisions = Vec::new();
     while revisions.last() != Some(&last) {
-        let notice = timeout(TIMEOUT, poll_fn(|cx| stream.poll_next(cx))).await.unwrap();
-        if let NotificationContent::Events { events, .. } = notice.content {
+        let notification = timeout(TIMEOUT, poll_fn(|cx| stream.poll_next(cx))).await.unwrap();
+        if let NotificationContent::Events { events, .. } = notification.content {
             revisions.extend(events.iter().map(|event| event.change.at.main));
         }
     }
@@ -81,18 +81,18 @@ async fn received_revisions(stream: &WatchStream, last: i64) -> Vec<i64> {
 #[tokio::test]
 async fn slow_client_receives_all_events_with_bounded_buffering() {
     let fixture = TestWatchThread::start();
-    let late = fixture.watch(0);
-    let early = fixture.watch(1);
+    let slow = fixture.watch(0);
+    let fast = fixture.watch(1);
     // Write five times as much as may be buffered for one client.
     let value = vec![b'v'; 32 << 10];
     let last = 641;
     for _ in 0..640 {
         fixture.put(&value, true);
     }
-    assert_eq!(received_revisions(&early, last).await, (2..=last).collect::<Vec<_>>());
+    assert_eq!(received_revisions(&fast, last).await, (2..=last).collect::<Vec<_>>());
     assert!(fixture.inbox.totals().bytes.load(Ordering::Relaxed) <= STREAM_NOTIFICATION_BYTES + (64 << 10));
-    assert_eq!(received_revisions(&late, last).await, (2..=last).collect::<Vec<_>>());
-    drop((late, early));
+    assert_eq!(received_revisions(&slow, last).await, (2..=last).collect::<Vec<_>>());
+    drop((slow, fast));
     eventually("the unread notifications to be dropped", TIMEOUT, || {
         (fixture.inbox.totals().bytes.load(Ordering::Relaxed) == 0 && !fixture.inbox.is_watched())
             .then_some(())
@@ -112,16 +112,16 @@ async fn no_events_are_missed_when_the_state_is_replaced() {
 #[tokio::test]
 async fn the_backlog_of_a_canceled_watch_is_dropped() {
     let fixture = TestWatchThread::start();
-    let late = fixture.watch(0);
+    let slow = fixture.watch(0);
     let other = fixture.watch(0);
     for _ in 0..64 {
         fixture.put(&vec![b'v'; 32 << 10], true);
     }
-    late.cancel(0);
+    slow.cancel(0);
     // The thread processes its inbox in order, so the watch is canceled by the time this write is delivered.
     fixture.put(b"v", true);
     received_revisions(&other, 66).await;
-    let next = async || timeout(TIMEOUT, poll_fn(|cx| late.poll_next(cx))).await.unwrap().content;
+    let next = async || timeout(TIMEOUT, poll_fn(|cx| slow.poll_next(cx))).await.unwrap().content;
     assert!(matches!(next().await, NotificationContent::Created));
     assert!(matches!(next().await, NotificationContent::Canceled(0)));
     assert_eq!(fixture.inbox.totals().bytes.load(Ordering::Relaxed), 0);

@@ -87,7 +87,7 @@ pub struct V3Key {
     lease: i64,
     /// The remaining and the granted TTL of the v3 lease, in nanoseconds, or `None` if the key does not
     /// expire.
-    time: Option<(i64, i64)>,
+    ttls_ns: Option<(i64, i64)>,
 }
 
 /// A sync record: the versions of a key at which both sides were last equal.
@@ -188,9 +188,9 @@ impl OverlayKeys {
     /// subnet leases, because a conflict between two configurations is decided by which side has subnet
     /// leases.
     pub fn steps(&self) -> Vec<(String, MirrorStep)> {
-        let forgotten = self.reset_if_side_is_empty();
-        if !forgotten.is_empty() {
-            return forgotten;
+        let resets = self.reset_if_side_is_empty();
+        if !resets.is_empty() {
+            return resets;
         }
         let has =
             |has: fn(&MirroredKey) -> bool| self.entries.iter().any(|(name, key)| name != CONFIG && has(key));
@@ -208,13 +208,15 @@ impl OverlayKeys {
     /// new. This must precede any write, because a side that has some keys again would appear to have deleted
     /// the rest.
     fn reset_if_side_is_empty(&self) -> Vec<(String, MirrorStep)> {
-        let is_deleted = |has: fn(&MirroredKey) -> bool| !self.entries.values().any(has);
+        let is_side_empty = |has: fn(&MirroredKey) -> bool| !self.entries.values().any(has);
         let is_config_left = self.entries.get(CONFIG).is_some_and(|key| key.v2.is_some() || key.v3.is_some());
-        if !is_config_left || !(is_deleted(|key| key.v2.is_some()) || is_deleted(|key| key.v3.is_some())) {
+        if !is_config_left
+            || !(is_side_empty(|key| key.v2.is_some()) || is_side_empty(|key| key.v3.is_some()))
+        {
             return Vec::new();
         }
-        let noted = self.entries.iter().filter(|(_, key)| key.synced.is_some());
-        noted.map(|(name, _)| (name.clone(), MirrorStep::DeleteSyncRecord)).collect()
+        let synced = self.entries.iter().filter(|(_, key)| key.synced.is_some());
+        synced.map(|(name, _)| (name.clone(), MirrorStep::DeleteSyncRecord)).collect()
     }
 
     /// How long the mirror may sleep if no event comes. It has to poll, because clients can extend a time to live without an event.
@@ -222,7 +224,7 @@ impl OverlayKeys {
         const MIN_INTERVAL: Duration = Duration::from_millis(500);
         const MAX_INTERVAL: Duration = Duration::from_secs(30);
         let v2 = self.entries.values().filter_map(|key| key.v2.as_ref()?.left_ns);
-        let v3 = self.entries.values().filter_map(|key| Some(key.v3.as_ref()?.time?.0));
+        let v3 = self.entries.values().filter_map(|key| Some(key.v3.as_ref()?.ttls_ns?.0));
         let shortest = v2.chain(v3).min().and_then(|left_ns| u64::try_from(left_ns).ok());
         shortest
             .map_or(MAX_INTERVAL, |left_ns| Duration::from_nanos(left_ns / 8))
@@ -242,8 +244,9 @@ impl MirroredKey {
             (Some(v2), None) if is_new_in_v2(v2) => Some(v2.copy(None)),
             (Some(v2), None) => Some(v2.delete(DeleteReason::Gone)),
             (None, Some(v3)) => {
-                let ran_out = || self.synced?.expires_ns.filter(|at| *at <= now_ns);
-                let is_original = !is_mirror_lease(v3.lease) && (is_new_in_v3(v3) || ran_out().is_some());
+                let v2_copy_expired = || self.synced?.expires_ns.filter(|at| *at <= now_ns);
+                let is_original =
+                    !is_mirror_lease(v3.lease) && (is_new_in_v3(v3) || v2_copy_expired().is_some());
                 Some(if is_original { v3.copy(None) } else { v3.delete(DeleteReason::Gone) })
             }
             (Some(v2), Some(v3)) => {
@@ -252,7 +255,7 @@ impl MirroredKey {
                 let is_equal = v2.value == v3.value;
                 let original = match (new_v2, new_v3) {
                     // The change in v2 may only be the mirror's extension of its copy.
-                    (true, false) if is_equal && v2.left_ns.is_some() && v3.time.is_some() => {
+                    (true, false) if is_equal && v2.left_ns.is_some() && v3.ttls_ns.is_some() => {
                         MirroredKey::winner(v2, v3, preferred)
                     }
                     (true, false) => KeyspaceVersion::V2,
@@ -287,7 +290,7 @@ impl MirroredKey {
             return preferred;
         }
         let slack_ns = if is_equal { SLACK_NS } else { 0 };
-        match (v2.left_ns, v3.time) {
+        match (v2.left_ns, v3.ttls_ns) {
             (Some(v2_ns), Some((v3_ns, _))) if v2_ns <= v3_ns.saturating_add(slack_ns) => KeyspaceVersion::V3,
             (Some(_), None) => KeyspaceVersion::V3,
             (Some(_), Some(_)) | (None, _) => KeyspaceVersion::V2,
@@ -321,7 +324,7 @@ impl V2Key {
             return Some(self.copy(Some(v3)));
         }
         let left_ns = self.left_ns?;
-        let (copy_ns, granted_ns) = v3.time?;
+        let (copy_ns, granted_ns) = v3.ttls_ns?;
         needs_extension(copy_ns, left_ns).then(|| {
             if granted_ns >= left_ns { MirrorStep::ExtendV3 { lease: v3.lease } } else { self.copy(Some(v3)) }
         })
@@ -335,7 +338,7 @@ impl V3Key {
 
     /// Returns the step that writes the v2 key as a copy of this key.
     fn copy(&self, v2: Option<&V2Key>) -> MirrorStep {
-        let ttl_ns = self.time.map(|(left_ns, _)| copy_ttl_ns(left_ns));
+        let ttl_ns = self.ttls_ns.map(|(left_ns, _)| copy_ttl_ns(left_ns));
         MirrorStep::WriteV2 { value: self.value.clone(), ttl_ns, index: v2.map(|v2| v2.index) }
     }
 
@@ -344,10 +347,10 @@ impl V3Key {
         if is_same_host(&self.value, &v2.value) == Some(false) {
             return Some(v2.delete(DeleteReason::Taken));
         }
-        if self.value != v2.value || self.time.is_some() != v2.left_ns.is_some() {
+        if self.value != v2.value || self.ttls_ns.is_some() != v2.left_ns.is_some() {
             return Some(self.copy(Some(v2)));
         }
-        let (left_ns, _) = self.time?;
+        let (left_ns, _) = self.ttls_ns?;
         let copy_ns = v2.left_ns?;
         needs_extension(copy_ns, left_ns)
             .then(|| MirrorStep::ExtendV2 { ttl_ns: copy_ttl_ns(left_ns), index: v2.index })

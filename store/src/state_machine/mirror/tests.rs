@@ -25,7 +25,7 @@ struct BothKeyspaces {
     leases: u32,
 }
 
-fn lease(host: u8) -> String {
+fn subnet_lease(host: u8) -> String {
     format!(
         r#"{{"PublicIP":"10.0.0.{host}","BackendType":"vxlan","BackendData":{{"VtepMAC":"02:00:00:00:00:0{host}"}}}}"#
     )
@@ -83,8 +83,8 @@ impl BothKeyspaces {
     }
 
     fn view(&self) -> OverlayKeys {
-        let unread = OverlaySelection::select(&self.prefix, &self.tree, &self.keyspace).unwrap();
-        let mut view = unread.load().unwrap();
+        let selection = OverlaySelection::select(&self.prefix, &self.tree, &self.keyspace).unwrap();
+        let mut view = selection.load().unwrap();
         view.set_times(self.keyspace.leases(), self.now_ns, self.now_ns);
         view
     }
@@ -105,8 +105,8 @@ impl BothKeyspaces {
                 let applies = match write {
                     MirrorWrite::V2(op, _) => self.tree.apply(&op).is_ok(),
                     MirrorWrite::V3(op) => match self.v3(op) {
-                        Some(V3Response::Txn(answer)) => answer.succeeded,
-                        answer => answer.is_some(),
+                        Some(V3Response::Txn(response)) => response.succeeded,
+                        response => response.is_some(),
                     },
                 };
                 if !applies {
@@ -130,8 +130,8 @@ impl BothKeyspaces {
 
     fn contents(&self) -> [Contents; 2] {
         let view = self.view();
-        let keys = |shown: fn(&MirroredKey) -> Option<(String, bool)>| {
-            view.entries().iter().filter_map(|(name, key)| Some((name.clone(), shown(key)?))).collect()
+        let keys = |content_of: fn(&MirroredKey) -> Option<(String, bool)>| {
+            view.entries().iter().filter_map(|(name, key)| Some((name.clone(), content_of(key)?))).collect()
         };
         [
             keys(|key| key.v2.as_ref().map(|v2| (v2.value.clone(), v2.expires_ns.is_some()))),
@@ -162,14 +162,14 @@ impl BothKeyspaces {
 fn keys_are_copied_in_both_directions_with_their_ttl() {
     let mut world = BothKeyspaces::new();
     world.set_v2("config", "{}", None);
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
-    world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
-    world.set_v3("subnets/172.17.7.0-24", &lease(3), None);
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
+    world.set_v3("subnets/172.17.6.0-24", &subnet_lease(2), Some(DAY_S));
+    world.set_v3("subnets/172.17.7.0-24", &subnet_lease(3), None);
     world.converge();
     world.assert_both("config", "{}", false);
-    world.assert_both(SUBNET, &lease(1), true);
-    world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
-    world.assert_both("subnets/172.17.7.0-24", &lease(3), false);
+    world.assert_both(SUBNET, &subnet_lease(1), true);
+    world.assert_both("subnets/172.17.6.0-24", &subnet_lease(2), true);
+    world.assert_both("subnets/172.17.7.0-24", &subnet_lease(3), false);
     world.wait(DAY_S + 1);
     world.converge();
     assert_eq!(world.contents().map(|side| side.len()), [2, 2], "subnet leases must expire on both sides");
@@ -179,15 +179,15 @@ fn keys_are_copied_in_both_directions_with_their_ttl() {
 fn deletion_is_mirrored_and_not_undone() {
     let mut world = BothKeyspaces::new();
     // Cover deleting the copy as well as deleting the original.
-    let original_in_v2 = |world: &mut BothKeyspaces| world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    let original_in_v2 = |world: &mut BothKeyspaces| world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
     let original_in_v3 = |world: &mut BothKeyspaces| {
-        world.set_v3(SUBNET, &lease(1), Some(DAY_S));
+        world.set_v3(SUBNET, &subnet_lease(1), Some(DAY_S));
     };
     for create in [&original_in_v2 as &dyn Fn(&mut BothKeyspaces), &original_in_v3] {
         for delete in [BothKeyspaces::delete_v2, BothKeyspaces::delete_v3] {
             create(&mut world);
             world.converge();
-            world.assert_both(SUBNET, &lease(1), true);
+            world.assert_both(SUBNET, &subnet_lease(1), true);
             // The mirror does not run for a while.
             delete(&mut world, SUBNET);
             world.wait(3600);
@@ -205,8 +205,8 @@ fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
         for max_writes in 0..16 {
             let mut world = BothKeyspaces::new();
             world.set_v2("config", "{}", None);
-            world.set_v3(SUBNET, &lease(1), Some(DAY_S));
-            world.set_v3(OTHER, &lease(2), Some(DAY_S));
+            world.set_v3(SUBNET, &subnet_lease(1), Some(DAY_S));
+            world.set_v3(OTHER, &subnet_lease(2), Some(DAY_S));
             world.converge();
             // The mirror does not run for a while.
             for name in ["config", SUBNET, OTHER] {
@@ -216,8 +216,8 @@ fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
             world.pass(max_writes);
             world.converge();
             world.assert_both("config", "{}", false);
-            world.assert_both(SUBNET, &lease(1), true);
-            world.assert_both(OTHER, &lease(2), true);
+            world.assert_both(SUBNET, &subnet_lease(1), true);
+            world.assert_both(OTHER, &subnet_lease(2), true);
             assert!(!is_v2 || !world.was_deleted_in_v3(SUBNET));
         }
     }
@@ -226,8 +226,8 @@ fn a_network_that_is_deleted_on_one_side_is_put_back_from_the_other() {
 #[test]
 fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
     let mut world = BothKeyspaces::new();
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
-    let kept_alive = world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(300));
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
+    let kept_alive = world.set_v3("subnets/172.17.6.0-24", &subnet_lease(2), Some(300));
     world.converge();
     let mut steps = 0;
     for hour in 1..=50 {
@@ -237,10 +237,10 @@ fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
             steps += world.converge();
         }
         if hour % 23 == 0 {
-            world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+            world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
         }
-        world.assert_both(SUBNET, &lease(1), true);
-        world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
+        world.assert_both(SUBNET, &subnet_lease(1), true);
+        world.assert_both("subnets/172.17.6.0-24", &subnet_lease(2), true);
     }
     // Every second one of the 1,800 keep-alives needs a write, and each write needs a sync record.
     assert!(steps < 1900, "{steps}");
@@ -250,35 +250,35 @@ fn renewals_keep_the_copy_and_are_not_written_more_often_than_needed() {
 #[test]
 fn copy_that_expired_while_mirror_was_off_does_not_delete_the_original() {
     let mut world = BothKeyspaces::new();
-    let kept_alive = world.set_v3(SUBNET, &lease(1), Some(DAY_S));
-    world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+    let kept_alive = world.set_v3(SUBNET, &subnet_lease(1), Some(DAY_S));
+    world.set_v2("subnets/172.17.6.0-24", &subnet_lease(2), Some(DAY_S));
     world.converge();
     for _ in 0..3 {
         world.wait(DAY_S / 2);
         world.v3(V3Op::RenewLease(kept_alive)).unwrap();
-        world.set_v2("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+        world.set_v2("subnets/172.17.6.0-24", &subnet_lease(2), Some(DAY_S));
     }
     assert_eq!(world.contents().map(|side| side.len()), [1, 1]);
     world.converge();
-    world.assert_both(SUBNET, &lease(1), true);
-    world.assert_both("subnets/172.17.6.0-24", &lease(2), true);
+    world.assert_both(SUBNET, &subnet_lease(1), true);
+    world.assert_both("subnets/172.17.6.0-24", &subnet_lease(2), true);
 }
 
 #[test]
 fn v2_host_wins_a_subnet_conflict_and_the_loser_sees_a_deletion() {
     let mut world = BothKeyspaces::new();
-    world.set_v3(SUBNET, &lease(2), Some(DAY_S));
+    world.set_v3(SUBNET, &subnet_lease(2), Some(DAY_S));
     world.wait(1);
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
     world.converge();
-    world.assert_both(SUBNET, &lease(1), true);
+    world.assert_both(SUBNET, &subnet_lease(1), true);
     assert!(world.was_deleted_in_v3(SUBNET));
     // A later takeover, as flanneld may do based on its old subnet.env, also deletes the previous lease
     // first.
     let before = world.tree.index();
-    world.set_v3(SUBNET, &lease(3), Some(DAY_S));
+    world.set_v3(SUBNET, &subnet_lease(3), Some(DAY_S));
     world.converge();
-    world.assert_both(SUBNET, &lease(3), true);
+    world.assert_both(SUBNET, &subnet_lease(3), true);
     let path = world.prefix.v2_path(SUBNET);
     let deleted = world.tree.history().scan(&path, false, before + 1, 0).unwrap().unwrap();
     assert_eq!(
@@ -291,11 +291,11 @@ fn v2_host_wins_a_subnet_conflict_and_the_loser_sees_a_deletion() {
 #[test]
 fn a_host_that_changes_the_api_keeps_its_subnet() {
     let mut world = BothKeyspaces::new();
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
     world.converge();
     world.wait(3600);
     // Current flannel writes more into the value.
-    let newer = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":null,"BackendType""#);
+    let newer = subnet_lease(1).replace(r#""BackendType""#, r#""PublicIPv6":null,"BackendType""#);
     world.set_v3(SUBNET, &newer, Some(DAY_S));
     world.converge();
     world.assert_both(SUBNET, &newer, true);
@@ -304,14 +304,14 @@ fn a_host_that_changes_the_api_keeps_its_subnet() {
     world.converge();
     world.assert_both(SUBNET, &newer, true);
     // The host switches back to v2 before the mirror runs again.
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
     world.converge();
-    world.assert_both(SUBNET, &lease(1), true);
+    world.assert_both(SUBNET, &subnet_lease(1), true);
     assert!(!world.was_deleted_in_v3(SUBNET));
 
     // If the mirror did not run between the two writes, the later write wins.
     let mut world = BothKeyspaces::new();
-    world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+    world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
     world.wait(3600);
     world.set_v3(SUBNET, &newer, Some(DAY_S));
     world.converge();
@@ -327,10 +327,10 @@ fn config_conflict_is_won_by_v2_unless_only_v3_has_leases() {
         world.set_v2("config", "v2", None);
         world.set_v3("config", "v3", None);
         if v2_leases {
-            world.set_v2(SUBNET, &lease(1), Some(DAY_S));
+            world.set_v2(SUBNET, &subnet_lease(1), Some(DAY_S));
         }
         if v3_leases {
-            world.set_v3("subnets/172.17.6.0-24", &lease(2), Some(DAY_S));
+            world.set_v3("subnets/172.17.6.0-24", &subnet_lease(2), Some(DAY_S));
         }
         world.converge();
         world.assert_both("config", winner, false);
@@ -365,12 +365,12 @@ fn keys_that_are_not_leases_are_skipped() {
         "172.17.9.0-24&fd00::-128",
     ];
     for name in names {
-        world.set_v3(&format!("subnets/{name}"), &lease(1), None);
+        world.set_v3(&format!("subnets/{name}"), &subnet_lease(1), None);
     }
     let dir =
         |name| TreeOp::Set { path: name, dir: true, value: String::new(), expires_ns: None, refresh: false };
     world.tree.apply(&dir(world.prefix.v2_path("subnets/172.17.1.0-24"))).unwrap();
-    world.set_v3("subnets/172.17.1.0-24", &lease(1), None);
+    world.set_v3("subnets/172.17.1.0-24", &subnet_lease(1), None);
     world.set_v3("subnets/172.17.2.0-24", "x", None);
     world.set_v2("subnets/172.17.3.0-24", "{}", None);
     world.set_v2("subnets/172.17.6.0-24", r#"{"PublicIP":"host1"}"#, None);
@@ -394,7 +394,8 @@ fn keys_that_are_not_leases_are_skipped() {
 #[test]
 fn every_key_that_flannel_accepts_as_a_lease_is_mirrored() {
     let mut world = BothKeyspaces::new();
-    let dual_stack = lease(1).replace(r#""BackendType""#, r#""PublicIPv6":"fd00:99::1","BackendType""#);
+    let dual_stack =
+        subnet_lease(1).replace(r#""BackendType""#, r#""PublicIPv6":"fd00:99::1","BackendType""#);
     for base in ["172.17.2.0-24&fd00:17:0:2::-64", "172.17.3.7-24", "reserved-172.17.4.0-24"] {
         let from_v2 = format!("subnets/{base}");
         let from_v3 = format!("subnets/{}", base.replace("17.", "18."));
@@ -452,9 +453,9 @@ proptest! {
         let mut world = BothKeyspaces::new();
         for event in events {
             match event {
-                MirrorEvent::SetV2(key, host, ttl_s) => world.set_v2(NAMES[key], &lease(host), ttl_s),
+                MirrorEvent::SetV2(key, host, ttl_s) => world.set_v2(NAMES[key], &subnet_lease(host), ttl_s),
                 MirrorEvent::SetV3(key, host, ttl_s) => {
-                    world.set_v3(NAMES[key], &lease(host), ttl_s);
+                    world.set_v3(NAMES[key], &subnet_lease(host), ttl_s);
                 }
                 MirrorEvent::DeleteV2(key) => world.delete_v2(NAMES[key]),
                 MirrorEvent::DeleteV3(key) => world.delete_v3(NAMES[key]),

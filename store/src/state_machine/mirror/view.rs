@@ -112,35 +112,35 @@ impl OverlaySelection {
     /// # Errors
     /// Fails if a v3 record cannot be read from the archive.
     pub fn load(self) -> Result<OverlayKeys, ArchiveError> {
-        let mut view = OverlayKeys::default();
+        let mut keys = OverlayKeys::default();
         for_each_key(&self.keys, |name, node| match &node.kind {
-            NodeContent::Dir(_) => view.skip(name, "it is a directory in v2"),
+            NodeContent::Dir(_) => keys.skip(name, "it is a directory in v2"),
             NodeContent::File(value) => {
-                if let Some(value) = view.check(name, value.as_bytes()) {
+                if let Some(value) = keys.check(name, value.as_bytes()) {
                     let index = node.modified;
                     let expires_ns = node.expires_ns;
-                    view.entry(name).v2 = Some(V2Key { value, index, expires_ns, left_ns: None });
+                    keys.entry(name).v2 = Some(V2Key { value, index, expires_ns, left_ns: None });
                 }
             }
         });
         for_each_key(&self.sync_records, |name, node| {
             if let Some(synced) = node.value().and_then(SyncRecord::parse) {
-                view.entry(name).synced = Some(synced);
+                keys.entry(name).synced = Some(synced);
             }
         });
         for (request, selection) in self.ranges {
             for kv in selection.load(&request)?.kvs {
                 let name = String::from_utf8_lossy(kv.key.get(self.prefix.0.len() + 1..).unwrap_or_default());
-                if let Some(value) = view.check(&name, &kv.value) {
+                if let Some(value) = keys.check(&name, &kv.value) {
                     let revision = kv.mod_revision;
                     let lease = kv.lease;
-                    view.entry(&name).v3 = Some(V3Key { value, revision, lease, time: None });
+                    keys.entry(&name).v3 = Some(V3Key { value, revision, lease, ttls_ns: None });
                 }
             }
         }
-        let OverlayKeys { entries, skipped, .. } = &mut view;
+        let OverlayKeys { entries, skipped, .. } = &mut keys;
         entries.retain(|name, _| !skipped.contains_key(name));
-        Ok(view)
+        Ok(keys)
     }
 }
 
@@ -150,8 +150,9 @@ impl OverlaySelection {
 fn is_subnet(name: &str) -> bool {
     let name = name.strip_prefix(SUBNETS).and_then(|name| name.strip_prefix('/')).unwrap_or_default();
     let (v4, v6) = name.split_once('&').map_or((name, None), |(v4, v6)| (v4, Some(v6)));
-    let is_before = |letter: char| letter.is_ascii_graphic() && !letter.is_ascii_digit() && letter != '/';
-    let v4 = v4.trim_start_matches(is_before);
+    let is_ignored_prefix =
+        |letter: char| letter.is_ascii_graphic() && !letter.is_ascii_digit() && letter != '/';
+    let v4 = v4.trim_start_matches(is_ignored_prefix);
     let is_v6 = |v6: &str| {
         let is_plain = |letter| matches!(letter, b'0'..=b'9' | b'a'..=b'f' | b':' | b'-');
         v6.bytes().all(is_plain) && is_network::<Ipv6Addr>(v6, 128)
@@ -219,7 +220,7 @@ impl OverlayKeys {
                     leases.get(v3.lease).map_or((steady_ns, 0), |lease| (lease.ends_ns, lease.ttl_s));
                 let granted_ns = ttl_s.saturating_mul(SECOND_NS);
                 let left_ns = ends_ns.saturating_sub(steady_ns).clamp(0, granted_ns);
-                v3.time = Some((left_ns, granted_ns));
+                v3.ttls_ns = Some((left_ns, granted_ns));
             }
         }
     }
@@ -241,10 +242,10 @@ impl SyncRecord {
 
     /// Parses the output of [`SyncRecord::encode`].
     pub(super) fn parse(text: &str) -> Option<SyncRecord> {
-        let mut words = text.split(' ');
-        let index = words.next()?.parse().ok()?;
-        let revision = words.next()?.parse().ok()?;
-        let expires_ns = words.next().map(str::parse).transpose().ok()?;
+        let mut fields = text.split(' ');
+        let index = fields.next()?.parse().ok()?;
+        let revision = fields.next()?.parse().ok()?;
+        let expires_ns = fields.next().map(str::parse).transpose().ok()?;
         Some(SyncRecord { index, revision, expires_ns })
     }
 }

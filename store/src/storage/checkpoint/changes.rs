@@ -53,20 +53,20 @@ impl ChangesFile {
     /// # Errors
     /// [`StateError`].
     pub(super) fn open(path: &Path) -> Result<ChangesFile, StateError> {
-        let failed = file_error(path);
+        let to_error = file_error(path);
         let mut file = match File::options().read(true).write(true).open(path) {
             // The file is created and synced before its checkpoint becomes the current one, so it must exist.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Err(missing(path, "it is always created together with its checkpoint"));
             }
-            opened => opened.map_err(&failed)?,
+            opened => opened.map_err(&to_error)?,
         };
         let mut bytes = Vec::new();
-        file.read_to_end(&mut bytes).map_err(&failed)?;
-        let (records, length) = read(&bytes);
+        file.read_to_end(&mut bytes).map_err(&to_error)?;
+        let (records, length) = decode_records(&bytes);
         let applied = records.last().map_or(Position::default(), |record| record.applied);
         let tail = ChangesTail::find(&bytes, length, applied);
-        file.seek(SeekFrom::Start(length as u64)).map_err(&failed)?;
+        file.seek(SeekFrom::Start(length as u64)).map_err(&to_error)?;
         Ok(ChangesFile { path: path.to_owned(), file, length: length as u64, appendable: true, tail })
     }
 
@@ -92,7 +92,7 @@ impl ChangesFile {
     /// [`StateError::File`].
     pub(super) fn read(&self) -> Result<Vec<ChangeRecord>, StateError> {
         let bytes = std::fs::read(&self.path).map_err(file_error(&self.path))?;
-        Ok(read(&bytes).0)
+        Ok(decode_records(&bytes).0)
     }
 
     /// Returns the total length of the complete records in bytes.
@@ -130,12 +130,12 @@ impl ChangesFile {
     fn append(&self, record: &RecordRef<'_>, budget: u64) -> io::Result<u64> {
         let mut file = &self.file;
         file.write_all(&[0; HEADER_BYTES])?;
-        let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default(), failed: None };
+        let body = RecordWriter { file, length: 0, budget, hasher: Hasher::default(), io_error: None };
         let mut writer = BufWriter::with_capacity(BUFFER_BYTES, body);
         let written = postcard::to_io(record, &mut writer).map_err(io::Error::other);
         let written = written.and_then(Write::flush);
         let (body, _) = writer.into_parts();
-        written.map_err(|error| body.failed.unwrap_or(error))?;
+        written.map_err(|error| body.io_error.unwrap_or(error))?;
         let length = u32::try_from(body.length).map_err(io::Error::other)?;
         let head = [length.to_be_bytes().as_slice(), &body.hasher.finish().bytes()].concat();
         self.file.write_all_at(&head, self.length)?;
@@ -164,16 +164,16 @@ struct RecordWriter<'a> {
     budget: u64,
     hasher: Hasher,
     /// The underlying I/O error, saved here because postcard discards it.
-    failed: Option<io::Error>,
+    io_error: Option<io::Error>,
 }
 
 impl Write for RecordWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let within = self.length + bytes.len() as u64 <= self.budget;
-        let written = if within { self.file.write(bytes) } else { Err(no_space_error()) };
+        let within_budget = self.length + bytes.len() as u64 <= self.budget;
+        let written = if within_budget { self.file.write(bytes) } else { Err(no_space_error()) };
         let written = match written {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                self.failed = Some(error);
+                self.io_error = Some(error);
                 return Err(io::ErrorKind::Other.into());
             }
             written => written?,
@@ -189,15 +189,15 @@ impl Write for RecordWriter<'_> {
 }
 
 fn no_space_error() -> io::Error {
-    let kept = LOG_RESERVE_BYTES >> 20;
+    let reserve_mib = LOG_RESERVE_BYTES >> 20;
     io::Error::new(
         io::ErrorKind::StorageFull,
-        format!("no space left except the {kept} MiB that are reserved for the raft log"),
+        format!("no space left except the {reserve_mib} MiB that are reserved for the raft log"),
     )
 }
 
 /// Decodes the complete records in `bytes`. Also returns the offset at which the last one ends.
-fn read(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
+fn decode_records(bytes: &[u8]) -> (Vec<ChangeRecord>, usize) {
     let mut records = Vec::new();
     let mut rest = bytes;
     while let Some((record, after)) = decode_first(rest) {

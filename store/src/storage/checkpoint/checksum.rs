@@ -26,14 +26,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checksum_finds_every_flipped_bit() {
-        let sealed = add_checksum(b"some bytes");
-        assert_eq!(verify_checksum(&sealed), Some(b"some bytes".as_slice()));
-        for bit in 0..sealed.len() * 8 {
-            let mut other = sealed.clone();
-            other[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(verify_checksum(&other), None, "bit {bit}");
+    fn checksum_detects_every_flipped_bit() {
+        let checksummed = add_checksum(b"some bytes");
+        assert_eq!(verify_checksum(&checksummed), Some(b"some bytes".as_slice()));
+        for bit in 0..checksummed.len() * 8 {
+            let mut corrupt = checksummed.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(verify_checksum(&corrupt), None, "bit {bit}");
         }
-        assert_eq!(verify_checksum(&sealed[..15]), None);
+        assert_eq!(verify_checksum(&checksummed[..15]), None);
     }
 }

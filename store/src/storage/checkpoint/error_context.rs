@@ -28,7 +28,7 @@ impl ErrorContext {
         StateError::Damaged { dir: self.dir.display().to_string(), what: what.into() }
     }
 
-    pub(super) fn version(&self, found: u8) -> StateError {
+    pub(super) fn unsupported_version(&self, found: u8) -> StateError {
         self.damaged(format!(
             "it has format version {found}, but this binary supports only version {VERSION}"
         ))

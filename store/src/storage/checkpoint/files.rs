@@ -20,7 +20,7 @@ use crate::storage::damage::ADVICE;
 use crate::storage::raft_log::disk::{Disk as _, OsDisk};
 
 /// The file name suffix of an unfinished snapshot of sled's index.
-const UNFINISHED: &str = ".generating";
+const UNFINISHED_SUFFIX: &str = ".generating";
 const CURRENT: &str = "current";
 const CURRENT_NEW: &str = "current.new";
 /// The temporary file with which `check_space` tests whether space can be allocated.
@@ -47,7 +47,7 @@ impl SledDir {
         if dir.exists() {
             for path in entries(dir)? {
                 let name = name_of(&path);
-                if name.starts_with("snap.") && name.ends_with(UNFINISHED) {
+                if name.starts_with("snap.") && name.ends_with(UNFINISHED_SUFFIX) {
                     fs::remove_file(&path).map_err(file_error(&path))?;
                 }
             }
@@ -102,12 +102,13 @@ pub(super) fn changes_file(dir: &Path, number: u64) -> PathBuf {
 pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     sync_file(dir)?;
     let path = dir.join(CURRENT);
-    let sealed = match fs::read(&path) {
-        Ok(sealed) => sealed,
+    let checksummed = match fs::read(&path) {
+        Ok(checksummed) => checksummed,
         Err(error) if error.kind() == ErrorKind::NotFound => return check_unused(dir).map(|()| None),
         Err(error) => return Err(file_error(&path)(error)),
     };
-    let number = verify_checksum(&sealed).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
+    let number =
+        verify_checksum(&checksummed).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
     number.map(Some).ok_or_else(|| StateError::Damaged {
         dir: path.display().to_string(),
         what: format!("it is corrupt and does not name a checkpoint. {ADVICE}"),
@@ -209,22 +210,22 @@ pub(super) fn remove_others(dir: &Path, current: u64) {
 /// # Errors
 /// [`StateError::File`].
 pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), StateError> {
-    let path = reserved_file(dir);
-    let taken = OsDisk.create(&path).and_then(|file| OsDisk.allocate(&file, 0, bytes));
+    let path = space_probe_path(dir);
+    let allocated = OsDisk.create(&path).and_then(|file| OsDisk.allocate(&file, 0, bytes));
     let removed = match fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     };
-    taken.and(removed).map_err(file_error(&path))
+    allocated.and(removed).map_err(file_error(&path))
 }
 
-fn reserved_file(dir: &Path) -> PathBuf {
+fn space_probe_path(dir: &Path) -> PathBuf {
     dir.join(SPACE_PROBE)
 }
 
 /// Removes the temporary file of `check_space`, which a killed process may have left behind.
-pub(super) fn remove_reserved(dir: &Path) {
-    remove(&reserved_file(dir));
+pub(super) fn remove_space_probe(dir: &Path) {
+    remove(&space_probe_path(dir));
 }
 
 /// Removes all files of checkpoint `number`. Failures are only logged.

@@ -53,11 +53,11 @@ impl StateStore for MemState {
             return Err(StateError::Digest { dir: "memory".to_owned(), found, wanted });
         }
         if let Some(keyspace) = content.keyspace {
-            let what = |error: ArchiveError| StateError::Damaged {
+            let to_error = |error: ArchiveError| StateError::Damaged {
                 dir: "memory".to_owned(),
                 what: error.to_string(),
             };
-            machine.set_keyspace(keyspace.thaw().map_err(what)?, keyspace.summary().index);
+            machine.set_keyspace(keyspace.thaw().map_err(to_error)?, keyspace.summary().index);
         }
         Ok(Some((content.identity, machine)))
     }

@@ -34,7 +34,7 @@ enum PowerLoss {
     Tail,
 }
 
-fn content(dir: &Path) -> FileContents {
+fn read_files(dir: &Path) -> FileContents {
     fn walk(dir: &Path, base: &Path, into: &mut FileContents) {
         let mut paths: Vec<PathBuf> =
             std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
@@ -69,17 +69,17 @@ impl Rng {
 /// (`written`).
 fn simulate_power_loss(
     durable: &FileContents,
-    now: &FileContents,
+    written: &FileContents,
     loss: PowerLoss,
     rng: &mut Rng,
 ) -> FileContents {
-    let mut left = FileContents::new();
-    for (path, old) in durable.iter().filter(|(path, _)| !now.contains_key(*path)) {
+    let mut surviving = FileContents::new();
+    for (path, old) in durable.iter().filter(|(path, _)| !written.contains_key(*path)) {
         if rng.next_bool() {
-            left.insert(path.clone(), old.clone());
+            surviving.insert(path.clone(), old.clone());
         }
     }
-    for (path, new) in now {
+    for (path, new) in written {
         let old = durable.get(path);
         let mut file = new.clone();
         match loss {
@@ -102,13 +102,13 @@ fn simulate_power_loss(
                 }
             }
         }
-        left.insert(path.clone(), file);
+        surviving.insert(path.clone(), file);
     }
-    left
+    surviving
 }
 
 /// Simulates a restart from the files in `content`. Returns the loaded state as an encoded snapshot.
-fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
+fn restart_from(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
     let dir = tempfile::tempdir().unwrap();
     for (path, bytes) in content {
         let path = dir.path().join(path);
@@ -119,7 +119,7 @@ fn start(content: &FileContents) -> Result<Vec<u8>, super::StateError> {
     found.map(|found| found.expect("the checkpoint must exist").1.snapshot())
 }
 
-fn fresh() -> Machine {
+fn new_machine() -> Machine {
     let member = Member::bootstrap("n1", &["http://localhost:2380".to_owned()], "t");
     Machine::bootstrap(Membership::bootstrap(vec![member]))
 }
@@ -140,12 +140,12 @@ fn apply(machine: &mut Machine, n: u64) {
 #[test]
 fn a_power_loss_leaves_a_state_since_the_last_sync() {
     let dir = tempfile::tempdir().unwrap();
-    let mut live = fresh();
+    let mut live = new_machine();
     let mut state = SledState::open(dir.path()).unwrap();
     state.replace(IDENTITY, &live.freeze()).unwrap();
     live.tree.take_dirty();
     let mut rng = Rng(0x2545_F491_4F6C_DD1D);
-    let mut durable = content(dir.path());
+    let mut durable = read_files(dir.path());
     let mut since_sync = vec![live.snapshot()];
     let mut seen = std::collections::BTreeSet::new();
     for write in 0..WRITES {
@@ -154,21 +154,22 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
         (first..first + OPERATIONS).for_each(|n| apply(&mut live, n));
         state.write(&Delta::take(&mut live, since)).unwrap();
         since_sync.push(live.snapshot());
-        let now = content(dir.path());
+        let now = read_files(dir.path());
         for loss in
             [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Tail, PowerLoss::Tail]
         {
-            let found = start(&simulate_power_loss(&durable, &now, loss, &mut rng)).unwrap();
-            let which = since_sync.iter().position(|state| *state == found);
+            let found = restart_from(&simulate_power_loss(&durable, &now, loss, &mut rng)).unwrap();
+            let position = since_sync.iter().position(|state| *state == found);
             seen.insert(
-                which.unwrap_or_else(|| panic!("write {write}, {loss:?}: loaded a state that never existed")),
+                position
+                    .unwrap_or_else(|| panic!("write {write}, {loss:?}: loaded a state that never existed")),
             );
         }
         if write % 4 == 3 {
             state.sync().unwrap();
-            durable = content(dir.path());
+            durable = read_files(dir.path());
             since_sync = vec![live.snapshot()];
-            assert!(start(&durable).unwrap() == live.snapshot());
+            assert!(restart_from(&durable).unwrap() == live.snapshot());
         }
     }
     assert!(seen.len() > 2, "too few distinct outcomes: {seen:?}");
@@ -179,10 +180,10 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
 #[test]
 fn power_loss_leaves_the_old_or_the_new_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    let mut live = fresh();
+    let mut live = new_machine();
     let mut state = SledState::open(dir.path()).unwrap();
     state.replace(IDENTITY, &live.freeze()).unwrap();
-    let durable = content(dir.path());
+    let durable = read_files(dir.path());
     let before = live.snapshot();
     (10..3000).for_each(|n| apply(&mut live, n));
     let after = live.snapshot();
@@ -190,21 +191,21 @@ fn power_loss_leaves_the_old_or_the_new_checkpoint() {
     // The new checkpoint is written, and `current` does not name it yet.
     let checkpoint = Checkpoint::create(dir.path(), 2, IDENTITY, &live.freeze()).unwrap();
     for loss in [PowerLoss::Growth, PowerLoss::Blocks, PowerLoss::Blocks, PowerLoss::Blocks] {
-        let found = start(&simulate_power_loss(&durable, &content(dir.path()), loss, &mut rng));
+        let found = restart_from(&simulate_power_loss(&durable, &read_files(dir.path()), loss, &mut rng));
         assert!(found.is_ok_and(|found| found == before), "{loss:?}");
     }
     // `current` names the new checkpoint, which was synced before. The new content of `current` may or may not be
     // on disk.
-    let filled = content(dir.path());
+    let filled = read_files(dir.path());
     files::set_current(dir.path(), 2).unwrap();
     drop(checkpoint);
     let mut seen = [false; 2];
     for _ in 0..20 {
-        let mut left = filled.clone();
+        let mut surviving = filled.clone();
         if rng.next_bool() {
-            left.insert("current".into(), content(dir.path())[Path::new("current")].clone());
+            surviving.insert("current".into(), read_files(dir.path())[Path::new("current")].clone());
         }
-        let found = start(&left).unwrap();
+        let found = restart_from(&surviving).unwrap();
         assert!(found == before || found == after);
         seen[usize::from(found == after)] = true;
     }

@@ -19,8 +19,8 @@ pub(super) const HEADER_BYTES: usize = LENGTH_BYTES + CHECKSUM_BYTES;
 pub(super) fn decode_first(bytes: &[u8]) -> Option<(ChangeRecord, &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
-    let (sealed, rest) = rest.split_at_checked(length.checked_add(CHECKSUM_BYTES)?)?;
-    Some((postcard::from_bytes(verify_checksum(sealed)?).ok()?, rest))
+    let (checksummed, rest) = rest.split_at_checked(length.checked_add(CHECKSUM_BYTES)?)?;
+    Some((postcard::from_bytes(verify_checksum(checksummed)?).ok()?, rest))
 }
 
 /// A change as it is read from disk. All fields but `nodes` and `events` describe the state after the change.

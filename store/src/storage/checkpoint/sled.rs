@@ -39,7 +39,7 @@ const BATCH_OPERATIONS: usize = 512;
 const BATCH_BYTES: usize = 1 << 20;
 /// The number of operations per call of the garbage collector. One call frees up to 512 objects
 /// (crossbeam-epoch: 8 bags of 64), and each operation leaves about 2 objects to free.
-const OPERATIONS_PER_ROUND: usize = 64;
+const OPERATIONS_PER_GC: usize = 64;
 /// The number of attempts to open a database that was just closed and is still locked. The attempts are
 /// [`LOCK_RETRY_DELAY`] apart.
 const LOCK_ATTEMPTS: usize = 250;
@@ -139,11 +139,11 @@ impl SledState {
     /// one is known.
     pub fn mismatch_error(&self, what: &str) -> StateError {
         let tail = self.checkpoint.as_ref().and_then(|checkpoint| checkpoint.changes.tail());
-        let (path, flaw) = match tail {
+        let (path, tail_description) = match tail {
             Some((path, tail)) => (path, format!("{tail}. ")),
             None => (&*self.dir, String::new()),
         };
-        ErrorContext::new(path).damaged(format!("{flaw}{what}. Nothing was changed. {ADVICE}"))
+        ErrorContext::new(path).damaged(format!("{tail_description}{what}. Nothing was changed. {ADVICE}"))
     }
 
     /// Discards the initial checkpoint, which must never have been used, so that another member can be
@@ -180,15 +180,15 @@ impl StateStore for SledState {
                 "too many attempts to write a checkpoint have failed; check the disk and restart this member";
             return Err(ErrorContext::new(&self.dir).damaged(what));
         }
-        files::remove_reserved(&self.dir);
+        files::remove_space_probe(&self.dir);
         let needed = space::checkpoint_bytes_of(state);
         if let Some(free) = (self.free_bytes)(&self.dir) {
             space::check(&self.dir, free, needed)?;
         }
         files::check_space(&self.dir, needed)?;
         let number = files::next_number(&self.dir)?;
-        let made = Checkpoint::create(&self.dir, number, identity, state);
-        let checkpoint = made.inspect_err(|_| {
+        let created = Checkpoint::create(&self.dir, number, identity, state);
+        let checkpoint = created.inspect_err(|_| {
             self.leaked += 1;
             files::remove_checkpoint(&self.dir, number);
         })?;
@@ -313,21 +313,21 @@ fn with_database<T>(
     dir: &Path,
     work: impl FnOnce(&Database) -> Result<T, StateError>,
 ) -> Result<T, StateError> {
-    let mut kept = None;
-    let done = ErrorContext::new(dir).catch_panic(|| {
+    let mut handle = None;
+    let result = ErrorContext::new(dir).catch_panic(|| {
         let database = Database::open(dir)?;
-        kept = Some(database.db.clone());
+        handle = Some(database.db.clone());
         work(&database)
     });
-    if done.is_err() {
-        std::mem::forget(kept);
+    if result.is_err() {
+        std::mem::forget(handle);
     }
-    done
+    result
 }
 
 /// Opens a database. If it was just closed, sled's threads may hold its lock a moment longer, so this waits
 /// for it.
-fn open_unlocked(config: &sled::Config) -> sled::Result<Db> {
+fn open_when_unlocked(config: &sled::Config) -> sled::Result<Db> {
     for _ in 0..LOCK_ATTEMPTS {
         match config.open() {
             Err(sled::Error::Io(error)) if error.to_string().contains("could not acquire lock") => {
@@ -351,7 +351,7 @@ impl Database {
             .cache_capacity(CACHE_BYTES)
             .mode(Mode::LowSpace)
             .flush_every_ms(None);
-        let db = open_unlocked(&config).map_err(|source| errors.engine(source))?;
+        let db = open_when_unlocked(&config).map_err(|source| errors.engine(source))?;
         files.sync()?;
         Ok(Database { db, files, errors })
     }
@@ -384,19 +384,19 @@ impl Database {
     fn meta(&self) -> Result<CheckpointMeta, StateError> {
         let stored = self.db.get(KEY_META).map_err(|source| self.errors.engine(source))?;
         match stored.as_deref().and_then(<[u8]>::split_first) {
-            Some((&VERSION, sealed)) => verify_checksum(sealed)
+            Some((&VERSION, checksummed)) => verify_checksum(checksummed)
                 .and_then(|body| postcard::from_bytes(body).ok())
                 .ok_or_else(|| self.errors.damaged("its metadata is unreadable")),
-            Some((&other, _)) => Err(self.errors.version(other)),
+            Some((&other, _)) => Err(self.errors.unsupported_version(other)),
             None => Err(self.errors.damaged("its metadata is missing")),
         }
     }
 
     fn content(&self) -> Result<CheckpointContent, StateError> {
-        let engine = |source| self.errors.engine(source);
+        let to_error = |source| self.errors.engine(source);
         let mut nodes = BTreeMap::new();
         for item in self.db.scan_prefix(b"n") {
-            let (key, value) = item.map_err(engine)?;
+            let (key, value) = item.map_err(to_error)?;
             let path = String::from_utf8_lossy(&key[1..]).into_owned();
             let node = postcard::from_bytes(&value);
             let node = node.map_err(|_| self.errors.damaged(format!("{path} is unreadable")))?;
@@ -404,7 +404,7 @@ impl Database {
         }
         let mut events = BTreeMap::new();
         for item in self.db.scan_prefix(b"e") {
-            let (_, value) = item.map_err(engine)?;
+            let (_, value) = item.map_err(to_error)?;
             let event = verify_checksum(&value).and_then(|event| postcard::from_bytes(event).ok());
             let event: Event = event.ok_or_else(|| self.errors.damaged("an event is unreadable"))?;
             events.insert(event.index(), event);
@@ -439,7 +439,7 @@ impl BatchWriter<'_> {
     fn write(&mut self) -> sled::Result<()> {
         let BatchWriter { batch, operations, .. } = std::mem::replace(self, BatchWriter::new(self.db));
         self.db.apply_batch(batch)?;
-        for _ in 0..=operations / OPERATIONS_PER_ROUND {
+        for _ in 0..=operations / OPERATIONS_PER_GC {
             sled::pin().flush();
         }
         Ok(())

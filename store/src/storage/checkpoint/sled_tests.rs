@@ -61,8 +61,8 @@ fn checkpoint_with_deltas_matches_the_state_machine_after_restarts() {
             sled.write(&delta).unwrap();
             sled.sync().unwrap();
         }
-        let (who, loaded) = open(dir.path()).load().unwrap().unwrap();
-        assert_eq!(who, identity);
+        let (loaded_identity, loaded) = open(dir.path()).load().unwrap().unwrap();
+        assert_eq!(loaded_identity, identity);
         assert_eq!(loaded.snapshot(), live.snapshot(), "round {round}");
         assert_eq!(in_memory.load().unwrap().unwrap().1.snapshot(), live.snapshot());
     }
@@ -107,8 +107,8 @@ fn the_history_is_stored() {
 fn checkpoints_of_other_versions_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("db"), "").unwrap();
-    let refused = SledState::open(dir.path()).err().unwrap().to_string();
-    assert!(SledState::exists_in(dir.path()) && refused.contains("predates the first release"), "{refused}");
+    let error = SledState::open(dir.path()).err().unwrap().to_string();
+    assert!(SledState::exists_in(dir.path()) && error.contains("predates the first release"), "{error}");
     let dir = tempfile::tempdir().unwrap();
     let mut state = open(dir.path());
     state.replace(IDENTITY, &machine().freeze()).unwrap();
@@ -118,8 +118,8 @@ fn checkpoints_of_other_versions_are_rejected() {
         Ok(())
     })
     .unwrap();
-    let refused = state.load().unwrap_err().to_string();
-    assert!(refused.contains("version 4, but this binary supports only version 3"), "{refused}");
+    let error = state.load().unwrap_err().to_string();
+    assert!(error.contains("version 4, but this binary supports only version 3"), "{error}");
 }
 
 /// If a member is killed while sled opens the database, sled's unfinished index snapshot must not be mistaken
@@ -146,8 +146,8 @@ fn new_checkpoint_recovers_from_a_failed_write() {
     live.tree.take_dirty();
     state.write(&change(&mut live, 10)).unwrap();
     state.checkpoint.as_mut().unwrap().failed = true;
-    let refused = state.write(&change(&mut live, 1)).unwrap_err().to_string();
-    assert!(refused.contains("must be rewritten"), "{refused}");
+    let error = state.write(&change(&mut live, 1)).unwrap_err().to_string();
+    assert!(error.contains("must be rewritten"), "{error}");
     state.replace(IDENTITY, &live.freeze()).unwrap();
     state.write(&change(&mut live, 7)).unwrap();
     state.sync().unwrap();
@@ -188,18 +188,21 @@ fn large_changes_file_triggers_a_rewrite() {
     live.tree.take_dirty();
     // Report little free space, so that a rewrite is due early.
     state.free_bytes = |_| Some(LOG_RESERVE_BYTES + (6 << 20));
-    let mut longest = 0;
-    let mut renewed = 0;
+    let mut max_changes_bytes = 0;
+    let mut rewrites = 0;
     for _ in 0..80 {
         state.write(&change(&mut live, 1000)).unwrap();
-        longest = longest.max(state.usage().changes);
+        max_changes_bytes = max_changes_bytes.max(state.usage().changes);
         if state.needs_rewrite() {
             state.replace(IDENTITY, &live.freeze()).unwrap();
             assert!(!state.needs_rewrite());
-            renewed += 1;
+            rewrites += 1;
         }
     }
-    assert!((8 << 20..9 << 20).contains(&longest) && renewed > 1, "{longest} bytes, {renewed} rewrites");
+    assert!(
+        (8 << 20..9 << 20).contains(&max_changes_bytes) && rewrites > 1,
+        "{max_changes_bytes} bytes, {rewrites} rewrites"
+    );
     assert_eq!(state.load().unwrap().unwrap().1.snapshot(), live.snapshot());
     assert!(!dir.path().join("image-1").exists());
     drop(state);
@@ -339,11 +342,11 @@ fn checkpoint_size_estimate_is_a_close_upper_bound() {
         }
         let mut state = open(dir.path());
         state.replace(IDENTITY, &live.freeze()).unwrap();
-        let taken = state.usage().database;
+        let actual = state.usage().database;
         let estimate = space::checkpoint_bytes_of(&live.freeze());
         assert!(
-            (taken..taken * 3).contains(&estimate),
-            "{keys} values of {bytes} bytes: {taken} bytes on disk, estimated {estimate}"
+            (actual..actual * 3).contains(&estimate),
+            "{keys} values of {bytes} bytes: {actual} bytes on disk, estimated {estimate}"
         );
     }
 }
@@ -378,11 +381,11 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
     let relative = |path: PathBuf| path.strip_prefix(dir.path()).unwrap().to_owned();
     let files: Vec<PathBuf> = files.into_iter().chain(snapshots.map(relative)).collect();
     let mut random: u64 = 0x9E37_79B9_7F4A_7C15;
-    let mut kept = 0;
-    let mut refused = 0;
+    let mut successful_starts = 0;
+    let mut failed_starts = 0;
     for round in 0..FLIPS {
-        let at = tempfile::tempdir().unwrap();
-        let copied = at.path().join("image");
+        let scratch_dir = tempfile::tempdir().unwrap();
+        let copied = scratch_dir.path().join("image");
         copy(dir.path(), &copied);
         let file = copied.join(&files[round % files.len()]);
         let mut bytes = std::fs::read(&file).unwrap();
@@ -407,17 +410,17 @@ fn a_flipped_bit_gives_an_existing_state_or_an_error() {
             Ok(found) => {
                 let found = found.unwrap_or_else(|| panic!("{what}: no checkpoint was found"));
                 assert!(valid_states.contains(&found), "{what}: loaded a state that never existed");
-                kept += 1;
+                successful_starts += 1;
             }
             Err(error) => {
                 assert!(error.to_string().contains(&copied.display().to_string()), "{what}: {error}");
-                refused += 1;
+                failed_starts += 1;
             }
         }
     }
     assert!(
-        kept > 0 && refused > 0,
-        "both outcomes must occur, but {kept} starts succeeded and {refused} failed"
+        successful_starts > 0 && failed_starts > 0,
+        "both outcomes must occur, but {successful_starts} starts succeeded and {failed_starts} failed"
     );
 }
 

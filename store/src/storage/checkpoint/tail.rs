@@ -31,14 +31,14 @@ impl ChangesTail {
     /// that record's log position. Returns `None` if no data follows.
     pub(super) fn find(bytes: &[u8], offset: usize, applied: Position) -> Option<ChangesTail> {
         let rest = bytes.get(offset..).filter(|rest| !rest.is_empty())?;
-        let follows = |at: &usize| {
+        let is_later_record = |at: &usize| {
             rest.get(*at..)
                 .and_then(decode_first)
                 .is_some_and(|(record, _)| record.applied.index >= applied.index)
         };
         // First try the offset that the damaged record's length field points to, and then search.
-        let stated = body_length(rest).map(|length| HEADER_BYTES + length).filter(follows);
-        let next = stated.or_else(|| search(rest, applied).find(follows)).map(|at| offset + at);
+        let from_header = body_length(rest).map(|length| HEADER_BYTES + length).filter(is_later_record);
+        let next = from_header.or_else(|| search(rest, applied).find(is_later_record)).map(|at| offset + at);
         Some(ChangesTail { offset, bytes: rest.len(), next })
     }
 }
@@ -124,20 +124,20 @@ mod tests {
         let mut changes = ChangesFile::open(&path).unwrap();
         let mut machine = machine();
         let ends = [10, 300, 20].map(|bytes| push(&mut changes, &mut machine, bytes));
-        let whole = std::fs::read(&path).unwrap();
-        assert_eq!((tail(&path), whole.len()), (None, ends[2]));
+        let intact = std::fs::read(&path).unwrap();
+        assert_eq!((tail(&path), intact.len()), (None, ends[2]));
         for cut in [ends[1] + 1, ends[1] + 30, ends[2] - 1] {
-            std::fs::write(&path, &whole[..cut]).unwrap();
+            std::fs::write(&path, &intact[..cut]).unwrap();
             let torn = ChangesTail { offset: ends[1], bytes: cut - ends[1], next: None };
             assert_eq!(tail(&path), Some(torn), "cut at {cut}");
         }
         // Corrupt the second record's length, checksum or body. The third record must still be found.
         for at in [ends[0], ends[0] + 3, ends[0] + 10, ends[0] + 40, ends[1] - 1] {
-            let mut damaged = whole.clone();
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x10;
             std::fs::write(&path, &damaged).unwrap();
-            let found = ChangesTail { offset: ends[0], bytes: ends[2] - ends[0], next: Some(ends[1]) };
-            assert_eq!(tail(&path), Some(found), "byte {at}");
+            let expected = ChangesTail { offset: ends[0], bytes: ends[2] - ends[0], next: Some(ends[1]) };
+            assert_eq!(tail(&path), Some(expected), "byte {at}");
             assert!(std::fs::read(&path).unwrap() == damaged, "opening has changed the file");
         }
         let mut changes = ChangesFile::open(&path).unwrap();

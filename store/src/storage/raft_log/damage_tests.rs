@@ -30,13 +30,15 @@ fn copy(from: &Path) -> tempfile::TempDir {
 
 fn log_files(dir: &Path) -> Vec<PathBuf> {
     let mut files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    files.retain(|path| path.extension().is_some_and(|ending| ending == "raftlog" || ending == "rewrite"));
+    files.retain(|path| {
+        path.extension().is_some_and(|extension| extension == "raftlog" || extension == "rewrite")
+    });
     files.sort();
     files
 }
 
-fn is_appended(path: &Path) -> bool {
-    path.extension().is_some_and(|ending| ending == "raftlog")
+fn is_raftlog_file(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "raftlog")
 }
 
 /// Builds a log with several `.raftlog` and `.rewrite` files, as left by a member that shut down cleanly or
@@ -54,9 +56,9 @@ fn build_log(killed: bool) -> (tempfile::TempDir, LogModel) {
             execute(&mut log, call).unwrap();
         }
         let model = LogModel::from_log(&log);
-        let moved =
+        let has_rewritten_records =
             fs::metadata(dir.path().join("0000000000000001.rewrite")).is_ok_and(|file| file.len() > 100);
-        if !moved || log_files(dir.path()).len() < 5 {
+        if !has_rewritten_records || log_files(dir.path()).len() < 5 {
             continue;
         }
         if killed {
@@ -70,17 +72,17 @@ fn build_log(killed: bool) -> (tempfile::TempDir, LogModel) {
 
 /// Returns whether `recovered` has the same entries as `original`, except that some may be missing at the
 /// end.
-fn lacks_only_the_end(found: &LogModel, whole: &LogModel) -> bool {
-    found.truncated == whole.truncated && whole.entries.starts_with(&found.entries)
+fn is_prefix_of(recovered: &LogModel, original: &LogModel) -> bool {
+    recovered.truncated == original.truncated && original.entries.starts_with(&recovered.entries)
 }
 
 /// Flips one bit in every `stride`-th byte, one at a time. After each flip, opens the log and calls `check`
 /// with the result, the file and the byte offset.
-fn flip_bytes(dir: &Path, every: usize, mut check: impl FnMut(Result<EngineLog, LogError>, &Path, usize)) {
+fn flip_bytes(dir: &Path, stride: usize, mut check: impl FnMut(Result<EngineLog, LogError>, &Path, usize)) {
     let mut copied = copy(dir);
     for file in log_files(dir) {
         let bytes = fs::read(&file).unwrap();
-        for at in (0..bytes.len()).step_by(every) {
+        for at in (0..bytes.len()).step_by(stride) {
             let damaged = copied.path().join(file.file_name().unwrap());
             let mut changed = bytes.clone();
             changed[at] ^= 1 << (at % 8);
@@ -108,9 +110,9 @@ fn assert_error_locates_damage(error: &LogError, file: &Path, at: usize) {
 /// A process that was killed between a write and its sync leaves a complete record that a power loss could
 /// still remove. After the restart the member would acknowledge it, because it is in the log.
 #[test]
-fn a_start_syncs_the_last_file() {
+fn opening_the_log_syncs_its_last_file() {
     let (dir, _) = build_log(false);
-    let last = log_files(dir.path()).into_iter().rfind(|path| is_appended(path)).unwrap();
+    let last = log_files(dir.path()).into_iter().rfind(|path| is_raftlog_file(path)).unwrap();
     let disk = TestDisk::default();
     let _log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
     assert!(disk.was_synced_first(last.file_name().unwrap().to_str().unwrap()));
@@ -139,7 +141,7 @@ fn a_log_of_a_killed_member_reports_every_loss() {
             let torn = log.report().repairs.iter().any(|repair| repair.path == file && repair.torn);
             let harmless = found == model;
             assert!(harmless || torn, "byte {at} of {}: a silent loss", file.display());
-            assert!(lacks_only_the_end(&found, &model), "byte {at} of {}", file.display());
+            assert!(is_prefix_of(&found, &model), "byte {at} of {}", file.display());
         }
     });
 }
@@ -148,14 +150,18 @@ fn a_log_of_a_killed_member_reports_every_loss() {
 fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
     let (dir, model) = build_log(false);
     let files = log_files(dir.path());
-    let appended: Vec<&PathBuf> = files.iter().filter(|path| is_appended(path)).collect();
-    let (last, earlier) = appended.split_last().unwrap();
+    let raftlog_files: Vec<&PathBuf> = files.iter().filter(|path| is_raftlog_file(path)).collect();
+    let (last, earlier) = raftlog_files.split_last().unwrap();
     for file in earlier {
         let len = fs::metadata(file).unwrap().len();
         let copied = copy(dir.path());
-        let cut = copied.path().join(file.file_name().unwrap());
-        fs::File::options().write(true).open(&cut).unwrap().set_len(len - 1).unwrap();
-        assert_error_locates_damage(&open(copied.path()).err().unwrap(), &cut, usize::try_from(len).unwrap());
+        let truncated = copied.path().join(file.file_name().unwrap());
+        fs::File::options().write(true).open(&truncated).unwrap().set_len(len - 1).unwrap();
+        assert_error_locates_damage(
+            &open(copied.path()).err().unwrap(),
+            &truncated,
+            usize::try_from(len).unwrap(),
+        );
     }
     for file in &earlier[1..] {
         let copied = copy(dir.path());
@@ -167,12 +173,12 @@ fn a_truncated_or_missing_file_is_damage_unless_it_is_the_last_one() {
     // Truncate the last record. The report must show what remains and what was removed.
     let bytes = fs::read(last).unwrap();
     let copied = copy(dir.path());
-    let cut = copied.path().join(last.file_name().unwrap());
-    fs::write(&cut, &bytes[..bytes.len() - 1]).unwrap();
+    let truncated = copied.path().join(last.file_name().unwrap());
+    fs::write(&truncated, &bytes[..bytes.len() - 1]).unwrap();
     let log = open(copied.path()).unwrap();
     let [repair] = &log.report().repairs[..] else { panic!("{:?}", log.report()) };
     let end = repair.end.unwrap();
-    assert!(repair.torn && repair.path == cut && end + repair.dropped == bytes.len() as u64 - 1);
+    assert!(repair.torn && repair.path == truncated && end + repair.dropped == bytes.len() as u64 - 1);
     assert_eq!(LogModel::from_log(&log).entries, model.entries);
 }
 
@@ -186,7 +192,8 @@ fn missing_start_position_is_reported_as_damage() {
         log.append(vec![entry(index)], None, true).unwrap();
     }
     drop(log);
-    let files: Vec<PathBuf> = log_files(dir.path()).into_iter().filter(|path| is_appended(path)).collect();
+    let files: Vec<PathBuf> =
+        log_files(dir.path()).into_iter().filter(|path| is_raftlog_file(path)).collect();
     assert!(files.len() > 4);
     // The removed file held the log's start position, whose absence is the only sign of the loss.
     fs::remove_file(&files[0]).unwrap();

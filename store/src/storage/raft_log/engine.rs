@@ -28,7 +28,7 @@ use raft::eraftpb::{Entry, HardState};
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 
 use super::disk::{Disk, OsDisk, is_full};
-use super::files::{APPEND, LogFiles};
+use super::files::{APPEND_SUFFIX, LogFiles};
 use super::scan::{self, ScanReport};
 use super::{LogError, LogStore};
 use crate::state_machine::Position;
@@ -167,7 +167,7 @@ impl EngineLog {
 
     /// Returns whether `dir` contains a log, without opening or changing it.
     pub fn exists_in(dir: &Path) -> bool {
-        let is_log = |entry: fs::DirEntry| entry.file_name().to_string_lossy().ends_with(APPEND);
+        let is_log = |entry: fs::DirEntry| entry.file_name().to_string_lossy().ends_with(APPEND_SUFFIX);
         fs::read_dir(dir).is_ok_and(|entries| entries.flatten().any(is_log))
     }
 }
@@ -194,8 +194,8 @@ impl<D: Disk> EngineLog<D> {
             enable_log_recycle: false,
             ..Config::default()
         };
-        let fail = engine_error(&name);
-        let engine = Engine::open_with_file_system(config, Arc::new(files.clone())).map_err(&fail)?;
+        let to_error = engine_error(&name);
+        let engine = Engine::open_with_file_system(config, Arc::new(files.clone())).map_err(&to_error)?;
         let damaged =
             |what: &str| LogError::Damaged { path: name.clone(), offset: None, what: what.to_owned() };
         let generation = engine.raft_groups().into_iter().max().unwrap_or(0);
@@ -206,7 +206,7 @@ impl<D: Disk> EngineLog<D> {
             None => (HardState::default(), Position::default()),
             Some(bytes) => {
                 let truncated = decode_position(&bytes).ok_or_else(|| damaged("its start is unreadable"))?;
-                let hard_state = engine.get_message(generation, KEY_HARD).map_err(&fail)?;
+                let hard_state = engine.get_message(generation, KEY_HARD).map_err(&to_error)?;
                 (hard_state.unwrap_or_default(), truncated)
             }
         };
@@ -225,14 +225,14 @@ impl<D: Disk> EngineLog<D> {
                 bytes.try_into().map(u64::from_be_bytes).map_err(|_| damaged("its end is unreadable"))?
             }
         };
-        let needed = truncated.index < last;
-        if needed && span.is_none_or(|(first, end)| first > truncated.index + 1 || end < last) {
+        let has_entries = truncated.index < last;
+        if has_entries && span.is_none_or(|(first, end)| first > truncated.index + 1 || end < last) {
             return Err(damaged(&format!("entries are missing between {} and {last}", truncated.index + 1)));
         }
         let stale = StaleData {
             generations: engine.raft_groups().into_iter().filter(|&group| group < generation).collect(),
             before: span.and_then(|(first, end)| {
-                let start = if needed { truncated.index + 1 } else { end + 1 };
+                let start = if has_entries { truncated.index + 1 } else { end + 1 };
                 Some(start).filter(|&start| first < start)
             }),
         };
@@ -316,11 +316,11 @@ impl<D: Disk> EngineLog<D> {
     }
 
     fn check_synced(&self) -> Result<(), LogError> {
-        let failed = |failure: super::files::SyncFailure| LogError::Sync {
+        let to_error = |failure: super::files::SyncFailure| LogError::Sync {
             path: failure.path.display().to_string(),
             why: failure.why,
         };
-        self.files.failure().map_or(Ok(()), |failure| Err(failed(failure)))
+        self.files.failure().map_or(Ok(()), |failure| Err(to_error(failure)))
     }
 
     /// Writes a final record that holds only the hard state. Corruption of the last record is

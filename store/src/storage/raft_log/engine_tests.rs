@@ -9,14 +9,14 @@ fn entries(range: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
     range.map(|index| Entry { index, term, data: vec![7; 100].into(), ..Entry::default() }).collect()
 }
 
-fn indexes(entries: &[Entry]) -> Vec<(u64, u64)> {
+fn indexes_and_terms(entries: &[Entry]) -> Vec<(u64, u64)> {
     entries.iter().map(|entry| (entry.index, entry.term)).collect()
 }
 
 type LogCall = Box<dyn Fn(&mut dyn LogStore)>;
 
 /// Asserts that both logs return the same result for every query.
-fn assert_alike(engine: &EngineLog, mem: &MemLog) {
+fn assert_logs_match(engine: &EngineLog, mem: &MemLog) {
     assert_eq!(engine.truncated(), mem.truncated());
     assert_eq!(engine.last_index(), mem.last_index());
     assert_eq!(engine.installing(), mem.installing());
@@ -29,14 +29,17 @@ fn assert_alike(engine: &EngineLog, mem: &MemLog) {
     for from in [first, first.midpoint(last), last] {
         if from >= first && from <= last {
             let all = engine.entries(from, last + 1, u64::MAX).unwrap();
-            assert_eq!(indexes(&all), indexes(&mem.entries(from, last + 1, u64::MAX).unwrap()));
+            assert_eq!(
+                indexes_and_terms(&all),
+                indexes_and_terms(&mem.entries(from, last + 1, u64::MAX).unwrap())
+            );
             assert_eq!(engine.entries(from, last + 1, 0).unwrap().len(), 1);
         }
     }
 }
 
 #[test]
-fn the_log_on_disk_matches_the_log_in_memory_also_after_a_restart() {
+fn on_disk_log_matches_in_memory_log_across_restarts() {
     let dir = tempfile::tempdir().unwrap();
     let mut mem = MemLog::default();
     let hard = HardState { term: 2, vote: 1, commit: 5, ..HardState::default() };
@@ -56,12 +59,12 @@ fn the_log_on_disk_matches_the_log_in_memory_also_after_a_restart() {
     for step in steps {
         {
             let mut engine = EngineLog::open(dir.path()).unwrap();
-            assert_alike(&engine, &mem);
+            assert_logs_match(&engine, &mem);
             step(&mut engine);
             step(&mut mem);
-            assert_alike(&engine, &mem);
+            assert_logs_match(&engine, &mem);
         }
-        assert_alike(&EngineLog::open(dir.path()).unwrap(), &mem);
+        assert_logs_match(&EngineLog::open(dir.path()).unwrap(), &mem);
     }
 }
 
@@ -84,8 +87,8 @@ fn entries_that_were_replaced_do_not_come_back() {
     log.append(entries(4..=20, 2), None, true).unwrap();
     fill(&mut log, 21);
     log.compact(5).unwrap();
-    let moved = dir.path().join("0000000000000001.rewrite");
-    assert!(moved.metadata().unwrap().len() > 1000, "nothing was moved: the test is ineffective");
+    let rewrite_file = dir.path().join("0000000000000001.rewrite");
+    assert!(rewrite_file.metadata().unwrap().len() > 1000, "nothing was moved: the test is ineffective");
     log.append(entries(10..=11, 41), None, true).unwrap();
     fill(&mut log, 12);
     log.compact(12).unwrap();
@@ -103,7 +106,7 @@ fn entries_that_were_replaced_do_not_come_back() {
     drop(log);
     log = open();
     assert_eq!((log.truncated().index, log.last_index(), log.term(13).unwrap()), (12, 13, Some(42)));
-    assert_eq!(indexes(&log.entries(13, 14, u64::MAX).unwrap()), [(13, 42)]);
+    assert_eq!(indexes_and_terms(&log.entries(13, 14, u64::MAX).unwrap()), [(13, 42)]);
 }
 
 /// The zeros let a record overwrite blocks that were already written, so its sync does not wait for the file

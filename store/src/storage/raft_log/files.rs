@@ -26,10 +26,10 @@ use raft_engine::env::{FileSystem, Handle, Permission, WriteExt};
 use super::disk::{Disk, is_full};
 
 /// The suffix of files to which new records are appended.
-pub(super) const APPEND: &str = ".raftlog";
+pub(super) const APPEND_SUFFIX: &str = ".raftlog";
 /// The suffix of files to which records from old files are moved.
-pub(super) const REWRITE: &str = ".rewrite";
-const SPARE: &str = ".spare";
+pub(super) const REWRITE_SUFFIX: &str = ".rewrite";
+const SPARE_SUFFIX: &str = ".spare";
 /// The maximum number of spare files.
 const MAX_SPARES: usize = 4;
 /// Zeros to fill reserved space with.
@@ -70,7 +70,7 @@ impl<D: Disk> LogFiles<D> {
         let mut spares = BTreeMap::new();
         for entry in std::fs::read_dir(dir)? {
             let path = entry?.path();
-            if let Some(number) = file_number(&path, SPARE) {
+            if let Some(number) = file_number(&path, SPARE_SUFFIX) {
                 spares.insert(number, path);
             }
         }
@@ -96,11 +96,11 @@ impl<D: Disk> LogFiles<D> {
     /// Removes the spare files. Returns whether any were removed.
     pub(super) fn drop_spares(&self) -> bool {
         let spares = std::mem::take(&mut *self.0.spares.lock());
-        let mut any = false;
+        let mut removed_any = false;
         for path in spares.into_values() {
-            any |= self.0.disk.remove(&path).is_ok();
+            removed_any |= self.0.disk.remove(&path).is_ok();
         }
-        any
+        removed_any
     }
 }
 
@@ -111,7 +111,7 @@ impl<D: Disk> FilesState<D> {
 
     /// Renames a spare file to the new file `path`, if a suitable one exists.
     fn reuse(&self, path: &Path) -> io::Result<()> {
-        let Some(number) = file_number(path, APPEND) else { return Ok(()) };
+        let Some(number) = file_number(path, APPEND_SUFFIX) else { return Ok(()) };
         let mut spares = self.spares.lock();
         while let Some((old, spare)) = spares.pop_first() {
             if old < number {
@@ -154,9 +154,9 @@ impl<D: Disk> FileSystem for LogFiles<D> {
     fn delete<P: AsRef<Path>>(&self, path: P) -> io::Result<()> {
         let path = path.as_ref();
         let mut spares = self.0.spares.lock();
-        match file_number(path, APPEND) {
+        match file_number(path, APPEND_SUFFIX) {
             Some(number) if spares.len() < MAX_SPARES => {
-                let spare = self.0.dir.join(format!("{number:016}{SPARE}"));
+                let spare = self.0.dir.join(format!("{number:016}{SPARE_SUFFIX}"));
                 self.0.disk.rename(path, &spare)?;
                 spares.insert(number, spare);
             }
@@ -240,7 +240,7 @@ impl<D: Disk> Write for FileCursor<D> {
         files.disk.write_at(file, bytes, self.offset as u64)?;
         let is_header = self.offset == 0;
         self.offset += bytes.len();
-        if is_header || file_number(path, REWRITE).is_some() {
+        if is_header || file_number(path, REWRITE_SUFFIX).is_some() {
             self.handle.sync()?;
         }
         Ok(bytes.len())
@@ -279,7 +279,7 @@ impl<D: Disk> WriteExt for FileCursor<D> {
     fn allocate(&mut self, offset: usize, size: usize) -> io::Result<()> {
         match self.handle.reserve(offset as u64, size as u64) {
             Err(error) if is_full(&error) => Ok(()),
-            taken => taken,
+            result => result,
         }
     }
 }

@@ -14,7 +14,7 @@ pub struct MemLog {
     appends_started: u64,
     /// The number of appends that are synced. It lags only while the simulated disk stalls.
     appends_synced: u64,
-    stalls: bool,
+    is_stalled: bool,
 }
 
 #[derive(Debug, Clone, Default)]
@@ -39,9 +39,9 @@ impl MemLog {
     }
 
     /// Starts or ends a simulated disk stall. Appends made during a stall are synced when it ends.
-    pub fn stall(&mut self, stalls: bool) {
-        self.stalls = stalls;
-        if !stalls {
+    pub fn stall(&mut self, is_stalled: bool) {
+        self.is_stalled = is_stalled;
+        if !is_stalled {
             self.synced = self.current.clone();
             self.appends_synced = self.appends_started;
         }
@@ -106,7 +106,7 @@ impl LogStore for MemLog {
         if sync {
             self.appends_started += 1;
             // This syncs the append unless the disk is stalled.
-            self.stall(self.stalls);
+            self.stall(self.is_stalled);
         }
         Ok(())
     }
@@ -130,7 +130,7 @@ impl LogStore for MemLog {
         }
         self.current.hard_state.commit = self.current.hard_state.commit.min(position.index);
         self.appends_started += 1;
-        self.stall(self.stalls);
+        self.stall(self.is_stalled);
         Ok(())
     }
 

@@ -31,7 +31,7 @@ pub(super) enum LogOperation {
     /// The entries, the hard state, and whether to sync.
     Append(Vec<Entry>, Option<HardState>, bool),
     Reset(Position),
-    Mark(Option<Position>),
+    MarkInstall(Option<Position>),
     Compact(u64),
 }
 
@@ -55,7 +55,7 @@ impl LogModel {
                 self.installing = None;
                 self.hard_state.commit = self.hard_state.commit.min(position.index);
             }
-            LogOperation::Mark(position) => self.installing = *position,
+            LogOperation::MarkInstall(position) => self.installing = *position,
             LogOperation::Compact(index) => {
                 if let Some(entry) = self.entries.iter().find(|entry| entry.index == *index) {
                     self.truncated = Position { index: *index, term: entry.term };
@@ -84,7 +84,7 @@ pub(super) fn execute<D: super::disk::Disk>(
     match call.clone() {
         LogOperation::Append(entries, hard_state, sync) => log.append(entries, hard_state.as_ref(), sync),
         LogOperation::Reset(position) => log.reset(position, None),
-        LogOperation::Mark(position) => log.mark_install(position),
+        LogOperation::MarkInstall(position) => log.mark_install(position),
         LogOperation::Compact(index) => log.compact(index),
     }
 }
@@ -105,10 +105,10 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
                 if kind < 15 {
                     LogOperation::Reset(position)
                 } else {
-                    LogOperation::Mark(None)
+                    LogOperation::MarkInstall(None)
                 }
             }
-            (None, 0) => LogOperation::Mark(Some(Position { index: last + rng.below(5), term })),
+            (None, 0) => LogOperation::MarkInstall(Some(Position { index: last + rng.below(5), term })),
             (_, 1..=4) if !model.entries.is_empty() => {
                 LogOperation::Compact(model.truncated.index + 1 + rng.below(model.entries.len() as u64))
             }
@@ -120,9 +120,9 @@ pub(super) fn workload(seed: u64, length: usize) -> Vec<LogOperation> {
             }
             (_, kind) => {
                 // Entries of a new leader replace the last ones.
-                let back = if kind == 9 { rng.below(model.entries.len() as u64 + 1) } else { 0 };
-                term += u64::from(back > 0);
-                let from = last + 1 - back;
+                let overwritten = if kind == 9 { rng.below(model.entries.len() as u64 + 1) } else { 0 };
+                term += u64::from(overwritten > 0);
+                let from = last + 1 - overwritten;
                 let size = usize::try_from(rng.below(900)).unwrap();
                 let entry = |index| Entry { index, term, data: vec![b'v'; size].into(), ..Entry::default() };
                 let entries: Vec<Entry> = (from..=from + rng.below(3)).map(entry).collect();
@@ -141,7 +141,7 @@ struct ExpectedLog {
     /// The number of disk calls that had been made when the log operation returned.
     disk_calls: usize,
     /// The content of the log at that time.
-    now: LogModel,
+    current: LogModel,
     /// The content of the log without any unsynced hard state.
     synced: LogModel,
 }
@@ -151,21 +151,24 @@ struct ExpectedLog {
 fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> {
     let open = || EngineLog::open_on(disk.clone(), dir, SIZES).unwrap();
     let mut log = open();
-    let mut steps =
-        vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
+    let mut steps = vec![ExpectedLog {
+        disk_calls: disk.calls(),
+        current: LogModel::default(),
+        synced: LogModel::default(),
+    }];
     for (number, call) in calls.iter().enumerate() {
         execute(&mut log, call).unwrap();
-        let mut now = steps[number].now.clone();
-        now.apply(call);
+        let mut current = steps[number].current.clone();
+        current.apply(call);
         let unsynced = matches!(call, LogOperation::Append(entries, _, false) if entries.is_empty());
-        let synced = if unsynced { steps[number].synced.clone() } else { now.clone() };
-        assert_eq!(LogModel::from_log(&log), now);
+        let synced = if unsynced { steps[number].synced.clone() } else { current.clone() };
+        assert_eq!(LogModel::from_log(&log), current);
         if number % 40 == 39 {
             drop(log);
             log = open();
-            assert_eq!(LogModel::from_log(&log), now, "the log changed when it was reopened");
+            assert_eq!(LogModel::from_log(&log), current, "the log changed when it was reopened");
         }
-        steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
+        steps.push(ExpectedLog { disk_calls: disk.calls(), current, synced });
     }
     steps
 }
@@ -175,11 +178,12 @@ fn run(disk: &TestDisk, dir: &Path, calls: &[LogOperation]) -> Vec<ExpectedLog> 
 fn check(disk: &TestDisk, steps: &[ExpectedLog], calls: usize, survives: &mut dyn FnMut() -> bool) {
     let dir = temp_dir();
     disk.simulate_power_loss(calls, dir.path(), survives);
-    let checked = std::thread::scope(|scope| scope.spawn(|| check_layout(dir.path(), steps, calls)).join());
+    let checked =
+        std::thread::scope(|scope| scope.spawn(|| check_recovered_log(dir.path(), steps, calls)).join());
     checked.unwrap_or_else(|_| panic!("after {calls} calls, see above"));
 }
 
-fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
+fn check_recovered_log(dir: &Path, steps: &[ExpectedLog], calls: usize) {
     let mut log =
         EngineLog::open_on(OsDisk, dir, SIZES).unwrap_or_else(|error| panic!("after {calls} calls: {error}"));
     let found = LogModel::from_log(&log);
@@ -187,17 +191,17 @@ fn check_layout(dir: &Path, steps: &[ExpectedLog], calls: usize) {
     let next = done.map_or(0, |done| done + 1);
     let mut allowed = Vec::new();
     if let Some(done) = done {
-        allowed.extend([&steps[done].synced, &steps[done].now]);
+        allowed.extend([&steps[done].synced, &steps[done].current]);
     }
-    allowed.extend(steps.get(next).map(|step| &step.now));
+    allowed.extend(steps.get(next).map(|step| &step.current));
     let blank = LogModel::default();
     if done.is_none() {
         allowed.push(&blank);
     }
     if !allowed.contains(&&found) {
-        let brief = |model: &LogModel| (model.truncated, model.last(), model.hard_state.clone());
-        let allowed: Vec<_> = allowed.into_iter().map(brief).collect();
-        panic!("after {calls} calls: found {:?}, allowed {allowed:?}", brief(&found));
+        let summarize = |model: &LogModel| (model.truncated, model.last(), model.hard_state.clone());
+        let allowed: Vec<_> = allowed.into_iter().map(summarize).collect();
+        panic!("after {calls} calls: found {:?}, allowed {allowed:?}", summarize(&found));
     }
     // The log can be written to again.
     let next = Entry { index: log.last_index() + 1, term: 99, ..Entry::default() };
@@ -271,9 +275,9 @@ fn a_write_to_a_full_disk_changes_nothing_and_can_be_retried() {
         let mut refused = 0;
         for call in &calls {
             disk.set_free_bytes(Some(free_bytes));
-            let first = execute(&mut log, call);
-            if first.is_err() {
-                assert!(matches!(first, Err(LogError::NoSpace { .. })), "{first:?}");
+            let first_attempt = execute(&mut log, call);
+            if first_attempt.is_err() {
+                assert!(matches!(first_attempt, Err(LogError::NoSpace { .. })), "{first_attempt:?}");
                 refused += 1;
                 assert_eq!(LogModel::from_log(&log), model, "a refused write has changed something");
                 assert!(execute(&mut log, call).is_err(), "the retry must fail while the disk is still full");
@@ -297,30 +301,33 @@ fn a_write_to_a_full_disk_waits_for_space_and_survives_a_power_loss() {
     let disk = TestDisk::default();
     let dir = temp_dir();
     let mut log = EngineLog::open_on(disk.clone(), dir.path(), SIZES).unwrap();
-    let asked = std::sync::Arc::new(parking_lot::Mutex::new(0));
-    let free = disk.clone();
-    let count = std::sync::Arc::clone(&asked);
+    let handler_calls = std::sync::Arc::new(parking_lot::Mutex::new(0));
+    let handler_disk = disk.clone();
+    let count = std::sync::Arc::clone(&handler_calls);
     log.when_full(Box::new(move || {
         let mut count = count.lock();
         *count += 1;
         // There is enough space at the third attempt.
-        free.set_free_bytes(if *count % 3 == 0 { None } else { Some(10) });
+        handler_disk.set_free_bytes(if *count % 3 == 0 { None } else { Some(10) });
         true
     }));
-    let mut steps =
-        vec![ExpectedLog { disk_calls: disk.calls(), now: LogModel::default(), synced: LogModel::default() }];
+    let mut steps = vec![ExpectedLog {
+        disk_calls: disk.calls(),
+        current: LogModel::default(),
+        synced: LogModel::default(),
+    }];
     for call in workload(6, 60) {
         disk.set_free_bytes(Some(200));
         execute(&mut log, &call).unwrap();
         let last = steps.last().unwrap();
-        let mut now = last.now.clone();
-        now.apply(&call);
+        let mut current = last.current.clone();
+        current.apply(&call);
         let unsynced = matches!(&call, LogOperation::Append(entries, _, false) if entries.is_empty());
-        let synced = if unsynced { last.synced.clone() } else { now.clone() };
-        assert_eq!(LogModel::from_log(&log), now);
-        steps.push(ExpectedLog { disk_calls: disk.calls(), now, synced });
+        let synced = if unsynced { last.synced.clone() } else { current.clone() };
+        assert_eq!(LogModel::from_log(&log), current);
+        steps.push(ExpectedLog { disk_calls: disk.calls(), current, synced });
     }
-    assert!(*asked.lock() > 20);
+    assert!(*handler_calls.lock() > 20);
     let mut rng = SeededRng(7);
     for at in (0..=disk.calls()).step_by(3) {
         check(&disk, &steps, at, &mut || rng.below(2) == 0);

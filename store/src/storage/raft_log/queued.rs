@@ -34,7 +34,7 @@ pub struct QueuedLog<D: Disk = OsDisk> {
     truncated: Position,
     last: u64,
     installing: Option<Position>,
-    recent: Cache,
+    cache: Cache,
     /// The appends that are not durable yet. Each item holds the append's number and the lowest entry index
     /// in that append or any later one.
     unsynced: VecDeque<(u64, u64)>,
@@ -50,7 +50,7 @@ enum LogWrite {
     SetHardState(HardState),
     Compact(u64),
     Shrink,
-    Mark(Option<Position>),
+    MarkInstall(Option<Position>),
     Reset(Reset),
 }
 
@@ -116,7 +116,7 @@ impl<D: Disk> QueuedLog<D> {
             truncated,
             last,
             installing,
-            recent: Cache::default(),
+            cache: Cache::default(),
             unsynced: VecDeque::new(),
             progress,
             writes,
@@ -147,7 +147,7 @@ impl<D: Disk> QueuedLog<D> {
         self.truncated = position;
         self.last = position.index;
         self.installing = None;
-        self.recent = Cache::default();
+        self.cache = Cache::default();
         self.hard_state_dirty = false;
         self.unsynced.push_back((number, position.index + 1));
         // The new generation is not on disk yet, but the cache serves its entries until they are written.
@@ -183,11 +183,11 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     }
 
     fn appends_synced(&mut self) -> Result<u64, LogError> {
-        let saved = self.progress.synced()?;
-        while self.unsynced.front().is_some_and(|(number, _)| *number <= saved) {
+        let synced = self.progress.synced()?;
+        while self.unsynced.front().is_some_and(|(number, _)| *number <= synced) {
             self.unsynced.pop_front();
         }
-        Ok(saved)
+        Ok(synced)
     }
 
     fn hard_state(&self) -> HardState {
@@ -203,7 +203,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     }
 
     fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError> {
-        match self.recent.iter_from(index).next() {
+        match self.cache.iter_from(index).next() {
             Some(entry) => Ok(Some(entry.term)),
             None => self.reader.term(index),
         }
@@ -212,8 +212,8 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError> {
         let mut entries = Vec::new();
         let mut from = from;
-        if self.recent.iter_from(from).next().is_none() {
-            let disk_to = self.recent.first().map_or(to, |first| first.min(to));
+        if self.cache.iter_from(from).next().is_none() {
+            let disk_to = self.cache.first().map_or(to, |first| first.min(to));
             entries = self.reader.entries(from, disk_to, max_bytes)?;
             from += entries.len() as u64;
             if from < disk_to {
@@ -222,7 +222,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         }
         let mut bytes: u64 = entries.iter().map(|entry| u64::from(entry.compute_size())).sum();
         let count = usize::try_from(to - from).unwrap_or(usize::MAX);
-        for entry in self.recent.iter_from(from).take(count) {
+        for entry in self.cache.iter_from(from).take(count) {
             bytes += u64::from(entry.compute_size());
             if bytes > max_bytes && !entries.is_empty() {
                 break;
@@ -252,7 +252,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
         }
         self.unsynced.push_back((number, first));
         self.last = entries.last().map_or(self.last, |last| last.index);
-        self.recent.add(entries.clone(), self.first_unsynced());
+        self.cache.add(entries.clone(), self.first_unsynced());
         let hard_state = self.take_dirty_hard_state();
         let bytes = entries.iter().map(|entry| entry.data.len()).sum();
         self.enqueue(LogWrite::Append(Append { number, entries, hard_state, bytes }));
@@ -265,7 +265,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
 
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError> {
         self.installing = position;
-        self.enqueue(LogWrite::Mark(position));
+        self.enqueue(LogWrite::MarkInstall(position));
         Ok(())
     }
 
@@ -282,7 +282,7 @@ impl<D: Disk> LogStore for QueuedLog<D> {
     fn compact(&mut self, index: u64) -> Result<(), LogError> {
         if let Some(term) = self.term(index)?.filter(|_| index > self.truncated.index) {
             self.truncated = Position { index, term };
-            self.recent.drop_to(index);
+            self.cache.drop_to(index);
             self.enqueue(LogWrite::Compact(index));
         }
         Ok(())
@@ -341,7 +341,7 @@ impl<D: Disk> LogWriter<D> {
                 }
             }
             LogWrite::Shrink => self.log.shrink(),
-            LogWrite::Mark(position) => self.log.mark_install(position)?,
+            LogWrite::MarkInstall(position) => self.log.mark_install(position)?,
             LogWrite::Reset(Reset { number, position, hard_state, is_install }) => {
                 if is_install {
                     self.log.mark_install(Some(position))?;

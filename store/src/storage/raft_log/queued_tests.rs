@@ -21,7 +21,7 @@ fn write(log: &mut QueuedLog, all: bool) {
     assert!(log.appends_synced().unwrap() == log.appends_started() || !all);
 }
 
-fn assert_alike(log: &QueuedLog, model: &MemLog) {
+fn assert_logs_match(log: &QueuedLog, model: &MemLog) {
     let first = model.truncated().index + 1;
     let last = model.last_index();
     assert_eq!((log.truncated(), log.last_index()), (model.truncated(), last));
@@ -63,28 +63,28 @@ fn queued_entries_are_readable_before_they_reach_the_disk() {
         let from = from.max(first);
         let count = random_below(3) * random_below(if term % 50 == 0 { 3000 } else { 9 });
         let hard_state = HardState { term, commit: from - 1, ..HardState::default() };
-        let is_synced = random_below(2) == 0;
-        let compacts = random_below(20) == 0;
-        let resets = random_below(60) == 0;
-        let restarts = random_below(40) == 0;
+        let sync = random_below(2) == 0;
+        let should_compact = random_below(20) == 0;
+        let should_reset = random_below(60) == 0;
+        let should_restart = random_below(40) == 0;
         // 0 performs no queued write, 1 performs the next one, and 2 performs all of them.
         let writes = random_below(6).saturating_sub(3);
         for log in [&mut log as &mut dyn LogStore, &mut model] {
-            log.append(entries(from..from + count, term), Some(&hard_state), is_synced).unwrap();
-            if compacts {
+            log.append(entries(from..from + count, term), Some(&hard_state), sync).unwrap();
+            if should_compact {
                 log.compact(first.midpoint(log.last_index()).max(first - 1)).unwrap();
             }
-            if resets {
+            if should_reset {
                 log.reset(Position { index: last + 5, term }, None).unwrap();
             }
         }
-        if restarts {
+        if should_restart {
             drop(log);
             log = open(dir.path());
         } else if writes > 0 {
             write(&mut log, writes > 1);
         }
-        assert_alike(&log, &model);
+        assert_logs_match(&log, &model);
     }
 }
 

@@ -13,11 +13,11 @@
 //! records in a recycled file have a different signature, so they are not mistaken for current ones.
 
 /// Length of a record's header.
-const RECORD_HEADER: usize = 16;
-const CHECKSUM: usize = 4;
+const RECORD_HEADER_BYTES: usize = 16;
+const CHECKSUM_BYTES: usize = 4;
 const MAGIC: &[u8] = b"RAFT-LOG-FILE-HEADER-9986AB3E47F320B394C8E84916EB0ED5";
 /// The length of a file's header in version 2. The header of version 1 is shorter.
-pub(super) const FILE_HEADER: usize = MAGIC.len() + 16;
+pub(super) const FILE_HEADER_BYTES: usize = MAGIC.len() + 16;
 /// The search for records after a damaged one reads at most this many bytes for each byte of the file. Only a
 /// crafted file has enough plausible record headers to reach the limit.
 const SEARCH_FACTOR: usize = 64;
@@ -53,26 +53,26 @@ pub(super) enum Remainder {
 /// Parses and verifies the contents of the log file whose sequence number is `number`.
 pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
     let (mut end, signature) = match file_header(bytes) {
-        Ok((len, true)) => (len, low_half(number)),
+        Ok((len, true)) => (len, file_signature(number)),
         Ok((len, false)) => (len, 0),
-        Err(flaw) => {
-            let remainder = remainder(bytes, 0, low_half(number));
-            return FileContent { records: 0, end: 0, parse_error: Some(flaw), remainder };
+        Err(reason) => {
+            let remainder = remainder(bytes, 0, file_signature(number));
+            return FileContent { records: 0, end: 0, parse_error: Some(reason), remainder };
         }
     };
     let mut records = 0;
     while end < bytes.len() {
-        match record(&bytes[end..]) {
+        match verify_record(&bytes[end..]) {
             Ok(found) if found.signature == signature => {
                 end += found.len;
                 records += 1;
             }
             other => {
-                let flaw = other.err().unwrap_or("the checksum of its footer does not match");
+                let reason = other.err().unwrap_or("the checksum of its footer does not match");
                 return FileContent {
                     records,
                     end,
-                    parse_error: Some(flaw),
+                    parse_error: Some(reason),
                     remainder: remainder(bytes, end, signature),
                 };
             }
@@ -82,7 +82,7 @@ pub(super) fn read(bytes: &[u8], number: u64) -> FileContent {
 }
 
 /// Returns the signature of the records in file `number`, which is the low 32 bits of that number.
-fn low_half(number: u64) -> u32 {
+fn file_signature(number: u64) -> u32 {
     let [.., a, b, c, d] = number.to_be_bytes();
     u32::from_be_bytes([a, b, c, d])
 }
@@ -92,7 +92,7 @@ fn file_header(bytes: &[u8]) -> Result<(usize, bool), &'static str> {
     let rest = bytes.strip_prefix(MAGIC).ok_or("it does not start with the header of a raft log file")?;
     match (number_at(rest, 0), number_at(rest, 8)) {
         (Some(1), _) => Ok((MAGIC.len() + 8, false)),
-        (Some(2), Some(0)) => Ok((FILE_HEADER, true)),
+        (Some(2), Some(0)) => Ok((FILE_HEADER_BYTES, true)),
         _ => Err("its version is unknown"),
     }
 }
@@ -103,10 +103,10 @@ struct CompleteRecord {
 }
 
 /// Checks the record at the beginning of `bytes`.
-fn record(bytes: &[u8]) -> Result<CompleteRecord, &'static str> {
-    let (footer, len) = frame(bytes).ok_or("the header of a record is invalid")?;
+fn verify_record(bytes: &[u8]) -> Result<CompleteRecord, &'static str> {
+    let (footer, len) = parse_record_header(bytes).ok_or("the header of a record is invalid")?;
     let signature = checksum(&bytes[footer..len]);
-    let entries = &bytes[RECORD_HEADER..footer];
+    let entries = &bytes[RECORD_HEADER_BYTES..footer];
     if !entries.is_empty() && checksum(entries) != 0 {
         return Err("the checksum of its entries does not match");
     }
@@ -115,23 +115,23 @@ fn record(bytes: &[u8]) -> Result<CompleteRecord, &'static str> {
 
 /// Parses the record header at the start of `bytes`. Returns the footer's offset and the record's length. A
 /// compressed record is invalid, because Weft never compresses entries.
-fn frame(bytes: &[u8]) -> Option<(usize, usize)> {
+fn parse_record_header(bytes: &[u8]) -> Option<(usize, usize)> {
     let len = number_at(bytes, 0)?;
     let footer = number_at(bytes, 8)?;
     let (len, compression) = (usize::try_from(len >> 8).ok()?, len & 0xff);
     let footer = usize::try_from(footer).ok()?;
-    let entries = footer.checked_sub(RECORD_HEADER)?;
+    let entries = footer.checked_sub(RECORD_HEADER_BYTES)?;
     let sane = compression == 0
         && len <= bytes.len()
-        && len.checked_sub(footer)? > CHECKSUM
-        && (entries == 0 || entries > CHECKSUM);
+        && len.checked_sub(footer)? > CHECKSUM_BYTES
+        && (entries == 0 || entries > CHECKSUM_BYTES);
     sane.then_some((footer, len))
 }
 
 /// Returns the XOR of the block's computed CRC-32 and the one stored in its last four bytes. For an intact
 /// block, the result is the signature, or 0 if the block is unsigned.
 fn checksum(block: &[u8]) -> u32 {
-    let (data, stored) = block.split_at(block.len() - CHECKSUM);
+    let (data, stored) = block.split_at(block.len() - CHECKSUM_BYTES);
     let stored = stored.iter().rev().fold(0, |sum, &byte| sum << 8 | u32::from(byte));
     crc32fast::hash(data) ^ stored
 }
@@ -149,11 +149,11 @@ fn remainder(bytes: &[u8], end: usize, signature: u32) -> Remainder {
     if rest.iter().all(|&byte| byte == 0) {
         return Remainder::Zeros;
     }
-    let mut old = false;
+    let mut has_recycled_records = false;
     let mut budget = bytes.len().saturating_mul(SEARCH_FACTOR);
     // The record that begins at `end` itself is already known to be damaged.
     for at in 1..rest.len() {
-        let Some((footer, len)) = frame(&rest[at..]) else { continue };
+        let Some((footer, len)) = parse_record_header(&rest[at..]) else { continue };
         if budget < len {
             // The search limit is reached. This may be a record, so the file must not be truncated here.
             return Remainder::Record(end + at);
@@ -164,9 +164,13 @@ fn remainder(bytes: &[u8], end: usize, signature: u32) -> Remainder {
             return Remainder::Record(end + at);
         }
         // An earlier use of the file had a lower number.
-        old |= found < signature && record(&rest[at..]).is_ok();
+        has_recycled_records |= found < signature && verify_record(&rest[at..]).is_ok();
     }
-    if old && frame(rest).is_none() { Remainder::Recycled } else { Remainder::Partial }
+    if has_recycled_records && parse_record_header(rest).is_none() {
+        Remainder::Recycled
+    } else {
+        Remainder::Partial
+    }
 }
 
 #[cfg(test)]
@@ -185,10 +189,10 @@ mod tests {
 
     fn add(bytes: &mut Vec<u8>, entries: &[u8], signature: u32) {
         let footer = [1, 2, 3, 4];
-        let block = if entries.is_empty() { 0 } else { entries.len() + CHECKSUM };
-        let len = RECORD_HEADER + block + footer.len() + CHECKSUM;
+        let block = if entries.is_empty() { 0 } else { entries.len() + CHECKSUM_BYTES };
+        let len = RECORD_HEADER_BYTES + block + footer.len() + CHECKSUM_BYTES;
         bytes.extend(((len as u64) << 8).to_be_bytes());
-        bytes.extend(((RECORD_HEADER + block) as u64).to_be_bytes());
+        bytes.extend(((RECORD_HEADER_BYTES + block) as u64).to_be_bytes());
         if !entries.is_empty() {
             bytes.extend(entries);
             bytes.extend(crc32fast::hash(entries).to_le_bytes());
@@ -198,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn whole_records_are_counted_in_both_versions() {
+    fn complete_records_are_counted_in_both_versions() {
         for (version, signature) in [(1, 0), (2, 7)] {
             let mut bytes = file(version);
             add(&mut bytes, b"entries", signature);

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 
 use super::LogError;
 use super::disk::Disk;
-use super::files::{APPEND, LogFiles, REWRITE, file_number};
-use super::record::{FILE_HEADER, FileContent, Remainder, read};
+use super::files::{APPEND_SUFFIX, LogFiles, REWRITE_SUFFIX, file_number};
+use super::record::{FILE_HEADER_BYTES, FileContent, Remainder, read};
 
 /// Describes data that the scan removed from the end of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub struct ScanReport {
 /// [`LogError::Damaged`] with the file and the position, or [`LogError::Io`].
 pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError> {
     let mut report = ScanReport::default();
-    let rewritten = read_files(files, REWRITE)?;
+    let rewritten = read_files(files, REWRITE_SUFFIX)?;
     // After a crash, files that were created but never received a record may follow the last file in use.
     let last_used = rewritten.iter().rposition(|file| !file.is_empty()).unwrap_or(0);
     for (at, file) in rewritten.iter().enumerate().rev() {
@@ -54,7 +54,7 @@ pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError
             file.remove(files, &mut report)?;
         }
     }
-    let appended = read_files(files, APPEND)?;
+    let appended = read_files(files, APPEND_SUFFIX)?;
     for files_of_queue in [&rewritten[..rewritten.len().min(last_used + 1)], &appended] {
         let Some((last, earlier)) = files_of_queue.split_last() else { continue };
         if let Some(file) = earlier.iter().find(|file| file.content.parse_error.is_some()) {
@@ -63,8 +63,8 @@ pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError
         report.records += files_of_queue.iter().map(|file| file.content.records).sum::<usize>();
         last.repair(files, &mut report)?;
     }
-    let ends = appended.iter().rfind(|file| file.content.end > 0);
-    report.end = ends.map(|file| (file.path.clone(), file.content.end as u64));
+    let last_file = appended.iter().rfind(|file| file.content.end > 0);
+    report.end = last_file.map(|file| (file.path.clone(), file.content.end as u64));
     Ok(report)
 }
 
@@ -110,8 +110,8 @@ impl LogFile {
     }
 
     fn damaged(&self, why: &str) -> LogError {
-        let flaw = self.content.parse_error.unwrap_or("there is data after its last record");
-        let what = format!("{flaw}; a crash cannot have caused that, because {why}");
+        let problem = self.content.parse_error.unwrap_or("there is data after its last record");
+        let what = format!("{problem}; a crash cannot have caused that, because {why}");
         LogError::Damaged {
             path: self.path.display().to_string(),
             offset: Some(self.content.end as u64),
@@ -127,7 +127,7 @@ impl LogFile {
             return Err(self.damaged(&format!("an intact record follows at byte {at}")));
         }
         if end == 0 {
-            if self.len > FILE_HEADER as u64 {
+            if self.len > FILE_HEADER_BYTES as u64 {
                 return Err(
                     self.damaged("the first record is written only after the header of the file is on disk")
                 );

@@ -42,7 +42,7 @@ struct DiskState {
     ops: Vec<DiskOp>,
     /// Maps each file name to the file's number, which acts as an inode number.
     names: BTreeMap<String, usize>,
-    files: usize,
+    file_count: usize,
     free_bytes: Option<u64>,
     sync_fails: bool,
 }
@@ -123,14 +123,14 @@ impl TestDisk {
                 DiskOp::Link { .. } | DiskOp::Rename { .. } | DiskOp::Unlink { .. } => {
                     unsynced.push(op.clone());
                 }
-                DiskOp::SyncDir => unsynced.drain(..).for_each(|op| apply_name(&mut names, &op)),
+                DiskOp::SyncDir => unsynced.drain(..).for_each(|op| apply_directory_op(&mut names, &op)),
                 DiskOp::Write { file, .. } | DiskOp::SetLen { file, .. } => {
                     files[*file].unsynced.push(op.clone());
                 }
                 DiskOp::Sync { file } => files[*file].apply_unsynced(&mut || true),
             }
         }
-        unsynced.iter().take_while(|_| survives()).for_each(|op| apply_name(&mut names, op));
+        unsynced.iter().take_while(|_| survives()).for_each(|op| apply_directory_op(&mut names, op));
         for file in &mut files {
             file.apply_unsynced(survives);
         }
@@ -149,8 +149,8 @@ impl TestDisk {
         let number = if let Some(&number) = state.names.get(&name) {
             number
         } else {
-            let number = state.files;
-            state.files += 1;
+            let number = state.file_count;
+            state.file_count += 1;
             state.names.insert(name.clone(), number);
             state.ops.push(DiskOp::Link { name, file: number });
             number
@@ -187,22 +187,22 @@ impl SimulatedFile {
         let mut rest = bytes;
         let mut at = offset;
         while !rest.is_empty() {
-            let fits =
+            let chunk_len =
                 usize::try_from(SECTOR - at % SECTOR).expect("the sector size fits in usize").min(rest.len());
             if survives() {
                 let start = usize::try_from(at).expect("test files are small");
-                if self.bytes.len() < start + fits {
-                    self.bytes.resize(start + fits, 0);
+                if self.bytes.len() < start + chunk_len {
+                    self.bytes.resize(start + chunk_len, 0);
                 }
-                self.bytes[start..start + fits].copy_from_slice(&rest[..fits]);
+                self.bytes[start..start + chunk_len].copy_from_slice(&rest[..chunk_len]);
             }
-            rest = &rest[fits..];
-            at += fits as u64;
+            rest = &rest[chunk_len..];
+            at += chunk_len as u64;
         }
     }
 }
 
-fn apply_name(names: &mut BTreeMap<String, usize>, op: &DiskOp) {
+fn apply_directory_op(names: &mut BTreeMap<String, usize>, op: &DiskOp) {
     match op {
         DiskOp::Link { name, file } => {
             names.insert(name.clone(), *file);
@@ -222,7 +222,7 @@ fn name(path: &Path) -> String {
     path.file_name().expect("the path must have a file name").to_string_lossy().into_owned()
 }
 
-fn full() -> io::Error {
+fn enospc() -> io::Error {
     io::Error::from_raw_os_error(nix::errno::Errno::ENOSPC as i32)
 }
 
@@ -264,15 +264,15 @@ impl Disk for TestDisk {
     }
 
     fn write_at(&self, file: &TestFile, bytes: &[u8], offset: u64) -> io::Result<()> {
-        let fits = {
+        let writable = {
             let mut state = self.0.lock();
-            let fits = state.free_bytes.map_or(bytes.len() as u64, |room| room.min(bytes.len() as u64));
-            state.free_bytes = state.free_bytes.map(|room| room - fits);
-            usize::try_from(fits).expect("the count is at most the length of the buffer")
+            let writable = state.free_bytes.map_or(bytes.len() as u64, |free| free.min(bytes.len() as u64));
+            state.free_bytes = state.free_bytes.map(|free| free - writable);
+            usize::try_from(writable).expect("the count is at most the length of the buffer")
         };
-        OsDisk.write_at(&file.file, &bytes[..fits], offset)?;
-        self.record(DiskOp::Write { file: file.number, offset, bytes: bytes[..fits].to_vec() });
-        if fits == bytes.len() { Ok(()) } else { Err(full()) }
+        OsDisk.write_at(&file.file, &bytes[..writable], offset)?;
+        self.record(DiskOp::Write { file: file.number, offset, bytes: bytes[..writable].to_vec() });
+        if writable == bytes.len() { Ok(()) } else { Err(enospc()) }
     }
 
     fn set_len(&self, file: &TestFile, len: u64) -> io::Result<()> {
@@ -282,8 +282,8 @@ impl Disk for TestDisk {
     }
 
     fn allocate(&self, file: &TestFile, offset: u64, len: u64) -> io::Result<()> {
-        if self.0.lock().free_bytes.is_some_and(|room| room < len) {
-            return Err(full());
+        if self.0.lock().free_bytes.is_some_and(|free| free < len) {
+            return Err(enospc());
         }
         self.set_len(file, offset + len)
     }

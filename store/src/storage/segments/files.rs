@@ -71,20 +71,20 @@ impl KeyspaceDirs {
     /// # Errors
     /// [`Error`] if a keyspace was written but is now missing or unusable.
     pub fn open(&self, applied: u64) -> Result<Option<OpenedArchive<OsDisk>>, Error> {
-        let mut unusable = None;
+        let mut first_error = None;
         for (index, dir) in self.all()?.into_iter().rev().filter(|(index, _)| *index <= applied) {
             match DiskArchive::open(OsDisk, &dir) {
                 Ok(Some(opened)) if opened.summary.index >= index => return Ok(Some(opened)),
                 // This snapshot was still being received when the member stopped.
                 Ok(_) => {}
-                Err(error) => unusable = unusable.or(Some(error)),
+                Err(error) => first_error = first_error.or(Some(error)),
             }
         }
         if self.marker.exists() {
             let missing = || damaged(&self.dir, "missing or empty although this member has been using it");
-            return Err(unusable.unwrap_or_else(missing));
+            return Err(first_error.unwrap_or_else(missing));
         }
-        unusable.map_or(Ok(None), Err)
+        first_error.map_or(Ok(None), Err)
     }
 
     /// Returns an empty archive for a member that has no keyspace yet. [`KeyspaceDirs::prepare`] creates its
@@ -115,8 +115,8 @@ impl KeyspaceDirs {
     /// # Errors
     /// [`Error::File`].
     pub fn prepare(&self, dir: &Path) -> Result<(), Error> {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        made.map_err(file_error(dir))?;
+        let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        created.map_err(file_error(dir))?;
         for parent in [Some(&*self.dir), self.dir.parent()].into_iter().flatten() {
             sync(parent).map_err(file_error(parent))?;
         }

@@ -49,7 +49,7 @@ pub(super) struct ArchiveFrame<'a> {
 impl ArchiveFrame<'_> {
     /// Decodes the revisions in a [`FrameKind::Removed`] frame. Each takes 12 bytes.
     pub(super) fn revisions(&self) -> impl Iterator<Item = Revision> {
-        self.body.as_chunks::<12>().0.iter().filter_map(|one| stored::revision(one))
+        self.body.as_chunks::<12>().0.iter().filter_map(|encoded| stored::revision(encoded))
     }
 
     /// Decodes the body of a [`FrameKind::Leases`] frame.
@@ -95,9 +95,9 @@ impl FrameBuffer {
 
     /// Appends a frame with as many removed revisions as fit. Returns the remaining revisions.
     pub(super) fn removed<'a>(&mut self, revisions: &'a [Revision]) -> &'a [Revision] {
-        let (these, rest) = revisions.split_at(revisions.len().min(MAX_ITEMS_PER_FRAME));
+        let (chunk, rest) = revisions.split_at(revisions.len().min(MAX_ITEMS_PER_FRAME));
         self.push(FrameKind::Removed, |body| {
-            for at in these {
+            for at in chunk {
                 body.extend_from_slice(&at.main.to_be_bytes());
                 body.extend_from_slice(&at.sub.to_be_bytes());
             }
@@ -108,8 +108,8 @@ impl FrameBuffer {
     pub(super) fn leases(&mut self, leases: impl IntoIterator<Item = (i64, Option<LeaseTimes>)>) {
         let mut leases = leases.into_iter().peekable();
         while leases.peek().is_some() {
-            let these: LeaseChanges = leases.by_ref().take(MAX_ITEMS_PER_FRAME).collect();
-            self.push(FrameKind::Leases, |body| body.extend(encode(&these)));
+            let chunk: LeaseChanges = leases.by_ref().take(MAX_ITEMS_PER_FRAME).collect();
+            self.push(FrameKind::Leases, |body| body.extend(encode(&chunk)));
         }
     }
 
@@ -160,17 +160,15 @@ impl<'a, D: Disk> FrameReader<'a, D> {
             4 => FrameKind::Commit,
             _ => return Ok(None),
         };
-        let summed = self.bytes(offset + CHECKSUM_END as u64, 1 + length)?;
+        let checksummed = self.bytes(offset + CHECKSUM_END as u64, 1 + length)?;
         let next = offset + (HEADER_BYTES + length) as u64;
-        Ok(summed.filter(|summed| crc32fast::hash(summed) == sum).map(|summed| ArchiveFrame {
-            kind,
-            body: &summed[1..],
-            next,
-        }))
+        Ok(checksummed
+            .filter(|checksummed| crc32fast::hash(checksummed) == sum)
+            .map(|checksummed| ArchiveFrame { kind, body: &checksummed[1..], next }))
     }
 
     /// Sets the read-ahead size for subsequent reads.
-    pub(super) fn read_ahead(&mut self, bytes: usize) {
+    pub(super) fn set_read_ahead(&mut self, bytes: usize) {
         self.ahead = bytes;
     }
 

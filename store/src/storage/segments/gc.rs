@@ -27,11 +27,11 @@ impl<D: Disk> DiskArchive<D> {
         // Even on a full disk, segments without live records can be reclaimed.
         let available =
             (self.free_bytes)(&self.dir).map_or(u64::MAX, |free| free.saturating_sub(LOG_RESERVE_BYTES));
-        let Some(run) = select_for_merge(&sizes, self.segment_bytes, available) else { return Ok(false) };
+        let Some(range) = select_for_merge(&sizes, self.segment_bytes, available) else { return Ok(false) };
         // The rewrite drops the lease frames of these segments, so the copy in the last segment must be
         // durable first.
         self.sync_last(&mut writer)?;
-        self.rewrite(&mut writer, run).map(|()| true)
+        self.rewrite(&mut writer, range).map(|()| true)
     }
 
     /// Reclaims all space that can be reclaimed. Writes can interleave, and each waits for at most one
@@ -40,14 +40,14 @@ impl<D: Disk> DiskArchive<D> {
     /// # Errors
     /// [`Error`]; the space reclaimed before the error stays free.
     pub fn defragment(&self) -> Result<(), Error> {
-        let mut next = 0;
+        let mut last_processed = 0;
         loop {
             let mut writer = self.writer.lock();
             let segments = Arc::clone(&self.published.read());
-            let Some(at) = segments.iter().position(|segment| segment.numbers.0 > next) else {
+            let Some(at) = segments.iter().position(|segment| segment.numbers.0 > last_processed) else {
                 return Ok(());
             };
-            next = segments[at].numbers.1;
+            last_processed = segments[at].numbers.1;
             // Allow for some overhead, because a segment also holds commit and lease frames.
             if segments[at].length > segments[at].live_bytes + self.segment_bytes / 1024 {
                 self.sync_last(&mut writer)?;
@@ -58,37 +58,37 @@ impl<D: Disk> DiskArchive<D> {
 
     /// Copies the live records of the segments in `range` into one file. On success, that file is durable and
     /// has replaced them.
-    pub(super) fn rewrite(&self, writer: &mut WriterState, run: Range<usize>) -> Result<(), Error> {
+    pub(super) fn rewrite(&self, writer: &mut WriterState, range: Range<usize>) -> Result<(), Error> {
         let mut segments = Segments::<D>::clone(&self.published.read());
-        let used: u64 = segments[run.clone()].iter().map(|segment| segment.live_bytes).sum();
+        let used: u64 = segments[range.clone()].iter().map(|segment| segment.live_bytes).sum();
         let needed = used + LOG_RESERVE_BYTES;
         if used > 0
             && let Some(free) = (self.free_bytes)(&self.dir).filter(|free| *free < needed)
         {
             return Err(Error::NoSpace { dir: self.dir.display().to_string(), free, needed });
         }
-        let first = &segments[run.start];
-        let last = &segments[run.end - 1];
+        let first = &segments[range.start];
+        let last = &segments[range.end - 1];
         let numbers = (first.numbers.0, last.numbers.1);
         let summary = last.summary;
-        let new = self.dir.join(TEMP_NAME);
+        let temp_path = self.dir.join(TEMP_NAME);
         let path = self.dir.join(names::name(numbers));
-        let file = self.disk.create(&new).map_err(file_error(&new))?;
+        let file = self.disk.create(&temp_path).map_err(file_error(&temp_path))?;
         let mut segment = Segment::new(numbers, &path, file, summary);
-        let copied = self.copy(writer, &segments, run.clone(), &segment).and_then(|copied| {
-            self.disk.sync(&segment.file).map_err(file_error(&new))?;
-            self.disk.rename(&new, &path).map_err(file_error(&path))?;
+        let copied = self.copy(writer, &segments, range.clone(), &segment).and_then(|copied| {
+            self.disk.sync(&segment.file).map_err(file_error(&temp_path))?;
+            self.disk.rename(&temp_path, &path).map_err(file_error(&path))?;
             Ok(copied)
         });
-        let (written, length) = copied.inspect_err(|_| drop(self.disk.remove(&new)))?;
+        let (written, length) = copied.inspect_err(|_| drop(self.disk.remove(&temp_path)))?;
         segment.extend(written, length, summary);
-        let old = segments.splice(run, [segment]).map(|old| old.path.to_path_buf());
+        let old = segments.splice(range, [segment]).map(|old| old.path.to_path_buf());
         writer.leftovers.extend(old.filter(|old| *old != path));
         *self.published.write() = Arc::new(segments);
         // The new file may receive appends from now on. If its rename cannot be synced here, the next sync
         // must cover it.
         self.disk.sync_dir(&self.dir).map_err(|error| {
-            writer.state = Durability::Unsynced;
+            writer.durability = Durability::Unsynced;
             writer.needs_dir_sync = true;
             file_error(&path)(error)
         })?;
@@ -102,17 +102,17 @@ impl<D: Disk> DiskArchive<D> {
         &self,
         writer: &WriterState,
         segments: &Segments<D>,
-        run: Range<usize>,
+        range: Range<usize>,
         to: &Segment<D::File>,
     ) -> Result<(super::SegmentContent, u64), Error> {
         self.disk.set_len(&to.file, 0).map_err(file_error(&to.path))?;
         let mut output = SegmentWriter::new(&*self.disk, to);
-        if run.end == segments.len() {
+        if range.end == segments.len() {
             output.frames.leases(writer.leases.iter().map(|(id, times)| (*id, Some(*times))));
         }
-        let older = &segments[..run.start];
+        let older = &segments[..range.start];
         let mut removed: Vec<Revision> = Vec::new();
-        for segment in &segments[run] {
+        for segment in &segments[range] {
             let corrupt_at =
                 |offset: u64| damaged(&segment.path, format!("the record at byte {offset} is damaged"));
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, HEADER_BYTES);

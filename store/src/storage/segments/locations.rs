@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::keyspace::v3::records::Revision;
 
 /// The number of locations in every block except the last.
-const BLOCK: usize = 4096;
+const BLOCK_LEN: usize = 4096;
 
 /// The location of a record.
 #[derive(Debug, Clone, Copy)]
@@ -36,21 +36,21 @@ pub(super) struct Locations(Vec<Arc<[RecordLocation]>>);
 
 impl Locations {
     pub(super) fn len(&self) -> usize {
-        self.0.last().map_or(0, |last| (self.0.len() - 1) * BLOCK + last.len())
+        self.0.last().map_or(0, |last| (self.0.len() - 1) * BLOCK_LEN + last.len())
     }
 
-    pub(super) fn get(&self, number: usize) -> Option<&RecordLocation> {
-        self.0.get(number / BLOCK)?.get(number % BLOCK)
+    pub(super) fn get(&self, index: usize) -> Option<&RecordLocation> {
+        self.0.get(index / BLOCK_LEN)?.get(index % BLOCK_LEN)
     }
 
     /// Appends locations to the list.
     pub(super) fn extend(&mut self, mut added: &[RecordLocation]) {
-        if let Some(last) = self.0.last_mut().filter(|last| last.len() < BLOCK) {
-            let (fitting, rest) = added.split_at(added.len().min(BLOCK - last.len()));
+        if let Some(last) = self.0.last_mut().filter(|last| last.len() < BLOCK_LEN) {
+            let (fitting, rest) = added.split_at(added.len().min(BLOCK_LEN - last.len()));
             *last = last.iter().chain(fitting).copied().collect();
             added = rest;
         }
-        self.0.extend(added.chunks(BLOCK).map(Arc::from));
+        self.0.extend(added.chunks(BLOCK_LEN).map(Arc::from));
     }
 
     /// Returns the number of records whose revision is lower than `at`.
@@ -58,15 +58,15 @@ impl Locations {
         let Some(block) = self.0.partition_point(|block| block[0].revision() < at).checked_sub(1) else {
             return 0;
         };
-        block * BLOCK + self.0[block].partition_point(|location| location.revision() < at)
+        block * BLOCK_LEN + self.0[block].partition_point(|location| location.revision() < at)
     }
 }
 
 impl Index<usize> for Locations {
     type Output = RecordLocation;
 
-    fn index(&self, number: usize) -> &RecordLocation {
-        &self.0[number / BLOCK][number % BLOCK]
+    fn index(&self, index: usize) -> &RecordLocation {
+        &self.0[index / BLOCK_LEN][index % BLOCK_LEN]
     }
 }
 
@@ -77,9 +77,9 @@ mod tests {
     #[test]
     fn records_are_found_across_blocks_however_they_were_added() {
         let at = |main| Revision { main, sub: 0 };
-        let count = 2 * BLOCK + 5;
+        let count = 2 * BLOCK_LEN + 5;
         let all: Vec<_> = (1..).take(count).map(|main| RecordLocation::new(at(2 * main), 0)).collect();
-        for size in [100, BLOCK, BLOCK + 1, count] {
+        for size in [100, BLOCK_LEN, BLOCK_LEN + 1, count] {
             let mut list = Locations::default();
             assert_eq!((list.len(), list.count_before(at(9))), (0, 0));
             all.chunks(size).for_each(|added| list.extend(added));

@@ -44,7 +44,7 @@ use parking_lot::{Mutex, RwLock};
 use self::frame::{FrameBuffer, FrameKind, FrameReader, HEADER_BYTES, MAGIC};
 use self::locations::RecordLocation;
 pub use self::open::{ArchiveTail, OpenedArchive};
-use self::segment::{Segment, SegmentContent, covering, segment_containing};
+use self::segment::{Segment, SegmentContent, segment_containing, segment_covering};
 use crate::keyspace::v3::records::{Archive, ArchiveError, KeyRecord, RecentRecords, Revision};
 use crate::keyspace::v3::stored::{self, KeyspaceSummary, LeaseChanges, StoredLeases};
 use crate::storage::checkpoint::space::{LOG_RESERVE_BYTES, free_bytes};
@@ -168,7 +168,7 @@ enum Durability {
 struct WriterState {
     /// All current leases. They are written at the start of each new segment.
     leases: StoredLeases,
-    state: Durability,
+    durability: Durability,
     /// Whether a file has been created since the last sync.
     needs_dir_sync: bool,
     /// Whether the last segment may end with the remains of a failed write.
@@ -230,18 +230,18 @@ impl<D: Disk> DiskArchive<D> {
             self.disk.set_len(&last.file, last.length).map_err(file_error(&last.path))?;
             writer.has_tail = false;
         }
-        let is_full = segments.last().is_none_or(|last| last.length >= self.segment_bytes);
-        if is_full {
+        let needs_new_segment = segments.last().is_none_or(|last| last.length >= self.segment_bytes);
+        if needs_new_segment {
             self.sync_last(&mut writer)?;
             segments.push(self.start_segment(&segments, batch.summary)?);
             writer.needs_dir_sync = true;
         }
         let last = segments.last_mut().expect("at least one segment exists");
         // Even a failed write needs a sync, because its truncated data could reappear after a power loss.
-        if writer.state == Durability::Durable {
-            writer.state = Durability::Unsynced;
+        if writer.durability == Durability::Durable {
+            writer.durability = Durability::Unsynced;
         }
-        let all_leases = is_full.then_some(&writer.leases);
+        let all_leases = needs_new_segment.then_some(&writer.leases);
         let written = self.append(last, batch, &removed, all_leases);
         let (written, length) = written.inspect_err(|_| {
             // If the truncation fails too, it is retried before the next batch.
@@ -249,9 +249,9 @@ impl<D: Disk> DiskArchive<D> {
         })?;
         last.extend(written, length, *batch.summary);
         for at in removed {
-            let holder = segment_containing(&segments, at)
+            let segment_index = segment_containing(&segments, at)
                 .expect("`removed` lists only revisions that are in a segment");
-            segments[holder].remove(at);
+            segments[segment_index].remove(at);
         }
         apply_lease_changes(&mut writer.leases, batch.leases);
         *self.published.write() = Arc::new(segments);
@@ -267,12 +267,12 @@ impl<D: Disk> DiskArchive<D> {
     }
 
     fn sync_last(&self, writer: &mut WriterState) -> Result<(), Error> {
-        if writer.state == Durability::Durable {
+        if writer.durability == Durability::Durable {
             return Ok(());
         }
         let segments = Arc::clone(&self.published.read());
         let Some(last) = segments.last() else { return Ok(()) };
-        if writer.state == Durability::SyncFailed {
+        if writer.durability == Durability::SyncFailed {
             self.rewrite(writer, segments.len() - 1..segments.len())?;
         } else {
             let synced = self
@@ -281,11 +281,11 @@ impl<D: Disk> DiskArchive<D> {
                 .and_then(|()| if writer.needs_dir_sync { self.disk.sync_dir(&self.dir) } else { Ok(()) });
             synced.map_err(|error| {
                 // The kernel may have dropped what it could not write.
-                writer.state = Durability::SyncFailed;
+                writer.durability = Durability::SyncFailed;
                 file_error(&last.path)(error)
             })?;
         }
-        writer.state = Durability::Durable;
+        writer.durability = Durability::Durable;
         writer.needs_dir_sync = false;
         self.remove_leftovers(writer);
         Ok(())
@@ -312,8 +312,10 @@ impl<D: Disk> DiskArchive<D> {
     fn check_space(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let Some(free) = (self.free_bytes)(&self.dir) else { return Ok(()) };
         // The estimate allows 96 bytes of overhead per record. A removed revision is encoded in 12 bytes.
-        let record = |record: &Arc<KeyRecord>| (record.kv.key.len() + record.kv.value.len() + 96) as u64;
-        let bytes = batch.added.values().map(record).sum::<u64>() + 12 * batch.removed.len() as u64;
+        let record_bytes = |record_bytes: &Arc<KeyRecord>| {
+            (record_bytes.kv.key.len() + record_bytes.kv.value.len() + 96) as u64
+        };
+        let bytes = batch.added.values().map(record_bytes).sum::<u64>() + 12 * batch.removed.len() as u64;
         // Small batches get more leeway, because deletes and compactions free space.
         let needed =
             bytes + if bytes <= WRITE_CHUNK_BYTES as u64 { LOG_RESERVE_BYTES / 2 } else { LOG_RESERVE_BYTES };
@@ -475,7 +477,7 @@ fn coalesced_read_bytes(start: u64, locations: impl Iterator<Item = (u64, u64)>)
 
 impl<D: Disk> Archive for SegmentsView<D> {
     fn get(&self, at: Revision) -> Result<Option<KeyRecord>, ArchiveError> {
-        let Some(number) = covering(&self.segments, at) else { return Ok(None) };
+        let Some(number) = segment_covering(&self.segments, at) else { return Ok(None) };
         let segment = &self.segments[number];
         let Some((offset, extent)) = segment.locate(at) else { return Ok(None) };
         let ahead = usize::try_from(extent.min(INITIAL_READ_BYTES)).unwrap_or(HEADER_BYTES);
@@ -486,33 +488,33 @@ impl<D: Disk> Archive for SegmentsView<D> {
     fn get_each(
         &self,
         revisions: &[Revision],
-        take: &mut dyn FnMut(Option<KeyRecord>),
+        visit: &mut dyn FnMut(Option<KeyRecord>),
     ) -> Result<(), ArchiveError> {
         let mut rest = revisions;
         while let Some(first) = rest.first() {
-            let Some(number) = covering(&self.segments, *first) else {
-                take(None);
+            let Some(number) = segment_covering(&self.segments, *first) else {
+                visit(None);
                 rest = &rest[1..];
                 continue;
             };
             let segment = &self.segments[number];
             let next = self.segments[number + 1..].iter().find_map(Segment::first);
-            let these;
-            (these, rest) = rest.split_at(rest.partition_point(|at| next.is_none_or(|next| *at < next)));
-            let locations: Vec<_> = these.iter().map(|at| segment.locate(*at)).collect();
+            let in_segment;
+            (in_segment, rest) = rest.split_at(rest.partition_point(|at| next.is_none_or(|next| *at < next)));
+            let locations: Vec<_> = in_segment.iter().map(|at| segment.locate(*at)).collect();
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, 0);
             let mut read_until = 0;
             for (number, location) in locations.iter().enumerate() {
                 let Some((offset, _)) = *location else {
-                    take(None);
+                    visit(None);
                     continue;
                 };
                 if offset >= read_until {
                     let bytes = coalesced_read_bytes(offset, locations[number..].iter().flatten().copied());
-                    reader.read_ahead(bytes);
+                    reader.set_read_ahead(bytes);
                     read_until = offset + bytes as u64;
                 }
-                take(Some(read(&mut reader, segment, offset)?.1));
+                visit(Some(read(&mut reader, segment, offset)?.1));
             }
         }
         Ok(())
@@ -521,13 +523,13 @@ impl<D: Disk> Archive for SegmentsView<D> {
     fn scan(
         &self,
         from: Revision,
-        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+        visit: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError> {
-        for segment in &self.segments[covering(&self.segments, from).unwrap_or(0)..] {
+        for segment in &self.segments[segment_covering(&self.segments, from).unwrap_or(0)..] {
             let mut reader = FrameReader::new(&*self.disk, &*segment.file, segment.length, READ_AHEAD_BYTES);
             for entry in segment.live(from) {
                 let (at, record) = read(&mut reader, segment, entry.offset.into())?;
-                if !take(at, record) {
+                if !visit(at, record) {
                     return Ok(());
                 }
             }
@@ -548,9 +550,9 @@ impl<D: Disk> Archive for DiskArchive<D> {
     fn scan(
         &self,
         from: Revision,
-        take: &mut dyn FnMut(Revision, KeyRecord) -> bool,
+        visit: &mut dyn FnMut(Revision, KeyRecord) -> bool,
     ) -> Result<(), ArchiveError> {
-        self.view_now().scan(from, take)
+        self.view_now().scan(from, visit)
     }
 
     fn view(&self) -> Arc<dyn Archive> {

@@ -87,7 +87,7 @@ impl<D: Disk> DiskArchive<D> {
             if let (Some(_), Some(tail)) = (&newest, &tail) {
                 return Err(damaged(&path, format!("the record at byte {} is damaged", tail.offset)));
             }
-            let (restoring, ..) = newest.get_or_insert_with(|| {
+            let (restorer, ..) = newest.get_or_insert_with(|| {
                 let summary = segment.summary;
                 (KeyspaceRestorer::new(&summary, &leases), summary, leases, tail)
             });
@@ -102,13 +102,13 @@ impl<D: Disk> DiskArchive<D> {
             let mut reader = FrameReader::new(&*archive.disk, &*segment.file, length, READ_AHEAD_BYTES);
             for entry in segment.live(Revision { main: 0, sub: 0 }) {
                 let (at, record) = read(&mut reader, &segment, entry.offset.into())?;
-                restoring.add(at, &record);
+                restorer.add(at, &record);
             }
             segments.push(segment);
         }
-        let Some((restoring, summary, leases, tail)) = newest else { return Ok(None) };
+        let Some((restorer, summary, leases, tail)) = newest else { return Ok(None) };
         segments.reverse();
-        let keyspace = restoring.finish();
+        let keyspace = restorer.finish();
         let found = keyspace.digest();
         if found != summary.digest {
             let what = format!("its digest is {found}, but {} was written", summary.digest);
@@ -118,7 +118,7 @@ impl<D: Disk> DiskArchive<D> {
         // A process that was killed may not have synced what it wrote.
         archive.writer = Mutex::new(WriterState {
             leases,
-            state: Durability::Unsynced,
+            durability: Durability::Unsynced,
             needs_dir_sync: true,
             has_tail: tail.is_some(),
             leftovers,

@@ -49,17 +49,17 @@ fn check(run: &ArchiveRun, disk: &TestDisk, calls: usize, survives: &mut dyn FnM
     let dir = temp_dir();
     disk.simulate_power_loss(calls, dir.path(), survives);
     let durable = run.durable.iter().rev().find(|(after, _)| *after <= calls).map(|(_, index)| *index);
-    let Some(left) = recovered_content(dir.path()) else {
+    let Some(recovered) = recovered_content(dir.path()) else {
         assert_eq!(durable, None, "after {calls} calls: synced data was lost");
         return;
     };
-    let index = left.2.index;
+    let index = recovered.2.index;
     assert!(
         durable.is_none_or(|durable| index >= durable),
         "after {calls} calls: recovered index {index} is older than the synced index {durable:?}"
     );
     assert!(
-        run.written[&index] == left,
+        run.written[&index] == recovered,
         "after {calls} calls: the state differs from the one written at {index}"
     );
     let OpenedArchive { archive, keyspace, summary, .. } =
@@ -87,8 +87,8 @@ fn a_power_loss_leaves_a_state_since_the_last_sync() {
         let mut rng = SeededRng(seed + 1000);
         for _ in 0..60 {
             let calls = usize::try_from(rng.below(disk.calls() as u64 + 1)).unwrap();
-            let share = rng.below(11);
-            check(&run, &disk, calls, &mut || rng.below(10) < share);
+            let surviving_tenths = rng.below(11);
+            check(&run, &disk, calls, &mut || rng.below(10) < surviving_tenths);
         }
     }
 }

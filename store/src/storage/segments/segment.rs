@@ -90,53 +90,53 @@ impl<F> Segment<F> {
 
     /// Returns the index of the record with revision `at`, even if it was removed.
     fn find(&self, at: Revision) -> Option<usize> {
-        let number = self.entries.count_before(at);
-        self.entries.get(number).filter(|entry| entry.revision() == at).map(|_| number)
+        let index = self.entries.count_before(at);
+        self.entries.get(index).filter(|entry| entry.revision() == at).map(|_| index)
     }
 
-    fn is_removed(&self, number: usize) -> bool {
-        self.removed[number / 64] >> (number % 64) & 1 == 1
+    fn is_removed(&self, index: usize) -> bool {
+        self.removed[index / 64] >> (index % 64) & 1 == 1
     }
 
     /// Marks a record as removed. Returns whether it was live.
     pub(super) fn remove(&mut self, at: Revision) -> bool {
-        let Some(number) = self.find(at).filter(|number| !self.is_removed(*number)) else { return false };
-        Arc::make_mut(&mut self.removed)[number / 64] |= 1 << (number % 64);
+        let Some(index) = self.find(at).filter(|index| !self.is_removed(*index)) else { return false };
+        Arc::make_mut(&mut self.removed)[index / 64] |= 1 << (index % 64);
         // Includes the bytes up to the next record, which are garbage now too.
-        self.live_bytes = self.live_bytes.saturating_sub(self.extent(number));
+        self.live_bytes = self.live_bytes.saturating_sub(self.extent(index));
         true
     }
 
     /// Returns the distance in bytes from a record to the next one, or to the end of the segment.
-    fn extent(&self, number: usize) -> u64 {
-        let end = self.entries.get(number + 1).map_or(self.length, |next| next.offset.into());
-        end.saturating_sub(self.entries[number].offset.into())
+    fn extent(&self, index: usize) -> u64 {
+        let end = self.entries.get(index + 1).map_or(self.length, |next| next.offset.into());
+        end.saturating_sub(self.entries[index].offset.into())
     }
 
     /// Returns the offset and approximate length of a live record.
     pub(super) fn locate(&self, at: Revision) -> Option<(u64, u64)> {
-        let number = self.find(at).filter(|number| !self.is_removed(*number))?;
-        Some((self.entries[number].offset.into(), self.extent(number)))
+        let index = self.find(at).filter(|index| !self.is_removed(*index))?;
+        Some((self.entries[index].offset.into(), self.extent(index)))
     }
 
     /// Returns the locations of the live records from revision `from` on.
     pub(super) fn live(&self, from: Revision) -> impl Iterator<Item = RecordLocation> {
         let first = self.entries.count_before(from);
-        let live = (first..self.entries.len()).filter(|number| !self.is_removed(*number));
-        live.map(|number| self.entries[number])
+        let live = (first..self.entries.len()).filter(|index| !self.is_removed(*index));
+        live.map(|index| self.entries[index])
     }
 }
 
 /// Returns the index of the last segment that begins at or before revision `at`. No other segment can contain
 /// that record.
-pub(super) fn covering<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
+pub(super) fn segment_covering<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
     segments.iter().rposition(|segment| segment.first().is_some_and(|first| first <= at))
 }
 
 /// Returns the index of the segment that contains the record with revision `at`, if any.
 pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Option<usize> {
-    let number = covering(segments, at)?;
-    segments[number].find(at).map(|_| number)
+    let index = segment_covering(segments, at)?;
+    segments[index].find(at).map(|_| index)
 }
 
 /// Selects consecutive segments to merge into one of at most `max_bytes`. A range qualifies if the merge frees
@@ -145,12 +145,12 @@ pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Op
 ///
 /// `sizes` holds each segment's total and live bytes. `available` is the disk space that the merge may use.
 pub(super) fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64, available: u64) -> Option<Range<usize>> {
-    let full = sizes.len().saturating_sub(1);
-    (0..full).find_map(|start| {
+    let sealed_count = sizes.len().saturating_sub(1);
+    (0..sealed_count).find_map(|start| {
         let mut size = 0;
         let mut used = 0;
         let mut found = None;
-        for end in start + 1..=full {
+        for end in start + 1..=sealed_count {
             size += sizes[end - 1].0;
             used += sizes[end - 1].1;
             if end > start + 1 && used > max_bytes || used > available {
@@ -191,9 +191,9 @@ mod tests {
             None,
             "a merge that frees too little must not be selected"
         );
-        let full = [(64, 30), (64, 0), (64, 64)];
+        let sizes = [(64, 30), (64, 0), (64, 64)];
         assert_eq!(
-            (select_for_merge(&full, 64), super::select_for_merge(&full, 64, 20)),
+            (select_for_merge(&sizes, 64), super::select_for_merge(&sizes, 64, 20)),
             (Some(0..2), Some(1..2))
         );
     }

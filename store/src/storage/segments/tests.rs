@@ -21,11 +21,11 @@ pub(super) type KeyspaceContent = (Vec<(Revision, KeyRecord)>, StoredLeases, Key
 pub(super) fn content(keyspace: &Keyspace, index: u64) -> KeyspaceContent {
     let frozen = keyspace.freeze(index);
     let mut records = Vec::new();
-    let taken = frozen.for_each(|at, record| {
+    let result = frozen.for_each(|at, record| {
         records.push((at, record.clone()));
         Ok::<_, ArchiveError>(())
     });
-    taken.unwrap();
+    result.unwrap();
     (records, frozen.leases().clone(), *frozen.summary())
 }
 
@@ -133,8 +133,8 @@ fn written_records_survive_garbage_collection_and_reopening() {
     let dir = temp_dir();
     let mut fixture = TestArchive::new(OsDisk, dir.path());
     let mut rng = SeededRng(1);
-    let mut kept = None;
-    let mut cleaned = 0;
+    let mut frozen_midway = None;
+    let mut collections = 0;
     for round in 0..3000 {
         fixture.step(&mut rng);
         if rng.below(20) == 0 {
@@ -142,21 +142,21 @@ fn written_records_survive_garbage_collection_and_reopening() {
             let before = fixture.content();
             fixture.write().unwrap();
             assert!(fixture.content() == before, "round {round}");
-            cleaned += u32::from(fixture.archive.collect_garbage().unwrap());
-            assert!(fixture.content() == before, "round {round}, after {cleaned} garbage collections");
+            collections += u32::from(fixture.archive.collect_garbage().unwrap());
+            assert!(fixture.content() == before, "round {round}, after {collections} garbage collections");
         }
         if round == 1500 {
-            kept = Some((fixture.keyspace.freeze(0), content(&fixture.keyspace, 0)));
+            frozen_midway = Some((fixture.keyspace.freeze(0), content(&fixture.keyspace, 0)));
         }
     }
-    assert!(cleaned > 5);
-    let (frozen, before) = kept.unwrap();
+    assert!(collections > 5);
+    let (frozen, before) = frozen_midway.unwrap();
     let mut records = Vec::new();
-    let taken = frozen.for_each(|at, record| {
+    let result = frozen.for_each(|at, record| {
         records.push((at, record.clone()));
         Ok::<_, ArchiveError>(())
     });
-    taken.unwrap();
+    result.unwrap();
     assert!(records == before.0, "a view has changed");
     fixture.write().unwrap();
     assert!(recovered_content(dir.path()).unwrap() == fixture.content());
@@ -211,9 +211,9 @@ fn segment_is_rewritten_after_a_failed_sync() {
     fixture.put(3, 100);
     fixture.write().unwrap();
     fixture.archive.sync().unwrap();
-    let left = temp_dir();
-    disk.simulate_power_loss(disk.calls(), left.path(), &mut || false);
-    assert!(recovered_content(left.path()).unwrap() == fixture.content());
+    let recovered_dir = temp_dir();
+    disk.simulate_power_loss(disk.calls(), recovered_dir.path(), &mut || false);
+    assert!(recovered_content(recovered_dir.path()).unwrap() == fixture.content());
 }
 
 #[test]
@@ -224,28 +224,28 @@ fn corruption_errors_name_the_file() {
         fixture.put(key, 500);
         fixture.write().unwrap();
     }
-    let whole = fixture.content();
+    let original = fixture.content();
     drop(fixture);
     let names = files(dir.path());
     assert!(names.len() > 3, "{names:?}");
-    let refused = || DiskArchive::open(OsDisk, dir.path()).err().unwrap().to_string();
+    let open_error = || DiskArchive::open(OsDisk, dir.path()).err().unwrap().to_string();
     let second = dir.path().join(&names[1]);
     let last = dir.path().join(names.last().unwrap());
     let bytes = std::fs::read(&second).unwrap();
-    let mut other = bytes.clone();
-    other[3000] ^= 1;
-    std::fs::write(&second, &other).unwrap();
-    let error = refused();
+    let mut corrupt = bytes.clone();
+    corrupt[3000] ^= 1;
+    std::fs::write(&second, &corrupt).unwrap();
+    let error = open_error();
     assert!(error.contains("2-2.keys: the record at byte ") && error.contains("Otherwise leave"), "{error}");
     std::fs::remove_file(&second).unwrap();
-    let error = refused();
+    let error = open_error();
     assert!(error.contains("2-2.keys: missing"), "{error}");
     std::fs::write(&second, &bytes).unwrap();
-    assert!(recovered_content(dir.path()).unwrap() == whole);
+    assert!(recovered_content(dir.path()).unwrap() == original);
     // A crash may truncate the last segment, so this is not an error. Only the Raft log can show whether data
     // is lost.
-    let cut = std::fs::metadata(&last).unwrap().len() - 5;
-    File::options().write(true).open(&last).unwrap().set_len(cut).unwrap();
+    let truncated_len = std::fs::metadata(&last).unwrap().len() - 5;
+    File::options().write(true).open(&last).unwrap().set_len(truncated_len).unwrap();
     let OpenedArchive { archive, keyspace, summary, tail } =
         DiskArchive::open(OsDisk, dir.path()).unwrap().unwrap();
     assert_eq!((summary.index, tail.unwrap().path), (59, last));
@@ -274,17 +274,17 @@ fn applied_index_selects_the_keyspace_directory() {
     keyspace.apply(V3Request::internal(0, V3Op::Put(put))).unwrap();
     let mut builder = builder::ArchiveBuilder::new(dirs.archive_for_snapshot(200).unwrap());
     content(&keyspace, 200).0.into_iter().for_each(|(at, record)| builder.add(at, record).unwrap());
-    let arrived = builder.finish(&keyspace, 200);
+    let received = builder.finish(&keyspace, 200);
     let second = builder::ArchiveBuilder::new(dirs.archive_for_snapshot(200).unwrap());
     let index = |applied| dirs.open(applied).unwrap().map(|opened| opened.summary.index);
     assert_eq!((index(51), index(199), index(200)), (Some(51), Some(51), Some(200)));
-    let arrived = arrived.unwrap_or_else(|error| panic!("{error}"));
-    arrived.keep();
+    let received = received.unwrap_or_else(|error| panic!("{error}"));
+    received.keep();
     drop((second, fixture));
-    dirs.remove_others(arrived.dir());
+    dirs.remove_others(received.dir());
     assert_eq!(files(&member.path().join("keyspace")), ["200-0"]);
-    arrived.discard();
-    drop(arrived);
+    received.discard();
+    drop(received);
     let said = dirs.open(300).err().unwrap().to_string();
     assert!(said.contains("member has been using it"), "{said}");
 }
@@ -312,7 +312,7 @@ fn lease_checkpoint_survives_a_restart_and_older_releases_ignore_it() {
 
 #[test]
 fn nearby_records_are_fetched_with_one_read() {
-    let bytes = |places: &[(u64, u64)]| coalesced_read_bytes(places[0].0, places.iter().copied());
+    let bytes = |locations: &[(u64, u64)]| coalesced_read_bytes(locations[0].0, locations.iter().copied());
     // Each pair is a record's offset and its extent.
     assert_eq!(bytes(&[(8, 100), (108, 100), (1000, 8), (9000, 100)]), 1000);
     assert_eq!(bytes(&[(8, 200 << 10), (8 + (200 << 10), 200 << 10)]), 200 << 10);

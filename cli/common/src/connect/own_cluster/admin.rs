@@ -40,7 +40,7 @@ use crate::{
 const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
 
 /// The store that `weft.hosts` in the working directory names. It is looked up once.
-static FOUND: OnceLock<Option<Access>> = OnceLock::new();
+static INVENTORY_ACCESS: OnceLock<Option<Access>> = OnceLock::new();
 
 struct Access {
     endpoints: Vec<String>,
@@ -68,18 +68,18 @@ impl PemFile {
 /// Returns the endpoints followed, unless `has_files` is set, by the paths of the CA certificate, a client
 /// certificate and its key. Returns `None` if there is no usable `weft.hosts`.
 pub(super) fn settings(has_files: bool) -> Option<Vec<String>> {
-    let Access { endpoints, files } = FOUND.get_or_init(|| find(has_files)).as_ref()?;
+    let Access { endpoints, files } = INVENTORY_ACCESS.get_or_init(|| find(has_files)).as_ref()?;
     Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect())
 }
 
 /// Returns whether this command took its endpoints from `weft.hosts`.
 pub fn is_found() -> bool {
-    matches!(FOUND.get(), Some(Some(_)))
+    matches!(INVENTORY_ACCESS.get(), Some(Some(_)))
 }
 
 /// Returns whether `path` is one of the in-memory files created for this command.
 pub fn is_in_memory_file(path: &Path) -> bool {
-    let mut files = FOUND.get().into_iter().flatten().flat_map(|access| &access.files);
+    let mut files = INVENTORY_ACCESS.get().into_iter().flatten().flat_map(|access| &access.files);
     files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
 }
 
@@ -98,7 +98,7 @@ fn find(has_files: bool) -> Option<Access> {
     let mut files = Vec::new();
     if !has_files {
         match log_in(&mut endpoints, &Fingerprints::read(&text), SystemTime::now().into()) {
-            Ok(made) => files = made,
+            Ok(issued) => files = issued,
             Err(error) => print_stderr(format_args!("{}: {error:#}", hosts::LIST)),
         }
     }
@@ -117,7 +117,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     endpoints.swap(0, at);
     let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
     let root = hosts::config_dir().context("HOME is not set, so the key of the cluster's CA is not found")?;
-    let found = hosts::ca_folders(&root).find_map(|folder| load_issuer(&member, &folder, now));
+    let found = hosts::ca_dirs(&root).find_map(|dir| load_issuer(&member, &dir, now));
     let (ca, authority) = found.ok_or_else(|| {
         anyhow!(
             "the key of this cluster's CA is not on this machine. Copy ca-key.pem into a directory below {}",
@@ -138,7 +138,7 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
 
 /// Returns the index of the first endpoint to present its certificate, and that certificate.
 fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
-    let ask = async || {
+    let fetch = async || {
         let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
         let config = Config {
             endpoints: endpoints.to_vec(),
@@ -147,16 +147,16 @@ fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)>
             ..Config::default()
         };
         let client = &Client::new(config).ok()?;
-        let asked = endpoints.iter().enumerate().map(|(at, url)| {
+        let requests = endpoints.iter().enumerate().map(|(at, url)| {
             Box::pin(async move {
-                let shown = client.presented_certificates(url).await?;
-                anyhow::Ok((at, shown.into_iter().next().context("no certificate")?))
+                let chain = client.presented_certificates(url).await?;
+                anyhow::Ok((at, chain.into_iter().next().context("no certificate")?))
             })
         });
-        Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(asked)).await.ok()?.ok()?.0)
+        Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(requests)).await.ok()?.ok()?.0)
     };
     // Use a new thread, because the caller may be inside a tokio runtime, and runtimes cannot be nested.
-    thread::scope(|scope| scope.spawn(|| with_runtime(false, ask()).ok().flatten()).join().ok().flatten())
+    thread::scope(|scope| scope.spawn(|| with_runtime(false, fetch()).ok().flatten()).join().ok().flatten())
 }
 
 fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
@@ -168,8 +168,8 @@ fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {
 }
 
 /// Loads the CA in `dir` and its certificate file, if that CA signed the member's certificate.
-fn load_issuer(member: &Certificate, folder: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
-    let [path, key] = file_names("ca").map(|name| folder.join(name));
+fn load_issuer(member: &Certificate, dir: &Path, now: OffsetDateTime) -> Option<(PemFile, Authority)> {
+    let [path, key] = file_names("ca").map(|name| dir.join(name));
     let key = disk::read(&key).ok()?;
     let open = |pem: &[u8]| {
         let has_signed = member.signed_by(certificates(pem, now).first()?);

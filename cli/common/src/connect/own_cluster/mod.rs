@@ -29,13 +29,13 @@ const VARIABLES: [&[&str]; 4] = [
 /// store, unset variables default to the cluster's settings. `has_files` is true if options already give the
 /// CA and a certificate.
 pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
-    let given = |name: &str| std::env::var(name).ok();
+    let env_var = |name: &str| std::env::var(name).ok();
     let find = || {
-        let has_files = has_files || VARIABLES[1..].iter().all(|names| is_set(names, &given));
+        let has_files = has_files || VARIABLES[1..].iter().all(|names| is_set(names, &env_var));
         host_defaults(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
     };
-    let found = if endpoints.is_empty() { missing_variables(&given, find) } else { BTreeMap::new() };
-    move |name: &str| found.get(name).cloned().or_else(|| given(name))
+    let defaults = if endpoints.is_empty() { missing_variables(&env_var, find) } else { BTreeMap::new() };
+    move |name: &str| defaults.get(name).cloned().or_else(|| env_var(name))
 }
 
 /// Returns whether this host belongs to a cluster but the current user cannot read its settings.
@@ -59,27 +59,27 @@ fn endpoints(dir: &Path) -> Result<String, ErrorKind> {
 fn host_defaults(dir: &Path) -> Option<Vec<String>> {
     let ssl = dir.join("ssl");
     // A worker host has only overlayd's certificate.
-    let own = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
-    let [certificate, key] = file_names(own);
+    let identity = if ssl.join("admin.pem").exists() { "admin" } else { "overlay" };
+    let [certificate, key] = file_names(identity);
     let file = |name: &str| ssl.join(name).display().to_string();
     Some(vec![endpoints(dir).ok()?, file("ca.pem"), file(&certificate), file(&key)])
 }
 
-fn is_set(names: &[&str], given: &dyn Fn(&str) -> Option<String>) -> bool {
-    names.iter().any(|name| given(name).is_some_and(|value| !value.is_empty()))
+fn is_set(names: &[&str], env_var: &dyn Fn(&str) -> Option<String>) -> bool {
+    names.iter().any(|name| env_var(name).is_some_and(|value| !value.is_empty()))
 }
 
 /// Returns defaults for the variables that are unset in `env_var`. Returns none if a variable already
 /// specifies the endpoints, so that this cluster's certificate is never presented to another cluster.
 fn missing_variables(
-    given: &dyn Fn(&str) -> Option<String>,
+    env_var: &dyn Fn(&str) -> Option<String>,
     find: impl FnOnce() -> Option<Vec<String>>,
 ) -> BTreeMap<&'static str, String> {
-    if is_set(VARIABLES[0], given) {
+    if is_set(VARIABLES[0], env_var) {
         return BTreeMap::new();
     }
-    let found = VARIABLES.into_iter().zip(find().unwrap_or_default());
-    found.filter(|(names, _)| !is_set(names, given)).map(|(names, value)| (names[0], value)).collect()
+    let defaults = VARIABLES.into_iter().zip(find().unwrap_or_default());
+    defaults.filter(|(names, _)| !is_set(names, env_var)).map(|(names, value)| (names[0], value)).collect()
 }
 
 #[cfg(test)]

@@ -110,7 +110,7 @@ impl Coordinator {
 
 async fn wait_until_set(signal: &watch::Sender<bool>) {
     // `self` holds the sender, so the channel cannot close.
-    let _ = signal.subscribe().wait_for(|is_so| *is_so).await;
+    let _ = signal.subscribe().wait_for(|is_set| *is_set).await;
 }
 
 /// Sleeps before a retry. Prints the reason first, unless it has already been reported.
@@ -165,11 +165,11 @@ mod tests {
 
     #[test]
     fn active_writer_is_an_error_only_with_once() {
-        let told = |once| Coordinator::new(true, false, once).report_writer("/a");
-        assert!(told(false).is_ok());
-        let refused = told(true).map_err(|error| error.to_string());
-        let words = "a client still writes to the old store, for example the key /a: stop it, and run this command again";
-        assert_eq!(refused, Err(words.to_owned()));
+        let report = |once| Coordinator::new(true, false, once).report_writer("/a");
+        assert!(report(false).is_ok());
+        let result = report(true).map_err(|error| error.to_string());
+        let expected = "a client still writes to the old store, for example the key /a: stop it, and run this command again";
+        assert_eq!(result, Err(expected.to_owned()));
     }
 
     #[test]

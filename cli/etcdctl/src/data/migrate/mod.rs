@@ -127,12 +127,12 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     let settings = connect::settings_from_environment(&args.store)?;
     // Use the long timeout, because a response may contain all keys.
     let new = client(settings.clone(), REQUEST_TIMEOUT)?;
-    let quick = client(settings, SHORT_REQUEST_TIMEOUT)?;
+    let failover = client(settings, SHORT_REQUEST_TIMEOUT)?;
 
     let has_user = args.from_username.is_some();
     let old_apis = old.apis().await.context("the old store")?;
     let wants_v3 = old_apis.v3 && args.only != Some(Api::V2);
-    let new_apis = wait_for_new_store(&quick, wants_v3, args.once).await?;
+    let new_apis = wait_for_new_store(&failover, wants_v3, args.once).await?;
     let mut with_v2 = old_apis.v2 && args.only != Some(Api::V3);
     if with_v2 && !new_apis.v2 {
         if args.only.is_some()
@@ -146,7 +146,7 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
     }
     let mut replayer = None;
     if wants_v3 && new_apis.v3 {
-        match v3::prepare(old.clone(), new.clone(), quick).await? {
+        match v3::prepare(old.clone(), new.clone(), failover).await? {
             v3::StartState::Ready(ready) => replayer = Some(ready),
             v3::StartState::Unused if with_v2 => {}
             v3::StartState::Unused => bail!("the old store has no keys"),
@@ -161,8 +161,8 @@ async fn run_async(args: &MigrateArgs) -> Result<Exit> {
 
     let coordinator = Coordinator::new(with_v2, replayer.is_some(), args.once);
     let copying = async {
-        let wanted = v2::CopyOptions { prefixes: &args.prefix, overwrites: args.overwrite, has_user };
-        if with_v2 { v2::run(old.v2(), new.v2(), wanted, &coordinator).await } else { Ok(None) }
+        let options = v2::CopyOptions { prefixes: &args.prefix, overwrites: args.overwrite, has_user };
+        if with_v2 { v2::run(old.v2(), new.v2(), options, &coordinator).await } else { Ok(None) }
     };
     let replayer = async {
         match replayer {
@@ -201,11 +201,11 @@ fn summary_line(index: Option<u64>, revision: Option<i64>) -> String {
 /// that has just started may not serve the v3 API yet.
 async fn wait_for_new_store(new: &Client, wants_v3: bool, once: bool) -> Result<Apis> {
     let mut is_waiting = false;
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
         match new.apis().await {
-            Ok(apis) if wants_v3 && !apis.v3 && !once && tries < V3_RETRIES => {
-                tries += 1;
+            Ok(apis) if wants_v3 && !apis.v3 && !once && attempts < V3_RETRIES => {
+                attempts += 1;
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             Err(error) if error.is_unavailable() && !once => {
@@ -224,8 +224,8 @@ async fn wait_for_new_store(new: &Client, wants_v3: bool, once: bool) -> Result<
 
 /// Adds context to an error from the old store, including a hint if credentials are missing.
 fn explain_old_store_error(error: ClientError, has_user: bool) -> anyhow::Error {
-    let wants_user = matches!(error, ClientError::Api { status: 401, .. });
-    let context = if wants_user && !has_user {
+    let requires_auth = matches!(error, ClientError::Api { status: 401, .. });
+    let context = if requires_auth && !has_user {
         "the old store requires authentication: pass a user with --from-username"
     } else {
         "the old store"

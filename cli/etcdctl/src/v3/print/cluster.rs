@@ -172,8 +172,8 @@ fn format_size(size: i64) -> String {
         return format!("{whole}.{rest} {name}");
     }
     // Go rounds half to even.
-    let is_up = rest > 5 || (rest == 5 && whole % 2 == 1);
-    format!("{} {name}", whole + u128::from(is_up))
+    let rounds_up = rest > 5 || (rest == 5 && whole % 2 == 1);
+    format!("{} {name}", whole + u128::from(rounds_up))
 }
 
 impl PrintResponse for [EndpointStatus] {

@@ -134,9 +134,9 @@ impl PrintResponse for RolePermissions {
     fn simple(&self, out: &mut dyn Write, _: Style) -> io::Result<()> {
         writeln!(out, "Role {}", self.role)?;
         // Each section omits the opposite permission type, so read-write permissions appear in both.
-        for (title, other) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
+        for (title, excluded) in [("KV Read:", Type::Write), ("KV Write:", Type::Read)] {
             writeln!(out, "{title}")?;
-            for permission in self.answer.perm.iter().filter(|one| one.perm_type() != other) {
+            for permission in self.answer.perm.iter().filter(|one| one.perm_type() != excluded) {
                 writeln!(out, "\t{}", keys(permission))?;
             }
         }
@@ -197,12 +197,12 @@ mod tests {
 
     #[test]
     fn the_keys_of_a_permission_are_shown_as_etcdctl_does() {
-        let shown = |key: &'static str, end: &'static str| {
+        let formatted = |key: &'static str, end: &'static str| {
             keys(&Permission { key: key.into(), range_end: end.into(), ..Permission::default() })
         };
-        assert_eq!(shown("/a", ""), "/a");
-        assert_eq!(shown("/a/", "/a0"), "[/a/, /a0) (prefix /a/)");
-        assert_eq!(shown("a", "c"), "[a, c)");
-        assert_eq!(shown("a", "\0"), "[a, <open ended>");
+        assert_eq!(formatted("/a", ""), "/a");
+        assert_eq!(formatted("/a/", "/a0"), "[/a/, /a0) (prefix /a/)");
+        assert_eq!(formatted("a", "c"), "[a, c)");
+        assert_eq!(formatted("a", "\0"), "[a, <open ended>");
     }
 }

@@ -23,26 +23,29 @@ use crate::cluster::{
 /// addresses that the host may use.
 pub(crate) fn identity(
     Target { id, host, machine, credentials, work, .. }: &Target,
-    all: &[Host],
+    all_hosts: &[Host],
 ) -> HostIdentity {
     let is_node = !host.is_store && (work.restrict || credentials.is_restricted());
     // Operators may have told overlayd to use another address of the host.
-    let own = machine.facts.addresses.iter().filter(|address| {
+    let host_addresses = machine.facts.addresses.iter().filter(|address| {
         let name = address.interface.as_str();
         !address.ip.is_loopback()
             && !RUNTIME_BRIDGES.contains(&name)
             && !name.starts_with("br-")
             && !is_overlay_device(name)
     });
-    let chosen = machine
+    let configured_public_ip = machine
         .file(files::OVERLAYD_ENV)
         .and_then(|text| files::variable(text, "FLANNELD_PUBLIC_IP")?.parse().ok());
     let mut addresses: Vec<IpAddr> = Vec::new();
-    for address in
-        [host.reached_at(), host.address].into_iter().chain(chosen).chain(own.map(|address| address.ip))
+    for address in [host.reached_at(), host.address]
+        .into_iter()
+        .chain(configured_public_ip)
+        .chain(host_addresses.map(|address| address.ip))
     {
-        let is_of_another = all.iter().any(|other| other != host && other.reached_at() == address);
-        if is_node && !is_of_another && !addresses.contains(&address.into()) {
+        let belongs_to_other_host =
+            all_hosts.iter().any(|other| other != host && other.reached_at() == address);
+        if is_node && !belongs_to_other_host && !addresses.contains(&address.into()) {
             addresses.push(address.into());
         }
     }

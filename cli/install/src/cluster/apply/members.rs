@@ -29,37 +29,38 @@ pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
     name: &str,
     cluster: &str,
-    is_new: bool,
+    is_new_cluster: bool,
 ) -> String {
-    let present =
+    let existing =
         machine.file(files::STORE_ENV).unwrap_or(include_str!("../../../../../packaging/store.env"));
-    let mut variables = files::store_settings(host, name, cluster, is_new);
+    let mut variables = files::store_settings(host, name, cluster, is_new_cluster);
     if machine.file(files::CRL).is_some() {
         // Certificates that an earlier release revoked are listed only in the CRL.
         variables.extend(files::crl_settings());
     }
     variables.extend(work.maintenance.store.iter().filter(|(name, _)| *name != files::COMPACTION).cloned());
-    variables.extend(maintenance::compaction(present));
-    files::with_variables(present, "", &variables)
+    variables.extend(maintenance::compaction(existing));
+    files::with_variables(existing, "", &variables)
 }
 
 /// Returns the name for the new member at `url`, and its `ETCD_INITIAL_CLUSTER`. The host's name may be taken, because a member keeps its
 /// name when its host is renamed.
 fn join_settings(host: &str, url: &str, members: &[Member]) -> Result<(String, String)> {
-    let is_it = |member: &Member| member.peer_urls.iter().any(|own| own == url);
-    let id = members.iter().find(|member| is_it(member)).context("the store has not added its member")?.id;
-    let is_taken = members.iter().any(|member| member.name == host && !is_it(member));
+    let is_new_member = |member: &Member| member.peer_urls.iter().any(|peer_url| peer_url == url);
+    let id =
+        members.iter().find(|member| is_new_member(member)).context("the store has not added its member")?.id;
+    let is_taken = members.iter().any(|member| member.name == host && !is_new_member(member));
     let name = if is_taken { format!("{host}-{id:x}") } else { host.to_owned() };
-    let mut all = Vec::new();
+    let mut initial_cluster = Vec::new();
     for member in members {
         let other =
             if hosts::is_name(&member.name) { member.name.clone() } else { format!("{:x}", member.id) };
         for url in &member.peer_urls {
             ensure!(hosts::is_destination(url), "the store has a member with the URL {url:?}");
-            all.push(format!("{}={url}", if is_it(member) { &name } else { &other }));
+            initial_cluster.push(format!("{}={url}", if is_new_member(member) { &name } else { &other }));
         }
     }
-    Ok((name, all.join(",")))
+    Ok((name, initial_cluster.join(",")))
 }
 
 impl<R: Remote> Cluster<'_, R> {
@@ -84,8 +85,8 @@ impl<R: Remote> Cluster<'_, R> {
             2 * configured > all.iter().filter(|host| host.is_store).count(),
             "too few hosts are left for the store. Run the same command again when this is fixed"
         );
-        let healthy = self.start_members().await?;
-        self.screen.step(&healthy);
+        let status = self.start_members().await?;
+        self.screen.step(&status);
         Ok(())
     }
 
@@ -107,7 +108,7 @@ impl<R: Remote> Cluster<'_, R> {
         if !self.targets.iter().any(|target| target.work.new_member || target.work.start_store) {
             return Ok(());
         }
-        let mut healthy = self.start_members().await?;
+        let mut status = self.start_members().await?;
         while let Some(mut target) = self.targets.iter().find(|target| target.work.new_member).cloned() {
             let joined = self.join(&mut target).await;
             target.work.new_member = false;
@@ -117,9 +118,9 @@ impl<R: Remote> Cluster<'_, R> {
             if let Some(why) = failure {
                 self.for_each_target(|target| target.id == id, async |_| Err(anyhow!("{why}"))).await?;
             }
-            healthy = self.wait_for_store().await?;
+            status = self.wait_for_store().await?;
         }
-        self.screen.step(&healthy);
+        self.screen.step(&status);
         Ok(())
     }
 
@@ -147,17 +148,17 @@ impl<R: Remote> Cluster<'_, R> {
     /// Restarts the members whose settings change, one at a time, and only while all members are healthy.
     pub(crate) async fn restart_members(&mut self) -> Result<()> {
         let remote = self.remote;
-        let mut due: Vec<&Target> =
+        let mut to_restart: Vec<&Target> =
             self.targets.iter().filter(|it| !it.work.maintenance.store.is_empty()).collect();
-        if due.is_empty() {
+        if to_restart.is_empty() {
             return Ok(());
         }
         let store = self.read_store().await?;
         // Restart the leader last, so that leadership changes only once.
-        due.sort_by_key(|it| {
+        to_restart.sort_by_key(|it| {
             member_on(&it.machine, Some(&it.host), &store).is_some_and(|member| member.is_leader)
         });
-        for (id, name) in due.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
+        for (id, name) in to_restart.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
             if !self.read_store().await?.members.iter().all(|member| member.is_serving) {
                 self.fail(&format!("{name}: its member was not restarted, because another member is unhealthy. Run the same command again when that is fixed"));
                 continue;
@@ -169,8 +170,8 @@ impl<R: Remote> Cluster<'_, R> {
                 target.apply(remote, Operation::Restart(Service::Store)).await
             };
             if self.for_each_target(|target| target.id == id, restart).await? > 0 {
-                let healthy = self.wait_for_store().await?;
-                self.screen.step(&format!("{name}: the member has its new settings. {healthy}"));
+                let status = self.wait_for_store().await?;
+                self.screen.step(&format!("{name}: the member has its new settings. {status}"));
             }
         }
         Ok(())
@@ -194,13 +195,13 @@ impl<R: Remote> Cluster<'_, R> {
         for mut target in self.targets.iter().filter(|it| it.work.retire_member).cloned().collect::<Vec<_>>()
         {
             let failure = self.retire(&mut target).await.err().map(|error| output::with_causes(&error));
-            let note = async |old: &mut Target| {
+            let record_result = async |old: &mut Target| {
                 old.clone_from(&target);
                 failure.as_ref().map_or(Ok(()), |why| Err(anyhow!("{why}")))
             };
-            if self.for_each_target(|other| other.id == target.id, note).await? > 0 {
-                let healthy = self.wait_for_store().await?;
-                self.screen.step(&format!("{} has no member any more. {healthy}", target.host.name));
+            if self.for_each_target(|other| other.id == target.id, record_result).await? > 0 {
+                let status = self.wait_for_store().await?;
+                self.screen.step(&format!("{} has no member any more. {status}", target.host.name));
             }
         }
         Ok(())
@@ -210,9 +211,9 @@ impl<R: Remote> Cluster<'_, R> {
         let store = self.read_store().await?;
         if let Some(member) = member_on(&target.machine, Some(&target.host), &store) {
             for host in self.roster.list().iter().filter(|host| host.is_store) {
-                let its = store.member_at(&files::peer_url(host.reached_at()));
+                let remaining_member = store.member_at(&files::peer_url(host.reached_at()));
                 ensure!(
-                    its.is_some_and(|it| it.is_serving),
+                    remaining_member.is_some_and(|it| it.is_serving),
                     "it keeps its member, because the member on {} is unhealthy",
                     host.name
                 );
@@ -237,7 +238,7 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Removes a member, and waits until the store no longer lists it.
     pub(crate) async fn remove_member(&self, id: u64) -> Result<()> {
-        let end = self.remote.elapsed_s() + START_TIMEOUT_S;
+        let deadline = self.remote.elapsed_s() + START_TIMEOUT_S;
         loop {
             let removed = self.change_store(StoreChange::RemoveMember { id }).await;
             if self.read_store().await?.members.iter().all(|member| member.id != id) {
@@ -245,7 +246,7 @@ impl<R: Remote> Cluster<'_, R> {
             }
             removed.context("its member cannot be removed")?;
             ensure!(
-                self.remote.elapsed_s() < end,
+                self.remote.elapsed_s() < deadline,
                 "its member is still in the store after {START_TIMEOUT_S} s"
             );
             self.remote.pause().await;
@@ -264,23 +265,23 @@ impl<R: Remote> Cluster<'_, R> {
     /// Waits until the store has a quorum and the members on all targets are healthy. Returns a status line
     /// with the number of healthy members. Marks a host as unfinished if its member does not come up.
     pub(crate) async fn wait_for_store(&mut self) -> Result<String> {
-        let end = self.remote.elapsed_s() + START_TIMEOUT_S;
+        let deadline = self.remote.elapsed_s() + START_TIMEOUT_S;
         loop {
             let read = self
                 .with_store(async |through, endpoints| {
                     self.remote.read_store(&through.machine, endpoints).await
                 })
                 .await;
-            let nothing = StoreState::default();
-            let store = read.as_ref().unwrap_or(&nothing);
-            let is_late = |Target { id, host, machine, work, .. }: &&Target| {
+            let empty = StoreState::default();
+            let store = read.as_ref().unwrap_or(&empty);
+            let is_pending = |Target { id, host, machine, work, .. }: &&Target| {
                 let is_expected = self.roster.entry(*id).is_some()
                     && host.is_store
                     && !work.new_member
                     && !self.unfinished.contains(&host.name);
                 is_expected && !member_on(machine, Some(host), store).is_some_and(|member| member.is_serving)
             };
-            let late: Vec<&Target> = self.targets.iter().filter(is_late).collect();
+            let pending: Vec<&Target> = self.targets.iter().filter(is_pending).collect();
             let healthy = store.members.iter().filter(|member| member.is_serving).count();
             let mut text = match &read {
                 Ok(store) => format!("store: {healthy} of {} members are healthy", store.members.len()),
@@ -289,17 +290,17 @@ impl<R: Remote> Cluster<'_, R> {
                 }
             };
             self.screen.progress(&text);
-            if store.has_quorum && late.is_empty() {
+            if store.has_quorum && pending.is_empty() {
                 return Ok(text);
             }
-            if self.remote.elapsed_s() >= end {
+            if self.remote.elapsed_s() >= deadline {
                 text = format!("{text} after {START_TIMEOUT_S} s");
-                for Target { host, machine, .. } in &late {
+                for Target { host, machine, .. } in &pending {
                     let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
                     let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
                     text = format!("{text}\n  {}: its member is not serving: {}", host.name, log.trim());
                 }
-                let names: Vec<String> = late.iter().map(|target| target.host.name.clone()).collect();
+                let names: Vec<String> = pending.iter().map(|target| target.host.name.clone()).collect();
                 self.unfinished.extend(names);
                 return if store.has_quorum { Ok(text) } else { Err(anyhow!(text)) };
             }

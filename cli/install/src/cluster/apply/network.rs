@@ -43,14 +43,17 @@ impl<R: Remote> Cluster<'_, R> {
             before
         };
         self.replace_config(&change.stored, &change.wanted).await?;
-        let is_due = |it: &&Target| {
+        let needs_restart = |it: &&Target| {
             it.work.restarts_overlayd() || network::in_use(&it.machine) != Some(&change.wanted)
         };
-        let due: Vec<Target> = self.targets.iter().filter(is_due).cloned().collect();
+        let to_restart: Vec<Target> = self.targets.iter().filter(needs_restart).cloned().collect();
         // Restart one host first where possible, so that a config that crashes overlayd affects only that
         // host.
-        let (first, others) =
-            due.split_at(if change.restarts_all_at_once { due.len() } else { due.len().min(1) });
+        let (first, others) = to_restart.split_at(if change.restarts_all_at_once {
+            to_restart.len()
+        } else {
+            to_restart.len().min(1)
+        });
         let mut failures = self.restart_overlayd(first).await;
         if failures.is_empty() {
             failures = self.restart_overlayd(others).await;
@@ -110,13 +113,13 @@ impl<R: Remote> Cluster<'_, R> {
             failures.join("\n  ")
         );
         self.change_store(StoreChange::NetworkBefore { json: None }).await?;
-        let seen = if self.targets.len() < 2 {
+        let outcome = if self.targets.len() < 2 {
             "overlayd has started with it. There is no other host to probe"
         } else {
             "connectivity between the hosts is restored"
         };
         bail!(
-            "the previous network config is back in use, and {seen}. Run the same command again when the fault above is fixed"
+            "the previous network config is back in use, and {outcome}. Run the same command again when the fault above is fixed"
         )
     }
 

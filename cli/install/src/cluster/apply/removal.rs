@@ -92,13 +92,13 @@ impl<R: Remote> Cluster<'_, R> {
     pub(crate) async fn move_stale_files_aside(&mut self, has_store: bool) -> Result<()> {
         for target in self.targets.iter().filter(|target| target.work.move_aside).cloned().collect::<Vec<_>>()
         {
-            let done = async {
+            let teardown = async {
                 if has_store {
                     self.ensure_no_member(&target).await?;
                 }
                 target.take_down(self.remote).await
             };
-            if let Err(why) = done.await.map_err(|error| with_causes(&error)) {
+            if let Err(why) = teardown.await.map_err(|error| with_causes(&error)) {
                 self.for_each_target(|other| other.id == target.id, async |_| Err(anyhow::anyhow!("{why}")))
                     .await?;
             }
@@ -108,11 +108,11 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Asks every member whether it refuses these certificates. Returns the reason and the fix for each member that does not.
     pub(crate) async fn unconfirmed_revocations(&self, revocations: &[Revocation]) -> Result<Vec<String>> {
-        let end = self.remote.elapsed_s() + PROPAGATION_TIMEOUT_S;
+        let deadline = self.remote.elapsed_s() + PROPAGATION_TIMEOUT_S;
         loop {
             let mut members = self.read_store().await?.members;
-            members.retain(|member| !revocations.iter().all(|one| member.refuses(one)));
-            if members.is_empty() || self.remote.elapsed_s() >= end {
+            members.retain(|member| !revocations.iter().all(|revocation| member.refuses(revocation)));
+            if members.is_empty() || self.remote.elapsed_s() >= deadline {
                 return Ok(members.iter().map(|member| self.why_unconfirmed(member)).collect());
             }
             self.remote.pause().await;
@@ -120,8 +120,9 @@ impl<R: Remote> Cluster<'_, R> {
     }
 
     fn why_unconfirmed(&self, member: &Member) -> String {
-        let is_its = |entry: &&Entry| member.peer_urls.contains(&files::peer_url(entry.host.reached_at()));
-        let host = self.roster.hosts.iter().find(is_its);
+        let hosts_member =
+            |entry: &&Entry| member.peer_urls.contains(&files::peer_url(entry.host.reached_at()));
+        let host = self.roster.hosts.iter().find(hosts_member);
         let name =
             host.map_or_else(|| format!("the member {:x}", member.id), |entry| entry.host.name.clone());
         match member.enforces {
@@ -146,21 +147,21 @@ impl<R: Remote> Cluster<'_, R> {
             let name = &entry.host.name;
             let is_address_reused =
                 self.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
-            let who =
+            let subject =
                 if is_address_reused { format!("the earlier installation of {name}") } else { name.clone() };
             let unconfirmed = self.unconfirmed_revocations(&self.roster.revocations_of(entry)).await?;
             if !unconfirmed.is_empty() {
                 let unconfirmed = unconfirmed.join("\n  ");
-                self.fail(&format!("{who} is no longer in the cluster, but its certificates may still be accepted:\n  {unconfirmed}"));
+                self.fail(&format!("{subject} is no longer in the cluster, but its certificates may still be accepted:\n  {unconfirmed}"));
                 continue;
             }
             let is_complete = self.roster.can_revoke(entry);
             if is_complete {
                 self.screen.step(&format!(
-                    "{who} is no longer in the cluster. Its certificates are revoked at every member"
+                    "{subject} is no longer in the cluster. Its certificates are revoked at every member"
                 ));
             } else {
-                self.fail(&format!("{who}: {}", cluster_checks::UNREVOKED));
+                self.fail(&format!("{subject}: {}", cluster_checks::UNREVOKED));
             }
             self.update_roster(|roster: &mut Roster| {
                 roster.leaving.retain(|leaver| leaver.entry.id != entry.id);
@@ -177,9 +178,9 @@ impl<R: Remote> Cluster<'_, R> {
             self.targets.clone().into_iter().filter(|target| target.work.revoke_old_keys)
         {
             let Some(entry) = self.roster.entry(id) else { continue };
-            let old: Vec<KeyHash> = entry.keys.difference(&credentials.keys()).copied().collect();
-            let own = old.iter().filter(|key| !self.roster.is_shared(key, id));
-            let revocations: Vec<Revocation> = own.copied().map(Revocation::Key).collect();
+            let old_keys: Vec<KeyHash> = entry.keys.difference(&credentials.keys()).copied().collect();
+            let unshared = old_keys.iter().filter(|key| !self.roster.is_shared(key, id));
+            let revocations: Vec<Revocation> = unshared.copied().map(Revocation::Key).collect();
             self.revoke(revocations.clone()).await?;
             let unconfirmed = self.unconfirmed_revocations(&revocations).await?;
             let name = &host.name;
@@ -190,14 +191,14 @@ impl<R: Remote> Cluster<'_, R> {
                 ));
                 continue;
             }
-            self.screen.step(&if revocations.len() == old.len() {
+            self.screen.step(&if revocations.len() == old_keys.len() {
                 format!("{name} has only the permissions that overlayd needs. Its old key is revoked at every member")
             } else {
                 format!("{name} has a new key. The old one stays valid, because another host has it too")
             });
             self.update_roster(|roster: &mut Roster| {
                 if let Some(entry) = roster.entry_mut(id) {
-                    entry.keys.retain(|key| !old.contains(key));
+                    entry.keys.retain(|key| !old_keys.contains(key));
                 }
             })
             .await?;

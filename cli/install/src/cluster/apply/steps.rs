@@ -137,18 +137,18 @@ impl<'a, R: Remote> Cluster<'a, R> {
             .targets
             .iter_mut()
             .map(async |target| if has_work(target) { step(target).await.map(|()| true) } else { Ok(false) });
-        let mut done = join_all(attempts).await.into_iter();
+        let mut results = join_all(attempts).await.into_iter();
         let mut count = 0;
         let screen = self.screen;
         let unfinished = &mut self.unfinished;
-        self.targets.retain(|target| match done.next() {
+        self.targets.retain(|target| match results.next() {
             Some(Err(error)) => {
                 screen.step(&format!("{}: {}", target.host.name, with_causes(&error)));
                 unfinished.insert(target.host.name.clone());
                 false
             }
-            worked => {
-                count += usize::from(matches!(worked, Some(Ok(true))));
+            result => {
+                count += usize::from(matches!(result, Some(Ok(true))));
                 true
             }
         });
@@ -205,10 +205,10 @@ impl<'a, R: Remote> Cluster<'a, R> {
         &self,
         request: impl AsyncFn(&Target, &[String]) -> Result<T>,
     ) -> Result<T> {
-        let end = self.remote.elapsed_s() + RETRY_TIMEOUT_S;
+        let deadline = self.remote.elapsed_s() + RETRY_TIMEOUT_S;
         loop {
             match self.with_store(&request).await {
-                Err(_) if self.remote.elapsed_s() < end => self.remote.pause().await,
+                Err(_) if self.remote.elapsed_s() < deadline => self.remote.pause().await,
                 answer => return answer,
             }
         }
@@ -287,11 +287,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
         if count > 0 {
             self.screen.step(&format!("ports are opened on {}", format_host_count(count)));
         }
-        let known = std::mem::replace(path_mtu, ports::path_mtu(&probes));
-        let mut found = ports::findings(&machines, &probes);
+        let previous_mtu = std::mem::replace(path_mtu, ports::path_mtu(&probes));
+        let mut findings = ports::findings(&machines, &probes);
         // Do not repeat a warning about the same MTU.
-        found.retain(|finding| finding.is_problem || known != *path_mtu);
-        Ok(found)
+        findings.retain(|finding| finding.is_problem || previous_mtu != *path_mtu);
+        Ok(findings)
     }
 
     /// Installs the binaries where they are missing.
@@ -335,12 +335,12 @@ impl<'a, R: Remote> Cluster<'a, R> {
     /// changed.
     pub(crate) async fn start_overlay(&mut self) -> Result<()> {
         let remote = self.remote;
-        let is_due = |target: &Target| target.work.restarts_overlayd();
-        if self.targets.iter().any(is_due) {
+        let needs_restart = |target: &Target| target.work.restarts_overlayd();
+        if self.targets.iter().any(needs_restart) {
             self.screen.progress("waiting until every host has a subnet");
         }
         let count =
-            self.for_each_target(is_due, async |target| target.restart_overlayd(remote).await).await?;
+            self.for_each_target(needs_restart, async |target| target.restart_overlayd(remote).await).await?;
         if count > 0 {
             self.screen.step(&format!("network: containers have a subnet on {}", format_host_count(count)));
         }
@@ -353,7 +353,7 @@ impl<'a, R: Remote> Cluster<'a, R> {
         for target @ Target { work, machine, .. } in &self.targets {
             let configure = async {
                 target.apply(self.remote, Operation::Docker(&work.docker)).await?;
-                if work.dns.is_due() || work.docker.restart && machine.network_settings().is_some() {
+                if work.dns.is_pending() || work.docker.restart && machine.network_settings().is_some() {
                     target.apply(self.remote, Operation::StartDns(&work.dns)).await?;
                 }
                 anyhow::Ok(())
@@ -365,9 +365,9 @@ impl<'a, R: Remote> Cluster<'a, R> {
         }
     }
 
-    pub(super) async fn diagnose(&self, what: Diagnosis) -> Result<Output> {
+    pub(super) async fn diagnose(&self, diagnosis: Diagnosis) -> Result<Output> {
         self.with_store(async |through, endpoints| {
-            self.remote.diagnose(&through.machine, endpoints, what).await
+            self.remote.diagnose(&through.machine, endpoints, diagnosis).await
         })
         .await
     }
@@ -441,11 +441,11 @@ impl<'a, R: Remote> Cluster<'a, R> {
 /// the host list. The operator's own settings in these files are preserved.
 pub(crate) fn settings(
     Target { host, machine, work, .. }: &Target,
-    all: &[Host],
+    all_hosts: &[Host],
 ) -> Vec<(&'static str, u32, String)> {
     let overlayd =
         machine.file(files::OVERLAYD_ENV).unwrap_or(include_str!("../../../../../packaging/overlayd.env"));
-    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all))];
+    let mut variables = vec![(files::ENDPOINTS, files::endpoints(all_hosts))];
     variables.extend(tunnel::settings(host, &machine.facts));
     variables.extend(work.dns.serve.then(|| (dns::DNS_VARIABLE, true.to_string())));
     variables.extend(machine.cni_setting());
@@ -454,9 +454,9 @@ pub(crate) fn settings(
     if host.is_store {
         let cli =
             machine.file(files::CLI_ENV).unwrap_or(include_str!("../../../../../packaging/weft-cli.sh"));
-        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all)));
+        let cli = files::with_variables(cli, "export ", &files::cli_settings(files::endpoints(all_hosts)));
         all_files.push((files::CLI_ENV, 0o644, cli));
     }
-    all_files.push((files::HOSTS, 0o644, hosts::print(all)));
+    all_files.push((files::HOSTS, 0o644, hosts::print(all_hosts)));
     all_files
 }

@@ -22,22 +22,22 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     if let Some(file) = file.filter(|file| file.symlink_metadata().is_ok()) {
         return Ok(session.abort(&format!(": {} exists. Name another file.", file.display())));
     }
-    let folder =
-        file.and_then(Path::parent).filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let cannot_write = || format!("cannot write into {}", folder.display());
-    let directory = File::open(folder).with_context(cannot_write)?;
+    let parent =
+        file.and_then(Path::parent).filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let cannot_write = || format!("cannot write into {}", parent.display());
+    let directory = File::open(parent).with_context(cannot_write)?;
     let Some(survey) = survey::survey(session, false).await? else { return Ok(Exit::Usage) };
     let hosts = survey.current_roster().list();
-    let can_ask = |machine: &&Machine| {
+    let has_store_access = |machine: &&Machine| {
         machine.credentials.has("admin")
             && hosts.iter().any(|host| has_host_address(&machine.inspected, host))
     };
-    let mut admins: Vec<&Machine> = survey.machines.iter().filter(can_ask).collect();
+    let mut admins: Vec<&Machine> = survey.machines.iter().filter(has_store_access).collect();
     admins.sort_by_key(|machine| !machine.inspected.runs("store"));
-    let mut found: Vec<Finding> =
+    let mut findings: Vec<Finding> =
         survey.failures.iter().map(|(host, why)| Finding::warning("login", host, why.as_str())).collect();
-    found.extend(cluster_checks::other_cluster(&survey));
-    session.screen.print_check_results(survey.machines.len(), &found);
+    findings.extend(cluster_checks::other_cluster(&survey));
+    session.screen.print_check_results(survey.machines.len(), &findings);
     let Some(first) = admins.first() else {
         session.screen.print("No backup was saved: no host with a store member is reachable.");
         return Ok(Exit::Failure);
@@ -45,14 +45,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
     let now = OffsetDateTime::from_unix_timestamp(first.inspected.facts.unix_ms / 1000)?;
     let file = file.map_or_else(|| files::backup_name(now), Path::to_owned);
     // The temporary file is private, and gets its final name only after the check.
-    let part =
-        tempfile::Builder::new().prefix(".weft-backup").tempfile_in(folder).with_context(cannot_write)?;
+    let temp_file =
+        tempfile::Builder::new().prefix(".weft-backup").tempfile_in(parent).with_context(cannot_write)?;
     for machine in admins {
         session.screen.progress("saving the store's keys");
         let fetched =
-            session.remote.fetch_backup(&machine.inspected, &machine.endpoints(), part.path()).await;
+            session.remote.fetch_backup(&machine.inspected, &machine.endpoints(), temp_file.path()).await;
         let checked =
-            fetched.and_then(|is_current| Ok((is_current, session.remote.check_backup(part.path())?)));
+            fetched.and_then(|is_current| Ok((is_current, session.remote.check_backup(temp_file.path())?)));
         let (is_current, summary) = match checked {
             Ok(checked) => checked,
             Err(error) => {
@@ -60,8 +60,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, file: Option<&Path>
                 continue;
             }
         };
-        part.as_file().sync_all().with_context(cannot_write)?;
-        part.persist_noclobber(&file).map_err(|failure| failure.error).with_context(cannot_write)?;
+        temp_file.as_file().sync_all().with_context(cannot_write)?;
+        temp_file.persist_noclobber(&file).map_err(|failure| failure.error).with_context(cannot_write)?;
         directory.sync_all().with_context(cannot_write)?;
         session.screen.step(&format!("{} is saved and checked: {summary}", file.display()));
         if is_current {

@@ -19,30 +19,30 @@ use crate::cluster::{
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     let desired = DesiredChange { may_add: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-    let mut found = layout.findings.clone();
-    found.extend(checks::versions(&layout.machines(), VERSION, false));
-    found.extend(cluster_checks::lost_data(&layout));
-    found.extend(cluster_checks::no_cluster(&layout, !session.fingerprints().is_empty()));
+    let mut findings = layout.findings.clone();
+    findings.extend(checks::versions(&layout.machines(), VERSION, false));
+    findings.extend(cluster_checks::lost_data(&layout));
+    findings.extend(cluster_checks::no_cluster(&layout, !session.fingerprints().is_empty()));
     match layout.status {
         Status::Stopped if !layout.survey.machines.is_empty() => {
-            found.push(cluster_checks::no_quorum(&layout))
+            findings.push(cluster_checks::no_quorum(&layout));
         }
         Status::Stopped | Status::Missing => {}
         Status::Working => {
-            found.extend(cluster_checks::members(&layout, |_| false));
-            found.extend(cluster_checks::pending(&layout, |target| {
+            findings.extend(cluster_checks::members(&layout, |_| false));
+            findings.extend(cluster_checks::pending(&layout, |target| {
                 !session.args.ignores("rights") && plan::is_overprivileged(&layout, target)
             }));
-            found.extend(cluster_checks::leftovers(&layout));
-            found.extend(network::warnings(&layout));
+            findings.extend(cluster_checks::leftovers(&layout));
+            findings.extend(network::warnings(&layout));
             if !session.args.ignores("names") {
-                found.extend(dns::missing(&layout.machines()));
+                findings.extend(dns::missing(&layout.machines()));
             }
         }
     }
     let mut cluster = Cluster::new(session.remote, session.screen, &layout);
-    cluster.has_failed = session.has_problems(&mut found);
-    session.screen.print_check_results(layout.survey.machines.len(), &found);
+    cluster.has_failed = session.has_problems(&mut findings);
+    session.screen.print_check_results(layout.survey.machines.len(), &findings);
     if layout.targets.iter().any(|target| target.machine.has_data() && target.credentials.has("admin")) {
         // Test only the current hosts, without those that `up` would add.
         cluster.roster = layout.survey.current_roster();

@@ -26,9 +26,9 @@ use crate::cluster::{
 pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-    let mut left: Vec<Host> = layout.inventory();
-    left.retain(|host| !layout.is_reached(host));
-    let mut found = findings(&layout, &left);
+    let mut remaining: Vec<Host> = layout.inventory();
+    remaining.retain(|host| !layout.is_reached(host));
+    let mut found = findings(&layout, &remaining);
     let has_problems = session.has_problems(&mut found);
     session.screen.print_check_results(layout.survey.machines.len(), &found);
     if has_problems || layout.survey.machines.is_empty() {
@@ -54,15 +54,15 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
                 }
                 Err(error) => {
                     session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
-                    if host.find_duplicate(&left).is_none() {
-                        left.push(Host { ssh: machine.ssh.clone(), ..host.clone() });
+                    if host.find_duplicate(&remaining).is_none() {
+                        remaining.push(Host { ssh: machine.ssh.clone(), ..host.clone() });
                     }
                 }
             }
         }
     }
-    session.write_inventory(&left)?;
-    if left.is_empty() {
+    session.write_inventory(&remaining)?;
+    if remaining.is_empty() {
         // Name the hosts, because a host that was removed earlier while unreachable may still be running.
         let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
         session.screen.step(&if targets.is_empty() {
@@ -72,7 +72,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
         });
         return Ok(Exit::Success);
     }
-    let names: Vec<&str> = left.iter().map(|host| host.name.as_str()).collect();
+    let names: Vec<&str> = remaining.iter().map(|host| host.name.as_str()).collect();
     session.screen.print(&format!(
         "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that no longer exist, delete {}.",
         format_host_count(names.len()),
@@ -85,14 +85,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
 /// Returns the findings that matter for `down`. These concern only logins, because no other problem prevents
 /// a teardown.
 fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
-    let matters = |finding: &&Finding| {
+    let is_relevant = |finding: &&Finding| {
         finding.check == "login"
             && (finding.is_problem || unreachable.iter().any(|host| host.name == finding.host))
     };
     let text =
         "it would keep its services, keys and data. With --ignore login, only the other hosts are torn down";
     let problems = unreachable.iter().map(|host| Finding::problem("login", &host.name, text));
-    let other =
+    let other_cluster =
         cluster_checks::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
     let reworded = |finding: &Finding| {
         if finding.text == NOT_IN_CLUSTER {
@@ -102,17 +102,20 @@ fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
             finding.clone()
         }
     };
-    layout.findings.iter().filter(matters).map(reworded).chain(problems).chain(other).collect()
+    layout.findings.iter().filter(is_relevant).map(reworded).chain(problems).chain(other_cluster).collect()
 }
 
 /// Returns the machines that have files of this cluster, including those that were joining or leaving.
 fn targets(layout: &Layout) -> Vec<Target> {
     let mut all: Vec<Target> = layout.targets.iter().chain(&layout.departures).cloned().collect();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
-        let is_joining =
-            |one: &&Machine| one.credentials.is_empty() && has_host_address(&one.inspected, &entry.host);
+        let is_joining = |machine: &&Machine| {
+            machine.credentials.is_empty() && has_host_address(&machine.inspected, &entry.host)
+        };
         let joining = layout.survey.machines.iter().find(is_joining);
-        all.extend(joining.map(|one| Target::new(entry, one.inspected.clone(), one.credentials.clone())));
+        all.extend(
+            joining.map(|machine| Target::new(entry, machine.inspected.clone(), machine.credentials.clone())),
+        );
     }
     all.retain(|target| target.machine.file(files::HOSTS).is_some());
     all

@@ -23,10 +23,10 @@ use crate::cluster::{
 };
 
 /// Prints the findings. Returns whether a problem stops the command.
-fn report_findings<R>(session: &Session<'_, R>, layout: &Layout, more: Vec<Finding>) -> bool {
-    let mut found = [layout.findings.clone(), more].concat();
-    let has_problems = session.has_problems(&mut found);
-    session.screen.print_check_results(layout.survey.machines.len(), &found);
+fn report_findings<R>(session: &Session<'_, R>, layout: &Layout, extra_findings: Vec<Finding>) -> bool {
+    let mut findings = [layout.findings.clone(), extra_findings].concat();
+    let has_problems = session.has_problems(&mut findings);
+    session.screen.print_check_results(layout.survey.machines.len(), &findings);
     has_problems
 }
 
@@ -59,29 +59,32 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     let lacks_dns = layout.findings.iter().any(|finding| finding.text == NEEDS_UPGRADE);
     layout.findings.retain(|finding| finding.text != NEEDS_UPGRADE);
     // After an interrupted upgrade, a host may have the new binaries and still run the old ones.
-    let is_old = |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
-    let mut old: Vec<&Target> = layout.targets.iter().filter(is_old).collect();
-    let mut found = checks::versions(&layout.machines(), VERSION, true);
-    let replaced = old.iter().filter(|target| target.work.install);
-    found.extend(checks::packages(
+    let needs_upgrade =
+        |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
+    let mut to_upgrade: Vec<&Target> = layout.targets.iter().filter(needs_upgrade).collect();
+    let mut findings = checks::versions(&layout.machines(), VERSION, true);
+    let replaced = to_upgrade.iter().filter(|target| target.work.install);
+    findings.extend(checks::packages(
         &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
     ));
-    if !old.is_empty() {
-        found
-            .extend(cluster_checks::members(&layout, |entry| old.iter().any(|target| target.id == entry.id)));
+    if !to_upgrade.is_empty() {
+        findings.extend(cluster_checks::members(&layout, |entry| {
+            to_upgrade.iter().any(|target| target.id == entry.id)
+        }));
     }
-    if report_findings(session, &layout, found) {
+    if report_findings(session, &layout, findings) {
         return Ok(session.abort_on_problems());
     }
-    if old.is_empty() {
+    if to_upgrade.is_empty() {
         session.screen.print("nothing to do: every reachable host already has these binaries");
         return Ok(Cluster::new(session.remote, session.screen, &layout).finish());
     }
-    let before = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
-    let before = before.map(|version| version.trim_start_matches("cli ")).find(|version| *version != VERSION);
-    let versions = before.map_or(String::new(), |before| format!(", {before} -> {VERSION}"));
-    plan::upgrade_order(&layout, &mut old);
-    let names: Vec<&str> = old.iter().map(|target| target.host.name.as_str()).collect();
+    let old_version = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
+    let old_version =
+        old_version.map(|version| version.trim_start_matches("cli ")).find(|version| *version != VERSION);
+    let versions = old_version.map_or(String::new(), |old_version| format!(", {old_version} -> {VERSION}"));
+    plan::upgrade_order(&layout, &mut to_upgrade);
+    let names: Vec<&str> = to_upgrade.iter().map(|target| target.host.name.as_str()).collect();
     let text = format!(
         "  back up the store\n  {}: new binaries{versions}, one host at a time. Containers keep running. A downgrade may not be possible",
         names.join(", ")
@@ -94,11 +97,11 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
         Ok(format!("{}:{}", through.host.name, session.remote.back_up(&through.machine, endpoints).await?))
     };
     session.screen.step(&format!("the store's keys are saved in {}", cluster.with_store(save).await?));
-    rolling_upgrade(&mut cluster, &old).await?;
+    rolling_upgrade(&mut cluster, &to_upgrade).await?;
     cluster.test_paths().await?;
     if lacks_dns {
         session.screen.print("Now run `cli cluster up`, which adds DNS and the network weft.");
-    } else if old.iter().any(|target| target.machine.facts.weft.backup_timer.is_none()) {
+    } else if to_upgrade.iter().any(|target| target.machine.facts.weft.backup_timer.is_none()) {
         session.screen.print(
             "Now run `cli cluster up`, which adds daily backups and compaction of the store's history.",
         );
@@ -123,14 +126,14 @@ async fn rolling_upgrade<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Targ
             };
             let count = cluster.for_each_target(|target| target.id == *id, restart).await?;
             if service == Service::Store && has_member && count > 0 {
-                let healthy = cluster.wait_for_store().await?;
-                cluster.screen.step(&format!("{name}: new binaries. {healthy}"));
+                let status = cluster.wait_for_store().await?;
+                cluster.screen.step(&format!("{name}: new binaries. {status}"));
             }
             // Do not stop another host while this one is down.
-            let missing = cluster.unfinished.first().map_or("", String::as_str);
+            let failed_host = cluster.unfinished.first().map_or("", String::as_str);
             ensure!(
-                missing.is_empty(),
-                "the other hosts are left as they are. Run the same command again when {missing} is fixed"
+                failed_host.is_empty(),
+                "the other hosts are left as they are. Run the same command again when {failed_host} is fixed"
             );
         }
     }
@@ -162,32 +165,32 @@ pub(crate) async fn renew<R: Remote>(
     };
     let trusted = layout.trusted().pem.clone();
     // Two trusted CAs mean that a CA rotation was interrupted.
-    let is_changing = layout.trusted().count() > 1;
-    let changes_ca = new_ca || is_changing;
-    let mut found = if changes_ca { cluster_checks::locked_out(&layout) } else { Vec::new() };
+    let is_mid_rotation = layout.trusted().count() > 1;
+    let rotates_ca = new_ca || is_mid_rotation;
+    let mut findings = if rotates_ca { cluster_checks::locked_out(&layout) } else { Vec::new() };
     if layout.status == Status::Stopped && layout.targets.is_empty() && !layout.survey.machines.is_empty() {
-        found.push(cluster_checks::no_quorum(&layout));
+        findings.push(cluster_checks::no_quorum(&layout));
     }
-    if report_findings(session, &layout, found) {
+    if report_findings(session, &layout, findings) {
         return Ok(session.abort_on_problems());
     }
     if trusted.is_empty() || layout.targets.is_empty() {
         session.screen.print("nothing to do: there is no cluster yet. `cli cluster up` creates one");
         return Ok(Exit::Success);
     }
-    let folder = match session.authorities.find_key_folder(&trusted, consent.ca.as_deref()) {
-        Ok(folder) if is_changing || !new_ca => Some(folder),
+    let key_dir = match session.authorities.find_key_dir(&trusted, consent.ca.as_deref()) {
+        Ok(key_dir) if is_mid_rotation || !new_ca => Some(key_dir),
         Err(error) if !new_ca => {
             return Ok(session.abort(&format!(": {}. If it is lost, add --new-ca.", with_causes(&error))));
         }
         Ok(_) | Err(_) => None,
     };
     let names: Vec<&str> = layout.targets.iter().map(|target| target.host.name.as_str()).collect();
-    let by = if changes_ca { " from a new CA" } else { "" };
-    let ends = layout.targets.iter().filter_map(|target| target.machine.days_until_expiry()).min();
-    let ends = ends.map_or(String::new(), |days| format!(". The current ones expire in {days} days"));
+    let issuer_note = if rotates_ca { " from a new CA" } else { "" };
+    let expiry = layout.targets.iter().filter_map(|target| target.machine.days_until_expiry()).min();
+    let expiry = expiry.map_or(String::new(), |days| format!(". The current ones expire in {days} days"));
     let text = format!(
-        "  {}: new certificates{by}, valid for ten years{ends}. There is no downtime",
+        "  {}: new certificates{issuer_note}, valid for ten years{expiry}. There is no downtime",
         names.join(", ")
     );
     if let Some(exit) = session.confirm(consent, &text, false)? {
@@ -197,12 +200,12 @@ pub(crate) async fn renew<R: Remote>(
         target.work.certificates = files::certificates_of(&target.host).to_vec();
     }
     let mut cluster = begin(session, &layout).await?;
-    let authority = match folder {
-        Some(folder) if changes_ca => Authority::open(folder, &trusted)?,
-        Some(folder) => Authority::renew(folder, &trusted)?,
+    let authority = match key_dir {
+        Some(key_dir) if rotates_ca => Authority::open(key_dir, &trusted)?,
+        Some(key_dir) => Authority::renew(key_dir, &trusted)?,
         None => session.authorities.create(&layout.roster.hosts[0].host)?,
     };
-    if changes_ca {
+    if rotates_ca {
         rotate_ca(&mut cluster, authority, &trusted, layout.status).await?;
         if layout.status == Status::Working {
             session.add_fingerprints(&cluster.targets);
@@ -227,32 +230,34 @@ pub(crate) async fn renew<R: Remote>(
 /// Rotates the CA: makes the hosts trust both CAs, reissues all certificates, and then removes the old CA.
 async fn rotate_ca<R: Remote>(
     cluster: &mut Cluster<'_, R>,
-    new: Authority,
+    new_ca: Authority,
     trusted: &str,
     status: Status,
 ) -> Result<()> {
     const UNFINISHED: &str =
         "the old CA is still trusted. Run the same command again when every host is reachable";
     // Hosts trust both CAs until every host has its new certificates.
-    let alone = new.own_certificate().to_owned();
-    let both = new.also_trusting(trusted);
+    let new_ca_pem = new_ca.own_certificate().to_owned();
+    let both = new_ca.also_trusting(trusted);
     cluster.trust(&both.pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster.issue_certificates(&both, |_| true).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
-    cluster.trust(&alone).await?;
+    cluster.trust(&new_ca_pem).await?;
     ensure!(cluster.unfinished.is_empty(), UNFINISHED);
     cluster
         .screen
         .print(&format!("Keep a copy of {} where nobody else can read it.", both.key_path().display()));
     if status == Status::Working && cluster.targets.len() == cluster.roster.hosts.len() {
-        let out: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
+        let leaving_ids: Vec<HostId> = cluster.roster.leaving.iter().map(|leaver| leaver.entry.id).collect();
         let names = cluster.roster.unrevoked.clone();
         // The old CA is no longer trusted, so certificates that could not be revoked are now harmless.
         cluster
             .update_roster(|roster: &mut Roster| {
                 roster.unrevoked.retain(|name| !names.contains(name));
-                for leaver in roster.leaving.iter_mut().filter(|leaver| out.contains(&leaver.entry.id)) {
+                for leaver in
+                    roster.leaving.iter_mut().filter(|leaver| leaving_ids.contains(&leaver.entry.id))
+                {
                     leaver.entry.has_unknown_keys = false;
                 }
             })

@@ -28,7 +28,7 @@ use crate::cluster::{
 };
 
 /// The number of other hosts that probe the old address.
-const WITNESSES: usize = 2;
+const PROBING_HOSTS: usize = 2;
 
 /// Finds a host on the command line that no longer has its recorded address, and returns it with its new
 /// address.
@@ -68,7 +68,7 @@ pub(super) async fn find<R: Remote>(
         .targets
         .iter()
         .filter(|it| it.id != target.id && !session.args.ignores("address"))
-        .take(WITNESSES)
+        .take(PROBING_HOSTS)
     {
         if session
             .remote
@@ -109,8 +109,8 @@ pub(super) async fn migrate<R: Remote>(
     let id = target.id;
     let host = target.host.clone();
     let replace = |hosts: &mut [Entry]| {
-        let is_it = |entry: &&mut Entry| entry.host.address == old && entry.host.public.is_none();
-        hosts.iter_mut().filter(is_it).for_each(|entry| entry.host = host.clone());
+        let has_old_address = |entry: &&mut Entry| entry.host.address == old && entry.host.public.is_none();
+        hosts.iter_mut().filter(has_old_address).for_each(|entry| entry.host = host.clone());
     };
     let mut cluster = Cluster::new(remote, session.screen, layout);
     cluster.targets.retain(|other| other.machine.ssh != target.machine.ssh);

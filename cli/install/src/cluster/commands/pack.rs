@@ -19,7 +19,7 @@ use cli_common::{
 use crate::cluster::{
     apply::{certificates, members, steps},
     args::PackArgs,
-    authority::{Authority, CaFolders},
+    authority::{Authority, CaDirs},
     host_key,
     planning::{credentials::Credentials, inspected::InspectedHost, target::Target},
     protocol::{
@@ -63,11 +63,11 @@ pub(crate) async fn run(args: &PackArgs) -> Result<Exit> {
     let mut roster =
         Roster { hosts: all.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
     roster.check()?;
-    let folders = CaFolders::for_current_user();
-    let earlier = if args.ca.is_some() { None } else { folders.with_first_host(&all[0])? };
-    let authority = folders.for_new_cluster(&all[0], args.ca.as_deref().or(earlier.as_deref()))?;
+    let ca_dirs = CaDirs::for_current_user();
+    let existing_ca = if args.ca.is_some() { None } else { ca_dirs.find_by_first_host(&all[0])? };
+    let authority = ca_dirs.for_new_cluster(&all[0], args.ca.as_deref().or(existing_ca.as_deref()))?;
     for entry in &mut roster.hosts {
-        entry.has_unknown_keys = authority.is_of_earlier_release();
+        entry.has_unknown_keys = authority.was_used_by_earlier_release();
     }
     fs::create_dir_all(&args.out).with_context(|| args.out.display().to_string())?;
     let mut names = Vec::new();
@@ -95,16 +95,16 @@ fn write_header(host: &Host, binaries: &Release, path: &Path) -> Result<File> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     let cli = fs::read(binaries.cli().0)?;
     // Pad the three numbers to a fixed width, so that the header's length does not depend on them.
-    let number = |value: usize| format!("{value:<12}");
-    let begin = SCRIPT_HEADER.len() - "BEGINLENGTHOFFSET".len() + 3 * number(0).len();
+    let padded = |value: usize| format!("{value:<12}");
+    let header_len = SCRIPT_HEADER.len() - "BEGINLENGTHOFFSET".len() + 3 * padded(0).len();
     let head = SCRIPT_HEADER
-        .replace("BEGIN", &number(begin + 1))
-        .replace("LENGTH", &number(cli.len()))
-        .replace("OFFSET", &number(begin + cli.len()));
+        .replace("BEGIN", &padded(header_len + 1))
+        .replace("LENGTH", &padded(cli.len()))
+        .replace("OFFSET", &padded(header_len + cli.len()));
     file.write_all(head.as_bytes())?;
     file.write_all(&cli)?;
     ensure!(
-        file.stream_position()? == (begin + cli.len()) as u64,
+        file.stream_position()? == (header_len + cli.len()) as u64,
         "the installer's header has an unexpected length"
     );
     file.write_all(hosts::line(host).as_bytes())?;
@@ -112,11 +112,11 @@ fn write_header(host: &Host, binaries: &Release, path: &Path) -> Result<File> {
 }
 
 /// Generates a private key, adds it to the installer, and returns a signing request for it.
-async fn make_key(to: &mut Connection, path: &str) -> Result<String> {
-    let folder = tempfile::tempdir()?;
-    let made = folder.path().join("key.pem");
-    let request = host_key::key(&made)?;
-    to.write(path, 0o600, &fs::read(made)?).await?;
+async fn generate_key(installer: &mut Connection, path: &str) -> Result<String> {
+    let dir = tempfile::tempdir()?;
+    let key_path = dir.path().join("key.pem");
+    let request = host_key::signing_request(&key_path)?;
+    installer.write(path, 0o600, &fs::read(key_path)?).await?;
     Ok(request)
 }
 
@@ -131,7 +131,7 @@ async fn pack(
 ) -> Result<()> {
     let host = &entry.host;
     let all = roster.list();
-    let to = &mut Connection::File(write_header(host, binaries, path)?);
+    let installer = &mut Connection::File(write_header(host, binaries, path)?);
     // Assume a recent systemd: the units must be chosen before the host can be inspected.
     let machine = InspectedHost {
         facts: Facts { systemd: Some(u32::MAX), ..Facts::default() },
@@ -141,83 +141,92 @@ async fn pack(
     target.work.restrict = !host.is_store;
     let executor =
         Executor { host, machine: &target.machine, binaries, screen: &Screen::new(OutputFormat::Simple) };
-    executor.apply(to, Operation::Install).await?;
-    to.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
-    to.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
+    executor.apply(installer, Operation::Install).await?;
+    installer.write(files::HOSTS, 0o644, hosts::print(&[]).as_bytes()).await?;
+    installer.write(files::CA, 0o644, authority.pem.as_bytes()).await?;
     for name in files::certificates_of(host) {
         let [certificate, key] = files::certificate(name);
-        let signed =
-            authority.sign(name, host, &certificates::identity(&target, &all), &make_key(to, &key).await?)?;
-        to.write(&certificate, 0o644, signed.as_bytes()).await?;
+        let signed = authority.sign(
+            name,
+            host,
+            &certificates::identity(&target, &all),
+            &generate_key(installer, &key).await?,
+        )?;
+        installer.write(&certificate, 0o644, signed.as_bytes()).await?;
     }
     for (path, mode, contents) in steps::settings(&target, &all) {
-        to.write(path, mode, contents.as_bytes()).await?;
+        installer.write(path, mode, contents.as_bytes()).await?;
     }
-    to.request::<()>(Request::Tell { text: "installed".to_owned() }).await?;
+    installer.request::<()>(Request::Tell { text: "installed".to_owned() }).await?;
     let stores = || all.iter().filter(|host| host.is_store);
     if host.is_store {
         let settings = members::settings(&target, &host.name, &files::initial_cluster(stores()), true);
-        to.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
-        to.request::<()>(Request::KeepRevocations).await?;
-        executor.apply(to, Operation::StartStore).await?;
+        installer.write(files::STORE_ENV, 0o640, settings.as_bytes()).await?;
+        installer.request::<()>(Request::KeepRevocations).await?;
+        executor.apply(installer, Operation::StartStore).await?;
     }
     let names: Vec<&str> = stores().map(|host| host.name.as_str()).collect();
     let waiting = format!(
         "waiting for the store, which needs a quorum of {}: run their installers, too",
         names.join(", ")
     );
-    to.request::<()>(Request::Tell { text: waiting }).await?;
+    installer.request::<()>(Request::Tell { text: waiting }).await?;
     if host.is_store {
-        to.request::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
+        installer.request::<()>(Request::WaitForStore { endpoints: files::client_urls(&all) }).await?;
         let config = files::network_config(args.network, args.ipv6_network, None, args.encrypt);
         // Neither change overwrites a value that the store already has.
         for change in
             [StoreChange::Roster { json: roster.to_json(), revision: 0 }, StoreChange::Network { config }]
         {
-            to.request::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change }).await?;
+            installer
+                .request::<()>(Request::ChangeStore { endpoints: files::client_urls(&all), change })
+                .await?;
         }
-        executor.apply(to, Operation::StartBackups).await?;
+        executor.apply(installer, Operation::StartBackups).await?;
     }
-    to.request::<()>(Request::SetUpNames).await?;
-    to.request::<()>(Request::Restart {
-        service: Service::Overlayd,
-        limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()),
-    })
-    .await?;
-    to.request::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None }).await?;
+    installer.request::<()>(Request::SetUpNames).await?;
+    installer
+        .request::<()>(Request::Restart {
+            service: Service::Overlayd,
+            limit_s: Some(OTHER_HOSTS_TIMEOUT.as_secs()),
+        })
+        .await?;
+    installer
+        .request::<serde::de::IgnoredAny>(Request::ConfigureDocker { restart: false, settings: None })
+        .await?;
     let done = "done. Docker uses the host's subnet when it is restarted, which stops its containers: systemctl restart docker";
-    to.request::<()>(Request::Tell { text: done.to_owned() }).await
+    installer.request::<()>(Request::Tell { text: done.to_owned() }).await
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::cluster::{args::host, transport::binaries::tests::scripts};
+    use crate::cluster::{args::host, transport::binaries::tests::fake_binaries};
 
     #[tokio::test]
     #[ignore = "needs root: tests/run"]
     async fn installer_extracts_cli_and_locates_the_requests() {
-        let folder = tempfile::tempdir().unwrap();
-        let programs = scripts(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let binaries = fake_binaries(dir.path());
         let args = PackArgs {
             hosts: vec![host("web1=192.168.31.63").unwrap(), host("web2=192.168.31.65").unwrap()],
             network: "172.17.0.0/16".parse().unwrap(),
             ipv6_network: None,
             encrypt: true,
             binaries: None,
-            out: folder.path().to_owned(),
+            out: dir.path().to_owned(),
             ca: None,
         };
-        let authority = CaFolders(Some(folder.path().join("ca"))).create(&args.hosts[0]).unwrap();
+        let authority = CaDirs(Some(dir.path().join("ca"))).create(&args.hosts[0]).unwrap();
         let roster =
             Roster { hosts: args.hosts.iter().cloned().map(Entry::founding).collect(), ..Roster::default() };
-        let path = folder.path().join("web1.weft");
-        pack(&roster.hosts[0], &roster, &args, &programs, &authority, &path).await.unwrap();
+        let path = dir.path().join("web1.weft");
+        pack(&roster.hosts[0], &roster, &args, &binaries, &authority, &path).await.unwrap();
 
         // The test needs no sandbox, because the fake `cli` only prints its arguments.
-        let ran = std::process::Command::new("sh").arg(&path).output().unwrap();
-        let stdout = String::from_utf8(ran.stdout).unwrap();
+        let output = std::process::Command::new("sh").arg(&path).output().unwrap();
+        let stdout = String::from_utf8(output.stdout).unwrap();
         let (_, offset) = stdout.trim().rsplit_once(' ').unwrap();
         let packed = fs::read(&path).unwrap();
         let mut rest = &packed[offset.parse::<usize>().unwrap()..];

@@ -80,13 +80,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     }
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-    let mut found = [layout.findings.clone(), check_still_reachable(session.remote, &layout).await?].concat();
-    found.extend(journal::check_backup_origin(&layout, backup.roster.as_ref()));
-    session.args.drop_ignored(&mut found);
-    found.extend(fatal_problems(&layout, &backup.revoked));
-    session.screen.print_check_results(layout.survey.machines.len(), &found);
+    let mut findings =
+        [layout.findings.clone(), check_still_reachable(session.remote, &layout).await?].concat();
+    findings.extend(journal::check_backup_origin(&layout, backup.roster.as_ref()));
+    session.args.drop_ignored(&mut findings);
+    findings.extend(fatal_problems(&layout, &backup.revoked));
+    session.screen.print_check_results(layout.survey.machines.len(), &findings);
     let Some(first) =
-        first_host(&layout, &backup.revoked).filter(|_| !found.iter().any(|finding| finding.is_problem))
+        first_host(&layout, &backup.revoked).filter(|_| !findings.iter().any(|finding| finding.is_problem))
     else {
         return Ok(session.abort_on_problems());
     };
@@ -95,20 +96,20 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
         return Ok(exit);
     }
     let is_verified = Box::pin(plan.apply(session)).await?;
-    let rest = Box::pin(up::run(session, args, None, None)).await;
+    let up_result = Box::pin(up::run(session, args, None, None)).await;
     if let Some(warning) = journal::split_brain_warning(&layout) {
         session.screen.print(&format!("Note: {warning}."));
     }
     if !plan.journal.is_complete {
         session.screen.print(&format!("Note: {INCOMPLETE}."));
     }
-    if is_verified && matches!(rest, Ok(Exit::Success)) {
+    if is_verified && matches!(up_result, Ok(Exit::Success)) {
         return Ok(Exit::Success);
     }
     session.screen.print(
         "The keys are restored. Do not repeat the restore: `cli cluster up` completes the remaining work.",
     );
-    rest.map(|_| Exit::Failure)
+    up_result.map(|_| Exit::Failure)
 }
 
 /// Copies a backup from a host into a private temporary file. Returns that file and the source as
@@ -121,12 +122,13 @@ async fn copy_from<R: Remote>(
 ) -> Result<Option<(NamedTempFile, String)>> {
     let Some(survey) = survey::survey(session, true).await? else { return Ok(None) };
     let host = survey.current_roster().list().into_iter().find(|host| host.is_called(name));
-    let is_it = |Machine { inspected, .. }: &&Machine| {
+    let is_source = |Machine { inspected, .. }: &&Machine| {
         host.as_ref().map_or(inspected.facts.name == name || inspected.ssh == name, |host| {
             has_host_address(inspected, host)
         })
     };
-    let machine = survey.machines.iter().find(is_it).context("no such host of the cluster is reachable")?;
+    let machine =
+        survey.machines.iter().find(is_source).context("no such host of the cluster is reachable")?;
     // Prefer the inventory's directory, because /tmp may be a tmpfs.
     let mut builder = tempfile::Builder::new();
     let copy = builder
@@ -142,11 +144,12 @@ async fn copy_from<R: Remote>(
 /// Chooses the host for the first member. Prefers one that the operator named, then the host of an earlier attempt. The backup must not
 /// have revoked its certificates.
 fn first_host<'a>(layout: &'a Layout, revoked: &[Revocation]) -> Option<&'a Target> {
-    let is_accepted = |target: &&Target| !target.credentials.revocations().any(|one| revoked.contains(&one));
-    let is_able = |Target { host, machine, credentials, .. }: &&Target| {
+    let is_accepted =
+        |target: &&Target| !target.credentials.revocations().any(|revocation| revoked.contains(&revocation));
+    let is_eligible = |Target { host, machine, credentials, .. }: &&Target| {
         host.is_store && credentials.has("server") && credentials.has("admin") && !machine.needs_binaries()
     };
-    layout.targets.iter().filter(is_able).filter(is_accepted).min_by_key(|Target { machine, .. }| {
+    layout.targets.iter().filter(is_eligible).filter(is_accepted).min_by_key(|Target { machine, .. }| {
         (!layout.survey.named.contains(&machine.ssh), machine.file(files::JOURNAL).is_none())
     })
 }
@@ -159,43 +162,43 @@ fn old_members(layout: &Layout) -> impl Iterator<Item = &Target> {
 
 /// Returns the problems that `--ignore` cannot override.
 fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
         // The host ids of the initial members derive from their addresses, so a backup from a previous
         // cluster at the same addresses may have revoked the same ids.
         let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
                     (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and then add the others";
-        found.push(Finding::problem("store", "all hosts", text));
+        findings.push(Finding::problem("store", "all hosts", text));
     }
     if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
         let text = "no reachable host has the binaries and certificates of a member. If all such hosts are lost, create a new cluster first: see `cli help recovery`";
-        found.push(Finding::problem("store", "all hosts", text));
+        findings.push(Finding::problem("store", "all hosts", text));
     }
     for Target { host, machine, .. } in old_members(layout) {
         let setting =
             |name| files::variable(machine.file(files::STORE_ENV)?, name).filter(|it| !it.is_empty());
         if setting("ETCD_DATA_DIR").is_some_and(|it| it != files::DATA) || setting("ETCD_WAL_DIR").is_some() {
             let text = "its member uses a custom ETCD_DATA_DIR or ETCD_WAL_DIR: restore manually, as described in `cli help recovery`";
-            found.push(Finding::problem("store", &host.name, text));
+            findings.push(Finding::problem("store", &host.name, text));
         }
     }
-    found
+    findings
 }
 
 /// Asks the other hosts whether they reach the members that seem lost. A running member cannot be stopped without a login.
 async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<Vec<Finding>> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for entry in journal::lost_members(layout) {
-        let asked =
+        let probes =
             layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
-        for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+        for (reaches, target) in join_all(probes).await.into_iter().zip(&layout.targets) {
             if reaches.with_context(|| target.host.name.clone())? {
-                found.push(cluster_checks::still_reachable(&entry.host, &target.host.name));
+                findings.push(cluster_checks::still_reachable(&entry.host, &target.host.name));
                 break;
             }
         }
     }
-    Ok(found)
+    Ok(findings)
 }
 
 impl Plan<'_> {
@@ -272,23 +275,25 @@ impl Plan<'_> {
         for target in old_members(self.layout).filter(|target| target.id != self.first.id) {
             stop_member(remote, target).await.with_context(|| target.host.name.clone())?;
         }
-        let public =
+        let final_settings =
             members::settings(&first, name, &files::initial_cluster([&first.host].into_iter()), false);
-        let local = hosts::client_url(Ipv4Addr::LOCALHOST);
+        let loopback_url = hosts::client_url(Ipv4Addr::LOCALHOST);
         let urls = [
             ("ETCD_LISTEN_PEER_URLS", files::peer_url(Ipv4Addr::LOCALHOST)),
-            ("ETCD_LISTEN_CLIENT_URLS", local.clone()),
-            ("ETCD_ADVERTISE_CLIENT_URLS", local.clone()),
+            ("ETCD_LISTEN_CLIENT_URLS", loopback_url.clone()),
+            ("ETCD_ADVERTISE_CLIENT_URLS", loopback_url.clone()),
         ];
-        first.write(remote, files::STORE_ENV, 0o640, &files::with_variables(&public, "", &urls)).await?;
+        first
+            .write(remote, files::STORE_ENV, 0o640, &files::with_variables(&final_settings, "", &urls))
+            .await?;
         for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
             first.apply(remote, operation).await.with_context(|| name.clone())?;
         }
 
-        cluster.endpoint_override = Some(local);
+        cluster.endpoint_override = Some(loopback_url);
         cluster.wait_for_store().await?;
         let revocations = self.carry_over(cluster).await?;
-        first.write(remote, files::STORE_ENV, 0o640, &public).await?;
+        first.write(remote, files::STORE_ENV, 0o640, &final_settings).await?;
         first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
         cluster.endpoint_override = None;
         cluster.wait_for_store().await?;

@@ -12,7 +12,7 @@ use cli_common::{
 
 use crate::cluster::{
     args::{ConsentArgs, HostsArgs},
-    authority::CaFolders,
+    authority::CaDirs,
     planning::{finding::Finding, target::Target},
     protocol::files,
     screen::Screen,
@@ -23,21 +23,16 @@ pub(crate) struct Session<'a, R> {
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
     pub(crate) args: &'a HostsArgs,
-    pub(crate) authorities: CaFolders,
+    pub(crate) authorities: CaDirs,
     /// A random seed that makes the ids of new hosts differ from all earlier ones.
     pub(crate) seed: [u8; 16],
     /// Whether the operator has agreed to a plan.
-    has_begun: Cell<bool>,
+    is_confirmed: Cell<bool>,
 }
 
 impl<'a, R> Session<'a, R> {
-    pub(crate) fn new(
-        remote: &'a R,
-        screen: &'a Screen,
-        args: &'a HostsArgs,
-        authorities: CaFolders,
-    ) -> Self {
-        Self { remote, screen, args, authorities, seed: rand::random(), has_begun: Cell::new(false) }
+    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, authorities: CaDirs) -> Self {
+        Self { remote, screen, args, authorities, seed: rand::random(), is_confirmed: Cell::new(false) }
     }
 
     /// Returns the hosts in the inventory file, or an empty list if the file does not exist.
@@ -86,7 +81,7 @@ impl<'a, R> Session<'a, R> {
 
     /// Replaces the hosts in `weft.hosts` and keeps its fingerprints. Removes the file if `list` is empty.
     pub(crate) fn write_inventory(&self, list: &[Host]) -> Result<()> {
-        if self.read_inventory().is_ok_and(|present| present == list) {
+        if self.read_inventory().is_ok_and(|existing| existing == list) {
             return Ok(());
         }
         let path = &self.args.list;
@@ -97,16 +92,19 @@ impl<'a, R> Session<'a, R> {
     }
 
     /// Drops the problems that `--ignore` names. Returns whether any remain.
-    pub(crate) fn has_problems(&self, found: &mut Vec<Finding>) -> bool {
-        self.args.drop_ignored(found);
-        found.iter().any(|finding| finding.is_problem)
+    pub(crate) fn has_problems(&self, findings: &mut Vec<Finding>) -> bool {
+        self.args.drop_ignored(findings);
+        findings.iter().any(|finding| finding.is_problem)
     }
 
     /// Ends the command before its plan is applied. Prints "Nothing was changed", followed by `suffix`.
-    pub(crate) fn abort(&self, rest: &str) -> Exit {
-        let (nothing, exit) =
-            if self.has_begun.get() { ("Nothing else", Exit::Failure) } else { ("Nothing", Exit::Unchanged) };
-        self.screen.print(&format!("{nothing} was changed{rest}"));
+    pub(crate) fn abort(&self, suffix: &str) -> Exit {
+        let (nothing, exit) = if self.is_confirmed.get() {
+            ("Nothing else", Exit::Failure)
+        } else {
+            ("Nothing", Exit::Unchanged)
+        };
+        self.screen.print(&format!("{nothing} was changed{suffix}"));
         exit
     }
 
@@ -129,7 +127,7 @@ impl<'a, R> Session<'a, R> {
         }
         Ok(match if consent.yes { Some(true) } else { self.screen.confirm()? } {
             Some(true) => {
-                self.has_begun.set(true);
+                self.is_confirmed.set(true);
                 None
             }
             Some(false) => Some(self.abort(".")),

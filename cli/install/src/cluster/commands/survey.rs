@@ -45,8 +45,8 @@ pub(crate) async fn inspect<R: Remote>(
             return Ok(None);
         }
     };
-    let found = cluster_checks::identities(&layout);
-    layout.findings.extend(found);
+    let findings = cluster_checks::identities(&layout);
+    layout.findings.extend(findings);
     layout.findings.extend(cluster_checks::other_cluster(&layout.survey));
     if !desired.stops_store && Journal::find(&layout.survey).is_some() {
         let text = "a restore is not finished: run `cli cluster restore FILE` again";
@@ -64,8 +64,8 @@ pub(crate) async fn inspect<R: Remote>(
         probes.retain(|probes| machine.firewall_to_open.is_none() || !is_blocked(probes));
     }
     layout.path_mtu = ports::path_mtu(&probes);
-    let found = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &probes)].concat();
-    layout.findings.extend(found);
+    let findings = [checks::hosts(&layout.machines()), ports::findings(&layout.machines(), &probes)].concat();
+    layout.findings.extend(findings);
     Ok(Some(layout))
 }
 
@@ -106,8 +106,8 @@ pub(crate) async fn survey<R: Remote>(
         if uses_journal && let Some(roster) = Journal::roster(&survey) {
             survey.roster = Some(roster);
         }
-        let more = unvisited(&survey);
-        if more.is_empty() {
+        let destinations = unvisited(&survey);
+        if destinations.is_empty() {
             if session.fingerprints().is_other_cluster(&survey.keys()) {
                 refuse_other_cluster(session, &survey);
                 return Ok(None);
@@ -120,7 +120,7 @@ pub(crate) async fn survey<R: Remote>(
             }
             return Ok(Some(survey));
         }
-        log_in(session.remote, &mut survey, more).await;
+        log_in(session.remote, &mut survey, destinations).await;
     }
 }
 
@@ -152,7 +152,7 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
     let mut all: Vec<InspectedHost> = survey.machines.drain(..).map(|machine| machine.inspected).collect();
     all.extend(reached);
     if survey.store.is_none() {
-        survey.trusted = authorities(&all, &survey.listed, &survey.named);
+        survey.trusted = elect_trusted_cas(&all, &survey.listed, &survey.named);
     }
     let machine = |inspected: InspectedHost| Machine {
         credentials: Credentials::new(&inspected, &survey.trusted),
@@ -165,7 +165,7 @@ async fn log_in(remote: &impl Remote, survey: &mut Survey, wanted: Vec<String>) 
 
 /// Determines the cluster's CAs by a vote among the inventory's hosts, or else among the hosts on the command
 /// line. A vote is needed because some hosts may have joined another cluster.
-fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> TrustedCas {
+fn elect_trusted_cas(machines: &[InspectedHost], listed: &[Host], named: &[String]) -> TrustedCas {
     let is_managed =
         |machine: &&InspectedHost| machine.file(files::HOSTS).is_some() && machine.file(files::CA).is_some();
     let is_new = |machine: &&InspectedHost| {
@@ -175,14 +175,14 @@ fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) ->
         machines.iter().filter(is_managed).partition(is_new);
     let voters = if old.is_empty() { new } else { old };
     let mut candidates: BTreeMap<&str, usize> = BTreeMap::new();
-    for (at, pem) in voters.iter().filter_map(|machine| machine.file(files::CA)).enumerate() {
-        candidates.entry(pem).or_insert(at);
+    for (index, pem) in voters.iter().filter_map(|machine| machine.file(files::CA)).enumerate() {
+        candidates.entry(pem).or_insert(index);
     }
-    let ranked = candidates.into_iter().map(|(pem, at)| {
+    let ranked = candidates.into_iter().map(|(pem, index)| {
         let trusted = TrustedCas::new(pem);
         let votes = voters.iter().filter(|machine| trusted.covers(machine)).count();
         // Prefer a file with two CAs: it comes from an interrupted CA rotation.
-        ((votes, trusted.count(), std::cmp::Reverse(at)), trusted)
+        ((votes, trusted.count(), std::cmp::Reverse(index)), trusted)
     });
     ranked.max_by_key(|(rank, _)| *rank).map(|(_, trusted)| trusted).unwrap_or_default()
 }
@@ -191,19 +191,23 @@ fn authorities(machines: &[InspectedHost], listed: &[Host], named: &[String]) ->
 /// revision), or the reason why there is none.
 async fn query_store(remote: &impl Remote, through: &[&Machine]) -> Result<StoreState, Option<String>> {
     let is_running = through.iter().any(|machine| machine.inspected.runs("store"));
-    let end = remote.elapsed_s() + ELECTION_TIMEOUT_S;
+    let deadline = remote.elapsed_s() + ELECTION_TIMEOUT_S;
     loop {
-        let ask = async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
+        let query =
+            async |machine: &Machine| remote.read_store(&machine.inspected, &machine.endpoints()).await;
         let mut answers = Vec::new();
         let mut failure = None;
-        for answer in join_all(through.iter().map(|machine| ask(machine))).await {
+        for answer in join_all(through.iter().map(|machine| query(machine))).await {
             match answer {
                 Ok(state) => answers.push(state),
                 Err(error) => failure = Some(with_causes(&error)),
             }
         }
         let best = answers.into_iter().max_by_key(|state| (state.has_quorum, state.revision));
-        if !is_running || best.as_ref().is_some_and(|state| state.has_quorum) || remote.elapsed_s() >= end {
+        if !is_running
+            || best.as_ref().is_some_and(|state| state.has_quorum)
+            || remote.elapsed_s() >= deadline
+        {
             return best.ok_or(failure);
         }
         remote.pause().await;
@@ -237,18 +241,19 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
 fn unvisited(survey: &Survey) -> Vec<String> {
     let is_tried = |destination: &String| {
         survey.failures.contains_key(destination)
-            || survey.machines.iter().any(|one| one.inspected.ssh == *destination)
+            || survey.machines.iter().any(|machine| machine.inspected.ssh == *destination)
     };
     let roster = survey.current_roster();
     let entries = roster.hosts.iter().chain(roster.leaving.iter().map(|leaver| &leaver.entry));
-    let unseen = entries.filter(|entry| !survey.machines.iter().any(|one| one.credentials.belong_to(entry)));
+    let unseen =
+        entries.filter(|entry| !survey.machines.iter().any(|machine| machine.credentials.belong_to(entry)));
     let mut wanted: Vec<Host> = unseen.map(|entry| entry.host.clone()).collect();
     if !survey.has_quorum() {
         wanted.extend(survey.host_lists().into_iter().flatten().filter(|host| host.is_store));
     }
     let mut hosts: Vec<Host> = Vec::new();
     for host in wanted {
-        let is_reached = survey.machines.iter().any(|one| has_host_address(&one.inspected, &host));
+        let is_reached = survey.machines.iter().any(|machine| has_host_address(&machine.inspected, &host));
         if !is_reached
             && !is_tried(&host.ssh)
             && !hosts.iter().any(|other| other.reached_at() == host.reached_at())

@@ -48,7 +48,7 @@ pub(crate) async fn run<R: Remote>(
     up: Option<&UpArgs>,
     departure: Option<Departure<'_>>,
 ) -> Result<Exit> {
-    let requested = &up.map(|up| up.network.wanted()).unwrap_or_default();
+    let requested = &up.map(|up| up.network.to_options()).unwrap_or_default();
     let desired = DesiredChange {
         may_add: true,
         departure,
@@ -79,10 +79,10 @@ pub(crate) async fn run<R: Remote>(
     let mut moved = Vec::new();
     loop {
         let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-        let found = if up.is_some() { new_address::find(session, &layout).await? } else { None };
-        if let Some(found) = found.filter(|(target, _)| !moved.contains(&target.id)) {
-            moved.push(found.0.id);
-            match Box::pin(new_address::migrate(session, &layout, &args.consent, found)).await? {
+        let readdressed = if up.is_some() { new_address::find(session, &layout).await? } else { None };
+        if let Some(readdressed) = readdressed.filter(|(target, _)| !moved.contains(&target.id)) {
+            moved.push(readdressed.0.id);
+            match Box::pin(new_address::migrate(session, &layout, &args.consent, readdressed)).await? {
                 Some(exit) => return Ok(exit),
                 None => continue,
             }
@@ -93,8 +93,8 @@ pub(crate) async fn run<R: Remote>(
                 Err(exit) => return Ok(exit),
             };
         if plan.layout.change.as_ref().is_some_and(|change| change.isolation.is_some()) {
-            let cut = Cluster::new(session.remote, session.screen, &plan.layout).isolation_impact().await;
-            plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(cut.clone()));
+            let impact = Cluster::new(session.remote, session.screen, &plan.layout).isolation_impact().await;
+            plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(impact.clone()));
         }
         if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
             if features.metrics == Some(true) && plan::is_empty(&plan.layout) {
@@ -141,13 +141,13 @@ async fn plan<R: Remote>(
     features: OptionalFeatures,
 ) -> Result<Result<Plan, Exit>> {
     plan::assign_work(&mut layout, features);
-    let mut found = std::mem::take(&mut layout.findings);
-    found.extend(dns::postponed(&layout.machines(), features.scope));
+    let mut findings = std::mem::take(&mut layout.findings);
+    findings.extend(dns::postponed(&layout.machines(), features.scope));
     let network =
-        ipv4_network(&layout, requested).map_err(|finding| found.push(finding)).ok().or(requested.network);
+        ipv4_network(&layout, requested).map_err(|finding| findings.push(finding)).ok().or(requested.network);
     if let Some(network) = network {
         let networks = plan::networks(&layout, network, requested.ipv6);
-        found.extend(plan::assign_firewall_rules(
+        findings.extend(plan::assign_firewall_rules(
             &mut layout,
             &networks,
             args.open_ports,
@@ -155,44 +155,45 @@ async fn plan<R: Remote>(
         ));
     }
     if features.include_existing_hosts {
-        found.extend(plan::assign_docker_restarts(
+        findings.extend(plan::assign_docker_restarts(
             &mut layout,
             args.consent.restart_docker,
             requested.ipv6.is_some(),
         ));
     }
-    if !session.has_problems(&mut found) {
+    if !session.has_problems(&mut findings) {
         if layout.targets.iter().any(|target| target.machine.needs_binaries()) {
-            found.extend(checks::versions(&layout.machines(), VERSION, false));
+            findings.extend(checks::versions(&layout.machines(), VERSION, false));
         }
-        found.extend(network::warnings(&layout));
-        let opening = layout.targets.iter().filter(|target| target.work.maintenance.enables_metrics);
-        found.extend(
-            opening.flat_map(|target| maintenance::check_metrics_ports(&target.host, &target.machine)),
+        findings.extend(network::warnings(&layout));
+        let enabling_metrics = layout.targets.iter().filter(|target| target.work.maintenance.enables_metrics);
+        findings.extend(
+            enabling_metrics
+                .flat_map(|target| maintenance::check_metrics_ports(&target.host, &target.machine)),
         );
-        found.extend(cluster_checks::lost_data(&layout));
-        found.extend(cluster_checks::leftovers(&layout));
-        found.extend(
+        findings.extend(cluster_checks::lost_data(&layout));
+        findings.extend(cluster_checks::leftovers(&layout));
+        findings.extend(
             match cluster_checks::removal_blocker(&layout, departure.is_some_and(|it| it.is_replaced)) {
                 None => check_still_reachable(session.remote, &layout).await?,
                 finding => finding,
             },
         );
     }
-    let is_ending = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
+    let is_teardown = layout.roster.hosts.is_empty() && !layout.departures.is_empty();
     let can_restart = may_restart && departure.is_none() && !plan::is_empty(&layout);
     // `--ignore` cannot override this check, because nothing can be changed safely without the store.
-    let is_stuck = !is_ending
+    let is_stuck = !is_teardown
         && match layout.status {
             Status::Stopped => !can_restart,
             Status::Missing => layout.departing.is_some() || layout.targets.is_empty(),
             Status::Working => layout.targets.is_empty(),
         };
-    let has_problems = session.has_problems(&mut found);
+    let has_problems = session.has_problems(&mut findings);
     if is_stuck && !has_problems {
-        found.push(cluster_checks::no_quorum(&layout));
+        findings.push(cluster_checks::no_quorum(&layout));
     }
-    session.screen.print_check_results(layout.survey.machines.len(), &found);
+    session.screen.print_check_results(layout.survey.machines.len(), &findings);
     Ok(match network {
         Some(network) if !has_problems && !is_stuck => Ok(Plan { layout, network, authority: None }),
         None | Some(_) => Err(session.abort_on_problems()),
@@ -205,8 +206,8 @@ fn ipv4_network(layout: &Layout, requested: &NetworkOptions) -> Result<Subnet, F
     let used = layout.targets.iter().find_map(|target| {
         SubnetFile::parse(target.machine.file(files::SUBNET_ENV)?).network(Family::V4).parse()
     });
-    let present = stored.map(|config| config.network).or(used);
-    present.map_or_else(|| checks::network(&layout.machines(), requested.network), Ok)
+    let existing = stored.map(|config| config.network).or(used);
+    existing.map_or_else(|| checks::network(&layout.machines(), requested.network), Ok)
 }
 
 /// Probes a departing host from the other hosts if it is unreachable from here. It may still be running, with
@@ -218,14 +219,15 @@ async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<
     if is_reached {
         return Ok(None);
     }
-    let asked = layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
-    let mut by = Vec::new();
-    for (reaches, target) in join_all(asked).await.into_iter().zip(&layout.targets) {
+    let probes = layout.targets.iter().map(|target| remote.reaches(&target.machine, entry.host.reached_at()));
+    let mut reached_from = Vec::new();
+    for (reaches, target) in join_all(probes).await.into_iter().zip(&layout.targets) {
         if reaches.with_context(|| target.host.name.clone())? {
-            by.push(target.host.name.as_str());
+            reached_from.push(target.host.name.as_str());
         }
     }
-    Ok((!by.is_empty()).then(|| cluster_checks::still_reachable(&entry.host, &by.join(", "))))
+    Ok((!reached_from.is_empty())
+        .then(|| cluster_checks::still_reachable(&entry.host, &reached_from.join(", "))))
 }
 
 /// Finds the CA's key, shows the plan, and asks for confirmation. Returns the exit code if the command stops here.
@@ -238,7 +240,7 @@ fn confirm<R: Remote>(
     if plan::is_empty(layout) && layout.departing.is_none() {
         session.screen.print("nothing to do");
         session.write_inventory(&layout.inventory())?;
-        if layout.has_worked() {
+        if layout.has_had_quorum() {
             session.add_fingerprints(&layout.targets);
         }
         return Ok(Some(Cluster::new(session.remote, session.screen, layout).finish()));
@@ -264,8 +266,8 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
     if let Some(authority) = authority {
         cluster.issue_certificates(authority, |_| true).await?;
     }
-    let healthy = cluster.start_members().await?;
-    cluster.screen.step(&healthy);
+    let status = cluster.start_members().await?;
+    cluster.screen.step(&status);
     Ok(())
 }
 
@@ -277,9 +279,9 @@ async fn apply<R: Remote>(
     consent: &ConsentArgs,
     requested: &NetworkOptions,
 ) -> Result<Option<Vec<LeavingHost>>> {
-    let mut found = cluster.open_ports(&mut layout.path_mtu).await?;
-    let is_blocked = session.has_problems(&mut found);
-    session.screen.print_findings(&found);
+    let mut findings = cluster.open_ports(&mut layout.path_mtu).await?;
+    let is_blocked = session.has_problems(&mut findings);
+    session.screen.print_findings(&findings);
     if is_blocked {
         return Ok(None);
     }
@@ -314,8 +316,8 @@ async fn apply<R: Remote>(
             && stopped().count() > 0
             && stopped().all(|work| !work.install && work.certificates.is_empty())
         {
-            let healthy = cluster.start_members().await?;
-            session.screen.step(&healthy);
+            let status = cluster.start_members().await?;
+            session.screen.step(&status);
         }
         removed = cluster.remove_leavers().await?;
         cluster.move_stale_files_aside(true).await?;
@@ -372,7 +374,7 @@ async fn verify<R: Remote>(
         "The hosts are listed in {}, which contains no secrets.",
         session.args.list.display()
     ));
-    if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_worked()) {
+    if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_had_quorum()) {
         screen.print(&format!(
             "Keep a copy of {} where nobody else can read it.",
             authority.key_path().display()

@@ -26,7 +26,7 @@ use tempfile::TempDir;
 use super::world::{Release, World};
 use crate::cluster::{
     args::ClusterArgs,
-    authority::CaFolders,
+    authority::CaDirs,
     commands::session::Session,
     dispatch,
     planning::{inspected::InspectedHost, ports::ProbeResult},
@@ -47,8 +47,8 @@ impl Admin {
         Self(tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap())
     }
 
-    pub(super) fn authorities(&self) -> CaFolders {
-        CaFolders(Some(self.0.path().join("config")))
+    pub(super) fn authorities(&self) -> CaDirs {
+        CaDirs(Some(self.0.path().join("config")))
     }
 
     /// Returns the path of a file in this admin's directory.
@@ -67,11 +67,11 @@ impl Admin {
 
     /// Copies the keys of the CAs that the other admin has created, and nothing else.
     pub(super) fn copy_keys_of(&self, other: &Self) {
-        for folder in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
-            let name = folder.file_name().into_string().unwrap();
+        for ca_dir in fs::read_dir(other.0.path().join("config")).into_iter().flatten().flatten() {
+            let name = ca_dir.file_name().into_string().unwrap();
             let copy = self.0.path().join("config").join(format!("copy-{name}"));
             if !name.starts_with("copy-") && fs::create_dir_all(&copy).is_ok() {
-                fs::copy(folder.path().join("ca-key.pem"), copy.join("ca-key.pem")).unwrap();
+                fs::copy(ca_dir.path().join("ca-key.pem"), copy.join("ca-key.pem")).unwrap();
             }
         }
     }
@@ -81,13 +81,13 @@ impl Admin {
         let list = self.0.path().join("weft.hosts");
         let yes =
             (!command_line.starts_with("check") && !command_line.starts_with("backup")).then_some("--yes");
-        let all = ["cluster"]
+        let args = ["cluster"]
             .into_iter()
             .chain(command_line.split_whitespace())
             .chain(["--list", list.to_str().unwrap()])
             .chain(yes);
         let matches =
-            ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(all).unwrap();
+            ClusterArgs::augment_args(clap::Command::new("cluster")).try_get_matches_from(args).unwrap();
         let command = ClusterArgs::from_arg_matches(&matches).unwrap().command;
         let screen = Rc::new(Screen::new(OutputFormat::Json));
         let remote = Rc::new(SimulatedRemote {
@@ -141,8 +141,8 @@ impl Command {
 impl Drop for Command {
     fn drop(&mut self) {
         if let Ok(mut world) = self.remote.world.try_borrow_mut() {
-            for computer in &mut world.computers {
-                computer.login = computer.login.filter(|login| *login != self.remote.id);
+            for machine in &mut world.machines {
+                machine.login = machine.login.filter(|login| *login != self.remote.id);
             }
         }
     }
@@ -164,16 +164,16 @@ async fn yield_once() {
 impl SimulatedRemote {
     /// Yields once, and then calls `act` with the index of `machine` in the world. Fails if this command is
     /// no longer logged in there.
-    async fn on<T>(
+    async fn run_on<T>(
         &self,
         machine: &InspectedHost,
         act: impl FnOnce(&mut World, usize) -> Result<T>,
     ) -> Result<T> {
         yield_once().await;
         let world = &mut *self.world.borrow_mut();
-        let at = world.index_of(machine.facts.addresses[0].ip);
-        ensure!(world.computers[at].login == Some(self.id), "the connection is lost");
-        act(world, at)
+        let index = world.index_of(machine.facts.addresses[0].ip);
+        ensure!(world.machines[index].login == Some(self.id), "the connection is lost");
+        act(world, index)
     }
 
     /// Runs `act` like [`Self::run_on`], but counts it as a change, and may drop its response while faults are
@@ -183,11 +183,11 @@ impl SimulatedRemote {
         machine: &InspectedHost,
         act: impl FnOnce(&mut World, usize) -> Result<T>,
     ) -> Result<T> {
-        self.on(machine, |world, at| {
+        self.run_on(machine, |world, at| {
             self.changes.set(self.changes.get() + 1);
-            let done = act(world, at);
+            let result = act(world, at);
             ensure!(!world.has_faults || !world.rng.random_bool(0.01), "the answer is lost");
-            done
+            result
         })
         .await
     }
@@ -198,15 +198,19 @@ impl Remote for SimulatedRemote {
         yield_once().await;
         let world = &mut *self.world.borrow_mut();
         let inspect = |destination: &String| {
-            let at = world.computers.iter().position(|computer| computer.destination() == *destination);
-            let at = at.context("No route to host")?;
-            let computer = &mut world.computers[at];
-            ensure!(computer.is_on && computer.has_ssh, "Connection timed out");
+            let index = world.machines.iter().position(|machine| machine.destination() == *destination);
+            let index = index.context("No route to host")?;
+            let machine = &mut world.machines[index];
+            ensure!(machine.is_on && machine.has_ssh, "Connection timed out");
             ensure!(
-                *computer.login.get_or_insert(self.id) == self.id,
+                *machine.login.get_or_insert(self.id) == self.id,
                 "another `cli cluster` command is running on this host"
             );
-            Ok(InspectedHost { ssh: destination.clone(), facts: world.facts(at), ..InspectedHost::default() })
+            Ok(InspectedHost {
+                ssh: destination.clone(),
+                facts: world.facts(index),
+                ..InspectedHost::default()
+            })
         };
         destinations.iter().map(inspect).collect()
     }
@@ -220,7 +224,8 @@ impl Remote for SimulatedRemote {
     }
 
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
-        self.on(from, |world, _| Ok(world.computers.iter().any(|it| it.address == address && it.is_on))).await
+        self.run_on(from, |world, _| Ok(world.machines.iter().any(|it| it.address == address && it.is_on)))
+            .await
     }
 
     fn has_different_binaries(&self, machine: &InspectedHost) -> bool {
@@ -236,7 +241,7 @@ impl Remote for SimulatedRemote {
     }
 
     async fn read_store(&self, through: &InspectedHost, endpoints: &[String]) -> Result<StoreState> {
-        self.on(through, |world, at| world.read_store(at, endpoints)).await
+        self.run_on(through, |world, at| world.read_store(at, endpoints)).await
     }
 
     async fn change_store(
@@ -253,7 +258,7 @@ impl Remote for SimulatedRemote {
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
-        self.on(through, |world, at| {
+        self.run_on(through, |world, at| {
             let is_current = world.read_store(at, endpoints)?.has_quorum;
             fs::write(file, world.backups.len().to_string())?;
             world.backups.push(world.store.clone());
@@ -263,9 +268,8 @@ impl Remote for SimulatedRemote {
     }
 
     async fn copy_backup(&self, from: &InspectedHost, _: Option<&Path>, file: &Path) -> Result<String> {
-        self.on(from, |world, at| {
-            let number =
-                world.computers[at].disk.backup.ok_or_else(|| anyhow::anyhow!("it has no backup"))?;
+        self.run_on(from, |world, at| {
+            let number = world.machines[at].disk.backup.ok_or_else(|| anyhow::anyhow!("it has no backup"))?;
             fs::write(file, number.to_string())?;
             Ok("daily.db".to_owned())
         })
@@ -284,16 +288,16 @@ impl Remote for SimulatedRemote {
         })
     }
 
-    async fn diagnose(&self, through: &InspectedHost, _: &[String], what: Diagnosis) -> Result<Output> {
-        self.on(through, |world, _| {
-            let is_mesh = matches!(what, Diagnosis::Mesh { .. });
+    async fn diagnose(&self, through: &InspectedHost, _: &[String], diagnosis: Diagnosis) -> Result<Output> {
+        self.run_on(through, |world, _| {
+            let is_mesh = matches!(diagnosis, Diagnosis::Mesh { .. });
             if is_mesh && let Some(stdout) = world.probe_overrides.pop_front().flatten() {
                 return Ok(Output { code: Some(1), stdout, ..Output::default() });
             }
             let paths = if is_mesh { world.paths() } else { Vec::new() };
-            let is_good = world.has_quorum() && paths.iter().all(|path| path["status"] == "reached");
+            let is_healthy = world.has_quorum() && paths.iter().all(|path| path["status"] == "reached");
             let stdout = serde_json::json!({"paths": paths, "problems": []}).to_string();
-            Ok(Output { code: Some(i32::from(!is_good)), stdout, ..Output::default() })
+            Ok(Output { code: Some(i32::from(!is_healthy)), stdout, ..Output::default() })
         })
         .await
     }

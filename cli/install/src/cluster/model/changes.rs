@@ -9,7 +9,7 @@ use super::{
 use crate::cluster::protocol::files;
 
 fn count_encrypting_hosts(sim: &Simulation) -> usize {
-    sim.world().computers.iter().filter(|it| it.file(files::CONFIG_IN_USE).contains("wireguard")).count()
+    sim.world().machines.iter().filter(|it| it.file(files::CONFIG_IN_USE).contains("wireguard")).count()
 }
 
 #[test]
@@ -30,7 +30,7 @@ fn change_that_breaks_connectivity_is_rolled_back_even_after_an_interruption() {
     for steps in 0.. {
         let mut sim = cluster("@1 @2 @3");
         let config = sim.world().store.network.clone();
-        sim.world().computers[2].drops_encrypted = true;
+        sim.world().machines[2].drops_encrypted = true;
         let mut command = sim.start(0, "up --encrypt");
         let ended = (0..steps).find_map(|_| sim.step(0, &mut command));
         drop(command);
@@ -52,21 +52,21 @@ fn change_that_breaks_connectivity_is_rolled_back_even_after_an_interruption() {
 #[test]
 fn one_inconclusive_probe_does_not_change_the_outcome() {
     let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
-    let differs =
+    let inconsistent =
         r#"{"paths": [], "problems": ["web1 -> web3: not tested: two tries had different results"]}"#;
     // The empty output stands for a store timeout, where `ping-mesh` prints only an error.
-    for printed in [busy, differs, ""] {
-        for (undisturbed, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
+    for printed in [busy, inconsistent, ""] {
+        for (normal_runs, is_harmful) in (0..4).flat_map(|runs| [(runs, false), (runs, true)]) {
             let mut sim = cluster("@1 @2 @3");
-            sim.world().computers[2].drops_encrypted = is_harmful;
+            sim.world().machines[2].drops_encrypted = is_harmful;
             sim.world().probe_overrides =
-                std::iter::repeat_n(None, undisturbed).chain([Some(printed.to_owned())]).collect();
-            let (exit, words) = if is_harmful {
+                std::iter::repeat_n(None, normal_runs).chain([Some(printed.to_owned())]).collect();
+            let (exit, expected) = if is_harmful {
                 (Failure, "the previous network config is back")
             } else {
                 (Success, "has the new config")
             };
-            sim.expect(0, "up --encrypt", exit, words);
+            sim.expect(0, "up --encrypt", exit, expected);
         }
     }
 }
@@ -104,21 +104,21 @@ fn omitted_flags_keep_the_current_settings() {
 #[test]
 fn unreachable_host_blocks_a_network_change_unless_ignored() {
     let mut sim = cluster("@1 @2 @3 @4");
-    sim.world().computers[3].is_on = false;
+    sim.world().machines[3].is_on = false;
     sim.expect(0, "up --encrypt", Unchanged, "web4: it is unreachable, so it would keep the old network");
     sim.expect(0, "up --encrypt --ignore login", Failure, "not reached: web4");
-    sim.world().computers[3].is_on = true;
+    sim.world().machines[3].is_on = true;
     sim.expect(0, "up --encrypt", Success, "");
     assert_eq!(count_encrypting_hosts(&sim), 4);
 }
 
 #[test]
-fn an_earlier_cluster_gets_backups_and_compaction_after_its_upgrade() {
+fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
     let mut sim = Simulation::new(0, 3);
-    sim.make_earlier_cluster(3);
-    for at in 0..3 {
-        let settings = sim.world().computers[at].file(files::STORE_ENV).replace(files::COMPACTION, "#");
-        sim.world().write(at, files::STORE_ENV, &settings);
+    sim.create_legacy_cluster(3);
+    for index in 0..3 {
+        let settings = sim.world().machines[index].file(files::STORE_ENV).replace(files::COMPACTION, "#");
+        sim.world().write(index, files::STORE_ENV, &settings);
     }
     sim.expect(0, "up --encrypt", Unchanged, "run `cli cluster upgrade` first");
     sim.expect(0, "upgrade", Success, "Now run `cli cluster up`");

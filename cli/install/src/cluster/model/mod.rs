@@ -42,7 +42,7 @@ use super::{
 struct Simulation {
     world: Rc<RefCell<World>>,
     admins: [Admin; 2],
-    commands: usize,
+    command_count: usize,
     /// The command that restores a backup, if this history includes restores.
     restore: Option<String>,
     /// The history so far, which is printed if the test fails.
@@ -59,12 +59,12 @@ impl Drop for Simulation {
 }
 
 impl Simulation {
-    fn new(seed: u64, computers: u8) -> Self {
-        let world = Rc::new(RefCell::new(World::new(seed, computers)));
+    fn new(seed: u64, host_count: u8) -> Self {
+        let world = Rc::new(RefCell::new(World::new(seed, host_count)));
         Self {
             world,
             admins: [Admin::new(), Admin::new()],
-            commands: 0,
+            command_count: 0,
             restore: None,
             log: vec![format!("seed {seed}")],
         }
@@ -78,9 +78,13 @@ impl Simulation {
     /// third host.
     fn start(&mut self, admin: usize, command_line: &str) -> Command {
         self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
-        self.commands += 1;
+        self.command_count += 1;
         self.log.push(format!("{admin}$ {command_line}"));
-        self.admins[admin].start(&self.world, self.commands, &command_line.replace(" @", " root@10.91.0."))
+        self.admins[admin].start(
+            &self.world,
+            self.command_count,
+            &command_line.replace(" @", " root@10.91.0."),
+        )
     }
 
     /// Runs a command's next operation, and checks its output.
@@ -124,22 +128,23 @@ impl Simulation {
         {
             let roster = world.roster().unwrap();
             let entry = roster.hosts.iter().find(|entry| entry.host.name == name);
-            let its = world
+            let issued_to_host = world
                 .issued
                 .iter()
                 .filter(|(to, _)| entry.is_some_and(|entry| *to == world.index_of(entry.host.address)));
-            its.map(|(_, it)| it.clone())
+            issued_to_host
+                .map(|(_, it)| it.clone())
                 .filter(|it| !identity(it).unwrap().host.is_some_and(|host| host.is_node))
                 .collect()
         } else {
             return;
         };
         for member in world.store.members.clone() {
-            let at = world.index_of(
+            let index = world.index_of(
                 world.running(&member).expect("a member that confirmed a revocation must be running").address,
             );
             assert!(
-                !certificates.iter().any(|it| world.accepts(at, it)),
+                !certificates.iter().any(|it| world.accepts(index, it)),
                 "{} accepts a revoked certificate",
                 member.name
             );
@@ -160,68 +165,71 @@ impl Simulation {
     /// Runs a command, and asserts that it exits with `exit` and prints `expected`.
     #[track_caller]
     fn expect(&mut self, admin: usize, command_line: &str, exit: Exit, expected: &str) {
-        let (ended, output) = self.run(admin, command_line);
-        assert!(ended == exit && output.contains(expected), "expected {exit:?} and the output `{expected}`");
+        let (actual_exit, output) = self.run(admin, command_line);
+        assert!(
+            actual_exit == exit && output.contains(expected),
+            "expected {exit:?} and the output `{expected}`"
+        );
     }
 
-    fn reinstall(&mut self, at: usize) {
-        self.log.push(format!("# @{} is reinstalled", at + 1));
-        let computer = &mut self.world().computers[at];
-        computer.disk = Disk::default();
-        computer.login = None;
+    fn reinstall(&mut self, index: usize) {
+        self.log.push(format!("# @{} is reinstalled", index + 1));
+        let machine = &mut self.world().machines[index];
+        machine.disk = Disk::default();
+        machine.login = None;
     }
 
     /// Creates a cluster on the first `count` hosts as release 0.1.0 did: without a list of hosts (roster) in
     /// the store, and without host ids in certificates.
-    fn make_earlier_cluster(&mut self, count: usize) {
-        let host = |computer: &world::Computer| Host {
+    fn create_legacy_cluster(&mut self, count: usize) {
+        let host = |computer: &world::SimulatedMachine| Host {
             name: computer.name.clone(),
             address: computer.address,
             public: None,
             is_store: false,
             ssh: computer.destination(),
         };
-        let mut list: Vec<Host> = self.world().computers[..count].iter().map(host).collect();
+        let mut list: Vec<Host> = self.world().machines[..count].iter().map(host).collect();
         hosts::choose_stores(&mut list, |_| true);
         let authority = self.admins[0].authorities().create(&list[0]).unwrap();
         let cluster = files::initial_cluster(list.iter().filter(|host| host.is_store));
         let mut world = self.world();
-        for (at, host) in list.iter().enumerate() {
-            world.write(at, files::CA, &authority.pem);
-            world.write(at, files::CRL, "revoked");
+        for (index, host) in list.iter().enumerate() {
+            world.write(index, files::CA, &authority.pem);
+            world.write(index, files::CRL, "revoked");
             for name in files::certificates_of(host) {
                 let [certificate, key] = files::certificate(name);
-                let request = world.signing_request(at, &key);
-                world.write(at, &certificate, &authority.sign_without_id(name, host, &request).unwrap());
+                let request = world.signing_request(index, &key);
+                world.write(index, &certificate, &authority.sign_without_id(name, host, &request).unwrap());
             }
-            let machine = InspectedHost { facts: world.facts(at), ..Default::default() };
+            let machine = InspectedHost { facts: world.facts(index), ..Default::default() };
             let target = Target::new(&Entry::founding(host.clone()), machine, Credentials::default());
             for (path, _, contents) in steps::settings(&target, &list) {
-                world.write(at, path, &contents);
+                world.write(index, path, &contents);
             }
             if host.is_store {
-                world.write(at, files::STORE_ENV, &members::settings(&target, &host.name, &cluster, true));
+                world.write(index, files::STORE_ENV, &members::settings(&target, &host.name, &cluster, true));
             }
         }
         drop(world);
-        self.start_earlier_cluster(&list);
+        self.start_legacy_cluster(&list);
     }
 
     /// Starts the services of release 0.1.0 on the hosts in `list`, whose files must already be in place.
-    fn start_earlier_cluster(&mut self, list: &[Host]) {
+    fn start_legacy_cluster(&mut self, list: &[Host]) {
         let mut world = self.world();
-        for (at, host) in list.iter().enumerate() {
-            world.computers[at].disk.binaries = Some(Release::Earlier);
-            world.write(at, dockerd::DROP_IN, "[Service]");
+        for (index, host) in list.iter().enumerate() {
+            world.machines[index].disk.binaries = Some(Release::Earlier);
+            world.write(index, dockerd::DROP_IN, "[Service]");
             if host.is_store {
-                world.start_store(at);
+                world.start_store(index);
             }
         }
         world.settle();
         world.store.network =
             Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
-        for at in 0..list.len() {
-            world.start_overlayd(at).unwrap();
+        for index in 0..list.len() {
+            world.start_overlayd(index).unwrap();
         }
         for admin in &self.admins {
             admin.set_inventory(list);
@@ -244,24 +252,24 @@ impl Simulation {
         assert!(world.store.members.iter().all(|member| world.running(member).is_some()));
         assert_eq!(world.store.leases, roster.hosts.iter().map(|entry| entry.host.address).collect());
         for Entry { host, .. } in &roster.hosts {
-            let computer = world.computers[world.index_of(host.address)].clone();
-            assert_eq!((&computer.name, world.is_member(&computer)), (&host.name, host.is_store));
-            assert_eq!(hosts::parse(computer.file(files::HOSTS)).unwrap(), roster.list());
-            let (endpoints, in_use) = computer.disk.overlayd.clone().unwrap();
+            let machine = world.machines[world.index_of(host.address)].clone();
+            assert_eq!((&machine.name, world.is_member(&machine)), (&host.name, host.is_store));
+            assert_eq!(hosts::parse(machine.file(files::HOSTS)).unwrap(), roster.list());
+            let (endpoints, in_use) = machine.disk.overlayd.clone().unwrap();
             assert_eq!(endpoints, files::endpoints(&roster.list()));
-            if computer.disk.binaries == Some(Release::Current) {
-                assert_eq!(computer.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
+            if machine.disk.binaries == Some(Release::Current) {
+                assert_eq!(machine.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
             }
-            let names = &computer.disk.dns;
-            let has_names = names.is_served && names.services.len() == 2;
-            assert_eq!(has_names, computer.disk.binaries == Some(Release::Current), "{}", host.name);
+            let dns = &machine.disk.dns;
+            let has_dns = dns.is_served && dns.services.len() == 2;
+            assert_eq!(has_dns, machine.disk.binaries == Some(Release::Current), "{}", host.name);
             let [in_use, on_disk] =
-                [&in_use, computer.certificate("overlay")].map(|pem| identity(pem).unwrap());
+                [&in_use, machine.certificate("overlay")].map(|pem| identity(pem).unwrap());
             assert_eq!(in_use.key, on_disk.key, "{}", host.name);
             assert_eq!(on_disk.host.is_some_and(|host| host.is_node), !host.is_store, "{}", host.name);
             for name in files::certificates_of(host) {
                 assert!(
-                    stores.iter().all(|&member| world.accepts(member, computer.certificate(name))),
+                    stores.iter().all(|&member| world.accepts(member, machine.certificate(name))),
                     "{name} of {}",
                     host.name
                 );

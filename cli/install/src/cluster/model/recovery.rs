@@ -24,7 +24,7 @@ impl Simulation {
 fn a_backup_is_private_and_overwrites_nothing() {
     let mut sim = cluster("@1 @2 @3");
     let [first, second, third] = ["1.db", "2.db", "3.db"].map(|name| sim.admins[0].path(name));
-    sim.world().computers[0].is_on = false;
+    sim.world().machines[0].is_on = false;
     sim.expect(0, &format!("backup {}", first.display()), Success, "1.db is saved and checked");
     assert_eq!(first.metadata().unwrap().permissions().mode() & 0o777, 0o600);
     let saved = fs::read(&first).unwrap();
@@ -38,18 +38,18 @@ fn a_backup_is_private_and_overwrites_nothing() {
     drop(command);
     assert_eq!([fs::read(&first).unwrap(), fs::read(&second).unwrap()], [saved.clone(), saved]);
 
-    sim.world().computers[1].is_on = false;
+    sim.world().machines[1].is_on = false;
     sim.expect(0, &format!("backup {}", third.display()), Failure, "may lack the latest changes");
     fs::remove_file(&third).unwrap();
-    sim.world().computers[2].disk.store = None;
+    sim.world().machines[2].disk.store = None;
     sim.expect(0, &format!("backup {}", third.display()), Failure, "No backup was saved");
     assert!(!third.exists());
 }
 
 fn assert_down(sim: &Simulation) {
-    for computer in &sim.world().computers {
-        let disk = &computer.disk;
-        assert!(disk.files.is_empty() && disk.data.is_none() && disk.overlayd.is_none(), "{}", computer.name);
+    for machine in &sim.world().machines {
+        let disk = &machine.disk;
+        assert!(disk.files.is_empty() && disk.data.is_none() && disk.overlayd.is_none(), "{}", machine.name);
     }
     assert_eq!(sim.admins[0].inventory(), []);
 }
@@ -57,11 +57,11 @@ fn assert_down(sim: &Simulation) {
 #[test]
 fn down_reports_the_hosts_that_may_still_run() {
     let mut sim = cluster("@1 @2 @3 @4");
-    sim.world().computers[1].is_on = false;
+    sim.world().machines[1].is_on = false;
     sim.expect(0, "down", Unchanged, "web2: it would keep its services");
     sim.world().is_tearing_down = true;
     sim.expect(0, "down --ignore login", Failure, "may still run on 1 host: web2");
-    sim.world().computers[1].is_on = true;
+    sim.world().machines[1].is_on = true;
     sim.expect(0, "down", Success, "there is no cluster any more");
     assert_down(&sim);
     sim.expect(1, "down", Success, "nothing to do");
@@ -89,7 +89,7 @@ fn changed_since_backup() -> (Simulation, String, String) {
     sim.world().store.value = 1;
     sim.expect(0, &format!("backup {}", file.display()), Success, "");
     sim.world().store.value = 2;
-    let removed = sim.world().computers[3].certificate("overlay").to_owned();
+    let removed = sim.world().machines[3].certificate("overlay").to_owned();
     sim.expect(0, "remove web4", Success, "");
     sim.expect(0, "up @5", Success, "");
     (sim, format!("restore {}", file.display()), removed)
@@ -100,8 +100,8 @@ fn assert_refused(sim: &Simulation, certificate: &str) {
     let mut world = sim.world();
     for member in world.store.members.clone() {
         if let Some(address) = world.running(&member).filter(|it| it.is_public()).map(|it| it.address) {
-            let at = world.index_of(address);
-            assert!(!world.accepts(at, certificate), "{address} accepts a revoked certificate");
+            let index = world.index_of(address);
+            assert!(!world.accepts(index, certificate), "{address} accepts a revoked certificate");
         }
     }
 }
@@ -119,9 +119,9 @@ fn restore_recovers_keys_but_not_removed_hosts() {
     let (mut sim, restore, removed) = changed_since_backup();
     let other = sim.admins[0].path("weft.hosts");
     sim.expect(0, &format!("restore {}", other.display()), Unchanged, "it is not a backup");
-    sim.world().computers[2].has_ssh = false;
+    sim.world().machines[2].has_ssh = false;
     sim.expect(0, &restore, Unchanged, "web3: web1 reaches it, so it is not lost");
-    sim.world().computers[2].has_ssh = true;
+    sim.world().machines[2].has_ssh = true;
     let (exit, output) = sim.run(0, &restore);
     assert!(exit == Success && !output.contains("--new-ca"));
     assert!(!output.contains("web4"), "the removal of web4 must not be repeated");
@@ -131,9 +131,9 @@ fn restore_recovers_keys_but_not_removed_hosts() {
 #[test]
 fn restore_without_members_warns_of_missing_revocations() {
     let (mut sim, restore, removed) = changed_since_backup();
-    for computer in &mut sim.world().computers {
-        computer.disk.data = None;
-        computer.disk.store = None;
+    for machine in &mut sim.world().machines {
+        machine.disk.data = None;
+        machine.disk.store = None;
     }
     sim.expect(0, "up", Unchanged, "cli cluster restore FILE");
     sim.expect(0, &restore, Success, "revocations from after the backup may be missing");
@@ -145,11 +145,11 @@ fn restore_after_quorum_loss_can_be_interrupted() {
     // Interrupt at every fifth step only, to keep the test fast.
     for steps in (1..).step_by(5) {
         let (mut sim, restore, removed) = changed_since_backup();
-        let lost = sim.world().computers[0].certificate("admin").to_owned();
-        sim.world().computers[0].is_on = false;
+        let lost = sim.world().machines[0].certificate("admin").to_owned();
+        sim.world().machines[0].is_on = false;
         sim.reinstall(2);
         let has_ended = sim.interrupt_after(&restore, steps, |sim| assert_refused(sim, &removed));
-        if !sim.world().computers[1].file(files::JOURNAL).is_empty() {
+        if !sim.world().machines[1].file(files::JOURNAL).is_empty() {
             sim.expect(0, "up", Unchanged, "a restore is not finished");
         }
         if !has_ended {
@@ -182,8 +182,8 @@ fn a_backup_of_another_cluster_is_restored_only_on_request() {
 #[test]
 fn backup_that_revokes_all_initial_members_is_refused_before_any_change() {
     let mut sim = cluster("@1 @2 @3 @4 @5");
-    for words in ["remove web1", "remove web2", "remove web3"] {
-        sim.expect(0, words, Success, "");
+    for command_line in ["remove web1", "remove web2", "remove web3"] {
+        sim.expect(0, command_line, Success, "");
     }
     let file = sim.admins[0].path("store.db").display().to_string();
     sim.expect(0, &format!("backup {file}"), Success, "");
@@ -205,14 +205,14 @@ fn backup_that_revokes_all_initial_members_is_refused_before_any_change() {
 #[test]
 fn inventory_of_a_torn_down_cluster_is_detected() {
     let mut sim = cluster("@1 @2");
-    let by_hand = fs::read(sim.admins[1].path("weft.hosts")).unwrap();
+    let manual_inventory = fs::read(sim.admins[1].path("weft.hosts")).unwrap();
     share_inventory(&sim);
     sim.world().is_tearing_down = true;
     sim.expect(0, "down", Success, "");
     sim.world().store = Store::default();
     sim.expect(1, "check", Failure, "there is no cluster on the hosts in your inventory");
     // An inventory without fingerprints may have been written for a cluster that does not exist yet.
-    fs::write(sim.admins[1].path("weft.hosts"), by_hand).unwrap();
+    fs::write(sim.admins[1].path("weft.hosts"), manual_inventory).unwrap();
     sim.expect(1, "check", Success, "there is no cluster on the hosts in your inventory");
     sim.expect(0, "up @2", Success, "create a new cluster");
     sim.expect(1, "down", Unchanged, "this cluster may not match your inventory");
@@ -242,12 +242,12 @@ fn inventory_is_refused_for_another_cluster_on_the_same_hosts() {
     let refusal = "was written for a different cluster from the one on web1, web2";
     let backup = format!("backup {new}");
     let restore = format!("restore {old} --ignore backup");
-    for words in
+    for command_line in
         ["up", "up @3", "check", "remove web2", "renew", "upgrade", "down", backup.as_str(), restore.as_str()]
     {
-        sim.expect(1, words, Usage, refusal);
+        sim.expect(1, command_line, Usage, refusal);
     }
-    sim.world().computers[0].disk.store = None;
+    sim.world().machines[0].disk.store = None;
     sim.expect(1, "down", Usage, refusal);
     fs::remove_file(sim.admins[1].path("weft.hosts")).unwrap();
     sim.expect(1, "up @1", Success, "");
@@ -266,13 +266,13 @@ fn inventory_stays_valid_after_ca_rotation_restore_and_member_replacement() {
     let mut sim = cluster("@1 @2 @3");
     let file = sim.admins[0].path("store.db").display().to_string();
     share_inventory(&sim);
-    for words in [format!("backup {file}"), "renew --new-ca".to_owned(), format!("restore {file}")] {
-        sim.expect(0, &words, Success, "");
+    for command_line in [format!("backup {file}"), "renew --new-ca".to_owned(), format!("restore {file}")] {
+        sim.expect(0, &command_line, Success, "");
         sim.expect(1, "check", Success, "");
     }
     sim.expect(1, "up", Success, "nothing to do");
-    for at in 0..3 {
-        sim.reinstall(at);
+    for index in 0..3 {
+        sim.reinstall(index);
         sim.expect(0, "up", Success, "");
     }
     sim.expect(1, "up", Success, "nothing to do");
@@ -293,18 +293,18 @@ fn backup_that_revokes_one_initial_member_is_restored() {
 #[test]
 fn a_leaving_host_that_uses_another_store_is_left_alone() {
     let (mut sim, ..) = changed_since_backup();
-    let mut disk = sim.world().computers[4].disk.clone();
+    let mut disk = sim.world().machines[4].disk.clone();
     let with_host = sim.admins[0].path("with-web5.db").display().to_string();
     sim.expect(0, &format!("backup {with_host}"), Success, "");
     sim.expect(0, "remove web5", Success, "");
     disk.files
         .insert(files::OVERLAYD_ENV.to_owned(), format!("{}=https://10.92.0.1:2379\n", files::ENDPOINTS));
-    sim.world().computers[4].disk = disk.clone();
+    sim.world().machines[4].disk = disk.clone();
     // Without a member that knows of the removal, the restore repeats it.
-    for computer in &mut sim.world().computers[..3] {
-        computer.disk.data = None;
-        computer.disk.store = None;
+    for machine in &mut sim.world().machines[..3] {
+        machine.disk.data = None;
+        machine.disk.store = None;
     }
     sim.expect(0, &format!("restore {with_host}"), Success, "web5: remove it from the cluster");
-    assert_eq!(sim.world().computers[4].disk.files, disk.files);
+    assert_eq!(sim.world().machines[4].disk.files, disk.files);
 }

@@ -24,12 +24,12 @@ pub(super) fn cluster(hosts: &str) -> Simulation {
 #[test]
 fn a_renamed_host_keeps_its_member() {
     let mut sim = cluster("@1 @2");
-    let data = sim.world().computers[0].disk.data;
-    "db1".clone_into(&mut sim.world().computers[0].name);
+    let data = sim.world().machines[0].disk.data;
+    "db1".clone_into(&mut sim.world().machines[0].name);
     sim.expect(0, "check", Success, "db1: the cluster knows it as web1");
     sim.expect(0, "up", Success, "rename web1 to db1");
-    assert_eq!(sim.world().computers[0].disk.data, data);
-    "db2".clone_into(&mut sim.world().computers[1].name);
+    assert_eq!(sim.world().machines[0].disk.data, data);
+    "db2".clone_into(&mut sim.world().machines[1].name);
     sim.expect(1, "remove web2", Success, REVOKED);
     sim.assert_works();
 }
@@ -49,7 +49,7 @@ pub(super) fn interrupt_and_rerun(sim: &mut Simulation, command_line: &str, step
 fn moving_a_member_keeps_its_old_host_in_the_cluster() {
     for steps in (0..).step_by(3) {
         let mut sim = cluster("@1 @2 @3 @4");
-        let admin = sim.world().computers[2].certificate("admin").to_owned();
+        let admin = sim.world().machines[2].certificate("admin").to_owned();
         let has_ended = interrupt_and_rerun(&mut sim, "up --store web4 --no-store web3", steps);
         let stores: Vec<bool> = sim.world().roster().unwrap().list().iter().map(|it| it.is_store).collect();
         assert_eq!(stores, [true, true, false, true]);
@@ -64,18 +64,18 @@ fn moving_a_member_keeps_its_old_host_in_the_cluster() {
 
 #[test]
 fn a_host_keeps_its_member_and_its_lease_at_a_new_address() {
-    for at in [2, 3] {
+    for index in [2, 3] {
         for steps in (0..).step_by(3) {
             let mut sim = cluster("@1 @2 @3 @4");
-            let data = sim.world().computers[at].disk.data;
+            let data = sim.world().machines[index].disk.data;
             let mut world = sim.world();
-            let computer = &mut world.computers[at];
-            computer.address = [10, 91, 0, 9].into();
-            computer.disk.store = None;
-            computer.disk.overlayd = None;
+            let machine = &mut world.machines[index];
+            machine.address = [10, 91, 0, 9].into();
+            machine.disk.store = None;
+            machine.disk.overlayd = None;
             drop(world);
             let has_ended = interrupt_and_rerun(&mut sim, "up @9", steps);
-            assert_eq!(sim.world().computers[at].disk.data, data);
+            assert_eq!(sim.world().machines[index].disk.data, data);
             if has_ended {
                 break;
             }
@@ -86,10 +86,10 @@ fn a_host_keeps_its_member_and_its_lease_at_a_new_address() {
 #[test]
 fn a_reinstalled_member_is_replaced_by_either_command() {
     let mut sim = cluster("@1 @2 @3");
-    for words in ["up", "replace web3 @3"] {
+    for command_line in ["up", "replace web3 @3"] {
         sim.reinstall(2);
         sim.expect(0, "check", Failure, "web3: it has lost its keys");
-        sim.expect(0, words, Success, &format!("the earlier installation of web3 {REVOKED}"));
+        sim.expect(0, command_line, Success, &format!("the earlier installation of web3 {REVOKED}"));
         sim.assert_works();
     }
 }
@@ -100,15 +100,15 @@ fn losing_most_members_data_does_not_bootstrap_an_empty_store() {
     sim.reinstall(1);
     sim.reinstall(2);
     sim.expect(0, "up --ignore store", Unchanged, "web1 runs, web2 has no data, web3 has no data");
-    sim.world().computers[0].is_on = false;
+    sim.world().machines[0].is_on = false;
     sim.expect(0, "up", Unchanged, "web1 is unreachable");
 }
 
 #[test]
 fn a_stopped_store_is_started_and_renewed() {
     let mut sim = cluster("@1 @2 @3");
-    for computer in &mut sim.world().computers {
-        computer.disk.store = None;
+    for machine in &mut sim.world().machines {
+        machine.disk.store = None;
     }
     sim.expect(0, "remove web3", Unchanged, "web3: without it, the store cannot accept writes");
     sim.expect(1, "renew", Failure, "3 of 3 hosts have new certificates");
@@ -130,13 +130,13 @@ fn stale_inventory_does_not_readd_a_removed_host() {
 fn revocation_is_reported_only_after_every_member_confirms_it() {
     let mut sim = cluster("@1 @2 @3 @4 @5");
     // Only SSH to web1 fails. The other members can still reach it.
-    sim.world().computers[0].has_ssh = false;
+    sim.world().machines[0].has_ssh = false;
     sim.expect(0, "remove web4", Failure, REVOKED);
-    sim.world().computers[0].is_on = false;
+    sim.world().machines[0].is_on = false;
     sim.expect(0, "remove web5", Failure, "may still be accepted:\n  web1 does not answer");
     let mut world = sim.world();
-    world.computers[0].is_on = true;
-    world.computers[0].has_ssh = true;
+    world.machines[0].is_on = true;
+    world.machines[0].has_ssh = true;
     drop(world);
     sim.expect(1, "check", Failure, "web5: its removal is not finished");
     sim.expect(1, "up", Success, &format!("web5 {REVOKED}"));
@@ -146,12 +146,12 @@ fn revocation_is_reported_only_after_every_member_confirms_it() {
 #[test]
 fn concurrent_roster_change_forces_a_new_plan() {
     let mut sim = cluster("@1 @2 @3");
-    sim.world().computers[2].has_ssh = false;
+    sim.world().machines[2].has_ssh = false;
     let mut first = sim.start(0, "up @4");
     while !sim.log.iter().any(|line| line.contains("web4: install")) {
         assert_eq!(sim.step(0, &mut first), None);
     }
-    sim.world().computers[2].has_ssh = true;
+    sim.world().machines[2].has_ssh = true;
     sim.expect(1, "up @5", Failure, "not reached: web1, web2");
     while sim.step(0, &mut first).is_none() {}
     assert!(sim.log.iter().any(|line| line.contains("somebody else has changed the list of hosts")));
@@ -164,11 +164,11 @@ fn concurrent_roster_change_forces_a_new_plan() {
 #[test]
 fn cloned_member_joins_as_a_separate_host() {
     let mut sim = cluster("@1 @2 @3");
-    let disk = sim.world().computers[2].disk.clone();
-    sim.world().computers[3].disk = disk;
-    sim.world().computers[2].has_ssh = false;
+    let disk = sim.world().machines[2].disk.clone();
+    sim.world().machines[3].disk = disk;
+    sim.world().machines[2].has_ssh = false;
     sim.expect(0, "up @4", Unchanged, "its address is 10.91.0.3 in the list of hosts");
-    sim.world().computers[2].has_ssh = true;
+    sim.world().machines[2].has_ssh = true;
     sim.expect(0, "up @4", Success, "web4: move aside the files");
     assert!(sim.world().store.revoked.is_empty());
     sim.assert_works();
@@ -184,26 +184,26 @@ fn removing_the_last_host_tears_down_the_cluster() {
 
 /// Loads the files of two hosts as left by the last release that kept no roster in the store. The CA's key is
 /// missing.
-fn released_cluster() -> Simulation {
+fn load_released_cluster() -> Simulation {
     let mut sim = Simulation::new(0, 2);
-    for (at, host) in ["web1", "web2"].into_iter().enumerate() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/cluster").join(host);
+    for (index, host) in ["web1", "web2"].into_iter().enumerate() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/released/cluster").join(host);
         for path in files::INSPECTED {
-            if let Ok(contents) = fs::read_to_string(folder.join(Path::new(path).file_name().unwrap())) {
-                sim.world().write(at, path, &contents);
+            if let Ok(contents) = fs::read_to_string(dir.join(Path::new(path).file_name().unwrap())) {
+                sim.world().write(index, path, &contents);
             }
         }
     }
-    let list = hosts::parse(sim.world().computers[0].file(files::HOSTS)).unwrap();
-    sim.start_earlier_cluster(&list);
+    let list = hosts::parse(sim.world().machines[0].file(files::HOSTS)).unwrap();
+    sim.start_legacy_cluster(&list);
     sim
 }
 
 #[test]
 fn cluster_of_an_earlier_release_is_adopted_unchanged() {
-    let mut sim = released_cluster();
+    let mut sim = load_released_cluster();
     let files =
-        |sim: &Simulation| sim.world().computers.iter().map(|it| it.disk.files.clone()).collect::<Vec<_>>();
+        |sim: &Simulation| sim.world().machines.iter().map(|it| it.disk.files.clone()).collect::<Vec<_>>();
     let before = files(&sim);
     sim.expect(0, "check", Success, "web2: its certificate can read and change everything in the store");
     sim.expect(0, "up", Success, "keep the list of hosts in the store");
@@ -212,14 +212,14 @@ fn cluster_of_an_earlier_release_is_adopted_unchanged() {
     sim.expect(0, "remove web2", Failure, "web1 has an earlier release: run `cli cluster upgrade`");
     sim.expect(0, "upgrade", Success, "the new binaries run on 1 host");
     sim.expect(0, "up", Success, &format!("web2 {REVOKED}"));
-    assert_eq!(sim.world().computers[0].disk.store, Some(Release::Current));
+    assert_eq!(sim.world().machines[0].disk.store, Some(Release::Current));
 }
 
 #[test]
 fn worker_hosts_of_an_earlier_release_get_restricted_certificates() {
     let mut sim = Simulation::new(0, 5);
-    sim.make_earlier_cluster(5);
-    sim.world().computers[4].is_on = false;
+    sim.create_legacy_cluster(5);
+    sim.world().machines[4].is_on = false;
     sim.expect(1, "upgrade", Failure, "not reached: web5");
     sim.expect(1, "remove web5 --ignore rights", Failure, "run: cli cluster renew --new-ca");
     sim.expect(0, "up --ignore rights --ignore names", Success, "backups: the timer runs on 3 hosts");

@@ -9,10 +9,10 @@ use std::ops::Range;
 use cli_common::{exit::Exit, hosts};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::{Simulation, admin::Command, world::Computer};
+use super::{Simulation, admin::Command, world::SimulatedMachine};
 use crate::cluster::protocol::files;
 
-const COMPUTERS: u8 = 6;
+const MACHINES: u8 = 6;
 /// The number of commands in one random history.
 const COMMANDS: usize = 10;
 
@@ -25,16 +25,16 @@ fn seeds() -> Range<u64> {
 #[test]
 fn a_new_cluster_survives_any_history() {
     for seed in seeds() {
-        Simulation::new(seed, COMPUTERS).run_random_history();
+        Simulation::new(seed, MACHINES).run_random_history();
     }
 }
 
 #[test]
 fn cluster_of_an_earlier_release_survives_any_history() {
     for seed in seeds() {
-        let mut sim = Simulation::new(seed, COMPUTERS);
+        let mut sim = Simulation::new(seed, MACHINES);
         let count = sim.random_below(5) + 1;
-        sim.make_earlier_cluster(count);
+        sim.create_legacy_cluster(count);
         sim.run_random_history();
     }
 }
@@ -42,7 +42,7 @@ fn cluster_of_an_earlier_release_survives_any_history() {
 #[test]
 fn restored_cluster_survives_any_history() {
     for seed in seeds() {
-        let mut sim = Simulation::new(seed, COMPUTERS);
+        let mut sim = Simulation::new(seed, MACHINES);
         sim.expect(0, "up @1 @2 @3 @4", Exit::Success, "");
         let file = sim.admins[0].path("store.db").display().to_string();
         sim.world().store.value = 1;
@@ -63,10 +63,10 @@ impl Simulation {
     /// Interleaves random commands and faults, and then checks that the cluster recovers.
     fn run_random_history(&mut self) {
         self.world().has_faults = true;
-        let first = (1..=self.random_below(5) + 1)
-            .fold("up".to_owned(), |words, number| format!("{words} @{number}"));
+        let initial_up = (1..=self.random_below(5) + 1)
+            .fold("up".to_owned(), |command_line, number| format!("{command_line} @{number}"));
         let mut running: [Option<Command>; 2] = [None, None];
-        while self.commands < COMMANDS || running.iter().any(Option::is_some) {
+        while self.command_count < COMMANDS || running.iter().any(Option::is_some) {
             let admin = self.random_below(2);
             if let Some(command) = &mut running[admin] {
                 if self.step(admin, command).is_some() {
@@ -77,93 +77,98 @@ impl Simulation {
                 } else if self.random_below(50) == 0 {
                     self.inject_fault();
                 }
-            } else if self.commands < COMMANDS && (running[1 - admin].is_none() || self.random_below(60) == 0)
+            } else if self.command_count < COMMANDS
+                && (running[1 - admin].is_none() || self.random_below(60) == 0)
             {
                 for _ in 0..self.random_below(3) {
                     self.inject_fault();
                 }
-                let words =
-                    if self.world().store.has_worked { self.random_command(admin) } else { first.clone() };
-                let mut command = self.start(admin, &words);
+                let command_line = if self.world().store.has_had_quorum {
+                    self.random_command(admin)
+                } else {
+                    initial_up.clone()
+                };
+                let mut command = self.start(admin, &command_line);
                 // Let the command log in before a fault can change the host that it names.
                 let has_ended = (0..2).any(|_| self.step(admin, &mut command).is_some());
                 running[admin] = (!has_ended).then_some(command);
             }
         }
-        self.recover(&first);
+        self.recover(&initial_up);
     }
 
     fn inject_fault(&mut self) {
-        let at = self.random_below(COMPUTERS.into());
+        let index = self.random_below(MACHINES.into());
         let kind = self.random_below(12);
         if kind < 2 {
-            if self.may_lose_disk(at) {
-                self.reinstall(at);
+            if self.may_lose_disk(index) {
+                self.reinstall(index);
             }
             return;
         }
         let name = format!("db{}", self.log.len());
         let mut world = self.world();
-        let computer = &mut world.computers[at];
-        let what = match kind {
+        let machine = &mut world.machines[index];
+        let description = match kind {
             2 | 3 => {
-                computer.name.clone_from(&name);
+                machine.name.clone_from(&name);
                 format!("is called {name}")
             }
             4 | 5 => {
-                computer.is_on = false;
-                computer.login = None;
+                machine.is_on = false;
+                machine.login = None;
                 "is off".to_owned()
             }
             6 => {
-                computer.has_ssh = false;
-                computer.login = None;
+                machine.has_ssh = false;
+                machine.login = None;
                 "has no ssh".to_owned()
             }
             7 => {
-                computer.disk.store = None;
+                machine.disk.store = None;
                 "has no store running".to_owned()
             }
             _ => {
-                for computer in &mut world.computers {
-                    computer.is_on = true;
-                    computer.has_ssh = true;
+                for machine in &mut world.machines {
+                    machine.is_on = true;
+                    machine.has_ssh = true;
                 }
                 "and all others are back".to_owned()
             }
         };
         drop(world);
-        self.log.push(format!("# @{} {what}", at + 1));
+        self.log.push(format!("# @{} {description}", index + 1));
     }
 
     /// Returns whether this machine's disk may be wiped. No command can recover a store that has lost most of
     /// its disks.
-    fn may_lose_disk(&self, at: usize) -> bool {
+    fn may_lose_disk(&self, index: usize) -> bool {
         let world = self.world();
-        if world.computers.iter().any(|computer| !computer.file(files::JOURNAL).is_empty()) {
+        if world.machines.iter().any(|machine| !machine.file(files::JOURNAL).is_empty()) {
             return false;
         }
-        let is_founder = |at: usize| !world.computers[at].file(files::STORE_ENV).is_empty();
-        if !world.store.has_worked {
-            return !is_founder(at) || (0..world.computers.len()).filter(|at| is_founder(*at)).count() == 3;
+        let is_initial_member = |index: usize| !world.machines[index].file(files::STORE_ENV).is_empty();
+        if !world.store.has_had_quorum {
+            return !is_initial_member(index)
+                || (0..world.machines.len()).filter(|index| is_initial_member(*index)).count() == 3;
         }
         let others = world
-            .computers
+            .machines
             .iter()
             .enumerate()
-            .filter(|(other, computer)| *other != at && world.is_member(computer));
-        !world.is_member(&world.computers[at]) || 2 * others.count() > world.store.members.len()
+            .filter(|(other, machine)| *other != index && world.is_member(machine));
+        !world.is_member(&world.machines[index]) || 2 * others.count() > world.store.members.len()
     }
 
     /// Returns the extra host argument that an admin needs if their `weft.hosts` no longer lists any member,
     /// or else an empty string.
-    fn contact(&self, admin: usize) -> String {
+    fn extra_host_arg(&self, admin: usize) -> String {
         let world = self.world();
-        let is_restoring = |computer: &Computer| !computer.file(files::JOURNAL).is_empty();
+        let is_restoring = |machine: &SimulatedMachine| !machine.file(files::JOURNAL).is_empty();
         let members: Vec<_> = world
-            .computers
+            .machines
             .iter()
-            .filter(|computer| world.is_member(computer) || is_restoring(computer))
+            .filter(|machine| world.is_member(machine) || is_restoring(machine))
             .collect();
         if self.admins[admin]
             .inventory()
@@ -179,29 +184,29 @@ impl Simulation {
         if self.random_below(10) == 0 {
             self.admins[admin].set_inventory(&[]);
         }
-        let contact = self.contact(admin);
+        let extra_host = self.extra_host_arg(admin);
         if let Some(restore) = self.restore.as_ref().filter(|_| self.random_below(4) == 0) {
-            return format!("{restore}{contact}");
+            return format!("{restore}{extra_host}");
         }
         let kind = self.random_below(15);
-        let any = self.random_below(COMPUTERS.into()) + 1;
+        let machine_number = self.random_below(MACHINES.into()) + 1;
         let mut world = self.world();
         let world = &mut *world;
         let list = world.roster().map_or_else(
-            || hosts::parse_lenient(world.computers[0].file(files::HOSTS)),
+            || hosts::parse_lenient(world.machines[0].file(files::HOSTS)),
             |roster| roster.list(),
         );
         // Keep enough hosts that removals cannot tear down the cluster.
         let host = list.choose(&mut world.rng).filter(|_| list.len() > 2);
         match (kind, host) {
-            (0..3, Some(host)) => format!("remove {}{contact}", host.name),
-            (3 | 4, Some(host)) if contact.is_empty() => {
-                let dead = list.iter().find(|host| !world.computers[world.index_of(host.address)].is_on);
-                format!("replace {} @{any}", dead.unwrap_or(host).name)
+            (0..3, Some(host)) => format!("remove {}{extra_host}", host.name),
+            (3 | 4, Some(host)) if extra_host.is_empty() => {
+                let dead = list.iter().find(|host| !world.machines[world.index_of(host.address)].is_on);
+                format!("replace {} @{machine_number}", dead.unwrap_or(host).name)
             }
-            (5, _) => format!("renew{}{contact}", if any > 3 { " --new-ca" } else { "" }),
-            (6, _) => format!("upgrade{contact}"),
-            (7, _) => format!("up{contact}"),
+            (5, _) => format!("renew{}{extra_host}", if machine_number > 3 { " --new-ca" } else { "" }),
+            (6, _) => format!("upgrade{extra_host}"),
+            (7, _) => format!("up{extra_host}"),
             (12.., _) => {
                 let flags = [
                     "--encrypt",
@@ -211,50 +216,51 @@ impl Simulation {
                     "--datapath kernel --isolate",
                     "--no-metrics",
                 ];
-                format!("up{contact} {}", flags[any - 1])
+                format!("up{extra_host} {}", flags[machine_number - 1])
             }
-            _ => format!("up{contact} @{any}"),
+            _ => format!("up{extra_host} @{machine_number}"),
         }
     }
 
     /// Stops injecting faults, lets one admin follow the commands' advice, and asserts that the cluster
     /// works.
-    fn recover(&mut self, first: &str) {
+    fn recover(&mut self, initial_up: &str) {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;
-        for computer in &mut self.world().computers {
-            computer.is_on = true;
-            computer.has_ssh = true;
+        for machine in &mut self.world().machines {
+            machine.is_on = true;
+            machine.has_ssh = true;
         }
         self.world().settle();
         let admin = self.random_below(2);
-        if !self.world().store.has_worked {
-            self.expect(admin, first, Exit::Success, "");
+        if !self.world().store.has_had_quorum {
+            self.expect(admin, initial_up, Exit::Success, "");
         }
         // The other admin may have changed both the CA and all members.
-        let check = format!("check{}", self.contact(admin));
+        let check = format!("check{}", self.extra_host_arg(admin));
         if self.run(admin, &check).1.contains("was written for a different cluster") {
             self.admins[admin].set_inventory(&[]);
         }
         if let Some(restore) = self.restore.clone() {
-            let up = format!("up{}", self.contact(admin));
+            let up = format!("up{}", self.extra_host_arg(admin));
             if self.run(admin, &up).1.contains("cli cluster restore FILE") {
-                let restore = format!("{restore}{}", self.contact(admin));
+                let restore = format!("{restore}{}", self.extra_host_arg(admin));
                 self.run(admin, &restore);
             }
         }
         for command in ["up", "upgrade", "up"] {
-            let words = format!("{command}{}", self.contact(admin));
-            if self.run(admin, &words).1.contains("--new-ca") {
+            let command_line = format!("{command}{}", self.extra_host_arg(admin));
+            if self.run(admin, &command_line).1.contains("--new-ca") {
                 self.run(admin, "renew --new-ca");
             }
         }
-        let has_two = |computer: &Computer| computer.file(files::CA).matches("BEGIN").count() > 1;
-        if self.world().computers.iter().any(has_two) {
+        let trusts_two_cas =
+            |machine: &SimulatedMachine| machine.file(files::CA).matches("BEGIN").count() > 1;
+        if self.world().machines.iter().any(trusts_two_cas) {
             self.expect(admin, "renew", Exit::Success, "");
         }
         if self.restore.is_some() {
-            self.world().retake_leases();
+            self.world().reacquire_leases();
         }
         if self.restore.is_some() && self.run(admin, "check").1.contains("a different network config") {
             // A host that was off during the restore reads its config at its next start.

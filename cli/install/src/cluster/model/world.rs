@@ -58,14 +58,14 @@ pub(super) struct Disk {
     /// The state of the DNS services.
     pub(super) dns: DnsFacts,
     /// The values of `files::WATCHED` with which the services were started.
-    in_force: BTreeMap<String, String>,
+    active_settings: BTreeMap<String, String>,
     /// The daily backup, as an index into [`World::backups`], if the backup timer is enabled.
     pub(super) backup: Option<usize>,
 }
 
 /// A simulated machine, which may or may not be a host of the cluster.
 #[derive(Debug, Clone)]
-pub(super) struct Computer {
+pub(super) struct SimulatedMachine {
     pub(super) name: String,
     pub(super) address: Ipv4Addr,
     pub(super) disk: Disk,
@@ -77,7 +77,7 @@ pub(super) struct Computer {
     pub(super) login: Option<usize>,
 }
 
-impl Computer {
+impl SimulatedMachine {
     pub(super) fn file(&self, path: &str) -> &str {
         self.disk.files.get(path).map_or("", String::as_str)
     }
@@ -97,10 +97,11 @@ impl Computer {
     }
 
     fn record_active_settings(&mut self, service: Service) {
-        for name in files::WATCHED.iter().filter(|(its, _)| *its == service).flat_map(|(_, names)| *names) {
+        for name in files::WATCHED.iter().filter(|(owner, _)| *owner == service).flat_map(|(_, names)| *names)
+        {
             let value =
                 files::variable(self.file(files::env_file(service)), name).unwrap_or_default().to_owned();
-            self.disk.in_force.insert((*name).to_owned(), value);
+            self.disk.active_settings.insert((*name).to_owned(), value);
         }
     }
 
@@ -128,7 +129,7 @@ pub(super) struct Store {
     pub(super) initial_cluster: String,
     pub(super) members: Vec<SimulatedMember>,
     /// Whether the store has ever had a quorum, and so may hold user data.
-    pub(super) has_worked: bool,
+    pub(super) has_had_quorum: bool,
     pub(super) roster: Option<String>,
     pub(super) revision: i64,
     /// How many revisions the next write skips.
@@ -145,7 +146,7 @@ pub(super) struct Store {
 /// The complete state of a simulation: all machines, the store, and the fault settings.
 pub(super) struct World {
     pub(super) rng: StdRng,
-    pub(super) computers: Vec<Computer>,
+    pub(super) machines: Vec<SimulatedMachine>,
     pub(super) store: Store,
     /// All backups taken so far. A simulated backup file contains only an index into this list.
     pub(super) backups: Vec<Store>,
@@ -171,7 +172,7 @@ pub(super) fn identity(pem: &str) -> Option<CertificateIdentity> {
 
 impl World {
     pub(super) fn new(seed: u64, count: u8) -> Self {
-        let computer = |number| Computer {
+        let machine = |number| SimulatedMachine {
             name: format!("web{number}"),
             address: Ipv4Addr::new(10, 91, 0, number),
             disk: Disk::default(),
@@ -182,7 +183,7 @@ impl World {
         };
         Self {
             rng: StdRng::seed_from_u64(seed),
-            computers: (1..=count).map(computer).collect(),
+            machines: (1..=count).map(machine).collect(),
             store: Store::default(),
             backups: Vec::new(),
             has_faults: false,
@@ -205,15 +206,18 @@ impl World {
     }
 
     pub(super) fn index_of(&self, address: Ipv4Addr) -> usize {
-        self.computers.iter().position(|computer| computer.address == address).unwrap()
+        self.machines.iter().position(|machine| machine.address == address).unwrap()
     }
 
     /// Returns the machine on which this member runs, or `None` if it is down.
-    pub(super) fn running(&self, member: &SimulatedMember) -> Option<&Computer> {
-        let is_it = |computer: &&Computer| {
-            computer.disk.data == Some(member.id) && files::peer_url(computer.address) == member.url
+    pub(super) fn running(&self, member: &SimulatedMember) -> Option<&SimulatedMachine> {
+        let hosts_member = |machine: &&SimulatedMachine| {
+            machine.disk.data == Some(member.id) && files::peer_url(machine.address) == member.url
         };
-        self.computers.iter().find(is_it).filter(|computer| computer.is_on && computer.disk.store.is_some())
+        self.machines
+            .iter()
+            .find(hosts_member)
+            .filter(|machine| machine.is_on && machine.disk.store.is_some())
     }
 
     fn has_quorum_without(&self, id: Option<u64>) -> bool {
@@ -225,9 +229,9 @@ impl World {
         self.has_quorum_without(None)
     }
 
-    pub(super) fn is_member(&self, computer: &Computer) -> bool {
+    pub(super) fn is_member(&self, machine: &SimulatedMachine) -> bool {
         self.store.members.iter().any(|member| {
-            Some(member.id) == computer.disk.data && member.url == files::peer_url(computer.address)
+            Some(member.id) == machine.disk.data && member.url == files::peer_url(machine.address)
         })
     }
 
@@ -237,27 +241,27 @@ impl World {
         if !self.has_quorum() {
             return;
         }
-        self.store.has_worked = true;
-        for at in 0..self.computers.len() {
-            let is_member = self.is_member(&self.computers[at]);
+        self.store.has_had_quorum = true;
+        for index in 0..self.machines.len() {
+            let is_member = self.is_member(&self.machines[index]);
             let lags = self.has_faults && self.rng.random_bool(0.3);
-            let computer = &mut self.computers[at];
-            if !computer.is_on || computer.disk.store.is_none() {
+            let machine = &mut self.machines[index];
+            if !machine.is_on || machine.disk.store.is_none() {
                 continue;
             }
             if !is_member {
                 // The member learns that it was removed, and exits.
-                computer.disk.store = None;
+                machine.disk.store = None;
                 continue;
             }
             let member =
-                self.store.members.iter_mut().find(|member| Some(member.id) == computer.disk.data).unwrap();
-            files::variable(computer.file(files::STORE_ENV), "ETCD_NAME")
+                self.store.members.iter_mut().find(|member| Some(member.id) == machine.disk.data).unwrap();
+            files::variable(machine.file(files::STORE_ENV), "ETCD_NAME")
                 .unwrap()
                 .clone_into(&mut member.name);
             member.votes = true;
             if !lags {
-                computer.disk.revoked.clone_from(&self.store.revoked);
+                machine.disk.revoked.clone_from(&self.store.revoked);
             }
         }
     }
@@ -272,35 +276,35 @@ impl World {
 
     /// Returns whether the running member on the machine with index `member` accepts this certificate.
     pub(super) fn accepts(&mut self, member: usize, certificate: &str) -> bool {
-        let Computer { disk, .. } = &self.computers[member];
+        let SimulatedMachine { disk, .. } = &self.machines[member];
         let is_revoked = |identity: CertificateIdentity| {
             disk.store == Some(Release::Current)
                 && identity.revocations().any(|one| disk.revoked.contains(&one))
         };
-        let authorities = self.computers[member].file(files::CA).to_owned();
+        let authorities = self.machines[member].file(files::CA).to_owned();
         !identity(certificate).is_none_or(is_revoked) && self.has_signed(&authorities, certificate)
     }
 
     /// Fails unless a member at one of `endpoints` accepts the certificate `name` of the machine `from`.
     fn connect(&mut self, from: usize, name: &str, endpoints: &[String]) -> Result<()> {
-        let certificate = self.computers[from].certificate(name).to_owned();
+        let certificate = self.machines[from].certificate(name).to_owned();
         let running = self.store.members.iter().filter_map(|member| self.running(member));
-        let is_asked = |it: &&Computer| {
+        let is_endpoint = |it: &&SimulatedMachine| {
             let address = if it.is_public() { it.address } else { Ipv4Addr::LOCALHOST };
             endpoints.contains(&hosts::client_url(address))
-                && (it.is_public() || it.address == self.computers[from].address)
+                && (it.is_public() || it.address == self.machines[from].address)
         };
-        let asked: Vec<Ipv4Addr> = running.filter(is_asked).map(|it| it.address).collect();
-        ensure!(!asked.is_empty(), "connection refused");
+        let reachable: Vec<Ipv4Addr> = running.filter(is_endpoint).map(|it| it.address).collect();
+        ensure!(!reachable.is_empty(), "connection refused");
         ensure!(
-            asked.into_iter().any(|address| self.accepts(self.index_of(address), &certificate)),
+            reachable.into_iter().any(|address| self.accepts(self.index_of(address), &certificate)),
             "our client certificate is refused"
         );
         Ok(())
     }
 
-    pub(super) fn facts(&self, at: usize) -> Facts {
-        let Computer { name, address, disk, .. } = &self.computers[at];
+    pub(super) fn facts(&self, index: usize) -> Facts {
+        let SimulatedMachine { name, address, disk, .. } = &self.machines[index];
         let network = Subnet::containing((*address).into(), 24).unwrap();
         let services = [("store", disk.store.is_some()), ("overlayd", disk.overlayd.is_some())];
         let weft = Installed {
@@ -316,7 +320,7 @@ impl World {
                 .map(|_| "store".to_owned())
                 .collect(),
             in_force: disk
-                .in_force
+                .active_settings
                 .clone()
                 .into_iter()
                 .filter(|(name, _)| name != files::ENDPOINTS || disk.overlayd.is_some())
@@ -328,7 +332,7 @@ impl World {
         };
         Facts {
             name: name.clone(),
-            machine_id: at.to_string(),
+            machine_id: index.to_string(),
             systemd: Some(252),
             has_vxlan: true,
             has_wireguard: true,
@@ -347,28 +351,28 @@ impl World {
         }
     }
 
-    pub(super) fn signing_request(&mut self, at: usize, path: &str) -> String {
-        let make = || {
+    pub(super) fn signing_request(&mut self, index: usize, path: &str) -> String {
+        let generate = || {
             let key = KeySpec::new("ecdsa", 256).unwrap();
             let request =
                 CertRequest { subject: Subject::common_name("weft"), hosts: Vec::new(), key, ca: None };
             issue::csr(&request, &PrivateKey::generate(key).unwrap()).unwrap()
         };
-        self.computers[at].disk.keys.entry(path.to_owned()).or_insert_with(make).clone()
+        self.machines[index].disk.keys.entry(path.to_owned()).or_insert_with(generate).clone()
     }
 
-    pub(super) fn write(&mut self, at: usize, path: &str, contents: &str) {
+    pub(super) fn write(&mut self, index: usize, path: &str, contents: &str) {
         if path == files::HOSTS {
             hosts::parse(contents).expect("every host list that is written must be valid");
         }
         if files::CERTIFICATES.iter().any(|name| files::certificate(name)[0] == path) {
-            self.issued.push((at, contents.to_owned()));
+            self.issued.push((index, contents.to_owned()));
         }
-        self.computers[at].disk.files.insert(path.to_owned(), contents.to_owned());
+        self.machines[index].disk.files.insert(path.to_owned(), contents.to_owned());
     }
 
-    pub(super) fn apply(&mut self, at: usize, operation: Operation<'_>) -> Result<()> {
-        let address = self.computers[at].address;
+    pub(super) fn apply(&mut self, index: usize, operation: Operation<'_>) -> Result<()> {
+        let address = self.machines[index].address;
         let is_listed =
             self.roster().is_none_or(|roster| roster.hosts.iter().any(|entry| entry.host.address == address));
         match operation {
@@ -376,59 +380,63 @@ impl World {
             | Operation::ClosePorts
             | Operation::VerifyTunnel
             | Operation::DrainDns => {}
-            Operation::DisableStore => self.computers[at].disk.backup = None,
+            Operation::DisableStore => self.machines[index].disk.backup = None,
             Operation::StartBackups => {
-                self.computers[at].disk.backup.get_or_insert(self.backups.len());
+                self.machines[index].disk.backup.get_or_insert(self.backups.len());
                 self.backups.push(self.store.clone());
             }
             Operation::Install => {
                 assert!(is_listed, "the binaries were installed on {address}, which is not in the cluster");
-                self.computers[at].disk.binaries = Some(Release::Current);
+                self.machines[index].disk.binaries = Some(Release::Current);
             }
-            Operation::Write { path, contents, .. } => self.write(at, path, contents),
+            Operation::Write { path, contents, .. } => self.write(index, path, contents),
             Operation::Delete { path } => {
-                self.computers[at].disk.keys.remove(path);
-                self.computers[at].disk.files.remove(path);
+                self.machines[index].disk.keys.remove(path);
+                self.machines[index].disk.files.remove(path);
             }
             Operation::StageBackup { file, bump, .. } => {
                 let backup = self.backup(file)?.clone();
-                self.computers[at].disk.staged = Some(Store { bump, ..backup });
+                self.machines[index].disk.staged = Some(Store { bump, ..backup });
             }
-            Operation::UseBackup => self.use_backup(at),
-            Operation::StartStore => self.start_store(at),
+            Operation::UseBackup => self.use_backup(index),
+            Operation::StartStore => self.start_store(index),
             Operation::Restart(Service::Store) => {
-                self.start_store(at);
-                ensure!(self.computers[at].disk.store.is_some() && self.has_quorum(), "store does not start");
+                self.start_store(index);
+                ensure!(
+                    self.machines[index].disk.store.is_some() && self.has_quorum(),
+                    "store does not start"
+                );
             }
-            Operation::Restart(Service::Overlayd) => self.start_overlayd(at)?,
+            Operation::Restart(Service::Overlayd) => self.start_overlayd(index)?,
             Operation::Docker(work) => {
-                self.write(at, dockerd::DROP_IN, "[Service]");
+                self.write(index, dockerd::DROP_IN, "[Service]");
                 if let Some(new) = work.settings {
                     assert!(
-                        self.computers[at].disk.dns.is_served,
+                        self.machines[index].disk.dns.is_served,
                         "containers at {address} would use a DNS server that is not running"
                     );
-                    self.write(at, settings::FILE, &new.render());
+                    self.write(index, settings::FILE, &new.render());
                 }
             }
             Operation::StartDns(work) => {
-                let disk = &mut self.computers[at].disk;
+                let disk = &mut self.machines[index].disk;
                 assert_eq!(disk.binaries, Some(Release::Current), "{address} has no such services");
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
-                let is_end = (is_last || self.is_tearing_down) && matches!(operation, Operation::PutAllAside);
+                let is_teardown =
+                    (is_last || self.is_tearing_down) && matches!(operation, Operation::PutAllAside);
                 let is_restore = self
-                    .computers
+                    .machines
                     .iter()
                     .any(|it| it.disk.staged.is_some() && !it.file(files::JOURNAL).is_empty());
                 assert!(
-                    is_end || is_restore || !self.is_member(&self.computers[at]),
+                    is_teardown || is_restore || !self.is_member(&self.machines[index]),
                     "the data of the current member at {address} must not be moved aside"
                 );
-                let disk = &mut self.computers[at].disk;
+                let disk = &mut self.machines[index].disk;
                 disk.data = None;
                 disk.store = None;
                 disk.revoked = BTreeSet::new();
@@ -440,56 +448,59 @@ impl World {
         Ok(())
     }
 
-    fn use_backup(&mut self, at: usize) {
+    fn use_backup(&mut self, index: usize) {
         // Check only hosts that this command is logged in to. A member that was lost when the plan was made
         // may be running again.
         let mut running = self.store.members.iter().filter_map(|member| self.running(member));
         assert!(
-            running.all(|computer| computer.login != self.computers[at].login),
+            running.all(|machine| machine.login != self.machines[index].login),
             "all old members must be stopped before the backup is used"
         );
-        assert_eq!(self.computers[at].disk.data, None, "the backup must not overwrite existing data");
-        let backup = self.computers[at].disk.staged.take().unwrap();
+        assert_eq!(self.machines[index].disk.data, None, "the backup must not overwrite existing data");
+        let backup = self.machines[index].disk.staged.take().unwrap();
         self.store = Store { members: Vec::new(), ..backup };
-        self.add_member(&files::peer_url(self.computers[at].address), true);
+        self.add_member(&files::peer_url(self.machines[index].address), true);
         self.store.members[0].has_had_data = true;
-        self.computers[at].disk.data = Some(self.next_member);
+        self.machines[index].disk.data = Some(self.next_member);
     }
 
-    pub(super) fn start_store(&mut self, at: usize) {
-        let computer = &self.computers[at];
-        let setting = |name| files::variable(computer.file(files::STORE_ENV), name).unwrap().to_owned();
+    pub(super) fn start_store(&mut self, index: usize) {
+        let machine = &self.machines[index];
+        let setting = |name| files::variable(machine.file(files::STORE_ENV), name).unwrap().to_owned();
         let cluster = setting("ETCD_INITIAL_CLUSTER");
-        let url = files::peer_url(computer.address);
+        let url = files::peer_url(machine.address);
         let (names, urls): (BTreeSet<&str>, BTreeSet<&str>) =
             cluster.split(',').map(|one| one.split_once('=').unwrap()).unzip();
         assert!(names.len() == urls.len() && urls.len() == cluster.split(',').count(), "{cluster}");
         assert!(cluster.split(',').any(|one| one == format!("{}={url}", setting("ETCD_NAME"))), "{cluster}");
-        let is_founder = setting("ETCD_INITIAL_CLUSTER_STATE") == "new";
-        if computer.disk.data.is_none() {
-            if is_founder && cluster != self.store.initial_cluster {
-                let has_data = self.computers.iter().any(|computer| computer.disk.data.is_some());
-                assert!(!self.store.has_worked && !has_data, "a second store is bootstrapped at {url}");
+        let is_initial_member = setting("ETCD_INITIAL_CLUSTER_STATE") == "new";
+        if machine.disk.data.is_none() {
+            if is_initial_member && cluster != self.store.initial_cluster {
+                let has_data = self.machines.iter().any(|machine| machine.disk.data.is_some());
+                assert!(!self.store.has_had_quorum && !has_data, "a second store is bootstrapped at {url}");
                 self.store = Store { initial_cluster: cluster.clone(), ..Store::default() };
                 for url in urls {
                     self.add_member(url, true);
                 }
             }
-            let has_worked = self.store.has_worked;
+            let has_had_quorum = self.store.has_had_quorum;
             let Some(member) = self.store.members.iter_mut().find(|member| member.url == url) else { return };
             if member.has_had_data {
                 // The other members reject a member that has lost its data, unless the members without data
                 // form a quorum.
-                assert!(!is_founder || !has_worked, "the member at {url} bootstraps the store again");
-                if has_worked {
+                assert!(
+                    !is_initial_member || !has_had_quorum,
+                    "the member at {url} bootstraps the store again"
+                );
+                if has_had_quorum {
                     return;
                 }
             }
             member.has_had_data = true;
-            self.computers[at].disk.data = Some(member.id);
+            self.machines[index].disk.data = Some(member.id);
         }
-        self.computers[at].record_active_settings(Service::Store);
-        let disk = &mut self.computers[at].disk;
+        self.machines[index].record_active_settings(Service::Store);
+        let disk = &mut self.machines[index].disk;
         disk.store = disk.binaries;
     }
 
@@ -505,20 +516,20 @@ impl World {
         self.store.members.push(member);
     }
 
-    pub(super) fn start_overlayd(&mut self, at: usize) -> Result<()> {
-        self.computers[at].disk.overlayd = None;
-        let endpoints = files::variable(self.computers[at].file(files::OVERLAYD_ENV), files::ENDPOINTS)
+    pub(super) fn start_overlayd(&mut self, index: usize) -> Result<()> {
+        self.machines[index].disk.overlayd = None;
+        let endpoints = files::variable(self.machines[index].file(files::OVERLAYD_ENV), files::ENDPOINTS)
             .context("no settings")?
             .to_owned();
-        self.connect(at, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
+        self.connect(index, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
         ensure!(self.has_quorum() && self.store.network.is_some(), "overlayd does not start");
-        let computer = &mut self.computers[at];
-        computer.record_active_settings(Service::Overlayd);
-        computer.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
-        computer.disk.overlayd = Some((endpoints, computer.certificate("overlay").to_owned()));
-        computer.disk.dns.is_served =
-            files::variable(computer.file(files::OVERLAYD_ENV), dns::DNS_VARIABLE).is_some();
-        self.store.leases.insert(computer.address);
+        let machine = &mut self.machines[index];
+        machine.record_active_settings(Service::Overlayd);
+        machine.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
+        machine.disk.overlayd = Some((endpoints, machine.certificate("overlay").to_owned()));
+        machine.disk.dns.is_served =
+            files::variable(machine.file(files::OVERLAYD_ENV), dns::DNS_VARIABLE).is_some();
+        self.store.leases.insert(machine.address);
         Ok(())
     }
 
@@ -528,9 +539,9 @@ impl World {
             self.store
                 .leases
                 .iter()
-                .filter_map(|address| self.computers.iter().find(|it| it.address == *address))
+                .filter_map(|address| self.machines.iter().find(|it| it.address == *address))
         };
-        let path = |(from, to): (&Computer, &Computer)| {
+        let path = |(from, to): (&SimulatedMachine, &SimulatedMachine)| {
             let status = if [from, to].iter().any(|it| !it.is_on || it.disk.overlayd.is_none()) {
                 "not tested"
             } else if from.is_encrypting() != to.is_encrypting() || to.is_encrypting() && to.drops_encrypted {
@@ -544,11 +555,11 @@ impl World {
     }
 
     /// Simulates overlayd exiting because a restored store lacks its subnet lease, and systemd restarting it.
-    pub(super) fn retake_leases(&mut self) {
+    pub(super) fn reacquire_leases(&mut self) {
         for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
-            let at = self.index_of(address);
-            if self.computers[at].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
-                self.start_overlayd(at).unwrap();
+            let index = self.index_of(address);
+            if self.machines[index].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
+                self.start_overlayd(index).unwrap();
             }
         }
     }
@@ -557,7 +568,7 @@ impl World {
         self.connect(through, "admin", endpoints)?;
         let has_quorum = self.has_quorum();
         let member = |member: &SimulatedMember| {
-            let disk = self.running(member).map(|computer| &computer.disk);
+            let disk = self.running(member).map(|machine| &machine.disk);
             Member {
                 id: member.id,
                 name: member.name.clone(),
@@ -571,7 +582,7 @@ impl World {
                 },
             }
         };
-        ensure!(self.store.has_worked, "it waits for the other initial members");
+        ensure!(self.store.has_had_quorum, "it waits for the other initial members");
         Ok(StoreState {
             has_quorum,
             roster: self.store.roster.clone(),
@@ -634,19 +645,19 @@ impl World {
                 self.store.leases = self.store.leases.iter().map(moved).collect();
             }
             StoreChange::Revoke { revocations } => {
-                let can = |member: &SimulatedMember| {
+                let supports_revocation = |member: &SimulatedMember| {
                     self.running(member).is_some_and(|it| it.disk.store == Some(Release::Current))
                 };
                 ensure!(
-                    self.store.members.iter().any(can),
+                    self.store.members.iter().any(supports_revocation),
                     "no reachable member supports certificate revocation"
                 );
-                for computer in self.computers.iter().filter(|computer| self.is_member(computer)) {
-                    let own = identity(computer.certificate("server")).unwrap();
+                for machine in self.machines.iter().filter(|machine| self.is_member(machine)) {
+                    let own = identity(machine.certificate("server")).unwrap();
                     assert!(
                         !own.revocations().any(|one| revocations.contains(&one)),
                         "the certificate of the current member {} must not be revoked",
-                        computer.name
+                        machine.name
                     );
                 }
                 self.store.revoked.extend(revocations);
@@ -671,13 +682,13 @@ impl World {
         }
         for entry in roster.leaving.iter().map(|leaver| &leaver.entry) {
             if !self.removals.contains_key(&entry.id) {
-                let at = self.index_of(entry.host.address);
-                let its = self
+                let index = self.index_of(entry.host.address);
+                let issued_to_host = self
                     .issued
-                    .extract_if(.., |(to, _)| *to == at)
+                    .extract_if(.., |(to, _)| *to == index)
                     .map(|(_, certificate)| certificate)
                     .collect();
-                self.removals.insert(entry.id, its);
+                self.removals.insert(entry.id, issued_to_host);
             }
         }
         self.store.roster = Some(json.to_owned());

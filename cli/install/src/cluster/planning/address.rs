@@ -50,7 +50,7 @@ pub(crate) fn find_address(facts: &Facts, ip: Ipv4Addr) -> Option<&Address> {
 pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec<HostAddresses>, Finding> {
     let listed_as = |inspected: &InspectedHost| listed.iter().find(|host| host.name == inspected.facts.name);
     if let Some(lost) =
-        inspected.iter().find_map(|inspected| checks::has_address(listed_as(inspected)?, inspected))
+        inspected.iter().find_map(|inspected| checks::check_address(listed_as(inspected)?, inspected))
     {
         return Err(lost);
     }
@@ -86,7 +86,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
             _ => common.and_then(|network| in_network(addresses, network)),
         };
         let is_free = |ip: &Ipv4Addr| {
-            chosen.iter().all(|(other, outer)| outer.unwrap_or(*other) != public.unwrap_or(*ip))
+            chosen.iter().all(|(other, other_public)| other_public.unwrap_or(*other) != public.unwrap_or(*ip))
         };
         let Some(address) = address.filter(is_free) else {
             let list: Vec<String> = external_addresses(facts).map(|address| address.ip.to_string()).collect();
@@ -128,13 +128,13 @@ fn candidates(inspected: &InspectedHost, cluster_network: Option<Subnet>) -> Vec
     let preferred = if inspected.nat.is_some() {
         facts.default_address.and_then(|ip| find_address(facts, ip))
     } else {
-        let typed = ssh_address(inspected).and_then(|ip| find_address(facts, ip));
+        let from_ssh = ssh_address(inspected).and_then(|ip| find_address(facts, ip));
         // Prefer the cluster's network: the other hosts' tunnels are bound to it.
-        let beside_others = typed
+        let in_cluster_network = from_ssh
             .into_iter()
             .chain(external_addresses(facts))
             .find(|address| Some(address.network) == cluster_network);
-        beside_others.or(typed)
+        in_cluster_network.or(from_ssh)
     };
     preferred.map_or_else(|| external_addresses(facts).collect(), |address| vec![address])
 }
@@ -159,10 +159,10 @@ mod tests {
     }
 
     fn chosen(list: &str, inspected: &[InspectedHost]) -> String {
-        let in_words =
+        let render =
             |(own, public): HostAddresses| public.map_or(own.to_string(), |public| format!("{own}={public}"));
         match choose(&cli_common::hosts::parse(list).unwrap(), inspected) {
-            Ok(all) => all.into_iter().map(in_words).collect::<Vec<_>>().join(" "),
+            Ok(all) => all.into_iter().map(render).collect::<Vec<_>>().join(" "),
             Err(finding) => finding.text,
         }
     }

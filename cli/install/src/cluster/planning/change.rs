@@ -65,24 +65,24 @@ pub(crate) struct Change {
 impl NetworkOptions {
     /// Applies these options to the config `text`, and keeps all other settings.
     pub(crate) fn applied_to(&self, text: &str) -> Result<Edited> {
-        let present = NetworkConfig::parse(text)
+        let current = NetworkConfig::parse(text)
             .context("the network config is invalid: correct it with `cli overlay config`")?;
-        let ipv6 = present.ipv6.map(|(network, _)| network);
-        for (has, wanted) in [(Some(present.network), self.network), (ipv6, self.ipv6)] {
-            if let Some((has, wanted)) = has.zip(wanted) {
+        let ipv6 = current.ipv6.map(|(network, _)| network);
+        for (existing, wanted) in [(Some(current.network), self.network), (ipv6, self.ipv6)] {
+            if let Some((existing, wanted)) = existing.zip(wanted) {
                 ensure!(
-                    has == wanted,
-                    "the cluster has a network already, with {has}, and its containers cannot move to {wanted}"
+                    existing == wanted,
+                    "the cluster has a network already, with {existing}, and its containers cannot move to {wanted}"
                 );
             }
         }
         let mut settings = Vec::new();
         let mut set = |key: &str, value: Value| settings.push(Setting(key.to_owned(), Some(value)));
-        let was_encrypted = present.backend.is_encrypted();
+        let was_encrypted = current.backend.is_encrypted();
         let is_encrypted = self.encrypt.unwrap_or(was_encrypted);
         if is_encrypted != was_encrypted {
             set("Backend.Type", if is_encrypted { "wireguard" } else { "vxlan" }.into());
-            if !matches!(present.encapsulations()[..], [Encapsulation::Udp(_), ..]) {
+            if !matches!(current.encapsulations()[..], [Encapsulation::Udp(_), ..]) {
                 set("Backend.ListenPort", DEFAULT_TUNNEL_PORT.into());
             }
         }
@@ -91,14 +91,15 @@ impl NetworkOptions {
             set("IPv6Network", added.to_string().into());
         }
         // With this mode, one tunnel carries both IPv4 and IPv6 through the port that is already open.
-        let is_new_pair = is_encrypted && ipv6.or(self.ipv6).is_some() && !(was_encrypted && ipv6.is_some());
-        if is_new_pair && network_config::value(text, "Backend.Mode").is_none() {
+        let becomes_encrypted_dual_stack =
+            is_encrypted && ipv6.or(self.ipv6).is_some() && !(was_encrypted && ipv6.is_some());
+        if becomes_encrypted_dual_stack && network_config::value(text, "Backend.Mode").is_none() {
             set("Backend.Mode", "ipv4".into());
         }
         if let Some(datapath) = &self.datapath {
             set("Backend.Datapath", datapath.as_str().into());
         }
-        let isolate = self.isolate.filter(|isolate| *isolate != present.is_isolated);
+        let isolate = self.isolate.filter(|isolate| *isolate != current.is_isolated);
         settings.extend(isolate.map(|isolate| Setting("Isolate".to_owned(), isolate.then(|| true.into()))));
         settings.extend(self.mtu.map(|mtu| Setting("Backend.MTU".to_owned(), (mtu > 0).then(|| mtu.into()))));
         network_config::edit(text, &settings)
@@ -106,9 +107,9 @@ impl NetworkOptions {
 
     /// Returns the config for a new network. `path_mtu` is the measured path MTU between the hosts.
     pub(crate) fn new_config(&self, network: Subnet, path_mtu: Option<u16>) -> Result<String> {
-        let usual = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
-        let edited = self.applied_to(&usual)?;
-        Ok(if edited.changes.is_empty() { usual } else { edited.text })
+        let defaults = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
+        let edited = self.applied_to(&defaults)?;
+        Ok(if edited.changes.is_empty() { defaults } else { edited.text })
     }
 }
 
@@ -145,8 +146,8 @@ mod tests {
 
     use super::*;
 
-    fn backend(wanted: &NetworkOptions, before: &Value) -> Result<Value> {
-        let edited = wanted.applied_to(&json!({"Network": "10.5.0.0/16", "Backend": before}).to_string())?;
+    fn backend(options: &NetworkOptions, before: &Value) -> Result<Value> {
+        let edited = options.applied_to(&json!({"Network": "10.5.0.0/16", "Backend": before}).to_string())?;
         Ok(serde_json::from_str::<Value>(&edited.text)?["Backend"].take())
     }
 

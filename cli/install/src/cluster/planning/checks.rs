@@ -24,7 +24,7 @@ const SLOW_SUDO: Duration = Duration::from_secs(5);
 const NETWORKS: [[u8; 2]; 6] = [[172, 17], [10, 77], [10, 78], [172, 29], [10, 177], [192, 168]];
 
 /// Checks that a host still has its recorded address.
-pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
     }
@@ -41,18 +41,18 @@ pub fn has_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
 
 /// Checks each host by itself, and the clocks against each other.
 pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (host, inspected) in hosts {
         let InspectedHost { facts, time_to_root, .. } = inspected;
-        let mut problem = |check, text: String| found.push(Finding::problem(check, &host.name, text));
+        let mut problem = |check, text: String| findings.push(Finding::problem(check, &host.name, text));
         if facts.systemd.is_none() {
             problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
         }
         if !facts.has_firewall_tool {
             problem("system", "there is neither iptables nor nft: apt-get install iptables".to_owned());
         }
-        let is_ours = facts.weft.files.contains_key(files::HOSTS);
-        if !is_ours && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
+        let is_managed = facts.weft.files.contains_key(files::HOSTS);
+        if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
             problem("taken", "a cluster was set up there manually, and this command does not manage it. See `cli help manual-install`".to_owned());
         }
         for service in &facts.conflicting_services {
@@ -67,7 +67,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         for (port, program) in facts
             .ports_in_use
             .iter()
-            .filter(|(port, _)| !is_ours && facts.conflicting_services.is_empty() && is_needed(port))
+            .filter(|(port, _)| !is_managed && facts.conflicting_services.is_empty() && is_needed(port))
         {
             problem(
                 "taken",
@@ -80,29 +80,29 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             let free = facts.free >> 20;
             problem("space", format!("{free} MiB are free in /var/lib, and the store needs {MIN_FREE_MIB}"));
         }
-        let mut note = |check, text: String| found.push(Finding::warning(check, &host.name, text));
+        let mut warn = |check, text: String| findings.push(Finding::warning(check, &host.name, text));
         // Newly installed binaries get the right label. Some policies start a binary with any label, so this
         // is only a warning.
         if !facts.mislabeled.is_empty() && !inspected.needs_binaries() {
-            let programs = facts.mislabeled.join(" ");
+            let binaries = facts.mislabeled.join(" ");
             let text = format!(
-                "SELinux may not let the services start, because binaries have wrong labels: restorecon -v {programs}"
+                "SELinux may not let the services start, because binaries have wrong labels: restorecon -v {binaries}"
             );
-            note("selinux", text);
+            warn("selinux", text);
         }
         if !facts.has_vxlan {
-            note(
+            warn(
                 "kernel",
                 "its kernel has no VXLAN support, so overlayd uses the slower user-space data path. On Ubuntu for the Raspberry Pi, the module is in linux-modules-extra-raspi"
                     .to_owned(),
             );
         }
         if facts.systemd.is_some_and(|version| version < files::MIN_SYSTEMD_VERSION) {
-            note("system", "its systemd is older than 245, so overlayd runs as root there".to_owned());
+            warn("system", "its systemd is older than 245, so overlayd runs as root there".to_owned());
         }
         if !facts.has_memory_limits {
             let text = "its kernel does not limit the memory of containers: add cgroup_enable=memory to its command line";
-            note("cgroup", text.to_owned());
+            warn("cgroup", text.to_owned());
         }
         if *time_to_root > SLOW_SUDO {
             let name = &host.name;
@@ -110,36 +110,37 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             let text = format!(
                 "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \"127.0.1.1 {name}\" to /etc/hosts"
             );
-            note("root", text);
+            warn("root", text);
         }
         if host.is_store && facts.save_us > SLOW_DISK_US {
             let ms = facts.save_us / 1000;
-            note(
+            warn(
                 "disk",
                 format!(
                     "its disk takes {ms} ms per fsync, which delays every write to the store: put /var/lib/weft on an SSD"
                 ),
             );
         }
-        found.extend(tunnel::warning(host, facts).map(|text| Finding::warning("address", &host.name, text)));
-        found.extend(runtimes(host, inspected));
-        found.extend(
+        findings
+            .extend(tunnel::warning(host, facts).map(|text| Finding::warning("address", &host.name, text)));
+        findings.extend(runtimes(host, inspected));
+        findings.extend(
             dns::warnings(inspected).into_iter().map(|text| Finding::warning("names", &host.name, text)),
         );
     }
-    found.extend(clocks(hosts));
-    found
+    findings.extend(clocks(hosts));
+    findings
 }
 
 /// Compares each clock with the median. This machine's clock is included, because it sets the validity period
 /// of the certificates.
 fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let mut all: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.clock_skew_ms).chain([0]).collect();
-    all.sort_unstable();
+    let mut skews: Vec<i64> = hosts.iter().map(|(_, inspected)| inspected.clock_skew_ms).chain([0]).collect();
+    skews.sort_unstable();
     // Of two medians, take the one nearer to this machine's clock. A single host is its own median.
     let median = match hosts {
         [(_, only)] => only.clock_skew_ms,
-        _ => std::cmp::min_by_key(all[(all.len() - 1) / 2], all[all.len() / 2], |ahead| ahead.abs()),
+        _ => std::cmp::min_by_key(skews[(skews.len() - 1) / 2], skews[skews.len() / 2], |ahead| ahead.abs()),
     };
     let describe = |ahead: i64, others: &str| {
         let seconds = ahead.abs() / 1000;
@@ -147,10 +148,10 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
         format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
     };
-    let wrong = hosts
+    let skewed = hosts
         .iter()
         .filter(|(_, inspected)| (inspected.clock_skew_ms - median).abs() >= CLOCK_SKEW_WARNING_MS);
-    let of_hosts = wrong.map(|(host, inspected)| {
+    let host_findings = skewed.map(|(host, inspected)| {
         let ahead = inspected.clock_skew_ms - median;
         let text = format!("{}: timedatectl set-ntp true", describe(ahead, "the others'"));
         Finding {
@@ -158,7 +159,7 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             ..Finding::problem("clock", &host.name, text)
         }
     });
-    let own = (median.abs() >= CLOCK_SKEW_ERROR_MS).then(|| {
+    let local_finding = (median.abs() >= CLOCK_SKEW_ERROR_MS).then(|| {
         let is_problem = median < 0;
         let result = if is_problem { ", so they would refuse the certificates that it issues" } else { "" };
         let text = format!(
@@ -167,43 +168,43 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         );
         Finding { is_problem, ..Finding::problem("clock", "this machine", text) }
     });
-    of_hosts.chain(own).collect()
+    host_findings.chain(local_finding).collect()
 }
 
 /// Checks that the host's container runtimes can use its subnet.
 fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
-    let note = |text: &str| Finding::warning("docker", &host.name, text);
+    let warn = |text: &str| Finding::warning("docker", &host.name, text);
     let docker = match docker {
         Some(docker) => docker,
         None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
-            return vec![note(
+            return vec![warn(
                 "there is no Docker. It will use the host's subnet once it is installed: apt-get install docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing containerd or podman",
             )];
         }
         None if !has_cni_plugins => {
-            return vec![note(
+            return vec![warn(
                 "containerd and podman find no CNI plugins: apt-get install containernetworking-plugins",
             )];
         }
         None => return Vec::new(),
     };
     let subnet_env = weft.file(files::SUBNET_ENV);
-    let is_linked = !weft.file(dockerd::DROP_IN).is_empty();
-    let blocker = dockerd::blocker(docker, subnet_env, is_linked).map(|why| {
+    let has_drop_in = !weft.file(dockerd::DROP_IN).is_empty();
+    let blocker = dockerd::blocker(docker, subnet_env, has_drop_in).map(|why| {
         // If the operator has ignored this problem once, it does not stop later commands.
-        if subnet_env.is_empty() && !is_linked {
+        if subnet_env.is_empty() && !has_drop_in {
             Finding::problem(
                 "docker",
                 &host.name,
                 format!("{why}. With --ignore docker it keeps its own network"),
             )
         } else {
-            Finding { is_problem: is_linked && docker.other_unit.is_none(), ..note(&why) }
+            Finding { is_problem: has_drop_in && docker.other_unit.is_none(), ..warn(&why) }
         }
     });
-    blocker.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| note(text))).collect()
+    blocker.into_iter().chain(dockerd::warnings(docker, subnet_env).iter().map(|text| warn(text))).collect()
 }
 
 /// Returns a placeholder for the container network, for use before the real one is chosen.
@@ -216,7 +217,7 @@ pub(crate) fn placeholder_network() -> Subnet {
 /// # Errors
 /// A host already uses the requested network, or no candidate is free.
 pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
-    let user = |network: Subnet| {
+    let find_conflict = |network: Subnet| {
         hosts.iter().find_map(|(host, inspected)| {
             let taken = inspected
                 .facts
@@ -227,7 +228,7 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
         })
     };
     if let Some(wanted) = wanted {
-        return match user(wanted) {
+        return match find_conflict(wanted) {
             None => Ok(wanted),
             Some((host, taken)) => {
                 let text = format!(
@@ -238,7 +239,7 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
         };
     }
     let choices = NETWORKS.iter().filter_map(|[a, b]| Subnet::new([*a, *b, 0, 0].into(), 16));
-    let free = choices.into_iter().find(|network| user(*network).is_none());
+    let free = choices.into_iter().find(|network| find_conflict(*network).is_none());
     free.ok_or_else(|| {
         Finding::problem(
             "network",
@@ -266,36 +267,41 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 
 /// Checks that binaries of version `own_version` may be installed: on all hosts for an upgrade, and otherwise on the
 /// new ones. A new member needs the same release as the others, and no host is downgraded.
-pub(crate) fn versions(hosts: &[(&Host, &InspectedHost)], own: &str, is_upgrade: bool) -> Vec<Finding> {
-    let number = |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
-    let found = hosts.iter().filter(|(_, inspected)| !inspected.needs_binaries()).filter_map(|(host, inspected)| {
+pub(crate) fn versions(
+    hosts: &[(&Host, &InspectedHost)],
+    own_version: &str,
+    is_upgrade: bool,
+) -> Vec<Finding> {
+    let parse_version =
+        |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
+    let findings = hosts.iter().filter(|(_, inspected)| !inspected.needs_binaries()).filter_map(|(host, inspected)| {
         let version = inspected.facts.weft.version.as_deref()?.trim_start_matches("cli ");
-        let text = match number(version).cmp(&number(own)) {
+        let text = match parse_version(version).cmp(&parse_version(own_version)) {
             Ordering::Greater => {
-                format!("it has Weft {version}, and this is {own}: run the `cli` of that release")
+                format!("it has Weft {version}, and this is {own_version}: run the `cli` of that release")
             }
             Ordering::Less if !is_upgrade => {
                 format!(
-                    "it has Weft {version}, and new hosts would get {own}: run `cli cluster upgrade` first"
+                    "it has Weft {version}, and new hosts would get {own_version}: run `cli cluster upgrade` first"
                 )
             }
             Ordering::Less | Ordering::Equal => return None,
         };
         Some(Finding::problem("version", &host.name, text))
     });
-    found.collect()
+    findings.collect()
 }
 
 /// Checks that no system package owns these hosts' binaries.
-pub(crate) fn packages(old: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let found = old.iter().filter_map(|(host, inspected)| {
+pub(crate) fn packages(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let findings = hosts.iter().filter_map(|(host, inspected)| {
         let package = inspected.facts.weft.package.as_ref()?;
         let text = format!(
             "its binaries belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
         );
         Some(Finding::problem("package", &host.name, text))
     });
-    found.collect()
+    findings.collect()
 }
 
 #[cfg(test)]
@@ -336,18 +342,21 @@ mod tests {
         InspectedHost { ssh: format!("root@{name}"), facts, ..InspectedHost::default() }
     }
 
-    fn host(name: &str, last: u8) -> Host {
+    fn host(name: &str, last_octet: u8) -> Host {
         Host {
             name: name.to_owned(),
-            address: Ipv4Addr::new(10, 0, 0, last),
+            address: Ipv4Addr::new(10, 0, 0, last_octet),
             public: None,
             is_store: true,
             ssh: name.to_owned(),
         }
     }
 
-    fn format_findings(found: &[Finding]) -> Vec<String> {
-        found.iter().map(|finding| format!("{} {}: {}", finding.check, finding.host, finding.text)).collect()
+    fn format_findings(findings: &[Finding]) -> Vec<String> {
+        findings
+            .iter()
+            .map(|finding| format!("{} {}: {}", finding.check, finding.host, finding.text))
+            .collect()
     }
 
     #[test]
@@ -364,8 +373,8 @@ mod tests {
         b.time_to_root = Duration::from_secs(20);
         b.clock_skew_ms = -360_000;
         b.facts.weft = Installed { has_data: true, ..Installed::default() };
-        let found = hosts(&[(&one, &a), (&two, &b)]);
-        let shown = format_findings(&found);
+        let findings = hosts(&[(&one, &a), (&two, &b)]);
+        let lines = format_findings(&findings);
         for text in [
             "taken web1: etcd runs there, and is left alone",
             "space web1: 300 MiB are free in /var/lib, and the store needs 768",
@@ -373,37 +382,37 @@ mod tests {
             "root web2: sudo takes 20 s there",
             "disk web2: its disk takes 14 ms per fsync",
         ] {
-            assert!(shown.iter().any(|line| line.starts_with(text)), "no {text} in {shown:#?}");
+            assert!(lines.iter().any(|line| line.starts_with(text)), "no {text} in {lines:#?}");
         }
-        assert_eq!(found.iter().filter(|finding| finding.check == "taken").count(), 2);
-        assert_eq!(found.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+        assert_eq!(findings.iter().filter(|finding| finding.check == "taken").count(), 2);
+        assert_eq!(findings.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
     }
 
     #[test]
     fn clock_check_includes_the_local_machine() {
-        let found = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
-            let of = |(at, minutes): (u8, &i64)| {
+        let check_clocks = |minutes_ahead: &[i64]| -> Vec<(String, bool)> {
+            let skewed_host = |(at, minutes): (u8, &i64)| {
                 (
                     host(&format!("web{at}"), at),
                     InspectedHost { clock_skew_ms: minutes * 60_000, ..InspectedHost::default() },
                 )
             };
-            let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(of).collect();
+            let all: Vec<(Host, InspectedHost)> = (1..).zip(minutes_ahead).map(skewed_host).collect();
             let all: Vec<_> = all.iter().map(|(host, inspected)| (host, inspected)).collect();
             clocks(&all).into_iter().map(|finding| (finding.host, finding.is_problem)).collect()
         };
         for minutes in [&[-60][..], &[-60, -60], &[-60, -60, -60]] {
-            assert_eq!(found(minutes), [("this machine".to_owned(), true)]);
+            assert_eq!(check_clocks(minutes), [("this machine".to_owned(), true)]);
         }
         assert_eq!(
-            found(&[60, 60]),
+            check_clocks(&[60, 60]),
             [("this machine".to_owned(), false)],
             "a slow local clock must be only a warning, because its certificates are still valid"
         );
         for minutes in [&[0, 10][..], &[0, -10], &[0, 10, 0]] {
-            assert_eq!(found(minutes), [("web2".to_owned(), true)]);
+            assert_eq!(check_clocks(minutes), [("web2".to_owned(), true)]);
         }
-        assert_eq!([found(&[]), found(&[2, 2])], [[], []]);
+        assert_eq!([check_clocks(&[]), check_clocks(&[2, 2])], [[], []]);
     }
 
     #[test]
@@ -415,10 +424,10 @@ mod tests {
         a.facts.weft.version = Some("cli 0.1.0".to_owned());
         a.facts.weft.supports_dns = true;
         a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
-        let found = format_findings(&hosts(&[(&one, &a)])).concat();
+        let findings = format_findings(&hosts(&[(&one, &a)])).concat();
         assert!(
-            found.starts_with("selinux web1: ") && found.ends_with(": restorecon -v /usr/bin/store"),
-            "{found}"
+            findings.starts_with("selinux web1: ") && findings.ends_with(": restorecon -v /usr/bin/store"),
+            "{findings}"
         );
     }
 
@@ -439,9 +448,9 @@ mod tests {
         let one = host("web1", 1);
         let two = host("web2", 2);
         let a = inspected("web1", &[]);
-        let found = format_findings(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
-        assert_eq!(found.len(), 1);
-        assert!(found[0].starts_with("kernel web2: its kernel has no WireGuard"), "{found:?}");
+        let findings = format_findings(&encryption(&[(&one, &a), (&two, &InspectedHost::default())]));
+        assert_eq!(findings.len(), 1);
+        assert!(findings[0].starts_with("kernel web2: its kernel has no WireGuard"), "{findings:?}");
         assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
     }
 
@@ -450,14 +459,16 @@ mod tests {
         let one = host("web1", 1);
         let two = host("web2", 2);
         let mut a = inspected("web1", &[]);
-        let mut found = |version: &str, is_upgrade| {
+        let mut findings = |version: &str, is_upgrade| {
             a.facts.weft.version = Some(format!("cli {version}"));
             a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
             format_findings(&versions(&[(&one, &a), (&two, &InspectedHost::default())], "0.9.0", is_upgrade))
         };
-        assert!(found("0.10.0", true)[0].starts_with("version web1: it has Weft 0.10.0, and this is 0.9.0"));
-        assert!(found("0.8.9", false)[0].ends_with("run `cli cluster upgrade` first"));
-        assert_eq!([found("0.8.9", true), found("0.9.0", false)], [const { Vec::<String>::new() }; 2]);
+        assert!(
+            findings("0.10.0", true)[0].starts_with("version web1: it has Weft 0.10.0, and this is 0.9.0")
+        );
+        assert!(findings("0.8.9", false)[0].ends_with("run `cli cluster upgrade` first"));
+        assert_eq!([findings("0.8.9", true), findings("0.9.0", false)], [const { Vec::<String>::new() }; 2]);
     }
 
     #[test]
@@ -466,10 +477,11 @@ mod tests {
         let mut packaged = inspected("web1", &[]);
         let bare = inspected("web2", &[]);
         packaged.facts.weft.package = Some("weft".to_owned());
-        let found = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
+        let findings = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
         assert!(
-            format_findings(&found)[0].starts_with("package web1: its binaries belong to the package weft")
+            format_findings(&findings)[0]
+                .starts_with("package web1: its binaries belong to the package weft")
         );
-        assert_eq!(found.len(), 1);
+        assert_eq!(findings.len(), 1);
     }
 }

@@ -17,7 +17,7 @@ use crate::cluster::protocol::{files, store_wire::Member};
 
 /// Checks that every host has a unique name, address and machine id.
 pub(crate) fn identities(layout: &Layout) -> Vec<Finding> {
-    let is_wanted = |inspected: &&InspectedHost| {
+    let is_selected = |inspected: &&InspectedHost| {
         layout.survey.named.contains(&inspected.ssh)
             || layout.targets.iter().any(|target| target.machine.ssh == inspected.ssh)
     };
@@ -25,20 +25,20 @@ pub(crate) fn identities(layout: &Layout) -> Vec<Finding> {
         layout.departures.iter().any(|target| target.machine.ssh == inspected.ssh)
     };
     let all = layout.survey.machines.iter().map(|machine| &machine.inspected);
-    let mut found =
-        clones(&all.filter(is_wanted).filter(|inspected| !is_leaving(inspected)).collect::<Vec<_>>());
-    if found.is_empty() {
-        found.extend(
+    let mut findings =
+        clones(&all.filter(is_selected).filter(|inspected| !is_leaving(inspected)).collect::<Vec<_>>());
+    if findings.is_empty() {
+        findings.extend(
             layout.roster.check().err().map(|why| Finding::problem("clones", "all hosts", why.to_string())),
         );
     }
-    found
+    findings
 }
 
 fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (at, InspectedHost { ssh, facts, .. }) in machines.iter().enumerate() {
-        let mut problem = |text: String| found.push(Finding::problem("clones", ssh, text));
+        let mut problem = |text: String| findings.push(Finding::problem("clones", ssh, text));
         if !hosts::is_name(&facts.name) || facts.name == "localhost" {
             problem(format!(
                 "its name is {}, which cannot identify a host: hostnamectl set-hostname web1",
@@ -65,7 +65,7 @@ fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
             }
         }
     }
-    found
+    findings
 }
 
 fn member_of<'a>(layout: &'a Layout, host: &Host) -> Option<&'a Member> {
@@ -88,7 +88,7 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
     let members: Vec<String> =
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
-    let fix = if layout.has_worked() || layout.targets.iter().any(|target| target.machine.has_data()) {
+    let fix = if layout.has_had_quorum() || layout.targets.iter().any(|target| target.machine.has_data()) {
         "Bring a majority of the members back up. If they are lost, `cli cluster restore FILE` recovers from a backup, and `cli help recovery` explains how to recover without one"
     } else {
         "If there is no cluster yet, remove any host that will not join from your inventory"
@@ -101,7 +101,8 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
 pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
     let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With --ignore store, the cluster gets an \
                 empty store, which does not know what was revoked: run `cli cluster renew --new-ca` afterwards";
-    let is_lost = layout.status == Status::Missing && layout.has_worked() && !layout.roster.hosts.is_empty();
+    let is_lost =
+        layout.status == Status::Missing && layout.has_had_quorum() && !layout.roster.hosts.is_empty();
     is_lost.then(|| Finding::problem("store", "all hosts", text))
 }
 
@@ -112,7 +113,7 @@ pub(crate) fn no_cluster(layout: &Layout, had_cluster: bool) -> Option<Finding> 
     let Survey { listed, named, machines, .. } = &layout.survey;
     let is_expected = named.is_empty() && !machines.is_empty() && listed.iter().any(|host| host.is_store);
     let text = "there is no cluster on the hosts in your inventory: it was torn down, or has not been created yet. `cli cluster up` creates one";
-    (is_expected && layout.status == Status::Missing && !layout.has_worked())
+    (is_expected && layout.status == Status::Missing && !layout.has_had_quorum())
         .then(|| Finding { is_problem: had_cluster, ..Finding::problem("store", "all hosts", text) })
 }
 
@@ -120,10 +121,12 @@ pub(crate) fn no_cluster(layout: &Layout, had_cluster: bool) -> Option<Finding> 
 /// in that file may since have joined another cluster.
 pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
     let hosts = survey.current_roster().list();
-    let is_in = |line: &Host| hosts.iter().any(|host| host.reached_at() == line.reached_at());
+    let is_in_cluster = |line: &Host| hosts.iter().any(|host| host.reached_at() == line.reached_at());
     let stores = || survey.listed.iter().filter(|line| line.is_store);
-    let is_other =
-        survey.named.is_empty() && stores().next().is_some() && !hosts.is_empty() && !stores().any(is_in);
+    let is_other = survey.named.is_empty()
+        && stores().next().is_some()
+        && !hosts.is_empty()
+        && !stores().any(is_in_cluster);
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let text = format!(
         "this cluster may not match your inventory: it has {}, and none of the inventory's store hosts. If it is the right cluster, `cli cluster up` rewrites the inventory",
@@ -169,9 +172,9 @@ pub(crate) fn removal_blocker(layout: &Layout, is_replaced: bool) -> Option<Find
 }
 
 /// Reports that a departing host is not lost, because another host still reaches it.
-pub(crate) fn still_reachable(host: &Host, by: &str) -> Finding {
+pub(crate) fn still_reachable(host: &Host, reached_from: &str) -> Finding {
     let text = format!(
-        "{by} reaches it, so it is not lost. Try: ssh {}. If nobody can log in any more, turn it off first",
+        "{reached_from} reaches it, so it is not lost. Try: ssh {}. If nobody can log in any more, turn it off first",
         host.ssh
     );
     Finding::problem("leaving", &host.name, text)
@@ -210,15 +213,16 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
 /// Reports the unreachable hosts, which a new CA would lock out.
 pub(crate) fn locked_out(layout: &Layout) -> Vec<Finding> {
     let text = "it is unreachable, and would be locked out by a new CA. If it is permanently lost, run `cli cluster remove` first";
-    let away = layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none());
-    away.map(|entry| Finding::problem("login", &entry.host.name, text)).collect()
+    let unreachable = layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none());
+    unreachable.map(|entry| Finding::problem("login", &entry.host.name, text)).collect()
 }
 
 /// Warns of what `up` cannot fix: members without a host, and unknown certificates of removed hosts.
 pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
     let is_known = |member: &&Member| {
-        let is_its = |entry: &Entry| member_of(layout, &entry.host).is_some_and(|its| its.id == member.id);
-        layout.roster.hosts.iter().any(is_its)
+        let hosts_member =
+            |entry: &Entry| member_of(layout, &entry.host).is_some_and(|other| other.id == member.id);
+        layout.roster.hosts.iter().any(hosts_member)
             || layout.roster.leaving.iter().any(|leaver| leaver.member == Some(member.id))
     };
     let members = layout.store.members.iter().filter(|member| !is_known(member)).map(|Member { id, peer_urls, .. }| {
@@ -236,39 +240,43 @@ pub(crate) const UNREVOKED: &str = "it was removed from the cluster, but not all
 
 /// Reports the pending changes to hosts and their permissions that `up` would make.
 pub(crate) fn pending(layout: &Layout, is_overprivileged: impl Fn(&Target) -> bool) -> Vec<Finding> {
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for target @ Target { host: Host { name, .. }, .. } in &layout.targets {
         if target.is_reinstalled {
-            found.push(Finding::problem(
+            findings.push(Finding::problem(
                 "login",
                 name,
                 "it has lost its keys, as after a new installation: `cli cluster up` adds it again",
             ));
-        } else if let Some(before) = &target.renamed_from {
-            found.push(Finding::warning(
+        } else if let Some(old_name) = &target.renamed_from {
+            findings.push(Finding::warning(
                 "clones",
                 name,
-                format!("the cluster knows it as {before}: `cli cluster up` records its name"),
+                format!("the cluster knows it as {old_name}: `cli cluster up` records its name"),
             ));
         }
     }
     let stored = layout.survey.roster.iter().flat_map(|roster| &roster.leaving);
     for LeavingHost { entry, .. } in stored {
         let text = "its removal is not finished, and a member may still accept its certificates: run `cli cluster up`";
-        found.push(Finding::problem("leaving", &entry.host.name, text));
+        findings.push(Finding::problem("leaving", &entry.host.name, text));
     }
-    let is_old = layout.store.has_old_member();
+    let has_old_member = layout.store.has_old_member();
     let is_worker = |target: &&Target| !target.host.is_store && target.credentials.has("overlay");
-    for target in layout.targets.iter().filter(is_worker).filter(|target| is_old || is_overprivileged(target))
+    for target in
+        layout.targets.iter().filter(is_worker).filter(|target| has_old_member || is_overprivileged(target))
     {
-        let fix =
-            if is_old { "`cli cluster upgrade`, and then `cli cluster up`" } else { "`cli cluster up`" };
+        let fix = if has_old_member {
+            "`cli cluster upgrade`, and then `cli cluster up`"
+        } else {
+            "`cli cluster up`"
+        };
         let text = format!(
             "its certificate can read and change everything in the store. To limit it to what overlayd needs, run {fix}"
         );
-        found.push(Finding::warning("rights", &target.host.name, text));
+        findings.push(Finding::warning("rights", &target.host.name, text));
     }
-    found
+    findings
 }
 
 #[cfg(test)]
@@ -278,8 +286,8 @@ mod tests {
     use super::*;
     use crate::cluster::protocol::wire::{Address, Facts};
 
-    fn machine(name: &str, id: &str, last: u8) -> InspectedHost {
-        let ip = std::net::Ipv4Addr::new(10, 0, 0, last);
+    fn machine(name: &str, id: &str, last_octet: u8) -> InspectedHost {
+        let ip = std::net::Ipv4Addr::new(10, 0, 0, last_octet);
         let addresses = vec![Address { ip, network: Subnet::host(ip), interface: "eth0".to_owned() }];
         let facts = Facts { name: name.to_owned(), machine_id: id.to_owned(), addresses, ..Facts::default() };
         InspectedHost { ssh: format!("root@{ip}"), facts, ..InspectedHost::default() }

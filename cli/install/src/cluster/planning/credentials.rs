@@ -77,7 +77,7 @@ impl Credentials {
     }
 
     fn trusted(&self) -> impl Iterator<Item = &Credential> {
-        self.0.iter().filter(|one| one.is_trusted)
+        self.0.iter().filter(|credential| credential.is_trusted)
     }
 
     pub(crate) fn is_trusted(&self) -> bool {
@@ -85,27 +85,27 @@ impl Credentials {
     }
 
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.trusted().any(|one| one.name == name)
+        self.trusted().any(|credential| credential.name == name)
     }
 
     /// Returns the host id in the trusted certificates. Ids signed by another cluster's CA are ignored.
     pub(crate) fn id(&self) -> Option<HostId> {
-        self.trusted().find_map(|one| Some(one.identity.host.as_ref()?.id))
+        self.trusted().find_map(|credential| Some(credential.identity.host.as_ref()?.id))
     }
 
     /// Returns whether a trusted certificate has no host id, which means that release 0.1.0 issued it.
     pub(crate) fn lacks_id(&self) -> bool {
-        self.trusted().any(|one| one.identity.host.is_none())
+        self.trusted().any(|credential| credential.identity.host.is_none())
     }
 
     pub(crate) fn keys(&self) -> BTreeSet<KeyHash> {
-        self.0.iter().map(|one| one.identity.key).collect()
+        self.0.iter().map(|credential| credential.identity.key).collect()
     }
 
     /// Returns whether the machine has a worker certificate, which has only the store permissions that
     /// overlayd needs.
     pub(crate) fn is_restricted(&self) -> bool {
-        self.0.iter().any(|one| one.identity.host.as_ref().is_some_and(|host| host.is_node))
+        self.0.iter().any(|credential| credential.identity.host.as_ref().is_some_and(|host| host.is_node))
     }
 
     pub(crate) fn belong_to(&self, entry: &Entry) -> bool {
@@ -119,9 +119,13 @@ impl Credentials {
 
     /// Returns whether the certificate `name` can be kept for a host with this id and role.
     pub(crate) fn is_reusable(&self, name: &str, id: HostId, is_store: bool) -> bool {
-        self.trusted().any(|one| {
-            one.name == name
-                && one.identity.host.as_ref().is_none_or(|host| host.id == id && !(host.is_node && is_store))
+        self.trusted().any(|credential| {
+            credential.name == name
+                && credential
+                    .identity
+                    .host
+                    .as_ref()
+                    .is_none_or(|host| host.id == id && !(host.is_node && is_store))
         })
     }
 }

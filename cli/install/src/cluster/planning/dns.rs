@@ -74,15 +74,15 @@ impl Work {
         let settings =
             desired_settings(inspected).filter(|wanted| Some(*wanted) != inspected.network_settings());
         let settings = settings.filter(|_| scope == Scope::Everywhere || !stops_containers(inspected));
-        let names = &inspected.facts.dns;
+        let dns_facts = &inspected.facts.dns;
         let needed = [
             (CONTAINER_LIST_UNIT, should_serve_dns(inspected)),
             (settings::UNIT, settings.or(inspected.network_settings()).is_some()),
         ];
-        let missing = needed
-            .into_iter()
-            .filter(|(service, is_needed)| *is_needed && !names.services.iter().any(|runs| runs == service));
-        let is_set = dns_setting(inspected).is_some() && names.is_served;
+        let missing = needed.into_iter().filter(|(service, is_needed)| {
+            *is_needed && !dns_facts.services.iter().any(|running| running == service)
+        });
+        let is_set = dns_setting(inspected).is_some() && dns_facts.is_served;
         Self {
             serve: should_serve_dns(inspected) && !is_set,
             start: missing.map(|(service, _)| service).collect(),
@@ -90,7 +90,7 @@ impl Work {
         }
     }
 
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn is_pending(&self) -> bool {
         *self != Self::default()
     }
 
@@ -203,9 +203,9 @@ pub fn warnings(inspected: &InspectedHost) -> Vec<String> {
     if !is_supported(inspected) {
         return vec![NEEDS_UPGRADE.to_owned()];
     }
-    let mut found = Vec::from_iter(runtimes(inspected).err().flatten());
+    let mut messages = Vec::from_iter(runtimes(inspected).err().flatten());
     if dns_setting(inspected) == Some(false) {
-        return found;
+        return messages;
     }
     if let Some(program) = &inspected.facts.dns.port_holder {
         let fix = if program == "docker-proxy" {
@@ -213,19 +213,19 @@ pub fn warnings(inspected: &InspectedHost) -> Vec<String> {
         } else {
             "let it listen only at its own addresses"
         };
-        found.push(format!(
+        messages.push(format!(
             "{program} uses port 53 at the address where containers send DNS queries, so this host has no container DNS: {fix}, and run `cli cluster up`"
         ));
     }
     if let Some(docker) = &inspected.facts.docker {
-        found.extend(dns_conflict(inspected, docker));
+        messages.extend(dns_conflict(inspected, docker));
         let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
-        found.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
-            let place = dockerd::option_source(option);
-            format!("with \"ndots\" in {place}, containers in the network weft resolve containers on other hosts only as NAME.weft.internal: remove that option")
+        messages.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
+            let source = dockerd::option_source(option);
+            format!("with \"ndots\" in {source}, containers in the network weft resolve containers on other hosts only as NAME.weft.internal: remove that option")
         }));
     }
-    found
+    messages
 }
 
 fn is_postponed(inspected: &InspectedHost, scope: Scope) -> bool {
@@ -236,22 +236,22 @@ fn is_postponed(inspected: &InspectedHost, scope: Scope) -> bool {
 /// Reports the hosts whose Docker is left unchanged in this scope.
 pub(crate) fn postponed(hosts: &[(&Host, &InspectedHost)], scope: Scope) -> Vec<Finding> {
     let text = "Docker gets DNS and the network weft only with a restart, which stops its containers: cli cluster up --restart-docker";
-    let left = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
-    left.map(|(host, _)| Finding::warning("names", &host.name, text)).collect()
+    let skipped = hosts.iter().filter(|(_, machine)| is_postponed(machine, scope));
+    skipped.map(|(host, _)| Finding::warning("names", &host.name, text)).collect()
 }
 
 /// Reports the hosts that support DNS or the network `weft`, but lack them.
 pub(crate) fn missing(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let lack = |(host, machine): &(&Host, &InspectedHost)| {
+    let check_host = |(host, machine): &(&Host, &InspectedHost)| {
         let work = Some(Work::new(machine, Scope::Everywhere))
-            .filter(|work| work.is_due() && !machine.needs_binaries())?;
+            .filter(|work| work.is_pending() && !machine.needs_binaries())?;
         Some(Finding::warning(
             "names",
             &host.name,
             format!("it lacks {}: run `cli cluster up`", work.describe()),
         ))
     };
-    hosts.iter().filter_map(lack).collect()
+    hosts.iter().filter_map(check_host).collect()
 }
 
 /// Returns the plan line about podman's containers on a departing host.
@@ -320,7 +320,7 @@ mod tests {
         inspected.facts.weft.files.extend(files.map(|(path, text)| (path.to_owned(), text)));
         inspected.facts.dns.is_served = true;
         inspected.facts.dns.services = SERVICES.map(str::to_owned).into();
-        assert!(!Work::new(&inspected, Scope::Everywhere).is_due());
+        assert!(!Work::new(&inspected, Scope::Everywhere).is_pending());
         assert!(
             docker::Work::new(&inspected, None).restart,
             "Docker must still be restarted if the command was interrupted before the restart"
@@ -338,14 +338,14 @@ mod tests {
         assert_eq!(work, Work { serve: true, start: vec![CONTAINER_LIST_UNIT], settings: None });
         assert!(is_postponed(&inspected, Scope::WithoutStops));
         assert!(
-            !Work::new(&inspected, Scope::Nowhere).is_due()
-                && !Work::new(&inspected, Scope::NewHosts).is_due()
+            !Work::new(&inspected, Scope::Nowhere).is_pending()
+                && !Work::new(&inspected, Scope::NewHosts).is_pending()
         );
         inspected.facts.docker.as_mut().unwrap().containers.clear();
         assert!(Work::new(&inspected, Scope::WithoutStops).settings.is_some());
         inspected.facts.weft.supports_dns = false;
         assert!(
-            !Work::new(&inspected, Scope::Everywhere).is_due()
+            !Work::new(&inspected, Scope::Everywhere).is_pending()
                 && warnings(&inspected)[0].contains("cli cluster upgrade")
         );
     }
@@ -355,7 +355,9 @@ mod tests {
         let mut inspected = host();
         for env in ["FLANNELD_NAMES=false", "FLANNELD_DNS=false", "FLANNELD_DNS=false\nFLANNELD_NAMES=true"] {
             inspected.facts.weft.files.insert(files::OVERLAYD_ENV.to_owned(), env.to_owned());
-            assert!(!Work::new(&inspected, Scope::Everywhere).is_due() && warnings(&inspected).is_empty());
+            assert!(
+                !Work::new(&inspected, Scope::Everywhere).is_pending() && warnings(&inspected).is_empty()
+            );
         }
     }
 
@@ -389,7 +391,7 @@ mod tests {
         inspected.facts.docker = None;
         assert_eq!(settings(&inspected), "WEFT_NETWORK=podman WEFT_NAMES=podman");
         assert!(
-            !Work::new(&InspectedHost::default(), Scope::Everywhere).is_due(),
+            !Work::new(&InspectedHost::default(), Scope::Everywhere).is_pending(),
             "a host without a container runtime must get no DNS setup"
         );
         inspected.facts.has_other_runtime = true;

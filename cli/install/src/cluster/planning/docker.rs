@@ -33,18 +33,18 @@ impl Work {
     pub(crate) fn new(inspected: &InspectedHost, settings: Option<Settings>) -> Self {
         let weft = &inspected.facts.weft;
         let subnet_env = weft.file(files::SUBNET_ENV);
-        let is_linked = !weft.file(DROP_IN).is_empty();
+        let has_drop_in = !weft.file(DROP_IN).is_empty();
         // The drop-in is written anyway, so that a Docker which is installed later finds its subnet.
         let Some(docker) = &inspected.facts.docker else {
-            return Self { configure: !is_linked || settings.is_some(), settings, ..Self::default() };
+            return Self { configure: !has_drop_in || settings.is_some(), settings, ..Self::default() };
         };
-        let (configure, in_force) = match Setup::determine(docker, subnet_env) {
-            Setup::DropIns(second) => {
-                let in_force = settings.or(inspected.network_settings());
+        let (configure, effective) = match Setup::determine(docker, subnet_env) {
+            Setup::DropIns(command_drop_in) => {
+                let effective = settings.or(inspected.network_settings());
                 // A drop-in that lacks only `$DOCKER_DNS` is sufficient while the host has no DNS settings.
-                let is_enough =
-                    in_force.is_none() && second.replace(dockerd::DNS, "") == docker.command_drop_in;
-                (!is_linked || second != docker.command_drop_in && !is_enough, in_force)
+                let is_sufficient = effective.is_none()
+                    && command_drop_in.replace(dockerd::DNS, "") == docker.command_drop_in;
+                (!has_drop_in || command_drop_in != docker.command_drop_in && !is_sufficient, effective)
             }
             Setup::ByOperator => (false, None),
             Setup::Impossible(_) => return Self::default(),
@@ -52,7 +52,7 @@ impl Work {
         // Only a restart proves that Docker starts with the new settings.
         let is_outdated = configure
             || !dockerd::has_subnet(docker, subnet_env)
-            || in_force.is_some_and(|settings| !dockerd::matches_settings(docker, settings, subnet_env));
+            || effective.is_some_and(|settings| !dockerd::matches_settings(docker, settings, subnet_env));
         // On a host that still has files from a cluster that it used to belong to, Docker may be waiting for
         // the old subnet. It is started once the old files are moved aside.
         let restart = docker.is_running && is_outdated || docker.has_failed || inspected.has_stale_files;
@@ -65,7 +65,7 @@ impl Work {
 
     pub(crate) fn add_restart(&mut self, docker: &Docker, subnet_env: &str) {
         self.restart = true;
-        self.containers = docker.containers.clone();
+        self.containers.clone_from(&docker.containers);
         if docker.bridge == dockerd::gateway(subnet_env) {
             self.containers
                 .iter_mut()
@@ -119,7 +119,7 @@ fn describe_stopped(containers: &[Container]) -> String {
         1 => ", which stops a container".to_owned(),
         count => format!(", which stops {count} containers"),
     };
-    for (fate, what) in [
+    for (outcome, description) in [
         (RestartOutcome::ComesBack, "These come back with new addresses"),
         (RestartOutcome::Deleted, "These were started with --rm and are deleted, so run them again"),
         (
@@ -128,9 +128,9 @@ fn describe_stopped(containers: &[Container]) -> String {
         ),
     ] {
         let names: Vec<&str> =
-            containers.iter().filter(|it| it.restart_outcome == fate).map(|it| it.name.as_str()).collect();
+            containers.iter().filter(|it| it.restart_outcome == outcome).map(|it| it.name.as_str()).collect();
         if !names.is_empty() {
-            let _ = write!(text, ". {what}: {}", names.join(", "));
+            let _ = write!(text, ". {description}: {}", names.join(", "));
         }
     }
     text

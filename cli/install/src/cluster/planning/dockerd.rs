@@ -67,27 +67,27 @@ impl Setup {
         }
         if let Some(option) = conflict(docker, subnet_env) {
             let name = &option.name;
-            let place = option_source(option);
+            let source = option_source(option);
             return Self::Impossible(format!(
-                "Docker has \"{name}\" in {place}, and docker0 needs the host's subnet instead: remove that setting"
+                "Docker has \"{name}\" in {source}, and docker0 needs the host's subnet instead: remove that setting"
             ));
         }
-        let mut words = docker.command.split_whitespace().skip_while(|word| word.ends_with("/env"));
-        let Some(program) = words.next() else { return Self::DropIns(String::new()) };
+        let mut args = docker.command.split_whitespace().skip_while(|word| word.ends_with("/env"));
+        let Some(program) = args.next() else { return Self::DropIns(String::new()) };
         if !program.rsplit('/').next().is_some_and(|name| name.starts_with("dockerd")) {
             return Self::Impossible(format!(
                 "Docker's unit starts a program other than dockerd. {MANUAL_FIX}"
             ));
         }
-        let usual = ["-H", "fd://", "--containerd=/run/containerd/containerd.sock", "$DOCKER_OPTS"];
+        let standard_args = ["-H", "fd://", "--containerd=/run/containerd/containerd.sock", "$DOCKER_OPTS"];
         let is_set = |name| docker.option(name).is_some();
-        let is_usual = program.ends_with("dockerd")
-            && words.all(|word| usual.contains(&word))
+        let is_standard = program.ends_with("dockerd")
+            && args.all(|word| standard_args.contains(&word))
             && docker.command.contains("fd://")
             && !is_set("mtu")
             && !is_set("ip-masq")
             && docker.option("containerd").is_none_or(|option| option.file.is_none());
-        if is_usual {
+        if is_standard {
             return Self::DropIns(String::new());
         }
         let mtu = if is_set("mtu") { "" } else { " --mtu=${FLANNEL_MTU}" };
@@ -110,8 +110,8 @@ fn conflict<'a>(docker: &'a Docker, subnet_env: &str) -> Option<&'a DockerOption
     let is_dual_stack = SubnetFile::parse(subnet_env).has_ipv6();
     docker.options.iter().find(|DockerOption { name, value, file }| {
         // An empty `bip` in the file still collides with the flag.
-        let is_given = !value.is_empty() || name == "bip";
-        is_given && ADDRESS_OPTIONS.contains(&name.as_str())
+        let is_set = !value.is_empty() || name == "bip";
+        is_set && ADDRESS_OPTIONS.contains(&name.as_str())
             || is_dual_stack && file.is_some() && IPV6_OPTIONS.contains(&name.as_str())
     })
 }
@@ -138,14 +138,14 @@ pub(crate) fn matches_settings(docker: &Docker, settings: Settings, subnet_env: 
 /// Returns whether Docker was started with an MTU other than the overlay's current one.
 pub(crate) fn has_stale_mtu(docker: &Docker, subnet_env: &str) -> bool {
     let wanted = SubnetFile::parse(subnet_env).mtu().parse::<u16>();
-    docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(its, wanted)| its != wanted)
+    docker.option("mtu").is_none() && docker.mtu.zip(wanted).is_some_and(|(actual, wanted)| actual != wanted)
 }
 
 /// Returns the reason why Docker cannot use the subnet, or would fail at its next start. `has_drop_in` is
 /// whether the first drop-in is installed.
-pub(crate) fn blocker(docker: &Docker, subnet_env: &str, is_linked: bool) -> Option<String> {
+pub(crate) fn blocker(docker: &Docker, subnet_env: &str, has_drop_in: bool) -> Option<String> {
     let Setup::Impossible(why) = Setup::determine(docker, subnet_env) else { return None };
-    if is_linked && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
+    if has_drop_in && conflict(docker, subnet_env).is_some_and(|option| option.file.is_some()) {
         return Some(format!("{why}. Until then Docker cannot start"));
     }
     (!has_subnet(docker, subnet_env)).then_some(why)
@@ -153,27 +153,27 @@ pub(crate) fn blocker(docker: &Docker, subnet_env: &str, is_linked: bool) -> Opt
 
 /// Returns warnings about Docker's state and settings that do not block the command.
 pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut messages = Vec::new();
     let unit = docker.other_unit.as_deref().unwrap_or("docker");
     if docker.has_failed {
-        found.push(format!("Docker is down, because it has failed: journalctl -u {unit}"));
+        messages.push(format!("Docker is down, because it has failed: journalctl -u {unit}"));
     } else if !docker.is_running {
-        found.push(format!("Docker is not running: systemctl status {unit}"));
+        messages.push(format!("Docker is not running: systemctl status {unit}"));
     }
     let overlay_mtu = SubnetFile::parse(subnet_env).mtu().parse().unwrap_or(DEFAULT_MTU);
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
     if let Some(mtu) = mtu.filter(|mtu| *mtu > overlay_mtu) {
-        found.push(format!(
+        messages.push(format!(
             "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {overlay_mtu}, so large packets may be dropped: remove that setting"
         ));
     }
     if docker.is_on("ip-masq") {
-        found.push(
+        messages.push(
             "Docker keeps its \"ip-masq\", so containers on other hosts may see this host's address as the sender: remove that setting"
                 .to_owned(),
         );
     }
-    found
+    messages
 }
 
 #[cfg(test)]

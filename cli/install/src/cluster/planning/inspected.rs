@@ -74,8 +74,8 @@ impl InspectedHost {
     /// Returns whether the machine has a store member's data. A custom `ETCD_DATA_DIR` is not inspected, and
     /// is assumed to contain data.
     pub(crate) fn has_data(&self) -> bool {
-        let folder = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
-        self.facts.weft.has_data || folder.is_some_and(|folder| folder != files::DATA)
+        let data_dir = self.file(files::STORE_ENV).and_then(|text| files::variable(text, "ETCD_DATA_DIR"));
+        self.facts.weft.has_data || data_dir.is_some_and(|data_dir| data_dir != files::DATA)
     }
 
     /// Treats the machine as new, although it has files from a cluster that it used to belong to.

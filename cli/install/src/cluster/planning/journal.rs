@@ -91,21 +91,22 @@ fn forget_members(roster: &mut Roster) {
 impl Journal {
     /// Finds the journal of an interrupted restore.
     pub(crate) fn find(survey: &Survey) -> Option<Self> {
-        Self::with_machine(survey).map(|(journal, _)| journal)
+        Self::find_with_machine(survey).map(|(journal, _)| journal)
     }
 
     /// Returns the journal's roster, unless the store has a newer one. The old store may have changed since the journal was written. The restored
     /// store has the backup's roster only while it listens on 127.0.0.1.
     pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
-        let (journal, machine) = Self::with_machine(survey)?;
-        let is_private = machine.endpoints().contains(&hosts::client_url(Ipv4Addr::LOCALHOST));
-        (is_private || !survey.has_quorum() || survey.roster.is_none()).then_some(journal.roster)
+        let (journal, machine) = Self::find_with_machine(survey)?;
+        let is_on_loopback = machine.endpoints().contains(&hosts::client_url(Ipv4Addr::LOCALHOST));
+        (is_on_loopback || !survey.has_quorum() || survey.roster.is_none()).then_some(journal.roster)
     }
 
-    fn with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
+    fn find_with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
         let is_in_cluster = |Machine { credentials, .. }: &&Machine| {
-            let is_revoked =
-                |one: Revocation| survey.store.as_ref().is_some_and(|store| store.has_revoked(&one));
+            let is_revoked = |revocation: Revocation| {
+                survey.store.as_ref().is_some_and(|store| store.has_revoked(&revocation))
+            };
             credentials.is_trusted() && !credentials.revocations().any(is_revoked)
         };
         survey.machines.iter().filter(is_in_cluster).find_map(|machine| {

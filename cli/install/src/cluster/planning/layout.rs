@@ -113,20 +113,20 @@ impl Layout {
             layout.depart(departure, &mut matches)?;
         }
         layout.report_login_failures(&matches);
-        let present: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
+        let existing_ids: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
         let may_add = desired.may_add && layout.status != Status::Stopped;
         let mut newcomers = Vec::new();
-        for one in matches {
-            layout.record_unlisted_member(&one);
-            match one.host {
-                Some(id) => layout.keep(id, one, may_add, seed),
-                None if one.machine.is_named && may_add => newcomers.push(one),
-                None => layout.leave_out(one, desired.may_add),
+        for matched in matches {
+            layout.record_unlisted_member(&matched);
+            match matched.host {
+                Some(id) => layout.keep(id, matched, may_add, seed),
+                None if matched.machine.is_named && may_add => newcomers.push(matched),
+                None => layout.leave_out(matched, desired.may_add),
             }
         }
         layout.add(newcomers, seed);
         if may_add {
-            layout.choose_stores(desired.stores, &present)?;
+            layout.choose_stores(desired.stores, &existing_ids)?;
             layout.apply_no_store(desired.no_stores)?;
         }
         layout.randomize_sole_member_id(seed);
@@ -158,7 +158,7 @@ impl Layout {
     }
 
     /// Returns whether the store has ever had a quorum.
-    pub(crate) fn has_worked(&self) -> bool {
+    pub(crate) fn has_had_quorum(&self) -> bool {
         self.survey.roster.is_some() || !self.survey.host_lists().is_empty()
     }
 
@@ -174,7 +174,9 @@ impl Layout {
     }
 
     fn record_keys(&mut self, matches: &[Match]) {
-        for Match { machine, host, .. } in matches.iter().filter(|one| one.relation == Relation::Known) {
+        for Match { machine, host, .. } in
+            matches.iter().filter(|matched| matched.relation == Relation::Known)
+        {
             if let Some(entry) = host.and_then(|id| self.roster.entry_mut(id)) {
                 entry.keys.extend(machine.credentials.keys());
                 entry.has_unknown_keys = false;
@@ -188,22 +190,23 @@ impl Layout {
         Departure { name, is_replaced }: Departure<'_>,
         matches: &mut Vec<Match>,
     ) -> Result<()> {
-        let machine_of = |id| matches.iter().position(|one: &Match| one.host == Some(id));
-        let calls_itself = |entry: &Entry| {
-            machine_of(entry.id).is_some_and(|at| matches[at].machine.inspected.facts.name == name)
+        let machine_of = |id| matches.iter().position(|matched: &Match| matched.host == Some(id));
+        let has_hostname = |entry: &Entry| {
+            machine_of(entry.id).is_some_and(|index| matches[index].machine.inspected.facts.name == name)
         };
         let is_called = |entry: &&Entry| {
             // The new host may have the name already.
-            let is_new = machine_of(entry.id).is_some_and(|at| is_replaced && matches[at].machine.is_named);
-            entry.host.is_called(name) || calls_itself(entry) && !is_new
+            let is_new =
+                machine_of(entry.id).is_some_and(|index| is_replaced && matches[index].machine.is_named);
+            entry.host.is_called(name) || has_hostname(entry) && !is_new
         };
         let mut entry = match self.roster.hosts.iter().filter(is_called).collect::<Vec<_>>()[..] {
             [entry] => entry.clone(),
             [] => {
                 // An interrupted run may have removed the host already. The rest of its work is still to be done.
                 let is_leaving = self.roster.leaving.iter().any(|leaver| leaver.entry.host.is_called(name));
-                let named = || matches.iter().filter(|one| one.machine.is_named);
-                let is_in_place = is_replaced && named().all(|one| one.host.is_some());
+                let named = || matches.iter().filter(|matched| matched.machine.is_named);
+                let is_in_place = is_replaced && named().all(|matched| matched.host.is_some());
                 // If the store is down or no host was reached, report the failed logins instead of an unknown
                 // name.
                 let is_unknown = self.status == Status::Stopped || self.survey.machines.is_empty();
@@ -218,23 +221,24 @@ impl Layout {
                 bail!("two hosts are or were called {name}: name {first} or {second} instead");
             }
         };
-        let at = machine_of(entry.id);
-        let is_in_place =
-            |one: &Match| one.machine.is_named && has_host_address(&one.machine.inspected, &entry.host);
-        if is_replaced && at.is_some_and(|at| is_in_place(&matches[at])) {
+        let index = machine_of(entry.id);
+        let is_in_place = |matched: &Match| {
+            matched.machine.is_named && has_host_address(&matched.machine.inspected, &entry.host)
+        };
+        if is_replaced && index.is_some_and(|index| is_in_place(&matches[index])) {
             return Ok(());
         }
-        if calls_itself(&entry) && hosts::is_name(name) {
+        if has_hostname(&entry) && hosts::is_name(name) {
             name.clone_into(&mut entry.host.name);
         }
-        if let Some(at) = at {
-            let Match { machine, relation, .. } = &matches[at];
+        if let Some(index) = index {
+            let Match { machine, relation, .. } = &matches[index];
             let is_unfinished =
                 *relation == Relation::Blank && machine.inspected.file(files::HOSTS).is_some();
             if *relation == Relation::Known || is_unfinished {
-                self.departures.push(target(&entry, matches.remove(at).machine));
+                self.departures.push(target(&entry, matches.remove(index).machine));
             } else {
-                matches[at].host = None;
+                matches[index].host = None;
             }
         }
         self.roster.hosts.retain(|other| other.id != entry.id);
@@ -252,26 +256,28 @@ impl Layout {
     /// Reports the hosts that were not reached, and outdated lines of `weft.hosts`.
     fn report_login_failures(&mut self, matches: &[Match]) {
         let Survey { listed, named, failures, machines, .. } = &self.survey;
-        let mut left: BTreeMap<&String, &String> = failures.iter().collect();
+        let mut unreported: BTreeMap<&String, &String> = failures.iter().collect();
         for Entry { id, host, .. } in &self.roster.hosts {
             let line = listed.iter().find(|line| line.reached_at() == host.reached_at());
             let destinations: Vec<&String> =
                 line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
-            let why = destinations.iter().filter_map(|way| left.remove(way)).collect::<Vec<_>>();
-            if matches.iter().any(|one| one.host == Some(*id)) {
+            let why = destinations.iter().filter_map(|login| unreported.remove(login)).collect::<Vec<_>>();
+            if matches.iter().any(|matched| matched.host == Some(*id)) {
                 continue;
             }
             let why = why.first().map_or("another host answers in its place", |why| why.as_str());
             // An unreachable host is skipped, unless the operator named it or no host was reached at all.
             self.findings.push(
-                if machines.is_empty() || destinations.iter().any(|way| named.contains(way)) {
+                if machines.is_empty() || destinations.iter().any(|login| named.contains(login)) {
                     Finding::problem("login", &host.name, why)
                 } else {
                     Finding::warning("login", &host.name, format!("{why}. This host is skipped"))
                 },
             );
         }
-        for (destination, why) in left.into_iter().filter(|(destination, _)| named.contains(destination)) {
+        for (destination, why) in
+            unreported.into_iter().filter(|(destination, _)| named.contains(destination))
+        {
             self.findings.push(Finding::problem("login", destination, why.clone()));
         }
         let all = || self.roster.hosts.iter().chain(self.roster.leaving.iter().map(|leaver| &leaver.entry));
@@ -318,8 +324,8 @@ impl Layout {
             return;
         }
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at()));
-        let member =
-            member.filter(|member| !self.roster.leaving.iter().any(|one| one.member == Some(member.id)));
+        let member = member
+            .filter(|member| !self.roster.leaving.iter().any(|matched| matched.member == Some(member.id)));
         let is_member = member.is_some();
         let has_started = member.is_some_and(|member| !member.name.is_empty());
         let is_reinstalled = !is_same
@@ -448,7 +454,8 @@ impl Layout {
         }
         let is_leaving =
             self.roster.leaving.iter().any(|leaver| machine.credentials.belong_to(&leaver.entry));
-        let is_revoked = machine.credentials.revocations().any(|one| self.store.has_revoked(&one));
+        let is_revoked =
+            machine.credentials.revocations().any(|revocation| self.store.has_revoked(&revocation));
         if relation == Relation::Removed && !is_leaving && (!is_revoked || member.is_some()) {
             let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
             self.retire(Entry { id: id.unwrap_or(earlier.id), keys, ..earlier });
@@ -458,14 +465,15 @@ impl Layout {
         self.roster.hosts.push(entry);
     }
 
-    fn choose_stores(&mut self, chosen: &[String], present: &[HostId]) -> Result<()> {
+    fn choose_stores(&mut self, chosen: &[String], existing_ids: &[HostId]) -> Result<()> {
         let mut hosts = self.roster.list();
         let target =
             |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
         if chosen.is_empty() {
             // A new host inherits the departing host's member.
-            let is_heir = |target: &Target| self.departing.is_some() && !present.contains(&target.id);
-            hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_heir));
+            let is_replacement =
+                |target: &Target| self.departing.is_some() && !existing_ids.contains(&target.id);
+            hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_replacement));
             hosts::choose_stores(&mut hosts, |host| target(host).is_some());
         }
         for name in chosen {
@@ -499,10 +507,10 @@ impl Layout {
             host.is_store &= !target(host).is_some_and(|target| target.gives_up_member);
         }
         hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(|target| !target.gives_up_member));
-        let mut enough = hosts.clone();
-        hosts::choose_stores(&mut enough, |_| true);
+        let mut with_enough_members = hosts.clone();
+        hosts::choose_stores(&mut with_enough_members, |_| true);
         ensure!(
-            enough == hosts,
+            with_enough_members == hosts,
             "--no-store: the store would have too few members. Add a host that can take one over"
         );
         for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
@@ -515,9 +523,9 @@ impl Layout {
     /// members keep the ids derived from their addresses, because an admin must be able to compute those
     /// without reaching all of them.
     fn randomize_sole_member_id(&mut self, seed: &[u8]) {
-        let mut founders = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
+        let mut initial_members = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
         if self.status == Status::Missing
-            && let (Some(entry), None) = (founders.next(), founders.next())
+            && let (Some(entry), None) = (initial_members.next(), initial_members.next())
             && let Some(target) = self.targets.iter_mut().find(|target| target.id == entry.id)
             && target.credentials.is_empty()
         {
@@ -546,11 +554,11 @@ fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
     if survey.has_quorum() {
         return Status::Working;
     }
-    let ours = matches.iter().filter(|one| {
-        one.machine.belongs_to_cluster || one.host.is_some() && one.relation == Relation::Blank
+    let ours = matches.iter().filter(|matched| {
+        matched.machine.belongs_to_cluster || matched.host.is_some() && matched.relation == Relation::Blank
     });
     let has_data = ours
-        .map(|one| &one.machine.inspected)
+        .map(|matched| &matched.machine.inspected)
         .any(|inspected| inspected.has_data() || inspected.runs("store"));
     // An unreachable member may have the only copy of the data.
     let mut members = roster.list().into_iter().chain(survey.host_lists().into_iter().flatten());

@@ -137,7 +137,7 @@ impl Work {
     pub(crate) fn describe(&self, restarts: bool) -> String {
         let sets = |wanted| self.store.iter().any(|(name, _)| *name == wanted);
         let parts = [
-            (self.backups, format!("a backup every day, in {}", rotation::FOLDER)),
+            (self.backups, format!("a backup every day, in {}", rotation::BACKUP_DIR)),
             (
                 sets(COMPACTION),
                 format!(
@@ -160,12 +160,12 @@ impl Work {
 pub(crate) fn check_metrics_ports(host: &Host, machine: &InspectedHost) -> Vec<Finding> {
     let name = &host.name;
     let ports = metrics_ports(host, machine);
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for (port, program) in &machine.facts.ports_in_use {
         if ports.iter().any(|ours| Port::Tcp(*ours) == *port)
             && !["store", "overlayd"].contains(&program.as_str())
         {
-            found.push(Finding::problem(
+            findings.push(Finding::problem(
                 "taken",
                 name,
                 format!("{program} uses port {port}, which the metrics need: stop that process"),
@@ -173,13 +173,13 @@ pub(crate) fn check_metrics_ports(host: &Host, machine: &InspectedHost) -> Vec<F
         }
     }
     if let Some(port) = custom_metrics_port(machine) {
-        found.push(Finding::warning(
+        findings.push(Finding::warning(
             "ports",
             name,
             format!("overlayd keeps its {HEALTH_PORT}={port}, and its {HEALTH_IP}"),
         ));
     }
-    found
+    findings
 }
 
 /// Returns the snippet to add to `prometheus.yml`. The alerts and the dashboard rely on these jobs and

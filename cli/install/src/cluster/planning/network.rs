@@ -26,12 +26,12 @@ pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
 }
 
 /// Plans the requested or unfinished network change, and records the tunnel's ports for each target.
-pub(crate) fn plan(layout: &mut Layout, wanted: Option<&NetworkOptions>) {
+pub(crate) fn plan(layout: &mut Layout, options: Option<&NetworkOptions>) {
     let stored = layout.store.network.clone();
-    let planned = match (wanted, &stored) {
-        (Some(wanted), Some(stored)) => change(layout, wanted, stored),
-        (Some(wanted), None) => {
-            wanted.new_config(wanted.network.unwrap_or(checks::placeholder_network()), None).map(|text| {
+    let planned = match (options, &stored) {
+        (Some(options), Some(stored)) => change(layout, options, stored),
+        (Some(options), None) => {
+            options.new_config(options.network.unwrap_or(checks::placeholder_network()), None).map(|text| {
                 layout.findings.extend(check_requirements(layout, None, &text));
                 None
             })
@@ -43,8 +43,9 @@ pub(crate) fn plan(layout: &mut Layout, wanted: Option<&NetworkOptions>) {
         Err(error) => layout.findings.push(Finding::problem("network", "every host", with_causes(&error))),
     }
     let ports_of = |text: &str| {
-        let udp =
-            |wrapping| if let Encapsulation::Udp(port) = wrapping { Some(Port::Udp(port)) } else { None };
+        let udp = |encapsulation| {
+            if let Encapsulation::Udp(port) = encapsulation { Some(Port::Udp(port)) } else { None }
+        };
         Some(
             NetworkConfig::parse(text)
                 .ok()?
@@ -57,35 +58,41 @@ pub(crate) fn plan(layout: &mut Layout, wanted: Option<&NetworkOptions>) {
     let text = layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref());
     let Some(ports) = text.and_then(|text| ports_of(text)) else { return };
     for target in &mut layout.targets {
-        let held = in_use(&target.machine).and_then(ports_of);
-        let is_new = layout.change.is_some() && held.is_some_and(|held| !ports.is_subset(&held));
+        let bound_ports = in_use(&target.machine).and_then(ports_of);
+        let is_new =
+            layout.change.is_some() && bound_ports.is_some_and(|bound_ports| !ports.is_subset(&bound_ports));
         target.machine.tunnel_ports = TunnelPorts { ports: ports.iter().copied().collect(), is_new };
     }
 }
 
-fn change(layout: &mut Layout, wanted: &NetworkOptions, stored: &str) -> Result<Option<Change>> {
+fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result<Option<Change>> {
     let before: Option<RollbackPoint> =
         layout.store.network_before.as_deref().and_then(|json| serde_json::from_str(json).ok());
-    if layout.status != Status::Working || *wanted == NetworkOptions::default() && before.is_none() {
+    if layout.status != Status::Working || *options == NetworkOptions::default() && before.is_none() {
         return Ok(None);
     }
-    let edited = wanted.applied_to(stored)?;
+    let edited = options.applied_to(stored)?;
     let text = if edited.changes.is_empty() { stored } else { &edited.text };
     let new = NetworkConfig::parse(text)?;
-    let others: Vec<&str> =
-        layout.targets.iter().filter_map(|it| in_use(&it.machine)).filter(|its| *its != text).collect();
+    let differing_configs: Vec<&str> = layout
+        .targets
+        .iter()
+        .filter_map(|it| in_use(&it.machine))
+        .filter(|running| *running != text)
+        .collect();
     // `--network` alone only identifies the cluster, and requests no change.
-    let is_requested = NetworkOptions { network: None, ..wanted.clone() } != NetworkOptions::default();
-    if text == stored && before.is_none() && (others.is_empty() || !is_requested) {
-        let found = if is_requested { check_requirements(layout, Some(text), text) } else { Vec::new() };
-        layout.findings.extend(found);
+    let is_requested = NetworkOptions { network: None, ..options.clone() } != NetworkOptions::default();
+    if text == stored && before.is_none() && (differing_configs.is_empty() || !is_requested) {
+        let findings = if is_requested { check_requirements(layout, Some(text), text) } else { Vec::new() };
+        layout.findings.extend(findings);
         return Ok(None);
     }
-    let working = before.as_ref().map(|it| it.config.as_str()).or(others.first().copied()).unwrap_or(stored);
+    let working =
+        before.as_ref().map(|it| it.config.as_str()).or(differing_configs.first().copied()).unwrap_or(stored);
     let old = NetworkConfig::parse(working).context("the hosts' network config cannot be read")?;
     let ends_encryption = old.backend.is_encrypted() && !new.backend.is_encrypted();
     ensure!(
-        !ends_encryption || wanted.encrypt.is_some() || before.is_some(),
+        !ends_encryption || options.encrypt.is_some() || before.is_some(),
         "the hosts encrypt their traffic, but the config in the store no longer enables encryption: add --encrypt or --no-encrypt"
     );
     let tunnel = |config: &NetworkConfig| {
@@ -96,10 +103,9 @@ fn change(layout: &mut Layout, wanted: &NetworkOptions, stored: &str) -> Result<
         stored: stored.to_owned(),
         wanted: text.to_owned(),
         working: working.to_owned(),
-        restarts_all_at_once: others
-            .iter()
-            .chain([&working])
-            .any(|its| NetworkConfig::parse(its).is_ok_and(|its| tunnel(&its) != tunnel(&new))),
+        restarts_all_at_once: differing_configs.iter().chain([&working]).any(|running| {
+            NetworkConfig::parse(running).is_ok_and(|running| tunnel(&running) != tunnel(&new))
+        }),
         affects_containers: differences.restarts_containers,
         lines: differences.changes,
         added_ipv6: new.ipv6.map(|(network, _)| network).filter(|_| old.ipv6.is_none()),
@@ -107,9 +113,10 @@ fn change(layout: &mut Layout, wanted: &NetworkOptions, stored: &str) -> Result<
         isolation: (new.is_isolated && !old.is_isolated).then(Vec::new),
         before: before.clone(),
     };
-    let found =
-        [check_requirements(layout, Some(&change.working), text), blockers(layout, &change, wanted)].concat();
-    layout.findings.extend(found);
+    let findings =
+        [check_requirements(layout, Some(&change.working), text), blockers(layout, &change, options)]
+            .concat();
+    layout.findings.extend(findings);
     Ok(Some(change))
 }
 
@@ -125,28 +132,30 @@ fn check_requirements(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Find
     };
     let had = old.map_or([false; 2], needs);
     let needed = needs(new);
-    let hosts_to_check = |at: usize| {
+    let hosts_to_check = |requirement: usize| {
         let mut hosts = layout.machines();
-        hosts.retain(|(_, machine)| needed[at] && !(had[at] && machine.runs("overlayd")));
+        hosts.retain(|(_, machine)| needed[requirement] && !(had[requirement] && machine.runs("overlayd")));
         hosts
     };
     [checks::encryption(&hosts_to_check(0)), checks::ipv6(&hosts_to_check(1))].concat()
 }
 
-fn blockers(layout: &Layout, change: &Change, wanted: &NetworkOptions) -> Vec<Finding> {
-    let mut found = Vec::new();
+fn blockers(layout: &Layout, change: &Change, options: &NetworkOptions) -> Vec<Finding> {
+    let mut findings = Vec::new();
     for entry in layout.roster.hosts.iter().filter(|entry| layout.target(entry.id).is_none()) {
         let text = "it is unreachable, so it would keep the old network until its overlayd restarts. If it is off, add --ignore login";
-        found.push(Finding::problem("login", &entry.host.name, text));
+        findings.push(Finding::problem("login", &entry.host.name, text));
     }
     for (host, machine) in layout.machines() {
         if machine.facts.weft.backup_timer.is_none() && !machine.needs_binaries() {
             let text = "its binaries cannot roll back a network change: run `cli cluster upgrade` first";
-            found.push(Finding::problem("version", &host.name, text));
+            findings.push(Finding::problem("version", &host.name, text));
         }
-        let own = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
-        if wanted.datapath.is_some() && own.is_some_and(|own| !own.is_empty()) {
-            found.push(Finding::warning(
+        let host_datapath =
+            files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
+        if options.datapath.is_some() && host_datapath.is_some_and(|host_datapath| !host_datapath.is_empty())
+        {
+            findings.push(Finding::warning(
                 "network",
                 &host.name,
                 format!("it keeps the FLANNELD_DATAPATH of its {}", files::OVERLAYD_ENV),
@@ -156,10 +165,10 @@ fn blockers(layout: &Layout, change: &Change, wanted: &NetworkOptions) -> Vec<Fi
             && let (Setup::DropIns(_), Setup::Impossible(why)) =
                 (Setup::determine(docker, ""), Setup::determine(docker, "FLANNEL_IPV6_SUBNET=new"))
         {
-            found.push(Finding::problem("docker", &host.name, why));
+            findings.push(Finding::problem("docker", &host.name, why));
         }
     }
-    found
+    findings
 }
 
 /// Warns of an unfinished network change, and of hosts whose running config differs from the stored one. `up`
@@ -176,7 +185,8 @@ pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
         )];
     }
     let text = "its overlayd runs with a different network config from the one in the store: `cli overlay config` shows the stored config, and a restart applies it";
-    let differs = |machine| in_use(machine).is_some_and(|its| Some(its) != layout.store.network.as_deref());
+    let differs =
+        |machine| in_use(machine).is_some_and(|running| Some(running) != layout.store.network.as_deref());
     let hosts = layout.machines().into_iter().filter(|(_, machine)| differs(*machine));
     hosts.map(|(host, _)| Finding::warning("network", &host.name, text)).collect()
 }
@@ -218,15 +228,15 @@ impl MeshReport {
 
     /// Returns the overall result for the paths that `is_relevant` selects.
     pub(crate) fn verdict(&self, is_relevant: impl Fn(Path) -> bool) -> Verdict {
-        let found = || {
+        let statuses = || {
             self.paths
                 .iter()
                 .filter(|path| is_relevant((path.from, path.to)))
                 .map(|path| path.status.as_str())
         };
-        if found().any(|status| ["unreachable", "not probed"].contains(&status)) {
+        if statuses().any(|status| ["unreachable", "not probed"].contains(&status)) {
             Verdict::Broken
-        } else if self.paths.is_empty() || found().any(|status| status != "reached") {
+        } else if self.paths.is_empty() || statuses().any(|status| status != "reached") {
             Verdict::NotTested
         } else {
             Verdict::Works

@@ -65,20 +65,20 @@ pub(crate) fn assign_firewall_rules(
     metrics: bool,
 ) -> Vec<Finding> {
     let added = layout.change.as_ref().and_then(|change| change.added_ipv6);
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for Target { host, machine, work, .. } in
         layout.targets.iter_mut().filter(|_| layout.status != Status::Stopped)
     {
         let Some(firewall) = machine.facts.firewall else { continue };
         let opened = &machine.facts.opened;
-        let mut more = Vec::from_iter(added.map(AllowRule::Network));
+        let mut extra_rules = Vec::from_iter(added.map(AllowRule::Network));
         // The port of a running tunnel cannot be probed. If an earlier command opened a tunnel port here,
         // open the configured ports too.
-        if opened.iter().any(|opening| matches!(opening, AllowRule::Port(Port::Udp(_)))) {
-            more.extend(machine.tunnel_ports.ports.iter().copied().map(AllowRule::Port));
+        if opened.iter().any(|rule| matches!(rule, AllowRule::Port(Port::Udp(_)))) {
+            extra_rules.extend(machine.tunnel_ports.ports.iter().copied().map(AllowRule::Port));
         }
         if metrics || work.maintenance.enables_metrics {
-            more.extend(
+            extra_rules.extend(
                 maintenance::metrics_ports(host, machine)
                     .into_iter()
                     .map(|port| AllowRule::Port(Port::Tcp(port))),
@@ -87,20 +87,20 @@ pub(crate) fn assign_firewall_rules(
         if machine.firewall_to_open.is_some() {
             work.firewall_rules = ports::allow_rules(&ports::required(host, machine), networks);
         }
-        more.retain(|opening| !opened.contains(opening) && !work.firewall_rules.contains(opening));
+        extra_rules.retain(|rule| !opened.contains(rule) && !work.firewall_rules.contains(rule));
         if may_open {
             // Open the cluster's standard ports last, so that a successful probe of them implies that all
             // rules are in place.
-            work.firewall_rules.splice(..0, more);
-        } else if !more.is_empty() {
+            work.firewall_rules.splice(..0, extra_rules);
+        } else if !extra_rules.is_empty() {
             let text = format!(
                 "its firewall may block traffic. Add --open-ports, or run there: {}",
-                ports::allow_command(firewall, &more)
+                ports::allow_command(firewall, &extra_rules)
             );
-            found.push(Finding::warning("ports", &host.name, text));
+            findings.push(Finding::warning("ports", &host.name, text));
         }
     }
-    found
+    findings
 }
 
 /// Returns the container networks: `ipv4`, followed by the stored or requested IPv6 network.
@@ -118,7 +118,7 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
         .as_ref()
         .is_some_and(|change| change.affects_containers && change.wanted != change.stored);
     let is_resumed = layout.change.as_ref().is_some_and(|change| change.affects_containers);
-    let mut found = Vec::new();
+    let mut findings = Vec::new();
     for Target { host, machine, work, .. } in
         layout.targets.iter_mut().filter(|_| layout.status == Status::Working)
     {
@@ -128,28 +128,29 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
             continue;
         };
         let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
-        let is_late = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
-        let is_behind = is_changing || is_late || lacks_ipv6 || dockerd::has_stale_mtu(docker, subnet_env);
-        if !is_behind || !matches!(Setup::determine(docker, subnet_env), Setup::DropIns(_)) {
+        let has_old_config = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
+        let needs_restart =
+            is_changing || has_old_config || lacks_ipv6 || dockerd::has_stale_mtu(docker, subnet_env);
+        if !needs_restart || !matches!(Setup::determine(docker, subnet_env), Setup::DropIns(_)) {
             continue;
         }
         if may_stop || docker.containers.is_empty() || lacks_ipv6 && wants_ipv6 {
             work.docker.add_restart(docker, subnet_env);
         } else {
-            let lack = if lacks_ipv6 { "get IPv6" } else { "work with their old MTU, and get the new one" };
+            let effect = if lacks_ipv6 { "get IPv6" } else { "work with their old MTU, and get the new one" };
             let text = format!(
-                "its containers {lack} when Docker restarts, which stops them: cli cluster up --restart-docker"
+                "its containers {effect} when Docker restarts, which stops them: cli cluster up --restart-docker"
             );
-            found.push(Finding::warning("docker", &host.name, text));
+            findings.push(Finding::warning("docker", &host.name, text));
         }
     }
-    found
+    findings
 }
 
 fn missing_certificates(Target { id, host, machine, credentials, .. }: &Target) -> Vec<&'static str> {
-    let lacks =
+    let is_missing =
         |name: &&str| !credentials.is_reusable(name, *id, host.is_store) || machine.file(files::CA).is_none();
-    files::certificates_of(host).iter().copied().filter(lacks).collect()
+    files::certificates_of(host).iter().copied().filter(is_missing).collect()
 }
 
 /// Returns a host's work while the store has no quorum. Only existing members are started, because new ones
@@ -166,7 +167,7 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
     let agreeing =
         layout.targets.iter().filter(|other| initial_members_of(&other.machine) == initial_members).count();
     let may_bootstrap =
-        !layout.has_worked() && !initial_members.is_empty() && 2 * agreeing > initial_members.len();
+        !layout.has_had_quorum() && !initial_members.is_empty() && 2 * agreeing > initial_members.len();
     if !machine.has_data() && !may_bootstrap {
         return Work::default();
     }
@@ -187,9 +188,9 @@ pub(crate) fn is_overprivileged(layout: &Layout, Target { host, machine, credent
     let setting =
         |name| machine.file(files::OVERLAYD_ENV).and_then(|settings| files::variable(settings, name));
     // The store restricts worker certificates to the v3 keys under the default network prefix.
-    let is_usual = !layout.store.is_network_v2
+    let uses_default_keys = !layout.store.is_network_v2
         && setting("FLANNELD_ETCD_PREFIX").is_none_or(|prefix| prefix == hosts::NETWORK_PREFIX);
-    !host.is_store && !credentials.is_restricted() && is_usual
+    !host.is_store && !credentials.is_restricted() && uses_default_keys
 }
 
 /// Returns the work that brings a host to its desired state, when the store has a quorum or does not exist
@@ -203,12 +204,12 @@ fn completion_work(
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
     // A host whose setup is unfinished has an empty host list, and counts as joining.
-    let is_offered =
+    let gets_features =
         include_existing_hosts || hosts::parse_lenient(machine.facts.weft.file(files::HOSTS)).is_empty();
-    let scope = if is_offered { scope } else { scope.without_new_features(machine) };
+    let scope = if gets_features { scope } else { scope.without_new_features(machine) };
     let restrict = restrict_workers
         && is_overprivileged(layout, target)
-        && (can_revoke && is_offered || !credentials.has("overlay"));
+        && (can_revoke && gets_features || !credentials.has("overlay"));
     let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
     let has_old_keys = if restrict {
         !keys.is_empty()
@@ -219,10 +220,10 @@ fn completion_work(
 
     let is_leaving = |id| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(id));
     let member = member_on(machine, Some(host), &layout.store).filter(|member| !is_leaving(member.id));
-    let runs = machine.runs("store");
+    let is_running = machine.runs("store");
     // A member without a name has never started, so data on its host may be an earlier member's.
     let is_member = match member {
-        Some(member) => member.is_serving || machine.has_data() && (runs || !member.name.is_empty()),
+        Some(member) => member.is_serving || machine.has_data() && (is_running || !member.name.is_empty()),
         None => false,
     };
     let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
@@ -230,7 +231,7 @@ fn completion_work(
     let is_joining =
         !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
     let options = MaintenanceOptions {
-        backups: backups && (is_offered || !is_member),
+        backups: backups && (gets_features || !is_member),
         // Enabling compaction restarts the member, which could lose quorum unless all members are healthy.
         compaction: include_existing_hosts
             && is_member
@@ -252,7 +253,7 @@ fn completion_work(
             && !host.is_store
             && credentials.has("server")
             && (member.is_none() || target.gives_up_member),
-        start_store: host.is_store && is_member && !runs,
+        start_store: host.is_store && is_member && !is_running,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
             || dns.serve
@@ -333,7 +334,7 @@ fn summary(
         ),
         (work.revoke_old_keys, "revoke its old key".to_owned()),
         (work.start_overlayd, format!("containers in {network}")),
-        (work.dns.is_due() && !work.install, work.dns.describe().to_owned()),
+        (work.dns.is_pending() && !work.install, work.dns.describe().to_owned()),
     ];
     let mut parts: Vec<String> =
         steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
@@ -386,8 +387,8 @@ pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     }
     let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for Target { host: Host { name, .. }, renamed_from, .. } in &layout.targets {
-        if let Some(before) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
-            let _ = writeln!(text, "  rename {before} to {name}");
+        if let Some(old_name) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
+            let _ = writeln!(text, "  rename {old_name} to {name}");
         }
     }
     let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));

@@ -47,11 +47,11 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
         blocked.entry((reached.target.address, reached.target.port)).or_default().push(from);
     }
     // Ports of one host that are blocked for the same senders share a finding.
-    let mut together: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
+    let mut grouped: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
     for ((address, port), from) in blocked {
-        together.entry((address, from)).or_default().push(port);
+        grouped.entry((address, from)).or_default().push(port);
     }
-    let found = together.into_iter().filter_map(|((address, from), ports)| {
+    let found = grouped.into_iter().filter_map(|((address, from), ports)| {
         let (host, inspected) = hosts.iter().find(|(host, _)| host.reached_at() == address)?;
         let name = &host.name;
         if from == [name.as_str()] {
@@ -62,7 +62,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
             return Some(Finding::problem("ports", name, text));
         }
         let them = if ports.len() == 1 { "it" } else { "them" };
-        let open = match inspected.facts.firewall.filter(|_| inspected.firewall_to_open.is_none()) {
+        let fix = match inspected.facts.firewall.filter(|_| inspected.firewall_to_open.is_none()) {
             Some(firewall) => {
                 let command = allow_command(firewall, &allow_rules(&ports, &[]));
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
@@ -71,7 +71,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
                 format!("Open {them} in the firewall of {name}, and in whatever is between the hosts")
             }
         };
-        let text = format!("{} of {address} cannot be reached from {}. {open}", list(&ports), from.join(", "));
+        let text = format!("{} of {address} cannot be reached from {}. {fix}", list(&ports), from.join(", "));
         Some(Finding::problem("ports", name, text))
     });
     let small_mtu = path_mtu(probes).map(|mtu| {
@@ -98,8 +98,8 @@ fn mtu_black_holes(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) ->
         .max_by_key(|(host, _)| pairs.iter().filter(|pair| pair.contains(&host.name.as_str())).count())
         .filter(|_| !pairs.is_empty())
     {
-        let its = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
-        let others: BTreeSet<&str> = its.flatten().filter(|other| other != name).collect();
+        let affected_pairs = pairs.extract_if(.., |pair| pair.contains(&name.as_str()));
+        let others: BTreeSet<&str> = affected_pairs.flatten().filter(|other| other != name).collect();
         let device = inspected.facts.addresses.iter().find(|known| known.ip == *address);
         let text = format!(
             "large packets between it and {} are silently dropped, so connections to the store would hang. Run this on {name}, and persist it in its network settings: ip link set {} mtu {mtu}",
@@ -129,39 +129,42 @@ pub(crate) fn allow_rules(ports: &[Port], networks: &[Subnet]) -> Vec<AllowRule>
 
 /// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. No argument
 /// contains a space.
-pub fn commands(firewall: Firewall, opening: AllowRule, is_open: bool) -> Vec<String> {
+pub fn commands(firewall: Firewall, rule: AllowRule, is_open: bool) -> Vec<String> {
     let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
     // Change both the permanent and the runtime config. A reload would drop runtime changes made by others.
-    let twice = |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
-    match (firewall, opening) {
+    let permanent_and_runtime =
+        |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
+    match (firewall, rule) {
         (Firewall::Ufw, AllowRule::Port(port)) => vec![format!("{ufw} {port}")],
         // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
         (Firewall::Ufw, AllowRule::Network(it)) => {
             vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
         }
-        (Firewall::Firewalld, AllowRule::Port(port)) => twice(format!("--{change}-port={port}")),
+        (Firewall::Firewalld, AllowRule::Port(port)) => {
+            permanent_and_runtime(format!("--{change}-port={port}"))
+        }
         // Without this rule, firewalld would reject container traffic.
         (Firewall::Firewalld, AllowRule::Network(it)) => {
-            twice(format!("--zone=trusted --{change}-source={it}"))
+            permanent_and_runtime(format!("--zone=trusted --{change}-source={it}"))
         }
     }
 }
 
 /// Returns one shell command line that adds these rules, for the operator to run.
-pub(crate) fn allow_command(firewall: Firewall, openings: &[AllowRule]) -> String {
-    let commands = openings.iter().flat_map(|it| commands(firewall, *it, true));
+pub(crate) fn allow_command(firewall: Firewall, rules: &[AllowRule]) -> String {
+    let commands = rules.iter().flat_map(|it| commands(firewall, *it, true));
     commands.collect::<Vec<_>>().join(" && ")
 }
 
 /// Describes these firewall rules for the printed plan.
-pub(crate) fn describe_rules(firewall: Firewall, openings: &[AllowRule]) -> String {
-    let port = |opening: &AllowRule| if let AllowRule::Port(port) = opening { Some(*port) } else { None };
-    let ports: Vec<Port> = openings.iter().filter_map(port).collect();
+pub(crate) fn describe_rules(firewall: Firewall, rules: &[AllowRule]) -> String {
+    let port = |rule: &AllowRule| if let AllowRule::Port(port) = rule { Some(*port) } else { None };
+    let ports: Vec<Port> = rules.iter().filter_map(port).collect();
     let (name, network) = match firewall {
         Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
         Firewall::Firewalld => (
             "firewalld",
-            (ports.len() < openings.len()).then_some("put the containers' addresses into the trusted zone"),
+            (ports.len() < rules.len()).then_some("put the containers' addresses into the trusted zone"),
         ),
     };
     let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for all sources", list(&ports)));
@@ -185,7 +188,7 @@ mod tests {
         let mut inspected = InspectedHost::default();
         inspected.facts.firewall = Some(Firewall::Ufw);
         // Each case is the sender, the port, whether the probe arrives, and the path MTU if it is reduced.
-        let sent = [
+        let probes = [
             ("web2", Port::Udp(8472), false, None),
             ("web3", Port::Udp(8472), false, None),
             ("web2", Port::Tcp(2379), true, None),
@@ -197,7 +200,7 @@ mod tests {
             from: from.to_owned(),
             reached: Reachability { target: ProbeTarget { address, port }, arrives, longest, hangs: false },
         });
-        let found = findings(&[(&host, &inspected)], &sent);
+        let found = findings(&[(&host, &inspected)], &probes);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
         assert_eq!(found[0].host, "web1");
         assert_eq!(
@@ -205,10 +208,10 @@ mod tests {
             "2380/tcp, 8472/udp of 10.0.0.1 cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
              ufw allow 2380/tcp && ufw allow 8472/udp"
         );
-        assert_eq!((path_mtu(&sent), path_mtu(&sent[..3])), (Some(1400), None));
+        assert_eq!((path_mtu(&probes), path_mtu(&probes[..3])), (Some(1400), None));
         // Once the ports have been opened in ufw, the advice no longer suggests that.
         inspected.firewall_to_open = inspected.facts.firewall;
-        assert!(findings(&[(&host, &inspected)], &sent)[0].text.ends_with("whatever is between the hosts"));
+        assert!(findings(&[(&host, &inspected)], &probes)[0].text.ends_with("whatever is between the hosts"));
     }
 
     #[test]
@@ -223,7 +226,7 @@ mod tests {
                 is_store: true,
             }
         });
-        let sent = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
+        let probes = [(0, 1), (1, 0), (2, 1), (1, 2)].map(|(from, to): (usize, usize)| {
             let target = ProbeTarget { address: hosts[to].address, port: Port::Tcp(2380) };
             ProbeResult {
                 from: hosts[from].name.clone(),
@@ -231,7 +234,7 @@ mod tests {
             }
         });
         let inspected = InspectedHost::default();
-        let found = findings(&hosts.each_ref().map(|host| (host, &inspected)), &sent);
+        let found = findings(&hosts.each_ref().map(|host| (host, &inspected)), &probes);
         assert_eq!(
             found.iter().map(|finding| (finding.host.as_str(), finding.is_problem)).collect::<Vec<_>>(),
             [("web2", true)]

@@ -196,9 +196,11 @@ impl Survey {
         };
         let mut candidates: Vec<Host> = if lists.is_empty() {
             // Until an initial member has started, the operator may still choose different ones.
-            let founders =
-                self.machines.iter().filter(|one| one.inspected.has_data() || self.listed.is_empty());
-            self.listed.iter().cloned().chain(founders.flat_map(Machine::initial_members)).collect()
+            let bootstrap_machines = self
+                .machines
+                .iter()
+                .filter(|candidate| candidate.inspected.has_data() || self.listed.is_empty());
+            self.listed.iter().cloned().chain(bootstrap_machines.flat_map(Machine::initial_members)).collect()
         } else {
             // A host that was down for a while may still list hosts that are gone, so the majority decides.
             let is_in_most = |host: &Host| {
@@ -217,18 +219,22 @@ impl Survey {
         }
         let ours = || self.machines.iter().filter(|machine| machine.belongs_to_cluster);
         // Only release 0.1.0 generated a certificate revocation list (CRL).
-        let is_from_earlier_release =
-            ours().any(|one| one.credentials.lacks_id() || one.inspected.file(files::CRL).is_some());
-        let has_only_founders = |entries: &[Entry]| {
-            ours().filter_map(|one| one.credentials.id()).all(|id| entries.iter().any(|entry| entry.id == id))
+        let is_from_earlier_release = ours().any(|candidate| {
+            candidate.credentials.lacks_id() || candidate.inspected.file(files::CRL).is_some()
+        });
+        let has_only_initial_hosts = |entries: &[Entry]| {
+            ours()
+                .filter_map(|candidate| candidate.credentials.id())
+                .all(|id| entries.iter().any(|entry| entry.id == id))
         };
         let mut entries: Vec<Entry> = list.into_iter().map(Entry::founding).collect();
-        let has_unknown_keys = is_from_earlier_release || !lists.is_empty() && !has_only_founders(&entries);
+        let has_unknown_keys =
+            is_from_earlier_release || !lists.is_empty() && !has_only_initial_hosts(&entries);
         for entry in &mut entries {
             entry.has_unknown_keys = has_unknown_keys;
             let id = ours()
-                .find(|one| has_host_address(&one.inspected, &entry.host))
-                .and_then(|one| one.credentials.id());
+                .find(|candidate| has_host_address(&candidate.inspected, &entry.host))
+                .and_then(|candidate| candidate.credentials.id());
             entry.id = id.unwrap_or(entry.id);
         }
         // A cloned machine has the id of its original, and needs one of its own.
@@ -242,62 +248,73 @@ impl Survey {
 
     /// Matches each machine to a host of this roster: by its certificates, or else by its address.
     pub(crate) fn recognize(&self, roster: &Roster) -> Vec<Match> {
-        let mut all: Vec<Match> =
+        let mut matches: Vec<Match> =
             self.machines.iter().map(|machine| self.classify(machine, roster)).collect();
-        let is_free = |all: &[Match], entry: &Entry| all.iter().all(|other| other.host != Some(entry.id));
+        let is_free =
+            |matches: &[Match], entry: &Entry| matches.iter().all(|other| other.host != Some(entry.id));
         // Match the machines that have a host's certificates, but another address.
-        for at in 0..all.len() {
-            if all[at].relation == Relation::Known && all[at].host.is_none() {
-                let credentials = &all[at].machine.credentials;
-                let host =
-                    roster.hosts.iter().find(|entry| credentials.belong_to(entry) && is_free(&all, entry));
-                all[at].host = host.map(|entry| entry.id);
-                all[at].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
+        for index in 0..matches.len() {
+            if matches[index].relation == Relation::Known && matches[index].host.is_none() {
+                let credentials = &matches[index].machine.credentials;
+                let host = roster
+                    .hosts
+                    .iter()
+                    .find(|entry| credentials.belong_to(entry) && is_free(&matches, entry));
+                matches[index].host = host.map(|entry| entry.id);
+                matches[index].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
             }
         }
         // Match the machines that have a host's address, but not its certificates.
-        for at in 0..all.len() {
-            let Match { machine: Machine { inspected, .. }, relation, host: None } = &all[at] else {
+        for index in 0..matches.len() {
+            let Match { machine: Machine { inspected, .. }, relation, host: None } = &matches[index] else {
                 continue;
             };
-            let is_its_place = |host: &Host| {
+            let is_at_address = |host: &Host| {
                 has_host_address(inspected, host)
                     || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
             };
-            let host = roster.hosts.iter().find(|entry| is_its_place(&entry.host) && is_free(&all, entry));
+            let host =
+                roster.hosts.iter().find(|entry| is_at_address(&entry.host) && is_free(&matches, entry));
             if host.is_some() && *relation == Relation::Unlisted {
-                all[at].relation = Relation::Known;
+                matches[index].relation = Relation::Known;
             }
-            all[at].host = host.map(|entry| entry.id);
+            matches[index].host = host.map(|entry| entry.id);
         }
         // Two machines match one host: they are behind one NAT, or are one machine under two destinations.
-        for at in 0..all.len() {
-            if all[at].host.is_some() && all[..at].iter().any(|other| other.host == all[at].host) {
-                all[at].host = None;
-                all[at].relation = Relation::Copy;
+        for index in 0..matches.len() {
+            if matches[index].host.is_some()
+                && matches[..index].iter().any(|other| other.host == matches[index].host)
+            {
+                matches[index].host = None;
+                matches[index].relation = Relation::Copy;
             }
         }
-        all
+        matches
     }
 
     /// Classifies a machine by its own certificates and addresses, without regard to the other machines.
     fn classify(&self, machine: &Machine, roster: &Roster) -> Match {
         let Machine { inspected, credentials, .. } = machine;
         let store = self.store.as_ref();
-        let its_own = |entry: &&Entry| credentials.belong_to(entry);
-        let at_home =
-            roster.hosts.iter().filter(its_own).find(|entry| has_host_address(inspected, &entry.host));
+        let has_certificates = |entry: &&Entry| credentials.belong_to(entry);
+        let exact_match = roster
+            .hosts
+            .iter()
+            .filter(has_certificates)
+            .find(|entry| has_host_address(inspected, &entry.host));
         let relation = if credentials.is_empty()
             || inspected.file(files::HOSTS).is_none() && !credentials.is_trusted()
         {
             Relation::Blank
-        } else if store.is_some_and(|store| credentials.revocations().any(|one| store.has_revoked(&one))) {
+        } else if store
+            .is_some_and(|store| credentials.revocations().any(|revocation| store.has_revoked(&revocation)))
+        {
             Relation::Removed
-        } else if at_home.is_some() {
+        } else if exact_match.is_some() {
             Relation::Known
         } else if roster.leaving.iter().any(|leaver| credentials.belong_to(&leaver.entry)) {
             Relation::Removed
-        } else if roster.hosts.iter().any(|entry| its_own(&entry)) {
+        } else if roster.hosts.iter().any(|entry| has_certificates(&entry)) {
             Relation::Known
         } else if credentials.is_trusted() {
             Relation::Unlisted
@@ -307,7 +324,7 @@ impl Survey {
         Match {
             machine: machine.clone(),
             relation,
-            host: at_home.filter(|_| relation == Relation::Known).map(|entry| entry.id),
+            host: exact_match.filter(|_| relation == Relation::Known).map(|entry| entry.id),
         }
     }
 }

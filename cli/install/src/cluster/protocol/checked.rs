@@ -23,8 +23,13 @@ fn is_plain(c: char) -> bool {
 /// Sanitizes `text` into a single word that a shell treats literally, and that no program can mistake for an
 /// option or a path.
 fn to_word(text: &str) -> String {
-    let fits = |at: usize, c: char| if at == 0 { c.is_ascii_alphanumeric() } else { is_plain(c) || c == '@' };
-    text.chars().take(MAX_WORD).enumerate().map(|(at, c)| if fits(at, c) { c } else { '_' }).collect()
+    let is_allowed =
+        |index: usize, c: char| if index == 0 { c.is_ascii_alphanumeric() } else { is_plain(c) || c == '@' };
+    text.chars()
+        .take(MAX_WORD)
+        .enumerate()
+        .map(|(index, c)| if is_allowed(index, c) { c } else { '_' })
+        .collect()
 }
 
 /// Deserializes a host name. An invalid one is refused rather than repaired, because it goes into certificates and settings.

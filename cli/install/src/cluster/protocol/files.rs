@@ -106,7 +106,7 @@ pub fn certificate(name: &str) -> [String; 2] {
 
 /// Returns the path and contents of each packaged file other than the binaries, for this version of systemd.
 pub(crate) fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
-    let [store, overlayd, filter, names, reader] = if systemd < MIN_SYSTEMD_VERSION {
+    let [store, overlayd, filter, dns, container_list] = if systemd < MIN_SYSTEMD_VERSION {
         [
             include_str!("../../../../../packaging/older-systemd/store.service"),
             include_str!("../../../../../packaging/older-systemd/overlayd.service"),
@@ -124,7 +124,7 @@ pub(crate) fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
         ]
     };
     vec![
-        ("/usr/lib/systemd/system/overlayd-names.service", names),
+        ("/usr/lib/systemd/system/overlayd-names.service", dns),
         ("/usr/lib/systemd/system/store.service", store),
         ("/usr/lib/systemd/system/overlayd.service", overlayd),
         ("/usr/lib/systemd/system/overlayd-filter.service", filter),
@@ -132,7 +132,7 @@ pub(crate) fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
             "/usr/lib/systemd/system/overlayd-cni.service",
             include_str!("../../../../../packaging/overlayd-cni.service"),
         ),
-        ("/usr/lib/systemd/system/weft-containers.service", reader),
+        ("/usr/lib/systemd/system/weft-containers.service", container_list),
         (
             "/usr/lib/systemd/system/weft-network.service",
             include_str!("../../../../../packaging/weft-network.service"),
@@ -229,7 +229,7 @@ pub(crate) fn store_settings(
     host: &Host,
     name: &str,
     cluster: &str,
-    is_new: bool,
+    is_new_cluster: bool,
 ) -> Vec<(&'static str, String)> {
     vec![
         ("ETCD_NAME", name.to_owned()),
@@ -238,7 +238,7 @@ pub(crate) fn store_settings(
         ("ETCD_LISTEN_CLIENT_URLS", client_url(host.address)),
         ("ETCD_ADVERTISE_CLIENT_URLS", client_url(host.reached_at())),
         ("ETCD_INITIAL_CLUSTER", cluster.to_owned()),
-        ("ETCD_INITIAL_CLUSTER_STATE", if is_new { "new" } else { "existing" }.to_owned()),
+        ("ETCD_INITIAL_CLUSTER_STATE", if is_new_cluster { "new" } else { "existing" }.to_owned()),
     ]
 }
 
@@ -284,7 +284,7 @@ pub fn cli_settings(endpoints: String) -> [(&'static str, String); 4] {
 
 /// Sets these variables in a file of `NAME=value` lines, each after `prefix`. All other lines are kept.
 pub fn with_variables(text: &str, prefix: &str, variables: &[(&str, String)]) -> String {
-    let name_of = |line: &str| {
+    let variable_index = |line: &str| {
         let line = line.trim_start().trim_start_matches('#').trim_start();
         let name = line.strip_prefix("export ").unwrap_or(line).split_once('=')?.0.trim();
         variables.iter().position(|(known, _)| *known == name)
@@ -292,7 +292,7 @@ pub fn with_variables(text: &str, prefix: &str, variables: &[(&str, String)]) ->
     let mut missing: Vec<bool> = vec![true; variables.len()];
     let mut lines = Vec::new();
     for line in text.lines() {
-        match name_of(line) {
+        match variable_index(line) {
             // Drop a second line with the same name, which would override the first.
             Some(at) if !missing[at] => {}
             Some(at) => {

@@ -28,18 +28,18 @@ pub(crate) struct Binaries(Vec<Release>);
 impl Binaries {
     /// Finds the binaries in these directories. If none is given, uses the running binary and the others in
     /// its directory.
-    pub(crate) fn find(folders: &[PathBuf]) -> Result<Self> {
-        if folders.is_empty() {
+    pub(crate) fn find(dirs: &[PathBuf]) -> Result<Self> {
+        if dirs.is_empty() {
             let cli = env::current_exe()?;
-            let folder = cli.parent().context("cannot determine the directory of this binary")?.to_owned();
-            return Ok(Self(vec![Release::new(&folder, cli)?]));
+            let dir = cli.parent().context("cannot determine the directory of this binary")?.to_owned();
+            return Ok(Self(vec![Release::new(&dir, cli)?]));
         }
-        let release = |folder: &PathBuf| {
-            let names = ["cli", "weft-cli"].map(|name| folder.join(name));
+        let release = |dir: &PathBuf| {
+            let names = ["cli", "weft-cli"].map(|name| dir.join(name));
             let cli = names.iter().find(|path| path.exists()).unwrap_or(&names[0]);
-            Release::new(folder, cli.clone())
+            Release::new(dir, cli.clone())
         };
-        folders.iter().map(release).collect::<Result<_>>().map(Self)
+        dirs.iter().map(release).collect::<Result<_>>().map(Self)
     }
 
     /// Returns the binaries of the first architecture, for hosts that cannot be inspected.
@@ -51,18 +51,18 @@ impl Binaries {
     pub(crate) fn for_machine(&self, machine: &str) -> Result<&Release> {
         let found = self.0.iter().find(|release| release.machine == machine);
         found.with_context(|| {
-            let present: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
+            let available: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
             format!(
                 "its CPU architecture is {machine}, but these binaries are for {}: build others with `packaging/build {machine}`, and pass their directory with --binaries",
-                present.join(", ")
+                available.join(", ")
             )
         })
     }
 }
 
 impl Release {
-    fn new(folder: &Path, cli: PathBuf) -> Result<Self> {
-        let paths = [folder.join("store"), folder.join("overlayd"), cli];
+    fn new(dir: &Path, cli: PathBuf) -> Result<Self> {
+        let paths = [dir.join("store"), dir.join("overlayd"), cli];
         let mut sums = [const { String::new() }; 3];
         for (path, sum) in paths.iter().zip(&mut sums) {
             *sum = files::sha256(path).map_err(|error| {
@@ -70,9 +70,9 @@ impl Release {
                 anyhow!("{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo build` and `cargo install` build them")
             })?;
         }
-        let head = std::fs::read(&paths[2])?;
+        let elf = std::fs::read(&paths[2])?;
         // The values are `EM_X86_64` and `EM_AARCH64`, in little-endian order.
-        let machine = match head.get(ELF_MACHINE) {
+        let machine = match elf.get(ELF_MACHINE) {
             Some([62, 0]) => "x86_64",
             Some([183, 0]) => "aarch64",
             _ => bail!("{}: not a binary for x86_64 or aarch64", paths[2].display()),
@@ -94,8 +94,8 @@ pub(crate) mod tests {
     use super::*;
 
     /// Creates fake binaries: scripts that delete themselves, as `cli host` does, and print their arguments.
-    pub(crate) fn scripts(folder: &Path) -> Release {
-        let paths = ["store", "overlayd", "cli"].map(|name| folder.join(name));
+    pub(crate) fn fake_binaries(dir: &Path) -> Release {
+        let paths = ["store", "overlayd", "cli"].map(|name| dir.join(name));
         for path in &paths {
             std::fs::write(path, "#!/bin/sh\nrm \"$0\"\necho \"$@\"\nexit\n").unwrap();
         }
@@ -104,24 +104,24 @@ pub(crate) mod tests {
 
     #[test]
     fn each_host_gets_binaries_for_its_architecture() {
-        let folder = tempfile::tempdir().unwrap();
-        let folders = [("a", 62), ("b", 183)].map(|(name, number)| {
-            let folder = folder.path().join(name);
-            std::fs::create_dir(&folder).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = [("a", 62), ("b", 183)].map(|(name, number)| {
+            let dir = dir.path().join(name);
+            std::fs::create_dir(&dir).unwrap();
             for program in ["store", "overlayd", "weft-cli"] {
                 let head = [&b"\x7fELF"[..], &[0; 14], &[number, 0]].concat();
-                std::fs::write(folder.join(program), head).unwrap();
+                std::fs::write(dir.join(program), head).unwrap();
             }
-            folder
+            dir
         });
-        let programs = Binaries::find(&folders).unwrap();
-        assert_eq!(programs.for_machine("aarch64").unwrap().cli().0, folders[1].join("weft-cli"));
-        let why = programs.for_machine("riscv64").err().unwrap().to_string();
+        let binaries = Binaries::find(&dirs).unwrap();
+        assert_eq!(binaries.for_machine("aarch64").unwrap().cli().0, dirs[1].join("weft-cli"));
+        let why = binaries.for_machine("riscv64").err().unwrap().to_string();
         assert!(
             why.starts_with("its CPU architecture is riscv64, but these binaries are for x86_64, aarch64"),
             "{why}"
         );
-        std::fs::remove_file(folders[0].join("store")).unwrap();
-        assert!(Binaries::find(&folders).is_err());
+        std::fs::remove_file(dirs[0].join("store")).unwrap();
+        assert!(Binaries::find(&dirs).is_err());
     }
 }

@@ -63,13 +63,13 @@ impl Connection {
                 return Ok(serde_json::from_value(serde_json::Value::Null)?);
             }
         };
-        let answer = async {
+        let response = async {
             send(input, line.as_bytes(), STALL_TIMEOUT).await?;
             send(input, contents, STALL_TIMEOUT).await?;
             read_response(output, request.timeout()).await
         };
-        let answer = answer.await.inspect_err(|_| *self = Self::Lost)?;
-        match serde_json::from_slice(&answer).map_err(|error| anyhow!(without_position(&error)))? {
+        let response = response.await.inspect_err(|_| *self = Self::Lost)?;
+        match serde_json::from_slice(&response).map_err(|error| anyhow!(without_position(&error)))? {
             Response::Done(value) => Ok(value),
             Response::Failed(why) if why.starts_with("unknown variant") => {
                 bail!(
@@ -144,8 +144,8 @@ mod tests {
         for why in ["its response is larger than 32 MiB", "the connection is lost"] {
             assert_eq!(endless.request::<()>(Request::Tunnel).await.unwrap_err().to_string(), why);
         }
-        let mut silent = shell("exec sleep 600");
-        let Connection::Ssh { input, output, .. } = &mut silent else { unreachable!() };
+        let mut unresponsive = shell("exec sleep 600");
+        let Connection::Ssh { input, output, .. } = &mut unresponsive else { unreachable!() };
         let error = read_response(output, Duration::from_millis(10)).await.unwrap_err();
         assert!(error.to_string().starts_with("it has not answered"), "{error}");
         let error = send(input, &vec![0; 4 << 20], Duration::from_millis(10)).await.unwrap_err();

@@ -25,26 +25,30 @@ pub(crate) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    pub(crate) async fn apply(&self, to: &mut Connection, operation: Operation<'_>) -> Result<()> {
+    pub(crate) async fn apply(&self, connection: &mut Connection, operation: Operation<'_>) -> Result<()> {
         match operation {
-            Operation::OpenPorts(firewall, openings) => to
+            Operation::OpenPorts(firewall, openings) => connection
                 .request(Request::OpenPorts { firewall, openings: openings.to_vec() })
                 .await
                 .context("its ports were not opened"),
             Operation::ClosePorts => {
-                self.report(&to.request(Request::ClosePorts).await?);
+                self.report(&connection.request(Request::ClosePorts).await?);
                 Ok(())
             }
-            Operation::Install => self.install(to).await,
-            Operation::Write { path, mode, contents } => to.write(path, mode, contents.as_bytes()).await,
-            Operation::Delete { path } => to.request(Request::Delete { path: path.to_owned() }).await,
+            Operation::Install => self.install(connection).await,
+            Operation::Write { path, mode, contents } => {
+                connection.write(path, mode, contents.as_bytes()).await
+            }
+            Operation::Delete { path } => connection.request(Request::Delete { path: path.to_owned() }).await,
             Operation::StartStore => {
-                to.request(Request::Restart { service: Service::Store, limit_s: None }).await
+                connection.request(Request::Restart { service: Service::Store, limit_s: None }).await
             }
             Operation::Restart(service) => {
-                to.request(Request::Restart { service, limit_s: Some(STEP_TIMEOUT.as_secs()) }).await
+                connection.request(Request::Restart { service, limit_s: Some(STEP_TIMEOUT.as_secs()) }).await
             }
-            Operation::VerifyTunnel => probes::verify_tunnel(to, self.host, &self.machine.facts).await,
+            Operation::VerifyTunnel => {
+                probes::verify_tunnel(connection, self.host, &self.machine.facts).await
+            }
             Operation::Docker(work) => {
                 if work.restart {
                     self.screen.progress(&format!("{}: restarting Docker", self.host.name));
@@ -52,7 +56,9 @@ impl Executor<'_> {
                 if work.configure || work.restart {
                     let settings = work.settings.map(Settings::render);
                     self.report(
-                        &to.request(Request::ConfigureDocker { restart: work.restart, settings }).await?,
+                        &connection
+                            .request(Request::ConfigureDocker { restart: work.restart, settings })
+                            .await?,
                     );
                 }
                 if work.restart {
@@ -62,15 +68,15 @@ impl Executor<'_> {
             }
             Operation::StartDns(work) => {
                 let services = work.start.iter().map(ToString::to_string).collect();
-                let VerifiedFeatures(working) = to.request(Request::StartNames { services }).await?;
+                let VerifiedFeatures(working) = connection.request(Request::StartNames { services }).await?;
                 if !working.is_empty() {
                     self.screen.step(&format!("{}: {working}", self.host.name));
                 }
                 Ok(())
             }
-            Operation::DrainDns => to.request(Request::WithdrawNames).await,
+            Operation::DrainDns => connection.request(Request::WithdrawNames).await,
             Operation::StartBackups => {
-                if let OptionalLine(Some(why)) = to.request(Request::StartBackups).await? {
+                if let OptionalLine(Some(why)) = connection.request(Request::StartBackups).await? {
                     self.screen.step(&format!(
                         "{}: the backup has failed, and is tried again every hour: {why}",
                         self.host.name
@@ -78,9 +84,9 @@ impl Executor<'_> {
                 }
                 Ok(())
             }
-            Operation::DisableStore => to.request(Request::DisableMember).await,
+            Operation::DisableStore => connection.request(Request::DisableMember).await,
             Operation::PutDataAside => {
-                if let OptionalLine(Some(aside)) = to.request(Request::PutDataAside).await? {
+                if let OptionalLine(Some(aside)) = connection.request(Request::PutDataAside).await? {
                     self.screen.step(&format!(
                         "{}: the old member is stopped, and its data is in {aside}",
                         self.host.name
@@ -90,14 +96,14 @@ impl Executor<'_> {
             }
             Operation::StageBackup { file, token, bump } => {
                 let _progress = weft_common::progress::Progress::start("sending and unpacking the backup");
-                to.copy(files::RESTORE, 0o600, file).await?;
+                connection.copy(files::RESTORE, 0o600, file).await?;
                 let name = self.host.name.clone();
                 let url = files::peer_url(self.host.reached_at());
-                to.request(Request::StageBackup { name, url, token: token.to_owned(), bump }).await
+                connection.request(Request::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
-            Operation::UseBackup => to.request(Request::UseBackup).await,
+            Operation::UseBackup => connection.request(Request::UseBackup).await,
             Operation::PutAllAside => {
-                self.report(&to.request(Request::PutAllAside).await?);
+                self.report(&connection.request(Request::PutAllAside).await?);
                 Ok(())
             }
         }
@@ -111,18 +117,18 @@ impl Executor<'_> {
 
     /// Uploads the binaries that differ and the packaged files. `cli` is skipped, because the running agent
     /// installs itself.
-    async fn install(&self, to: &mut Connection) -> Result<()> {
+    async fn install(&self, connection: &mut Connection) -> Result<()> {
         let systemd = self.machine.facts.systemd.unwrap_or_default();
         let [others @ .., _] = files::BINARIES;
         let Release { paths, sums, .. } = self.binaries;
         for (path, (from, sum)) in others.into_iter().zip(paths.iter().zip(sums)) {
             if !self.machine.facts.weft.sums.contains(sum) {
-                to.copy(path, 0o755, from).await?;
+                connection.copy(path, 0o755, from).await?;
             }
         }
         for (path, contents) in files::package_files(systemd) {
-            to.write(path, 0o644, contents.as_bytes()).await?;
+            connection.write(path, 0o644, contents.as_bytes()).await?;
         }
-        to.request(Request::CompleteInstallation { systemd, sums: sums.to_vec() }).await
+        connection.request(Request::CompleteInstallation { systemd, sums: sums.to_vec() }).await
     }
 }

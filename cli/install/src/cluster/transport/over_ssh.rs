@@ -76,12 +76,12 @@ impl<'a> OverSsh<'a> {
             let login = self.ssh.connect(destination, &self.binaries).await?;
             self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
         }
-        let Login { connection, time_to_root, from } = &mut *self.login(destination).await?;
+        let Login { connection, time_to_root, client_address } = &mut *self.login(destination).await?;
         let mut facts: Facts = connection.request(Request::Inspect).await?;
         // Reserve the operator's address: a container network that includes it would break the login.
-        facts
-            .networks
-            .extend(from.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))));
+        facts.networks.extend(
+            client_address.map(|ip| (Subnet::host(ip), format!("{ip}, from where you have logged in"))),
+        );
         // The host reads its clock at the end of the inspection, so the two readings are comparable.
         let clock_skew_ms = facts.unix_ms - unix_ms();
         Ok(InspectedHost {
@@ -212,44 +212,45 @@ impl Remote for OverSsh<'_> {
     }
 
     async fn back_up(&self, through: &InspectedHost, endpoints: &[String]) -> Result<String> {
-        let to = &mut self.login(&through.ssh).await?.connection;
-        let saved = to.request(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
+        let connection = &mut self.login(&through.ssh).await?.connection;
+        let saved = connection.request(Request::KeepBackup { endpoints: endpoints.to_vec() }).await;
         let OptionalLine(file) = saved.context("the store's keys cannot be saved")?;
         Ok(file.unwrap_or_default())
     }
 
     async fn fetch_backup(&self, through: &InspectedHost, endpoints: &[String], file: &Path) -> Result<bool> {
-        let to = &mut self.login(&through.ssh).await?.connection;
-        let is_current: bool = to.request(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
-        download(to, file).await.map(|()| is_current)
+        let connection = &mut self.login(&through.ssh).await?.connection;
+        let is_current: bool =
+            connection.request(Request::SaveBackup { endpoints: endpoints.to_vec() }).await?;
+        download(connection, file).await.map(|()| is_current)
     }
 
     async fn copy_backup(&self, from: &InspectedHost, path: Option<&Path>, file: &Path) -> Result<String> {
-        let to = &mut self.login(&from.ssh).await?.connection;
+        let connection = &mut self.login(&from.ssh).await?.connection;
         let OpenedBackup { path, skipped } =
-            to.request(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
+            connection.request(Request::OpenBackup { path: path.map(Path::to_owned) }).await?;
         for line in skipped {
             self.screen.print(&format!("{}:{line}", from.facts.name));
         }
-        download(to, file).await.map(|()| path)
+        download(connection, file).await.map(|()| path)
     }
 
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
         let key = format!("--key={}", hosts::KEY);
-        let done = store_binary::run_store(
+        let output = store_binary::run_store(
             &["status".into(), key.into(), "--".into(), file.into()],
             Stdio::piped(),
         )?;
-        if !done.status.success() {
-            let stderr = String::from_utf8_lossy(&done.stderr);
+        if !output.status.success() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
             // The rest of the message is advice about flags that this command does not have.
             let why =
                 stderr.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
             bail!("{name} is damaged, or not a backup ({why})");
         }
-        parse_summary(&String::from_utf8_lossy(&done.stdout))
+        parse_summary(&String::from_utf8_lossy(&output.stdout))
             .context("the `store` binary is from a different release than `cli`")
     }
 

@@ -38,19 +38,19 @@ pub(crate) async fn test_ports(
     }));
     let answering = answering.await.into_iter().collect::<Result<Vec<_>>>()?;
     let all: Vec<(&Host, Vec<Port>)> = hosts.iter().map(|(host, ..)| *host).zip(answering).collect();
-    let sent = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
+    let results = join_all(hosts.iter_mut().enumerate().map(async |(from, (host, _, connection))| {
         // Behind NAT, a store host also probes itself, because it reaches its own member through the public
         // address.
         let count = all.len() + usize::from(host.is_store && host.public.is_some());
         let others = (1..count).map(|step| &all[(from + step) % all.len()]);
         let is_member = host.is_store;
         let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
-            let is_near = nth < UDP_PROBE_PEERS.min(all.len() - 1);
+            let is_udp_peer = nth < UDP_PROBE_PEERS.min(all.len() - 1);
             let needed = move |port: &&Port| match port {
                 // Only members connect to the store's peer port.
                 Port::Tcp(2380) => is_member,
                 Port::Tcp(_) => true,
-                Port::Udp(_) => is_near,
+                Port::Udp(_) => is_udp_peer,
             };
             ports.iter().filter(needed).map(|&port| ProbeTarget { address: other.reached_at(), port })
         });
@@ -62,13 +62,13 @@ pub(crate) async fn test_ports(
                 .collect::<Vec<_>>(),
         )
     }));
-    let sent = sent.await.into_iter().collect::<Result<Vec<_>>>()?;
+    let results = results.await.into_iter().collect::<Result<Vec<_>>>()?;
     // Free the ports for the services.
     let free = hosts
         .iter_mut()
         .map(|(.., connection)| connection.request::<Vec<Port>>(Request::Answer { ports: vec![] }));
     join_all(free).await.into_iter().collect::<Result<Vec<_>>>()?;
-    Ok(sent.into_iter().flatten().collect())
+    Ok(results.into_iter().flatten().collect())
 }
 
 /// Makes a host probe these ports.
@@ -84,10 +84,14 @@ async fn reach(from: &mut Connection, targets: Vec<ProbeTarget>) -> Result<Vec<R
 /// Finds the new hosts that are behind NAT. It is not enough that a host lacks the address that the operator typed: in a cloud the operator
 /// uses public addresses, while the hosts usually reach each other at private ones.
 pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection)>) -> Result<()> {
-    for at in 0..hosts.len() {
-        let inspected = &*hosts[at].0;
+    for index in 0..hosts.len() {
+        let inspected = &*hosts[index].0;
         let others = || {
-            hosts.iter().enumerate().filter(|(other, _)| *other != at).map(|(_, (inspected, _))| &**inspected)
+            hosts
+                .iter()
+                .enumerate()
+                .filter(|(other, _)| *other != index)
+                .map(|(_, (inspected, _))| &**inspected)
         };
         // An address that forwards ports to several hosts is not 1:1 NAT.
         let is_public = |ip: &Ipv4Addr| {
@@ -100,41 +104,43 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
         let addresses: Vec<Ipv4Addr> =
             addresses.filter(|ip| others().all(|other| find_address(&other.facts, *ip).is_none())).collect();
         // Also probe port 22, which a closed firewall usually leaves open.
-        let to = |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| ProbeTarget { address, port });
-        let targets: Vec<ProbeTarget> = addresses.iter().flat_map(to).collect();
-        hosts[at].1.request::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
-        let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != at);
-        let sent = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
-        hosts[at].1.request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
+        let targets_at =
+            |&address: &Ipv4Addr| [OVERLAY, Port::Tcp(22)].map(|port| ProbeTarget { address, port });
+        let targets: Vec<ProbeTarget> = addresses.iter().flat_map(targets_at).collect();
+        hosts[index].1.request::<Vec<Port>>(Request::Answer { ports: vec![OVERLAY] }).await?;
+        let senders = hosts.iter_mut().enumerate().filter(|(other, _)| *other != index);
+        let results = try_join_all(senders.map(|(_, (_, from))| reach(from, targets.clone()))).await?;
+        hosts[index].1.request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await?;
         let is_reached = |ip: &Ipv4Addr| {
-            sent.iter()
+            results
+                .iter()
                 .all(|from| from.iter().any(|reached| reached.arrives && reached.target.address == *ip))
         };
-        hosts[at].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
+        hosts[index].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
     }
     Ok(())
 }
 
 /// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
-pub(crate) async fn verify_tunnel(to: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
+pub(crate) async fn verify_tunnel(connection: &mut Connection, host: &Host, facts: &Facts) -> Result<()> {
     const POLL_INTERVAL: Duration = Duration::from_millis(200);
     const ATTEMPTS: u32 = 50;
     if tunnel::is_operator_managed(host, facts) {
         return Ok(());
     }
-    let mut other = None;
+    let mut mismatch = None;
     for _ in 0..ATTEMPTS {
-        let found: Tunnel = to.request(Request::Tunnel).await?;
-        other = tunnel::mismatched_address(host, found);
-        if other.is_none() && found != Tunnel::default() {
+        let current: Tunnel = connection.request(Request::Tunnel).await?;
+        mismatch = tunnel::mismatched_address(host, current);
+        if mismatch.is_none() && current != Tunnel::default() {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let address = host.reached_at();
-    match other {
-        Some(other) => bail!(
-            "its tunnel uses {other}, not {address}. A flag may override the settings: systemctl cat overlayd"
+    match mismatch {
+        Some(mismatch) => bail!(
+            "its tunnel uses {mismatch}, not {address}. A flag may override the settings: systemctl cat overlayd"
         ),
         None => bail!("there is no tunnel at {address}: journalctl -u overlayd"),
     }

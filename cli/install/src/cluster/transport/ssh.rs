@@ -76,7 +76,7 @@ pub(crate) struct Login {
     /// How long it took to become root there.
     pub(crate) time_to_root: Duration,
     /// The operator's address, as the host sees it.
-    pub(crate) from: Option<Ipv4Addr>,
+    pub(crate) client_address: Option<Ipv4Addr>,
 }
 
 /// The reason why the agent could not be started on a host.
@@ -223,17 +223,17 @@ impl Ssh {
             format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
         let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN_TIMEOUT).await?;
         let mut lines = greeting.lines().map(str::trim);
-        let [user, machine, from, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
+        let [user, machine, client_address, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
         let binaries = binaries.for_machine(&to_line(machine))?;
-        let has_sudo = user != "0";
-        let sudo = if has_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
+        let uses_sudo = user != "0";
+        let sudo = if uses_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
         let (connection, time_to_root) = if sum == binaries.cli().1 {
-            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), has_sudo, LOGIN_TIMEOUT).await?
+            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), uses_sudo, LOGIN_TIMEOUT).await?
         } else {
             // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
             let copy = self.copy(destination, binaries).await?;
             let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
-            let served = self.serve(destination, &script, has_sudo, LOGIN_TIMEOUT).await;
+            let served = self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await;
             if served.is_err() {
                 let _ = self
                     .script(destination, &format!("rm -f \"{copy}\""), Stdio::null(), CLEANUP_TIMEOUT)
@@ -241,8 +241,8 @@ impl Ssh {
             }
             served?
         };
-        let from = from.split(' ').next().and_then(|address| address.parse().ok());
-        Ok(Login { connection, time_to_root, from })
+        let client_address = client_address.split(' ').next().and_then(|address| address.parse().ok());
+        Ok(Login { connection, time_to_root, client_address })
     }
 
     /// Copies `cli` to a directory on the host that allows execution. Returns its path, for a shell to expand
@@ -275,14 +275,14 @@ impl Ssh {
         &self,
         destination: &str,
         script: &str,
-        has_sudo: bool,
+        uses_sudo: bool,
         limit: Duration,
     ) -> Result<(Connection, Duration)> {
         let mut session = self.start(destination, script, Stdio::piped())?;
         let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
         let mut line = Vec::new();
         let mut passwords = 0;
-        let mut asked = Instant::now();
+        let mut waiting_since = Instant::now();
         loop {
             tokio::select! {
                 read = session.output.read_until(b'\n', &mut line) => {
@@ -291,18 +291,18 @@ impl Ssh {
                     }
                     // A login script may have printed something without a line end.
                     if line.trim_ascii_end().ends_with(READY.as_bytes()) {
-                        return Ok((Connection::from_ssh(session.ssh, input, session.output.into_inner()), asked.elapsed()));
+                        return Ok((Connection::from_ssh(session.ssh, input, session.output.into_inner()), waiting_since.elapsed()));
                     }
                     line.clear();
                 }
-                Some(()) = session.prompts.recv(), if has_sudo => {
+                Some(()) = session.prompts.recv(), if uses_sudo => {
                     ensure!(passwords < PASSWORD_ATTEMPTS, "sudo has refused {PASSWORD_ATTEMPTS} passwords");
                     let password = self.password(destination).await?;
                     input.write_all(format!("{password}\n").as_bytes()).await.context("sudo")?;
-                    passwords = passwords + 1;
-                    asked = Instant::now();
+                    passwords += 1;
+                    waiting_since = Instant::now();
                 }
-                () = tokio::time::sleep(limit.saturating_sub(asked.elapsed())) => return Err(timeout_error(destination, limit)),
+                () = tokio::time::sleep(limit.saturating_sub(waiting_since.elapsed())) => return Err(timeout_error(destination, limit)),
             }
         }
     }
@@ -341,8 +341,8 @@ async fn collect_stderr(mut errors: ChildStderr, buffer: Arc<Mutex<String>>, pro
             buffer.replace_range(at..at + SUDO_PROMPT.len(), "");
             let _ = prompts.try_send(());
         }
-        if let Some(more) = buffer.len().checked_sub(MAX_ERROR) {
-            let from = (more..buffer.len()).find(|at| buffer.is_char_boundary(*at)).unwrap_or_default();
+        if let Some(excess) = buffer.len().checked_sub(MAX_ERROR) {
+            let from = (excess..buffer.len()).find(|at| buffer.is_char_boundary(*at)).unwrap_or_default();
             buffer.drain(..from);
         }
     }
@@ -476,8 +476,8 @@ mod tests {
         for with_port in ["root@web1:2222", "10.0.0.1:22", "me@[fd00::1]:2222"] {
             assert_eq!(ssh_argument(with_port), format!("ssh://{with_port}"));
         }
-        for as_it_is in ["root@web1", "ssh://root@web1:2222", "root@fd00::1", "ssh://web1"] {
-            assert_eq!(ssh_argument(as_it_is), as_it_is);
+        for unchanged in ["root@web1", "ssh://root@web1:2222", "root@fd00::1", "ssh://web1"] {
+            assert_eq!(ssh_argument(unchanged), unchanged);
         }
     }
 

@@ -57,7 +57,7 @@ impl CloudConfig {
     }
 
     fn read_aws(options: &Map<String, Value>) -> Result<Self, BackendError> {
-        let given = match gojson::field(options, "RouteTableID") {
+        let ids = match gojson::field(options, "RouteTableID") {
             Some(Value::Array(several)) => several.iter().collect(),
             one => Vec::from_iter(one.filter(|one| *one != "")),
         };
@@ -66,7 +66,7 @@ impl CloudConfig {
             id.strip_prefix("rtb-")
                 .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|it| it.is_ascii_alphanumeric()))
         };
-        let tables: Option<BTreeSet<&str>> = given.into_iter().map(|id| id.as_str().filter(is_id)).collect();
+        let tables: Option<BTreeSet<&str>> = ids.into_iter().map(|id| id.as_str().filter(is_id)).collect();
         let why = r#"RouteTableID: expected an id such as "rtb-0123abcd", or an array of them"#.to_owned();
         let tables = tables.ok_or(BackendError::Options { backend: "VPC", why })?;
         Ok(Self::Aws { tables: tables.into_iter().map(str::to_owned).collect() })
@@ -101,10 +101,10 @@ impl BackendConfig {
     }
 
     fn read_udp(options: &Map<String, Value>) -> Result<Self, BackendError> {
-        let wrong = |why: String| BackendError::Options { backend: "UDP", why };
-        let port = gojson::unsigned(options, "Port").map_err(|e| wrong(e.to_string()))?;
+        let invalid = |why: String| BackendError::Options { backend: "UDP", why };
+        let port = gojson::unsigned(options, "Port").map_err(|e| invalid(e.to_string()))?;
         let port = u16::try_from(port.unwrap_or_default());
-        let port = port.map_err(|_| wrong("Port: must be 0 to 65535".to_owned()))?;
+        let port = port.map_err(|_| invalid("Port: must be 0 to 65535".to_owned()))?;
         Ok(Self::Udp { port: if port == 0 { UDP_PORT } else { port } })
     }
 

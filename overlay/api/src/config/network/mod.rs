@@ -109,15 +109,15 @@ impl NetworkConfig {
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
         let map = gojson::object(text)?;
         // Go decodes the whole object before any rule is checked, so type errors are reported first.
-        let of_ipv4 = FamilyKeys::read(&map, &IPV4)?;
-        let of_ipv6 = FamilyKeys::read(&map, &IPV6)?;
+        let ipv4_keys = FamilyKeys::read(&map, &IPV4)?;
+        let ipv6_keys = FamilyKeys::read(&map, &IPV6)?;
         let ipv4 = gojson::boolean(&map, "EnableIPv4")?.unwrap_or(true);
         let ipv6 = gojson::boolean(&map, "EnableIPv6")?.unwrap_or(false);
         let nftables = gojson::boolean(&map, "EnableNFTables")?.unwrap_or(false);
         let is_isolated = gojson::boolean(&map, "Isolate")?.unwrap_or(false);
 
-        let ipv4 = ipv4.then(|| of_ipv4.check()).transpose()?;
-        let ipv6 = ipv6.then(|| of_ipv6.check()).transpose()?;
+        let ipv4 = ipv4.then(|| ipv4_keys.check()).transpose()?;
+        let ipv6 = ipv6.then(|| ipv6_keys.check()).transpose()?;
         let ((network, range), ipv6) = match (ipv4, ipv6) {
             (Some(ipv4), ipv6) => (ipv4, ipv6),
             (None, Some(ipv6)) => (ipv6, None),
@@ -151,9 +151,9 @@ fn not_for_containers(network: Subnet) -> Option<String> {
         ("fe80::/10", "link-local addresses"),
         ("::/8", "addresses that no host can have"),
     ];
-    for (taken, what) in special {
-        if taken.parse().is_ok_and(|taken: Subnet| taken.overlaps(network)) {
-            return Some(format!("has {what} ({taken})"));
+    for (reserved, description) in special {
+        if reserved.parse().is_ok_and(|reserved: Subnet| reserved.overlaps(network)) {
+            return Some(format!("has {description} ({reserved})"));
         }
     }
     (network.len() < MIN_NETWORK_LEN).then(|| format!("is larger than a /{MIN_NETWORK_LEN}"))

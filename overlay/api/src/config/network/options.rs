@@ -24,9 +24,9 @@ pub enum BackendError {
 }
 
 /// Suggests a replacement for an unknown `Backend.Type`.
-fn advice(given: &str) -> String {
-    let any = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
-    likely_backend(given).map_or_else(any, |likely| format!("{likely:?}"))
+fn advice(backend_type: &str) -> String {
+    let generic_advice = || r#""vxlan", or to "wireguard" for encryption"#.to_owned();
+    likely_backend(backend_type).map_or_else(generic_advice, |likely| format!("{likely:?}"))
 }
 
 /// Reads `Datapath`, which every backend accepts. flannel ignores the key, so flanneld and overlayd hosts can
@@ -38,8 +38,8 @@ pub(super) fn datapath(
     options: &Map<String, Value>,
     backend: &'static str,
 ) -> Result<Option<DatapathChoice>, BackendError> {
-    let wrong = |why| BackendError::Options { backend, why };
-    let text = gojson::string(options, "Datapath").map_err(|error| wrong(error.to_string()))?;
+    let invalid = |why| BackendError::Options { backend, why };
+    let text = gojson::string(options, "Datapath").map_err(|error| invalid(error.to_string()))?;
     let choice = text.filter(|text| !text.is_empty()).map(|text| text.parse()).transpose();
-    choice.map_err(|error: TypeError| wrong(format!("Datapath: {error}")))
+    choice.map_err(|error: TypeError| invalid(format!("Datapath: {error}")))
 }

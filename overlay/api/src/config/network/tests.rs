@@ -10,7 +10,7 @@ fn with_backend(rest: &str) -> Result<NetworkConfig, ConfigError> {
 }
 
 #[test]
-fn tutorial_config_is_accepted() {
+fn minimal_vxlan_config_is_accepted() {
     let config =
         NetworkConfig::parse(r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#).unwrap();
     assert_eq!(config.network.to_string(), "172.17.0.0/16");
@@ -22,13 +22,13 @@ fn tutorial_config_is_accepted() {
 
 #[test]
 fn backend_defaults_to_vxlan() {
-    let stated = NetworkConfig::parse(r#"{"Network":"10.3.0.0/16","Backend":{"Type":"vxlan"}}"#).unwrap();
-    assert!(!stated.is_backend_missing);
+    let explicit = NetworkConfig::parse(r#"{"Network":"10.3.0.0/16","Backend":{"Type":"vxlan"}}"#).unwrap();
+    assert!(!explicit.is_backend_missing);
     for text in [r#"{"Network":"10.3.0.0/16"}"#, "\u{feff}{\"Network\":\"10.3.0.0/16\",\"Backend\":null}\r\n"]
     {
         let config = NetworkConfig::parse(text).unwrap();
         assert!(config.is_backend_missing);
-        assert_eq!(format!("{:?}", config.backend), format!("{:?}", stated.backend));
+        assert_eq!(format!("{:?}", config.backend), format!("{:?}", explicit.backend));
     }
 }
 
@@ -60,32 +60,32 @@ fn a_network_has_one_address_family_or_both() {
     let ipv6 = r#""EnableIPv6":true,"IPv6Network":"fd00:17::/48""#;
     let subnets = |range: Range| (range.min.to_string(), range.max.to_string(), range.len);
     let wanted = ("fd00:17:0:1::".to_owned(), "fd00:17:0:ffff::".to_owned(), 64);
-    let both = with_backend(&format!(r#""Network":"172.17.0.0/16",{ipv6}"#)).unwrap();
-    let (network, range) = both.ipv6.unwrap();
-    assert_eq!((both.network.family(), network.to_string().as_str()), (Family::V4, "fd00:17::/48"));
+    let dual_stack = with_backend(&format!(r#""Network":"172.17.0.0/16",{ipv6}"#)).unwrap();
+    let (network, range) = dual_stack.ipv6.unwrap();
+    assert_eq!((dual_stack.network.family(), network.to_string().as_str()), (Family::V4, "fd00:17::/48"));
     assert_eq!(subnets(range), wanted);
-    let alone = with_backend(&format!(r#""EnableIPv4":false,{ipv6}"#)).unwrap();
-    assert_eq!((alone.network, alone.ipv6, subnets(alone.range)), (network, None, wanted));
+    let ipv6_only = with_backend(&format!(r#""EnableIPv4":false,{ipv6}"#)).unwrap();
+    assert_eq!((ipv6_only.network, ipv6_only.ipv6, subnets(ipv6_only.range)), (network, None, wanted));
 }
 
 #[test]
 fn backends_report_why_ipv6_is_unsupported() {
-    for (backend, words) in [
+    for (backend, expected) in [
         (r#"{"Type":"vxlan","VNI":9999}"#, None),
         (r#"{"Type":"vxlan","VNI":10000}"#, Some("Backend.VNI below 10000")),
         (r#"{"Type":"host-gw"}"#, None),
         (r#"{"Type":"ipip"}"#, Some("Backend.Type")),
     ] {
         let config = NetworkConfig::parse(&format!(r#"{{"Network":"10.3.0.0/16","Backend":{backend}}}"#));
-        let lacks = Family::ALL.map(|family| config.as_ref().unwrap().backend.unsupported_reason(family));
-        assert_eq!((lacks[0], lacks[1].is_some()), (None, words.is_some()), "{backend}");
-        assert!(words.is_none_or(|words| lacks[1].unwrap().contains(words)), "{lacks:?}");
+        let reasons = Family::ALL.map(|family| config.as_ref().unwrap().backend.unsupported_reason(family));
+        assert_eq!((reasons[0], reasons[1].is_some()), (None, expected.is_some()), "{backend}");
+        assert!(expected.is_none_or(|expected| reasons[1].unwrap().contains(expected)), "{reasons:?}");
     }
 }
 
 #[test]
 fn errors_match_flannel_messages_and_order() {
-    for (rest, words) in [
+    for (rest, expected) in [
         (r#""Network":"10.3.0.0""#, "invalid CIDR address: 10.3.0.0"),
         (r#""Network":"10.3.0.0/16","SubnetLen":31"#, "SubnetLen must be less than /31"),
         (
@@ -132,8 +132,8 @@ fn errors_match_flannel_messages_and_order() {
         ),
     ] {
         let error = with_backend(rest).unwrap_err();
-        assert_eq!(error.to_string(), words);
-        assert!(!error.is_fatal(), "{words}");
+        assert_eq!(error.to_string(), expected);
+        assert!(!error.is_fatal(), "{expected}");
     }
     assert_eq!(NetworkConfig::parse("{}").unwrap_err(), ConfigError::NoNetwork("Network"));
 }
@@ -167,7 +167,7 @@ fn a_network_that_would_harm_the_host_is_refused() {
 
 #[test]
 fn invalid_backends_and_options_are_rejected() {
-    for (backend, words, fatal) in [
+    for (backend, expected, fatal) in [
         ("7", "error decoding Backend property of config: a number", false),
         (
             "{}",
@@ -222,7 +222,7 @@ fn invalid_backends_and_options_are_rejected() {
     ] {
         let error =
             NetworkConfig::parse(&format!(r#"{{"Network":"10.3.0.0/16","Backend":{backend}}}"#)).unwrap_err();
-        assert_eq!((error.to_string().as_str(), error.is_fatal()), (words, fatal));
+        assert_eq!((error.to_string().as_str(), error.is_fatal()), (expected, fatal));
     }
 }
 

@@ -1,7 +1,7 @@
 //! The options of the `vxlan` backend in the network config.
 
 use overlay_types::vxlan::LINUX_PORT;
-use overlay_types::{DatapathChoice, Family, IPV6_MORE_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni};
+use overlay_types::{DatapathChoice, Family, IPV6_EXTRA_HEADER_BYTES, Mtu, VXLAN_OVERHEAD_BYTES, Vni};
 use serde_json::{Map, Value};
 
 use super::options::{BackendError, datapath};
@@ -54,20 +54,20 @@ impl VxlanConfig {
 
     /// Parses the options from the network config's `Backend` object.
     pub(super) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
-        let wrong =
+        let invalid =
             |e: &dyn std::fmt::Display| BackendError::Options { backend: "VXLAN", why: e.to_string() };
-        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
+        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| invalid(&e));
         let boolean =
-            |name| gojson::boolean(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
+            |name| gojson::boolean(options, name).map(Option::unwrap_or_default).map_err(|e| invalid(&e));
 
         let vni =
-            unsigned("VNI")?.map(Vni::try_from).transpose().map_err(|e| wrong(&e))?.unwrap_or(Vni::DEFAULT);
+            unsigned("VNI")?.map(Vni::try_from).transpose().map_err(|e| invalid(&e))?.unwrap_or(Vni::DEFAULT);
         let port = unsigned("Port")?
             .map(u16::try_from)
             .transpose()
-            .map_err(|_| wrong(&"Port: must be 0 to 65535"))?;
+            .map_err(|_| invalid(&"Port: must be 0 to 65535"))?;
         let mtu =
-            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
+            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| invalid(&e))?;
         let datapath = datapath(options, "VXLAN")?;
         Ok(Self {
             vni,
@@ -83,8 +83,8 @@ impl VxlanConfig {
 
 /// Returns the name of the encapsulation and the size of its headers in bytes.
 pub fn overhead(family: Family) -> (&'static str, u16) {
-    let of_ip = if family == Family::V6 { IPV6_MORE_BYTES } else { 0 };
-    ("VXLAN", VXLAN_OVERHEAD_BYTES + of_ip)
+    let ipv6_extra = if family == Family::V6 { IPV6_EXTRA_HEADER_BYTES } else { 0 };
+    ("VXLAN", VXLAN_OVERHEAD_BYTES + ipv6_extra)
 }
 
 /// The kernel's limit for the name of a network device.

@@ -41,26 +41,28 @@ impl std::fmt::Debug for WireGuardConfig {
 
 impl WireGuardConfig {
     pub(super) fn read(options: &Map<String, Value>) -> Result<Self, BackendError> {
-        let wrong =
+        let invalid =
             |e: &dyn std::fmt::Display| BackendError::Options { backend: "wireguard", why: e.to_string() };
-        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| wrong(&e));
-        let text = |name| gojson::string(options, name).map(Option::unwrap_or_default).map_err(|e| wrong(&e));
-        let port = |name, usual: u16| {
+        let unsigned = |name| gojson::unsigned(options, name).map_err(|e| invalid(&e));
+        let text =
+            |name| gojson::string(options, name).map(Option::unwrap_or_default).map_err(|e| invalid(&e));
+        let port = |name, default_port: u16| {
             // Port 0 would make the kernel choose a random port, which the other hosts could not know.
-            let port = u16::try_from(unsigned(name)?.unwrap_or(usual.into())).ok().filter(|port| *port > 0);
-            port.ok_or_else(|| wrong(&format!("{name}: must be 1 to 65535")))
+            let port =
+                u16::try_from(unsigned(name)?.unwrap_or(default_port.into())).ok().filter(|port| *port > 0);
+            port.ok_or_else(|| invalid(&format!("{name}: must be 1 to 65535")))
         };
         let (port, port_v6) = (port("ListenPort", PORT)?, port("ListenPortV6", PORT_V6)?);
         let mtu =
-            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| wrong(&e))?;
+            unsigned("MTU")?.filter(|m| *m > 0).map(Mtu::try_from).transpose().map_err(|e| invalid(&e))?;
         let keepalive = unsigned("PersistentKeepaliveInterval")?.unwrap_or_default();
         let keepalive_s = u16::try_from(keepalive)
-            .map_err(|_| wrong(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
+            .map_err(|_| invalid(&"PersistentKeepaliveInterval: must be 0 to 65535 seconds"))?;
         // The error must not reveal the key.
-        let no_key = || wrong(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them");
-        let shared_key = match text("PSK").map_err(|_| no_key())? {
+        let invalid_key = || invalid(&"PSK: must be 32 bytes in base64, as `wg genpsk` prints them");
+        let shared_key = match text("PSK").map_err(|_| invalid_key())? {
             key if key.is_empty() => None,
-            key => Some(key.parse::<WireGuardKey>().map_err(|_| no_key())?.0),
+            key => Some(key.parse::<WireGuardKey>().map_err(|_| invalid_key())?.0),
         };
         let mode = match text("Mode")?.as_str() {
             "" | "separate" => Mode::Separate,
@@ -68,7 +70,7 @@ impl WireGuardConfig {
             "ipv6" => Mode::Ipv6,
             "auto" => Mode::Auto,
             other => {
-                return Err(wrong(&format!(
+                return Err(invalid(&format!(
                     r#"Mode: {other:?} is not "separate", "ipv4", "ipv6" or "auto""#
                 )));
             }
@@ -130,7 +132,7 @@ mod tests {
             keepalive_s: 25,
         };
         assert_eq!(read(all), Ok(wanted));
-        for (options, words) in [
+        for (options, expected) in [
             (r#"{"ListenPort":0}"#, "ListenPort: must be 1 to 65535"),
             (r#"{"PSK":"secret"}"#, "PSK: must be 32 bytes in base64"),
             (
@@ -140,7 +142,7 @@ mod tests {
             (r#"{"Mode":"Auto"}"#, r#"Mode: "Auto" is not "separate", "ipv4", "ipv6" or "auto""#),
         ] {
             let error = read(options).unwrap_err().to_string();
-            assert!(error.contains(words) && !error.contains("secret"), "{error}");
+            assert!(error.contains(expected) && !error.contains("secret"), "{error}");
         }
     }
 }

@@ -151,17 +151,17 @@ impl Reply {
     /// that truncation drops repetitions first.
     pub fn from_blocked_flows(all: BTreeSet<Flow>, are_bridges_tracked: bool) -> Self {
         let mut seen = BTreeSet::new();
-        let (mut cut, again): (Vec<_>, Vec<_>) =
+        let (mut cut, repeated): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|flow| seen.insert((flow.server, flow.port)));
-        cut.extend(again);
-        let more = cut.len().saturating_sub(Self::MAX_BLOCKED_FLOWS);
+        cut.extend(repeated);
+        let omitted = cut.len().saturating_sub(Self::MAX_BLOCKED_FLOWS);
         cut.truncate(Self::MAX_BLOCKED_FLOWS);
         let untracked =
             "connections between containers on one bridge are not tracked there, and may be cut too";
         let doubts = [
-            (more > 0).then(|| {
+            (omitted > 0).then(|| {
                 format!(
-                    "{more} more connections would be cut there than the {} that are listed",
+                    "{omitted} more connections would be cut there than the {} that are listed",
                     Self::MAX_BLOCKED_FLOWS
                 )
             }),

@@ -81,5 +81,5 @@ pub fn neighbours(
     let distances = nearest.max(1)..=farthest.min(ring.len() / 2);
     distances
         .flat_map(move |distance| [at + distance, at + ring.len() - distance])
-        .map(|place| ring[place % ring.len()])
+        .map(|index| ring[index % ring.len()])
 }

@@ -169,7 +169,7 @@ impl CpuState {
             Action::Sample if may_learn(skb) => self.start_sample(skb, link, entry),
             Action::Sample => entry.hold(NO_SAMPLE),
             Action::SlowPath if entry.is_new_connection && skb.sample_id() == NO_SAMPLE => {
-                skb.set_sample_id(TAG_NEW_CONNECTION)
+                skb.set_sample_id(TAG_NEW_CONNECTION);
             }
             Action::SlowPath => return None,
         }

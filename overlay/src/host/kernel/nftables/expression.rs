@@ -167,8 +167,8 @@ impl Expression<'_> {
         };
         // The verdict codes are `NF_DROP` (0), `NF_ACCEPT` (1), `NFT_JUMP` (-3), `NFT_GOTO` (-4) and
         // `NFT_RETURN` (-5).
-        let decide = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
-        let has = |mask: &[u8]| {
+        let set_verdict = |code, chain| expression("immediate", &[number(1, 0), verdict(code, chain)]);
+        let has_any_bit = |mask: &[u8]| {
             let none = vec![0; mask.len()];
             let length = u32::try_from(mask.len()).unwrap_or(0);
             let masked =
@@ -184,7 +184,7 @@ impl Expression<'_> {
             Self::IsLaterFragment => {
                 // The upper 13 bits of bytes 2 and 3 in the extension header 44 (RFC 8200 section 4.5).
                 let offset = [number(1, REGISTER), attribute(2, &[44]), number(3, 2), number(4, 2)];
-                [expression("exthdr", &offset), has(&[0xff, 0xf8])].concat()
+                [expression("exthdr", &offset), has_any_bit(&[0xff, 0xf8])].concat()
             }
             Self::Is(field, value) => [load(&[*field]), compare(false, value)].concat(),
             Self::IsNot(field, value) => [load(&[*field]), compare(true, value)].concat(),
@@ -193,13 +193,13 @@ impl Expression<'_> {
             Self::Count(packets) => counter(1, *packets),
             Self::Between(field, first, last) => range(*field, false, first, last),
             Self::Outside(field, first, last) => range(*field, true, first, last),
-            Self::Has(field, bits) => [load(&[*field]), has(bits)].concat(),
+            Self::Has(field, bits) => [load(&[*field]), has_any_bit(bits)].concat(),
             Self::GotoBy(field, map) => {
                 [load(&[*field]), expression("lookup", &[text(1, map), number(2, REGISTER), number(3, 0)])]
                     .concat()
             }
-            Self::Accept => decide(1, None),
-            Self::Drop => decide(0, None),
+            Self::Accept => set_verdict(1, None),
+            Self::Drop => set_verdict(0, None),
             Self::Reset => expression("reject", &[number(1, 1)]),
             Self::SourceNat(address) => {
                 let family = if address.is_ipv4() { super::IPV4 } else { super::IPV6 };
@@ -207,9 +207,9 @@ impl Expression<'_> {
                 [value, expression("nat", &[number(1, 0), number(2, family.into()), number(3, REGISTER)])]
                     .concat()
             }
-            Self::Jump(chain) => decide(-3, Some(chain)),
-            Self::Goto(chain) => decide(GOTO, Some(chain)),
-            Self::Return => decide(-5, None),
+            Self::Jump(chain) => set_verdict(-3, Some(chain)),
+            Self::Goto(chain) => set_verdict(GOTO, Some(chain)),
+            Self::Return => set_verdict(-5, None),
             Self::Encoded(code) => code.to_vec(),
         }
     }
@@ -258,14 +258,14 @@ pub(super) fn key_type(fields: &[Field]) -> Vec<u8> {
         (length, 0, parts.map(|parts| expression_user_data(13, parts.into_iter())))
     };
     let data_type = fields.iter().fold(0, |all, field| all << 6 | field.location().2);
-    let notes =
+    let annotations =
         [user_data(0, &byte_order.to_ne_bytes()), type_of.map(|it| user_data(3, &it)).unwrap_or_default()]
             .concat();
-    [number(4, data_type), number(5, length), attribute(13, &notes)].concat()
+    [number(4, data_type), number(5, length), attribute(13, &annotations)].concat()
 }
 
 fn expression_user_data(kind: u32, parts: impl Iterator<Item = Vec<u8>>) -> Vec<u8> {
-    let parts: Vec<u8> = (0..).zip(parts).flat_map(|(place, part)| user_data(place, &part)).collect();
+    let parts: Vec<u8> = (0..).zip(parts).flat_map(|(index, part)| user_data(index, &part)).collect();
     [user_data(0, &kind.to_ne_bytes()), user_data(1, &parts)].concat()
 }
 

@@ -97,8 +97,8 @@ impl Layout {
             }
             let before = before.unwrap_or(&none);
             if *before != set.elements {
-                let gone = only_in(before, &set.elements).map(|it| Element { chain: None, ..it });
-                changes.push(TableChange::Remove(name, gone.collect()));
+                let removed = only_in(before, &set.elements).map(|it| Element { chain: None, ..it });
+                changes.push(TableChange::Remove(name, removed.collect()));
                 changes.push(TableChange::Add(name, only_in(&set.elements, before).collect()));
             }
         }
@@ -177,10 +177,10 @@ impl ManagedTable {
     /// [`Self::write`] replaces it.
     pub(crate) fn verify(&mut self) -> bool {
         // Try twice, because a dump may skip elements while the kernel resizes a set.
-        let is_right =
+        let is_intact =
             self.written.as_ref().is_none_or(|it| (0..2).any(|_| self.matches_kernel(it).unwrap_or(false)));
-        self.written.take_if(|_| !is_right);
-        is_right
+        self.written.take_if(|_| !is_intact);
+        is_intact
     }
 
     /// Returns whether the kernel's table matches `layout`. The kernel dumps rules in a different encoding
@@ -190,12 +190,12 @@ impl ManagedTable {
         listed.sort_by(|one, other| one.chain.cmp(&other.chain));
         let wanted =
             layout.chains.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, &rule.1)));
-        let mut is_right = self.table.is_active()? == Some(true)
+        let mut is_equal = self.table.is_active()? == Some(true)
             && listed.iter().map(|rule| (&rule.chain, &rule.comment)).eq(wanted);
         for (name, set) in &layout.sets {
-            is_right = is_right && self.table.chains_in(name)? == set.elements;
+            is_equal = is_equal && self.table.chains_in(name)? == set.elements;
         }
-        Ok(is_right)
+        Ok(is_equal)
     }
 
     /// Returns, for each comment, the total packet count of the rules with that comment.

@@ -53,9 +53,9 @@ pub(crate) fn rule_position(family: &str, table: &str, chain: &str, handle: u64)
         [INET, IPV4, IPV6, ARP, NETDEV, BRIDGE].into_iter().find(|it| family_name(*it) == Some(family))?;
     // `NFTA_RULE_CHAIN` and `NFTA_RULE_HANDLE`.
     let rules = list(GET_RULE, family, |rule| {
-        let is_called = |kind, name: &str| attribute(rule, 4, kind).is_some_and(|is| text(is) == name);
+        let has_name = |kind, name: &str| attribute(rule, 4, kind).is_some_and(|value| text(value) == name);
         let handle = <[u8; 8]>::try_from(attribute(rule, 4, 3)?).ok()?;
-        (is_called(TABLE, table) && is_called(2, chain)).then(|| u64::from_be_bytes(handle))
+        (has_name(TABLE, table) && has_name(2, chain)).then(|| u64::from_be_bytes(handle))
     });
     rules.ok()?.iter().position(|rule| *rule == handle).map(|before| before + 1)
 }

@@ -114,8 +114,8 @@ pub(crate) fn is_missing(family: Family, name: &str) -> bool {
 }
 
 /// Whether a result of [`NetlinkTable::is_active`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
-fn means_missing(answer: &io::Result<Option<bool>>) -> bool {
-    answer.as_ref().map_or_else(means_no_nftables, Option::is_none)
+fn means_missing(result: &io::Result<Option<bool>>) -> bool {
+    result.as_ref().map_or_else(means_no_nftables, Option::is_none)
 }
 
 /// Whether this is the error of a kernel that has no nftables, or none for the table's family.
@@ -159,24 +159,24 @@ impl NetlinkTable {
     }
 
     fn messages(&self, change: &TableChange<'_>) -> Vec<Vec<u8>> {
-        let make =
+        let encode =
             |kind, rest: &[Vec<u8>]| message(kind, self.family, &[text(TABLE, &self.name), rest.concat()]);
-        let of_elements = |kind, set, elements: &[Element]| {
+        let encode_elements = |kind, set, elements: &[Element]| {
             let elements: Vec<Vec<u8>> = elements.iter().map(Element::encode).collect();
             elements
                 .chunks(ELEMENTS_PER_MESSAGE)
-                .map(|some| make(kind, &[text(2, set), nested(3, some)]))
+                .map(|chunk| encode(kind, &[text(2, set), nested(3, chunk)]))
                 .collect()
         };
         vec![match change {
-            TableChange::Create => make(NEW_TABLE, &[]),
-            TableChange::Delete => make(DELETE_TABLE, &[]),
-            TableChange::Chain { name, hook: None } => make(NEW_CHAIN, &[text(3, name)]),
+            TableChange::Create => encode(NEW_TABLE, &[]),
+            TableChange::Delete => encode(DELETE_TABLE, &[]),
+            TableChange::Chain { name, hook: None } => encode(NEW_CHAIN, &[text(3, name)]),
             TableChange::Chain { name, hook: Some((hook, priority)) } => {
                 let (hook, kind) =
                     if *hook == Hook::SourceNat { (Hook::Postrouting, "nat") } else { (*hook, "filter") };
                 let hook = nested(4, &[number(1, hook as u32), number(2, priority.cast_unsigned())]);
-                make(NEW_CHAIN, &[text(3, name), hook, text(7, kind)])
+                encode(NEW_CHAIN, &[text(3, name), hook, text(7, kind)])
             }
             TableChange::Set { name, key, kind } => {
                 let kind = match kind {
@@ -187,20 +187,20 @@ impl NetlinkTable {
                     SetKind::WithChains => [number(3, 8), number(6, 0xffff_ff00)].concat(),
                 };
                 // The kernel demands an id, but finds the set by its name.
-                make(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
+                encode(NEW_SET, &[text(2, name), kind, key_type(key), number(10, 1)])
             }
             TableChange::Rule { chain, expressions, comment } => {
                 let expressions: Vec<Vec<u8>> = expressions.iter().map(Expression::encode).collect();
                 let comment = (!comment.is_empty())
                     .then(|| attribute(7, &user_data(0, &[comment.as_bytes(), &[0]].concat())));
-                make(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment.unwrap_or_default()])
+                encode(NEW_RULE, &[text(2, chain), nested(4, &expressions), comment.unwrap_or_default()])
             }
-            TableChange::Add(set, elements) => return of_elements(NEW_ELEMENTS, set, elements),
-            TableChange::Remove(set, elements) => return of_elements(DELETE_ELEMENTS, set, elements),
-            TableChange::FlushSet(set) => make(DELETE_ELEMENTS, &[text(2, set)]),
-            TableChange::DeleteRules(chain) => make(DELETE_RULES, &[text(2, chain)]),
-            TableChange::DeleteChain(chain) => make(DELETE_CHAIN, &[text(3, chain)]),
-            TableChange::DeleteSet(set) => make(DELETE_SET, &[text(2, set)]),
+            TableChange::Add(set, elements) => return encode_elements(NEW_ELEMENTS, set, elements),
+            TableChange::Remove(set, elements) => return encode_elements(DELETE_ELEMENTS, set, elements),
+            TableChange::FlushSet(set) => encode(DELETE_ELEMENTS, &[text(2, set)]),
+            TableChange::DeleteRules(chain) => encode(DELETE_RULES, &[text(2, chain)]),
+            TableChange::DeleteChain(chain) => encode(DELETE_CHAIN, &[text(3, chain)]),
+            TableChange::DeleteSet(set) => encode(DELETE_SET, &[text(2, set)]),
         }]
     }
 

@@ -32,7 +32,7 @@ use overlay_api::wire::lease::{Lease, LeaseName, VXLAN};
 use overlay_api::wire::problem::Code;
 use overlay_kube::own_node::{Announced, NodeAction, OwnNode, foreign_address};
 use overlay_kube::{Access, ApiError, Client, Families, Node, Search, annotations};
-use overlay_types::{Family, HostId, IPV6_MORE_BYTES, Mtu, Routing, Subnet, VtepMac};
+use overlay_types::{Family, HostId, IPV6_EXTRA_HEADER_BYTES, Mtu, Routing, Subnet, VtepMac};
 use tokio::sync::{OnceCell, mpsc, watch};
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -72,11 +72,11 @@ pub(super) struct Kubernetes {
 impl Kubernetes {
     pub(super) fn open(config: &Config, options: &KubeOptions) -> Result<Self, SourceError> {
         let KubeOptions { kubeconfig, api_url, in_cluster, net_config, .. } = options;
-        let wrong = |why: String| SourceError::NetConf { path: net_config.clone(), why };
+        let config_error = |why: String| SourceError::NetConf { path: net_config.clone(), why };
         // Use `std::fs`, which follows symlinks, because a ConfigMap's files are symlinks.
-        let text = std::fs::read_to_string(net_config).map_err(|error| wrong(error.to_string()))?;
+        let text = std::fs::read_to_string(net_config).map_err(|error| config_error(error.to_string()))?;
         let (network, network_text) =
-            overlay_kube::network_config(&text).map_err(|error| wrong(error.to_string()))?;
+            overlay_kube::network_config(&text).map_err(|error| config_error(error.to_string()))?;
         for unknown in unknown_keys(&text) {
             log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
@@ -280,7 +280,7 @@ struct Nodes {
 impl Nodes {
     /// Waits until this host's Node has its pod CIDRs. If the Node no longer has the `previous` subnet,
     /// removes the files that let containers start in that subnet, because it may now belong to another Node.
-    async fn assigned(
+    async fn wait_for_pod_cidrs(
         &self,
         config: &Config,
         previous: Option<Subnet>,
@@ -340,18 +340,18 @@ impl Leases for Nodes {
         network.len()
     }
 
-    fn are_assigned(&self) -> bool {
+    fn subnets_are_assigned(&self) -> bool {
         true
     }
 
     /// Returns the same MTU as flanneld, which ignores VXLAN's larger overhead over IPv6. Pods outlive a
     /// switch between the daemons, and a bridge silently drops packets that exceed the MTU of its smallest
     /// port. Packets that are too large for the tunnel get an ICMP Packet Too Big.
-    fn containers_mtu(&self, first: Mtu, _: Option<Mtu>) -> Mtu {
+    fn containers_mtu(&self, primary: Mtu, _: Option<Mtu>) -> Mtu {
         if self.network.backend.lease_type() != VXLAN || self.cluster.families.ipv4 {
-            return first;
+            return primary;
         }
-        Mtu::try_from(u64::from(first.get()) + u64::from(IPV6_MORE_BYTES)).unwrap_or(first)
+        Mtu::try_from(u64::from(primary.get()) + u64::from(IPV6_EXTRA_HEADER_BYTES)).unwrap_or(primary)
     }
 
     fn former_mac(&self, family: Family) -> Option<VtepMac> {
@@ -365,7 +365,7 @@ impl Leases for Nodes {
         claim: Claim,
     ) -> BoxFuture<'a, Result<bool, SourceError>> {
         Box::pin(async move {
-            let (node, name) = self.assigned(config, claim.previous).await?;
+            let (node, name) = self.wait_for_pod_cidrs(config, claim.previous).await?;
             check_public_ips(config, &self.cluster.own, &node, self.public_ips)?;
             self.cluster.address.get_or_init(|| claim.public_ip);
             let listed = self.cluster.list(&mut Retry::default()).await;
@@ -398,9 +398,9 @@ impl Leases for Nodes {
         settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move {
-            let (_, name) = self.assigned(config, settings.previous).await?;
-            let second = name.ipv6().zip(settings.ipv6.as_ref().map(|ipv6| &ipv6.host));
-            for (own, host) in [(name.subnet, &settings.host)].into_iter().chain(second) {
+            let (_, name) = self.wait_for_pod_cidrs(config, settings.previous).await?;
+            let ipv6_subnet = name.ipv6().zip(settings.ipv6.as_ref().map(|ipv6| &ipv6.host_networks));
+            for (own, host) in [(name.subnet, &settings.host_networks)].into_iter().chain(ipv6_subnet) {
                 if let Some(reached) = host.shadowed_by_own(own).filter(|_| !host.has_containers(own)) {
                     return Err(SourceError::PodCidrInUse { own, reached: reached.clone() });
                 }

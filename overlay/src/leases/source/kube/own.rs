@@ -23,7 +23,7 @@ use tokio::time::sleep;
 use super::Cluster;
 use super::host::{has_address, interface_of_foreign_address};
 use super::retry::Retry;
-use crate::leases::lease::{HeldLease, Loss};
+use crate::leases::lease::{HeldLease, LeaseLoss};
 use crate::leases::source::{LeaseMaintainer, SourceError};
 use crate::problem::{Problems, log_warn};
 
@@ -53,10 +53,10 @@ impl Cluster {
     /// Node.
     pub(super) async fn repair(&self, announced: &Announced) -> Result<(NodeAction, Option<Node>), ApiError> {
         let node = self.client.node(&self.own.name).await?;
-        let need = self.own.required_action(node.as_ref(), announced);
-        let NodeAction::Patch(annotations) = &need else { return Ok((need, node)) };
+        let action = self.own.required_action(node.as_ref(), announced);
+        let NodeAction::Patch(annotations) = &action else { return Ok((action, node)) };
         let node = self.client.annotate(&self.own.name, annotations).await?;
-        Ok((need, Some(node)))
+        Ok((action, Some(node)))
     }
 
     /// Checks the Node whenever the watch reports it, until the daemon must restart.
@@ -67,25 +67,25 @@ impl Cluster {
         let mut checks =
             AnnotationChecks { problems: Problems::new(Code::NodeAnnotation), valid: BTreeSet::new() };
         // The uid of the Node on which the condition was set.
-        let mut marked = None;
+        let mut condition_uid = None;
         loop {
             let node = reported.borrow_and_update().clone();
-            let need = match self.reconcile_node(node, announced, &mut marked, &mut checks).await {
-                Ok(need) => need,
+            let action = match self.reconcile_node(node, announced, &mut condition_uid, &mut checks).await {
+                Ok(action) => action,
                 Err(error) => {
                     retry.after_error("this host's Node cannot be updated", &error).await;
                     continue;
                 }
             };
             retry.succeeded();
-            let lacks_subnet = matches!(need, NodeAction::Wait(_));
+            let lacks_subnet = matches!(action, NodeAction::Wait(_));
             self.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.lacks_subnet, lacks_subnet) != lacks_subnet
             });
             if !lacks_subnet {
                 missing.resolve();
             }
-            match need {
+            match action {
                 NodeAction::Nothing => {}
                 NodeAction::Wait(why) => missing.warn(&why.to_string()),
                 NodeAction::Restart(why) => {
@@ -132,22 +132,22 @@ impl Cluster {
         &self,
         node: Option<Node>,
         announced: &Announced,
-        marked: &mut Option<String>,
+        condition_uid: &mut Option<String>,
         checks: &mut AnnotationChecks,
     ) -> Result<NodeAction, ApiError> {
-        let (need, node) = match self.own.required_action(node.as_ref(), announced) {
+        let (action, node) = match self.own.required_action(node.as_ref(), announced) {
             NodeAction::Nothing => (NodeAction::Nothing, node),
             // The watch may be stale, so read the Node again before acting.
             NodeAction::Patch(_) | NodeAction::Wait(_) | NodeAction::Restart(_) => {
                 self.repair(announced).await?
             }
         };
-        let Some(node) = node.filter(|_| matches!(need, NodeAction::Nothing | NodeAction::Patch(_))) else {
-            return Ok(need);
+        let Some(node) = node.filter(|_| matches!(action, NodeAction::Nothing | NodeAction::Patch(_))) else {
+            return Ok(action);
         };
         self.leave_shared_address(&node, announced.value.public_ip).await?;
         let ignored = annotations::user_annotation_errors(&node, &self.own.prefix).into_iter();
-        let mut wrong: Vec<String> =
+        let mut problems: Vec<String> =
             ignored.map(|why| format!("a setting of the Node {} is ignored: {why}", node.name)).collect();
         for family in self.families.each() {
             let overwrite = annotations::overwrite(&node, &self.own.prefix, family);
@@ -155,17 +155,17 @@ impl Cluster {
                 continue;
             };
             match interface_of_foreign_address(&self.netlink, &self.interface, address).await {
-                Some(interface) => wrong.push(foreign_address(&key, address, &interface)),
+                Some(interface) => problems.push(foreign_address(&key, address, &interface)),
                 None => drop(checks.valid.insert(address)),
             }
         }
-        checks.problems.set(wrong);
-        if self.sets_condition && marked.as_ref() != Some(&node.uid) {
+        checks.problems.set(problems);
+        if self.sets_condition && condition_uid.as_ref() != Some(&node.uid) {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
             self.client.patch_node(&node.name, &network_available(now.as_secs())).await?;
-            *marked = Some(node.uid);
+            *condition_uid = Some(node.uid);
         }
-        Ok(need)
+        Ok(action)
     }
 }
 
@@ -204,8 +204,8 @@ impl LeaseMaintainer for NodeMaintainer {
     }
 
     fn loss(&self) -> Option<SourceError> {
-        let copy = self.original.map(|subnet| Loss::DuplicateVtep { subnet }.into());
-        copy.or_else(|| self.status.borrow().restart.clone().map(SourceError::Reassigned))
+        let duplicate = self.original.map(|subnet| LeaseLoss::DuplicateVtep { subnet }.into());
+        duplicate.or_else(|| self.status.borrow().restart.clone().map(SourceError::Reassigned))
     }
 
     fn is_ready(&self) -> bool {

@@ -34,7 +34,7 @@ impl Cluster {
             let mut table = self.empty_table();
             let mut own = None;
             let mut pod_cidrs = BTreeSet::new();
-            let each = |node: Node| {
+            let on_node = |node: Node| {
                 pod_cidrs.extend(self.families.each().filter_map(|family| node.subnet(family)));
                 table.insert(&node);
                 self.inspect_node(&node);
@@ -42,7 +42,7 @@ impl Cluster {
                     own = Some(node);
                 }
             };
-            match self.client.list(each).await {
+            match self.client.list(on_node).await {
                 Ok(version) => return NodeSnapshot { table, pod_cidrs, version, own },
                 Err(error) => {
                     self.set_watching(false);
@@ -82,8 +82,9 @@ impl Cluster {
     /// Checks a Node for requests from `cli`, and for a conflict with this host's address.
     fn inspect_node(&self, node: &Node) {
         (self.on_annotations)(&node.annotations);
-        let is_twin = self.address.get().is_some_and(|address| self.own.shares_address(node, *address));
-        if is_twin && !self.has_address_conflict.swap(true, Ordering::Relaxed) {
+        let shares_address =
+            self.address.get().is_some_and(|address| self.own.shares_address(node, *address));
+        if shares_address && !self.has_address_conflict.swap(true, Ordering::Relaxed) {
             // Wake up `maintain_node`.
             self.node.send_modify(|_| {});
         }

@@ -37,8 +37,8 @@ impl Retry {
     /// Waits after a failed request, longer each time.
     pub(crate) async fn after_error(&mut self, what: &str, error: &ApiError) {
         self.warning.warn(&format!("{what}, trying again: {error}"));
-        if let ApiError::Status { retry_after_s: Some(asked_s), .. } = error {
-            sleep(Duration::from_secs(MAX_RETRY_AFTER_S.min(*asked_s))).await;
+        if let ApiError::Status { retry_after_s: Some(seconds), .. } = error {
+            sleep(Duration::from_secs(MAX_RETRY_AFTER_S.min(*seconds))).await;
         }
         self.wait(MAX_DELAY).await;
     }

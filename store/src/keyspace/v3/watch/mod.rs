@@ -135,9 +135,9 @@ type Matches = Vec<(usize, usize)>;
 fn find_matches(ranges: &IntervalTree, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
     let mut found = Matches::new();
     for (at, change) in changes.iter().enumerate() {
-        ranges.containing(&change.kv().key, |number| {
-            if watches[number].wants(change) {
-                found.push((number, at));
+        ranges.containing(&change.kv().key, |slot| {
+            if watches[slot].wants(change) {
+                found.push((slot, at));
             }
         });
     }
@@ -187,18 +187,18 @@ impl<S: NotificationSink> Watches<S> {
     pub fn open(&mut self, stream: u64, sink: S) {
         let watches = BTreeMap::new();
         let blocked = Vec::new();
-        let opened =
+        let stream_watches =
             StreamWatches { sink, watches, next_id: 0, unsynced: 0, blocked, progress_requested: false };
-        self.streams.insert(stream, opened);
+        self.streams.insert(stream, stream_watches);
     }
 
     /// Removes a stream with its watches.
     pub fn close(&mut self, stream: u64) {
-        let Some(closed) = self.streams.get_mut(&stream) else { return };
-        closed.progress_requested = false;
+        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
+        stream_watches.progress_requested = false;
         self.progress_due.remove(&stream);
-        for number in std::mem::take(&mut closed.watches).into_values() {
-            self.remove(number);
+        for slot in std::mem::take(&mut stream_watches.watches).into_values() {
+            self.remove(slot);
         }
         self.streams.remove(&stream);
     }
@@ -206,14 +206,15 @@ impl<S: NotificationSink> Watches<S> {
     /// Creates a watch. `revision` is the keyspace's revision at the time of the request.
     pub fn create(&mut self, stream: u64, request: &WatchCreateRequest, revision: i64) {
         let bytes = WATCH_BYTES + request.key.len() + request.range_end.len();
-        let Some(opened) = self.streams.get_mut(&stream) else { return };
-        let connection = opened.sink.connection();
-        let held = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
+        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
+        let connection = stream_watches.sink.connection();
+        let connection_total = self.connection_bytes.get(&connection).unwrap_or(&0) + bytes;
         // A watch can live forever, so requests do not wait for memory. Instead, the last eighth of the
         // budget is reserved for connections that use at most 1/64 of that reserve.
         let reserved = self.max_bytes / 8;
-        let is_full = self.bytes + bytes > self.max_bytes - if held > reserved / 64 { reserved } else { 0 };
-        let id = opened.allocate_id(request.watch_id);
+        let is_full =
+            self.bytes + bytes > self.max_bytes - if connection_total > reserved / 64 { reserved } else { 0 };
+        let id = stream_watches.allocate_id(request.watch_id);
         // An empty key stands for the smallest possible key.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { request.key.clone() };
         let checked = match (id, Span::new(&key, &request.range_end)) {
@@ -226,7 +227,7 @@ impl<S: NotificationSink> Watches<S> {
         let (id, span) = match checked {
             Ok(checked) => checked,
             Err(refused) => {
-                opened.sink.send(Notification {
+                stream_watches.sink.send(Notification {
                     id: NO_ID,
                     revision,
                     content: NotificationContent::Refused(refused),
@@ -234,9 +235,9 @@ impl<S: NotificationSink> Watches<S> {
                 return;
             }
         };
-        let has = |filter: FilterType| request.filters.contains(&(filter as i32));
+        let has_filter = |filter: FilterType| request.filters.contains(&(filter as i32));
         self.bytes += bytes;
-        self.connection_bytes.insert(connection, held);
+        self.connection_bytes.insert(connection, connection_total);
         let watch = V3Watch {
             stream,
             bytes,
@@ -245,53 +246,54 @@ impl<S: NotificationSink> Watches<S> {
             start: request.start_revision,
             next: if request.start_revision == 0 { revision + 1 } else { request.start_revision },
             state: WatchState::Blocked,
-            filter: WatchFilter { puts: has(FilterType::Noput), deletes: has(FilterType::Nodelete) },
+            filter: WatchFilter {
+                puts: has_filter(FilterType::Noput),
+                deletes: has_filter(FilterType::Nodelete),
+            },
             options: EventOptions { prev_kv: request.prev_kv, fragment: request.fragment },
             wants_progress: request.progress_notify,
             is_idle: true,
         };
         let next = watch.next;
-        let number = self.all.insert(watch);
-        opened.watches.insert(id, number);
-        opened.unsynced += 1;
+        let slot = self.all.insert(watch);
+        stream_watches.watches.insert(id, slot);
+        stream_watches.unsynced += 1;
         self.unsynced += 1;
-        opened.sink.send(Notification { id, revision, content: NotificationContent::Created });
-        self.set_state(
-            number,
-            if next > self.revision { WatchState::Synced } else { WatchState::CatchingUp },
-        );
+        stream_watches.sink.send(Notification { id, revision, content: NotificationContent::Created });
+        self.set_state(slot, if next > self.revision { WatchState::Synced } else { WatchState::CatchingUp });
     }
 
     pub fn cancel(&mut self, stream: u64, id: i64) {
         let revision = self.revision;
-        let Some(opened) = self.streams.get_mut(&stream) else { return };
-        let Some(number) = opened.watches.remove(&id) else { return };
-        opened.sink.send(Notification { id, revision, content: NotificationContent::Canceled(0) });
-        self.remove(number);
+        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
+        let Some(slot) = stream_watches.watches.remove(&id) else { return };
+        stream_watches.sink.send(Notification { id, revision, content: NotificationContent::Canceled(0) });
+        self.remove(slot);
     }
 
     /// Sends a progress notification to a stream as soon as all its watches are synced and have reached their
     /// start revision.
     pub fn request_progress(&mut self, stream: u64) {
-        if let Some(opened) = self.streams.get_mut(&stream) {
-            opened.progress_requested = true;
+        if let Some(stream_watches) = self.streams.get_mut(&stream) {
+            stream_watches.progress_requested = true;
             self.try_send_progress(stream);
         }
     }
 
     /// Sends the progress notification that a stream has requested, if that is possible now.
     fn try_send_progress(&mut self, stream: u64) {
-        let Some(opened) = self.streams.get_mut(&stream) else { return };
-        if !opened.progress_requested || opened.unsynced > 0 {
+        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
+        if !stream_watches.progress_requested || stream_watches.unsynced > 0 {
             return;
         }
-        let least = opened.watches.values().map(|number| self.all[*number].min_progress_revision()).max();
-        if let Some(least) = least.filter(|least| *least > self.revision) {
-            self.progress_due.insert(stream, least);
+        let min_revision =
+            stream_watches.watches.values().map(|slot| self.all[*slot].min_progress_revision()).max();
+        if let Some(min_revision) = min_revision.filter(|min_revision| *min_revision > self.revision) {
+            self.progress_due.insert(stream, min_revision);
         } else {
             self.progress_due.remove(&stream);
-            opened.progress_requested = false;
-            opened.sink.send(Notification {
+            stream_watches.progress_requested = false;
+            stream_watches.sink.send(Notification {
                 id: NO_ID,
                 revision: self.revision,
                 content: NotificationContent::Progress,
@@ -301,7 +303,7 @@ impl<S: NotificationSink> Watches<S> {
 
     /// Sends the progress notifications that have waited for the current revision.
     fn send_due_progress(&mut self) {
-        let due = self.progress_due.iter().filter(|(_, least)| **least <= self.revision);
+        let due = self.progress_due.iter().filter(|(_, min_revision)| **min_revision <= self.revision);
         for stream in due.map(|(stream, _)| *stream).collect::<Vec<_>>() {
             self.progress_due.remove(&stream);
             self.try_send_progress(stream);
@@ -312,27 +314,27 @@ impl<S: NotificationSink> Watches<S> {
     /// the last call.
     pub fn send_periodic_progress(&mut self) {
         for (_, watch) in &mut self.all {
-            let is_quiet = std::mem::replace(&mut watch.is_idle, true);
+            let was_idle = std::mem::replace(&mut watch.is_idle, true);
             let is_reached =
                 watch.state == WatchState::Synced && watch.min_progress_revision() <= self.revision;
-            if watch.wants_progress && is_quiet && is_reached {
-                let notice = Notification {
+            if watch.wants_progress && was_idle && is_reached {
+                let notification = Notification {
                     id: watch.id,
                     revision: self.revision,
                     content: NotificationContent::Progress,
                 };
-                self.streams[&watch.stream].sink.send(notice);
+                self.streams[&watch.stream].sink.send(notification);
             }
         }
     }
 
     /// Resumes the watches of a stream whose queue has space again.
     pub fn resume(&mut self, stream: u64) {
-        let Some(opened) = self.streams.get_mut(&stream) else { return };
-        for number in std::mem::take(&mut opened.blocked) {
-            let watch = self.all.get(number).filter(|watch| watch.stream == stream);
+        let Some(stream_watches) = self.streams.get_mut(&stream) else { return };
+        for slot in std::mem::take(&mut stream_watches.blocked) {
+            let watch = self.all.get(slot).filter(|watch| watch.stream == stream);
             if watch.is_some_and(|watch| watch.state == WatchState::Blocked) {
-                self.set_state(number, WatchState::CatchingUp);
+                self.set_state(slot, WatchState::CatchingUp);
             }
         }
     }
@@ -345,12 +347,12 @@ impl<S: NotificationSink> Watches<S> {
     pub fn dispatch(
         &mut self,
         changes: Vec<V3Change>,
-        before: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
+        prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let Some(last) = changes.last() else { return Ok(()) };
         self.revision = last.at.main;
-        let found = find_matches(&self.synced_ranges, &self.all, &changes);
-        self.send_events(&found, changes, None, before)?;
+        let matches = find_matches(&self.synced_ranges, &self.all, &changes);
+        self.send_events(&matches, changes, None, prev_kv)?;
         self.send_due_progress();
         Ok(())
     }
@@ -363,11 +365,11 @@ impl<S: NotificationSink> Watches<S> {
         let is_missing =
             |watch: &V3Watch| watch.state == WatchState::Synced && watch.next.max(from) <= revision;
         let missing: Vec<usize> =
-            self.all.iter().filter(|(_, watch)| is_missing(watch)).map(|(number, _)| number).collect();
-        for number in missing {
-            let watch = &mut self.all[number];
+            self.all.iter().filter(|(_, watch)| is_missing(watch)).map(|(slot, _)| slot).collect();
+        for slot in missing {
+            let watch = &mut self.all[slot];
             watch.next = watch.next.max(from);
-            self.set_state(number, WatchState::CatchingUp);
+            self.set_state(slot, WatchState::CatchingUp);
         }
         self.send_due_progress();
     }
@@ -386,25 +388,25 @@ impl<S: NotificationSink> Watches<S> {
                 return Ok(());
             }
         };
-        let is_all = changes.len() < limit;
-        let until = changes.last().filter(|_| !is_all).map_or(keyspace.revision(), |last| last.at.main);
+        let has_read_all = changes.len() < limit;
+        let until = changes.last().filter(|_| !has_read_all).map_or(keyspace.revision(), |last| last.at.main);
         let later = self.catching_up.split_off(&(until + 1));
         let readers = std::mem::replace(&mut self.catching_up, later);
-        let found = find_matches(&self.catching_up_ranges, &self.all, &changes);
-        self.send_events(&found, changes, Some(until), |change| {
+        let matches = find_matches(&self.catching_up_ranges, &self.all, &changes);
+        self.send_events(&matches, changes, Some(until), |change| {
             keyspace.prev_kv(&change.kv().key, change.at.main)
         })?;
         let is_current = until >= keyspace.revision();
-        for number in readers.into_values().flatten() {
-            let watch = &mut self.all[number];
+        for slot in readers.into_values().flatten() {
+            let watch = &mut self.all[slot];
             if watch.state != WatchState::CatchingUp {
                 continue;
             }
             watch.next = until + 1;
             if is_current {
-                self.set_state(number, WatchState::Synced);
+                self.set_state(slot, WatchState::Synced);
             } else {
-                self.catching_up.entry(until + 1).or_default().insert(number);
+                self.catching_up.entry(until + 1).or_default().insert(slot);
             }
         }
         Ok(())
@@ -413,43 +415,43 @@ impl<S: NotificationSink> Watches<S> {
     /// Cancels the watches whose next revision has been compacted.
     fn cancel_compacted(&mut self, compacted: i64) {
         let later = self.catching_up.split_off(&compacted);
-        for number in std::mem::replace(&mut self.catching_up, later).into_values().flatten() {
-            let V3Watch { stream, id, .. } = self.all[number];
-            if let Some(opened) = self.streams.get_mut(&stream) {
-                opened.watches.remove(&id);
-                opened.sink.send(Notification {
+        for slot in std::mem::replace(&mut self.catching_up, later).into_values().flatten() {
+            let V3Watch { stream, id, .. } = self.all[slot];
+            if let Some(stream_watches) = self.streams.get_mut(&stream) {
+                stream_watches.watches.remove(&id);
+                stream_watches.sink.send(Notification {
                     id,
                     revision: self.revision,
                     content: NotificationContent::Canceled(compacted),
                 });
             }
-            self.remove(number);
+            self.remove(slot);
         }
     }
 
     /// Sends changes to the watches that they match. `until` is the last revision read, if it is not that of the last change.
     fn send_events(
         &mut self,
-        found: &Matches,
+        matches: &Matches,
         changes: Vec<V3Change>,
         until: Option<i64>,
         mut prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
     ) -> Result<(), ArchiveError> {
-        let mut wanted = vec![false; changes.len()];
-        for &(number, at) in found {
-            wanted[at] |= self.all[number].options.prev_kv;
+        let mut wants_prev_kv = vec![false; changes.len()];
+        for &(slot, at) in matches {
+            wants_prev_kv[at] |= self.all[slot].options.prev_kv;
         }
         let mut events = Vec::with_capacity(changes.len());
-        for (change, is_wanted) in changes.into_iter().zip(wanted) {
+        for (change, is_wanted) in changes.into_iter().zip(wants_prev_kv) {
             let prev_kv = if is_wanted { prev_kv(&change)? } else { None };
             events.push(Arc::new(WatchEvent { change, prev_kv }));
         }
-        for watch_matches in found.chunk_by(|(one, _), (other, _)| one == other) {
-            let number = watch_matches[0].0;
+        for watch_matches in matches.chunk_by(|(one, _), (other, _)| one == other) {
+            let slot = watch_matches[0].0;
             let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));
-            if let Err(revision) = self.send_to_watch(number, events, until) {
-                self.all[number].next = revision;
-                self.set_state(number, WatchState::Blocked);
+            if let Err(revision) = self.send_to_watch(slot, events, until) {
+                self.all[slot].next = revision;
+                self.set_state(slot, WatchState::Blocked);
             }
         }
         Ok(())
@@ -459,11 +461,11 @@ impl<S: NotificationSink> Watches<S> {
     /// revision that was not sent.
     fn send_to_watch(
         &mut self,
-        number: usize,
+        slot: usize,
         events: impl Iterator<Item = Arc<WatchEvent>>,
         until: Option<i64>,
     ) -> Result<(), i64> {
-        let watch = &mut self.all[number];
+        let watch = &mut self.all[slot];
         watch.is_idle = false;
         let V3Watch { id, options, .. } = *watch;
         let sink = &self.streams[&watch.stream].sink;
@@ -475,64 +477,65 @@ impl<S: NotificationSink> Watches<S> {
             let is_sent = sink.send(Notification { id, revision: until.unwrap_or(last), content });
             if is_sent { Ok(()) } else { Err(first) }
         };
-        let mut waiting = Vec::<Arc<WatchEvent>>::new();
+        let mut batch = Vec::<Arc<WatchEvent>>::new();
         let mut bytes = 0;
         for event in events {
-            let is_next = waiting.last().is_some_and(|last| last.change.at.main != event.change.at.main);
-            if is_next && bytes >= NOTIFICATION_BYTES {
-                send(std::mem::take(&mut waiting), None)?;
+            let is_new_revision =
+                batch.last().is_some_and(|last| last.change.at.main != event.change.at.main);
+            if is_new_revision && bytes >= NOTIFICATION_BYTES {
+                send(std::mem::take(&mut batch), None)?;
                 bytes = 0;
             }
             bytes += event.bytes(options);
-            waiting.push(event);
+            batch.push(event);
         }
-        send(waiting, until)
+        send(batch, until)
     }
 
     /// Moves a watch to another state. The caller must already have removed it from `catching_up`.
-    fn set_state(&mut self, number: usize, place: WatchState) {
-        let watch = &mut self.all[number];
-        let before = std::mem::replace(&mut watch.state, place);
-        match before {
-            WatchState::Synced => self.synced_ranges.remove(&watch.span, number),
-            WatchState::CatchingUp => self.catching_up_ranges.remove(&watch.span, number),
+    fn set_state(&mut self, slot: usize, new_state: WatchState) {
+        let watch = &mut self.all[slot];
+        let old_state = std::mem::replace(&mut watch.state, new_state);
+        match old_state {
+            WatchState::Synced => self.synced_ranges.remove(&watch.span, slot),
+            WatchState::CatchingUp => self.catching_up_ranges.remove(&watch.span, slot),
             WatchState::Blocked => {}
         }
-        match (before, place) {
+        match (old_state, new_state) {
             (WatchState::Synced, WatchState::CatchingUp | WatchState::Blocked) => self.unsynced += 1,
             (WatchState::CatchingUp | WatchState::Blocked, WatchState::Synced) => self.unsynced -= 1,
             _ => {}
         }
         let Some(stream) = self.streams.get_mut(&watch.stream) else { return };
-        match place {
-            WatchState::Synced => self.synced_ranges.insert(&watch.span, number),
+        match new_state {
+            WatchState::Synced => self.synced_ranges.insert(&watch.span, slot),
             WatchState::CatchingUp => {
-                self.catching_up_ranges.insert(&watch.span, number);
-                self.catching_up.entry(watch.next).or_default().insert(number);
+                self.catching_up_ranges.insert(&watch.span, slot);
+                self.catching_up.entry(watch.next).or_default().insert(slot);
             }
-            WatchState::Blocked => stream.blocked.push(number),
+            WatchState::Blocked => stream.blocked.push(slot),
         }
-        match (before, place) {
+        match (old_state, new_state) {
             (WatchState::Synced, WatchState::CatchingUp | WatchState::Blocked) => stream.unsynced += 1,
             (WatchState::CatchingUp | WatchState::Blocked, WatchState::Synced) => {
                 stream.unsynced -= 1;
-                self.try_send_progress(self.all[number].stream);
+                self.try_send_progress(self.all[slot].stream);
             }
             _ => {}
         }
     }
 
     /// Removes a watch that is already out of its stream's list.
-    fn remove(&mut self, number: usize) {
-        let watch = self.all.remove(number);
+    fn remove(&mut self, slot: usize) {
+        let watch = self.all.remove(slot);
         self.bytes -= watch.bytes;
         self.unsynced -= usize::from(watch.state != WatchState::Synced);
         match watch.state {
-            WatchState::Synced => self.synced_ranges.remove(&watch.span, number),
+            WatchState::Synced => self.synced_ranges.remove(&watch.span, slot),
             WatchState::CatchingUp => {
-                self.catching_up_ranges.remove(&watch.span, number);
+                self.catching_up_ranges.remove(&watch.span, slot);
                 if let Some(readers) = self.catching_up.get_mut(&watch.next) {
-                    readers.remove(&number);
+                    readers.remove(&slot);
                     if readers.is_empty() {
                         self.catching_up.remove(&watch.next);
                     }
@@ -540,9 +543,9 @@ impl<S: NotificationSink> Watches<S> {
             }
             WatchState::Blocked => {}
         }
-        let is_late = watch.state != WatchState::Synced;
+        let was_unsynced = watch.state != WatchState::Synced;
         if let Some(stream) = self.streams.get_mut(&watch.stream) {
-            stream.unsynced -= usize::from(is_late);
+            stream.unsynced -= usize::from(was_unsynced);
             if let Entry::Occupied(mut held) = self.connection_bytes.entry(stream.sink.connection()) {
                 *held.get_mut() -= watch.bytes;
                 if *held.get() == 0 {
@@ -550,7 +553,7 @@ impl<S: NotificationSink> Watches<S> {
                 }
             }
         }
-        if is_late || self.progress_due.get(&watch.stream) == Some(&watch.min_progress_revision()) {
+        if was_unsynced || self.progress_due.get(&watch.stream) == Some(&watch.min_progress_revision()) {
             self.try_send_progress(watch.stream);
         }
     }

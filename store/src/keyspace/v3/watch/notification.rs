@@ -79,7 +79,7 @@ pub trait NotificationSink {
     /// Queues a notification. Returns `false` if the queue is too full for its events, in which case
     /// [`Watches::resume`](super::Watches::resume) must be called once there is space. Notifications without
     /// events are always accepted, and so are events if no others are queued.
-    fn send(&self, notice: Notification) -> bool;
+    fn send(&self, notification: Notification) -> bool;
 
     /// The connection that the stream belongs to.
     fn connection(&self) -> u64 {
@@ -89,9 +89,9 @@ pub trait NotificationSink {
 
 impl WatchEvent {
     /// Returns the approximate size of the event on the wire.
-    pub fn bytes(&self, form: EventOptions) -> usize {
+    pub fn bytes(&self, options: EventOptions) -> usize {
         // The 32 bytes approximate the metadata and the protobuf framing.
         let bytes = |kv: &KeyValue| kv.key.len() + kv.value.len() + 32;
-        bytes(self.change.kv()) + self.prev_kv.as_ref().filter(|_| form.prev_kv).map_or(0, bytes)
+        bytes(self.change.kv()) + self.prev_kv.as_ref().filter(|_| options.prev_kv).map_or(0, bytes)
     }
 }

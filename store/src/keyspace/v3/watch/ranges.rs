@@ -78,30 +78,30 @@ impl IntervalTree {
     }
 
     /// Adds the range of the watch in `slot`.
-    pub(super) fn insert(&mut self, span: &Span, number: usize) {
+    pub(super) fn insert(&mut self, span: &Span, slot: usize) {
         if let Some(node) = find(&mut self.root, span) {
-            node.watches.insert(number);
+            node.watches.insert(slot);
             return;
         }
         let priority = self.next_priority();
-        let watches = BTreeSet::from([number]);
+        let watches = BTreeSet::from([slot]);
         let max_end = span.until.clone();
         let node = RangeNode { span: span.clone(), watches, priority, max_end, left: None, right: None };
         self.root = Some(insert(self.root.take(), Box::new(node)));
     }
 
     /// Removes the range of the watch in `slot`.
-    pub(super) fn remove(&mut self, span: &Span, number: usize) {
+    pub(super) fn remove(&mut self, span: &Span, slot: usize) {
         let Some(node) = find(&mut self.root, span) else { return };
-        node.watches.remove(&number);
+        node.watches.remove(&slot);
         if node.watches.is_empty() {
             self.root = without(self.root.take(), span);
         }
     }
 
     /// Calls `on_match` with the slot number of every watch whose range contains `key`.
-    pub(super) fn containing(&self, key: &[u8], mut found: impl FnMut(usize)) {
-        visit(&self.root, key, &mut found);
+    pub(super) fn containing(&self, key: &[u8], mut on_match: impl FnMut(usize)) {
+        visit(&self.root, key, &mut on_match);
     }
 
     /// Generates a priority with `SplitMix64`.
@@ -187,17 +187,17 @@ fn merge(left: Subtree, right: Subtree) -> Subtree {
     }
 }
 
-fn visit(tree: &Subtree, key: &[u8], found: &mut impl FnMut(usize)) {
+fn visit(tree: &Subtree, key: &[u8], on_match: &mut impl FnMut(usize)) {
     let Some(node) = tree else { return };
     if !node.max_end.is_after(key) {
         return;
     }
-    visit(&node.left, key, found);
+    visit(&node.left, key, on_match);
     if *node.span.from <= *key {
         if node.span.until.is_after(key) {
-            node.watches.iter().copied().for_each(&mut *found);
+            node.watches.iter().copied().for_each(&mut *on_match);
         }
-        visit(&node.right, key, found);
+        visit(&node.right, key, on_match);
     }
 }
 

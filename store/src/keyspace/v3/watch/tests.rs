@@ -24,14 +24,14 @@ struct ClientQueue {
 type TestClient = Rc<RefCell<ClientQueue>>;
 
 impl NotificationSink for TestClient {
-    fn send(&self, notice: Notification) -> bool {
+    fn send(&self, notification: Notification) -> bool {
         let mut queue = self.borrow_mut();
-        let is_event = matches!(notice.content, NotificationContent::Events { .. });
+        let is_event = matches!(notification.content, NotificationContent::Events { .. });
         if is_event && !queue.waiting.is_empty() && queue.waiting.len() >= queue.capacity {
             queue.is_full = true;
             return false;
         }
-        queue.waiting.push_back(notice);
+        queue.waiting.push_back(notification);
         true
     }
 }
@@ -61,8 +61,8 @@ impl WatchedKeyspace {
         self.changes.extend(changes.clone());
         if is_dispatched {
             let keyspace = &self.keyspace;
-            let before = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
-            self.watches.dispatch(changes, before).unwrap();
+            let prev_kv = |change: &V3Change| keyspace.prev_kv(&change.kv().key, change.at.main);
+            self.watches.dispatch(changes, prev_kv).unwrap();
         } else {
             self.watches.skip(self.keyspace.revision());
         }
@@ -98,21 +98,23 @@ impl WatchedKeyspace {
     /// Returns the watch ID and revision of each progress notification received.
     fn progress(&mut self) -> Vec<(i64, i64)> {
         self.finish();
-        let progress =
-            self.received.iter().filter(|notice| matches!(notice.content, NotificationContent::Progress));
-        progress.map(|notice| (notice.id, notice.revision)).collect()
+        let progress = self
+            .received
+            .iter()
+            .filter(|notification| matches!(notification.content, NotificationContent::Progress));
+        progress.map(|notification| (notification.id, notification.revision)).collect()
     }
 
     /// Returns the revision and key of each event that a watch has received.
     fn received_events(&self, id: i64) -> Vec<(i64, Bytes)> {
         let mut delivered = Vec::new();
-        for notice in self.received.iter().filter(|notice| notice.id == id) {
-            let NotificationContent::Events { events, .. } = &notice.content else { continue };
+        for notification in self.received.iter().filter(|notification| notification.id == id) {
+            let NotificationContent::Events { events, .. } = &notification.content else { continue };
             let last = delivered.last().map_or(0, |(revision, _)| *revision);
             assert!(events[0].change.at.main > last, "a revision was split across two notifications");
             delivered
                 .extend(events.iter().map(|event| (event.change.at.main, event.change.kv().key.clone())));
-            assert!(delivered.last().unwrap().0 <= notice.revision);
+            assert!(delivered.last().unwrap().0 <= notification.revision);
         }
         delivered
     }

@@ -88,11 +88,11 @@ impl KeyspaceWriter {
         self.leases.extend(changes.leases);
         let added = &*changes.records.added;
         let removed = &*changes.records.removed;
-        let is_same = added.is_empty()
+        let is_unchanged = added.is_empty()
             && removed.is_empty()
             && self.leases.is_empty()
             && before.is_some_and(|before| before.digest == changes.summary.digest);
-        if !is_same || sync && before.is_some_and(|before| before.index < changes.summary.index) {
+        if !is_unchanged || sync && before.is_some_and(|before| before.index < changes.summary.index) {
             if before.is_none() {
                 self.dirs.prepare(self.archive.dir())?;
             }

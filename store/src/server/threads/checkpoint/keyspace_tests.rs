@@ -220,9 +220,9 @@ fn member_killed_at_any_point_recovers_its_full_state() {
         }
         assert!(member.state() == model.snapshot(), "round {round}, before it was killed");
         let checkpoint_index = member.writer.applied;
-        let kept = member.shared.archive.lock().as_ref().and_then(|archive| archive.summary());
-        behind += u32::from(kept.is_some_and(|kept| kept.index < checkpoint_index));
-        ahead += u32::from(kept.is_some_and(|kept| kept.index > checkpoint_index));
+        let summary = member.shared.archive.lock().as_ref().and_then(|archive| archive.summary());
+        behind += u32::from(summary.is_some_and(|summary| summary.index < checkpoint_index));
+        ahead += u32::from(summary.is_some_and(|summary| summary.index > checkpoint_index));
         drop(member);
         member = TestMember::start(dir.path()).unwrap();
         assert!(member.state() == model.snapshot(), "round {round}, after it was killed");
@@ -307,17 +307,17 @@ fn a_keyspace_that_is_older_than_the_log_is_refused() {
         }
     }
     drop(member);
-    let whole = std::fs::read(&file).unwrap();
+    let current = std::fs::read(&file).unwrap();
     std::fs::write(&file, &old).unwrap();
-    let refused = || format!("{:#}", TestMember::start(dir.path()).err().unwrap());
+    let start_error = || format!("{:#}", TestMember::start(dir.path()).err().unwrap());
     assert!(
-        refused().contains("v3 keyspace") && refused().contains("the raft log begins after entry"),
+        start_error().contains("v3 keyspace") && start_error().contains("the raft log begins after entry"),
         "{}",
-        refused()
+        start_error()
     );
     std::fs::remove_dir_all(dir.path().join("member/keyspace")).unwrap();
-    assert!(refused().contains("member/keyspace: missing"), "{}", refused());
+    assert!(start_error().contains("member/keyspace: missing"), "{}", start_error());
     std::fs::create_dir_all(file.parent().unwrap()).unwrap();
-    std::fs::write(&file, &whole).unwrap();
+    std::fs::write(&file, &current).unwrap();
     assert!(TestMember::start(dir.path()).unwrap().state() == model.snapshot());
 }

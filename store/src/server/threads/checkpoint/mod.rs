@@ -88,7 +88,7 @@ pub struct CheckpointWriter<S> {
     jobs: Receiver<Job>,
     inputs: SyncSender<Input>,
     /// The index of the v2 tree in the checkpoint.
-    written: u64,
+    written_tree_index: u64,
     /// The Raft index up to which the checkpoint is written.
     applied: u64,
     /// The Raft index up to which the checkpoint is synced.
@@ -141,7 +141,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         jobs: Receiver<Job>,
         inputs: SyncSender<Input>,
     ) -> CheckpointWriter<S> {
-        let (written, applied) = {
+        let (written_tree_index, applied) = {
             let machine = shared.machine.read();
             (machine.tree.index(), machine.applied.index)
         };
@@ -151,7 +151,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             shared,
             jobs,
             inputs,
-            written,
+            written_tree_index,
             applied,
             durable: 0,
             reported: 0,
@@ -212,17 +212,17 @@ impl<S: StateStore> CheckpointWriter<S> {
     /// the member stops first.
     fn install(
         &mut self,
-        restored: ReceivedState,
+        received: ReceivedState,
         swapped: &SyncSender<()>,
     ) -> Result<bool, CheckpointError> {
         let shared = Arc::clone(&self.shared);
         let timer = shared.metrics.disk.installs.clone().start_timer();
         shared.metrics.disk.is_installing.set(1);
-        let ReceivedState { mut machine, archive: arrived } = restored;
+        let ReceivedState { mut machine, archive: received_archive } = received;
         machine.tree.take_dirty();
         let archive = self.retry_while_full(|writer| {
             let Some(keyspace) = &writer.keyspace else { return Ok(None) };
-            Ok(Some(keyspace.prepare(&mut machine, arrived.as_ref())?))
+            Ok(Some(keyspace.prepare(&mut machine, received_archive.as_ref())?))
         })?;
         let Some(archive) = archive else { return Ok(false) };
         if let Some(archive) = &archive {
@@ -326,16 +326,16 @@ impl<S: StateStore> CheckpointWriter<S> {
     /// Writes and syncs the changes of the checkpoint and the v3 keyspace. If one of them fails, the other is
     /// still synced.
     fn sync(&mut self) {
-        let begun = now();
-        let _written = self.shared.metrics.disk.state_writes.clone().start_timer();
+        let started = now();
+        let _timer = self.shared.metrics.disk.state_writes.clone().start_timer();
         let keyspace_synced = self.write_keyspace(true);
         self.sync_pending = !self.write_delta(true) || !keyspace_synced;
         if self.state.accepts_deltas() && self.applied > self.durable {
-            let syncing = now();
+            let sync_started = now();
             match self.state.sync() {
                 Ok(()) => {
                     self.durable = self.applied;
-                    self.shared.metrics.disk.saved(begun, syncing);
+                    self.shared.metrics.disk.saved(started, sync_started);
                 }
                 Err(error) => {
                     self.sync_pending = true;
@@ -362,7 +362,7 @@ impl<S: StateStore> CheckpointWriter<S> {
 
     /// Writes the pending changes of the checkpoint and the v3 keyspace, without syncing them.
     fn write_changes(&mut self) {
-        let _written = self.shared.metrics.disk.state_writes.clone().start_timer();
+        let _timer = self.shared.metrics.disk.state_writes.clone().start_timer();
         self.write_keyspace(false);
         self.write_delta(false);
     }
@@ -402,20 +402,21 @@ impl<S: StateStore> CheckpointWriter<S> {
 
     /// Appends a delta, and returns whether the checkpoint has caught up with the state. If the v2 tree is
     /// unchanged, for example after a new leader's empty entry, a delta is written only if `force` is set.
-    fn write_delta(&mut self, always: bool) -> bool {
+    fn write_delta(&mut self, force: bool) -> bool {
         let is_due = self.accepts_deltas() && self.delta_backoff.has_elapsed(now());
         let delta = {
             let mut machine = self.shared.machine.write();
             let tree = &mut machine.tree;
-            let changed = tree.index() != self.written || tree.dirty_len() > 0 || !self.unwritten.is_empty();
-            if !always && !changed {
+            let changed =
+                tree.index() != self.written_tree_index || tree.dirty_len() > 0 || !self.unwritten.is_empty();
+            if !force && !changed {
                 return true;
             }
             if !is_due {
                 self.unwritten.add(tree.take_dirty());
                 return false;
             }
-            Delta::take(&mut machine, self.written).with_earlier_paths(self.unwritten.take())
+            Delta::take(&mut machine, self.written_tree_index).with_earlier_paths(self.unwritten.take())
         };
         if !self.shared.log.wait() {
             self.unwritten.add(delta.into_paths());
@@ -423,7 +424,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         }
         match self.state.write(&delta) {
             Ok(()) => {
-                self.written = delta.snapshot().tree().index();
+                self.written_tree_index = delta.snapshot().tree().index();
                 self.applied = delta.snapshot().applied().index;
                 self.delta_backoff.record_success();
                 self.clear_fault();
@@ -463,7 +464,7 @@ impl<S: StateStore> CheckpointWriter<S> {
 
     /// Records that a full checkpoint at these indexes is durable, and clears all failure state.
     fn record_durable(&mut self, tree_index: u64, raft_index: u64) {
-        self.written = tree_index;
+        self.written_tree_index = tree_index;
         self.applied = raft_index;
         self.durable = raft_index;
         self.sync_pending = false;

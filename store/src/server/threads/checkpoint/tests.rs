@@ -49,8 +49,8 @@ impl StateStore for RecordingStore {
         self.0.load()
     }
 
-    fn replace(&mut self, identity: MemberIdentity, whole: &Snapshot) -> Result<(), StateError> {
-        self.0.replace(identity, whole)?;
+    fn replace(&mut self, identity: MemberIdentity, snapshot: &Snapshot) -> Result<(), StateError> {
+        self.0.replace(identity, snapshot)?;
         self.record();
         Ok(())
     }
@@ -98,11 +98,11 @@ impl StateStore for FaultyStore {
         self.0.load()
     }
 
-    fn replace(&mut self, identity: MemberIdentity, whole: &Snapshot) -> Result<(), StateError> {
+    fn replace(&mut self, identity: MemberIdentity, snapshot: &Snapshot) -> Result<(), StateError> {
         fail_if(&self.1.no_space_for_rewrite, ErrorKind::StorageFull)?;
         self.2 = false;
         self.1.rewrite_is_due.store(false, Ordering::SeqCst);
-        self.0.replace(identity, whole)
+        self.0.replace(identity, snapshot)
     }
 
     fn write(&mut self, delta: &Delta) -> Result<(), StateError> {
@@ -116,9 +116,9 @@ impl StateStore for FaultyStore {
     }
 
     fn usage(&self) -> CheckpointSpace {
-        let plain = self.0.usage();
+        let actual = self.0.usage();
         let is_due = self.1.rewrite_is_due.load(Ordering::SeqCst);
-        if is_due { CheckpointSpace { changes: 1 << 30, free: 0, ..plain } } else { plain }
+        if is_due { CheckpointSpace { changes: 1 << 30, free: 0, ..actual } } else { actual }
     }
 
     fn sync(&mut self) -> Result<(), StateError> {
@@ -198,9 +198,9 @@ pub(super) fn spawn_log_install(shared: &Arc<SharedState>, index: u64) -> std::t
     let log = Arc::clone(&shared.log);
     let number = log.begin_install(index);
     std::thread::spawn(move || {
-        let is_there = log.wait_for_checkpoint(index);
+        let is_installed = log.wait_for_checkpoint(index);
         log.record_synced(number, now());
-        is_there
+        is_installed
     })
 }
 
@@ -342,7 +342,7 @@ fn too_many_unwritten_paths_cause_a_rewrite() {
 #[test]
 fn snapshot_install_waits_for_disk_space() {
     let fixture = TestWriter::new();
-    let TestWriter { writer, shared, faults, raft_inputs: _told } = fixture;
+    let TestWriter { writer, shared, faults, raft_inputs: _raft_inputs } = fixture;
     faults.no_space_for_rewrite.store(true, Ordering::SeqCst);
     let new = machine(500);
     let state = new.snapshot();

@@ -66,11 +66,11 @@ pub(super) struct CopyError {
 }
 
 impl CopyError {
-    fn old(error: ClientError) -> Self {
+    fn old_store(error: ClientError) -> Self {
         Self { store: "the old store", error }
     }
 
-    fn new(error: ClientError) -> Self {
+    fn new_store(error: ClientError) -> Self {
         Self { store: "the new store", error }
     }
 
@@ -91,11 +91,11 @@ struct OldAndNew {
 }
 
 impl Copier {
-    pub(super) fn new(old: Client, new: Client, named: &[String], overwrites: bool) -> Self {
+    pub(super) fn new(old: Client, new: Client, paths: &[String], overwrites: bool) -> Self {
         Self {
             old,
             new,
-            prefixes: Prefixes::new(named),
+            prefixes: Prefixes::new(paths),
             overwrites,
             resumed: Prefixes::default(),
             cluster_id: String::new(),
@@ -130,20 +130,20 @@ impl Copier {
         explain: impl Fn(ClientError) -> anyhow::Error,
     ) -> Result<usize> {
         let mut pairs = Vec::new();
-        let begun = match read(&self.new, MARKER).await {
+        let marker = match read(&self.new, MARKER).await {
             // A user who is restricted to certain keys cannot read the marker, and cannot have written one.
             Err(ClientError::Api { .. }) => Response::default(),
-            answer => answer.map_err(CopyError::new)?,
+            answer => answer.map_err(CopyError::new_store)?,
         };
-        let begun = begun.node.and_then(|node| node.value).unwrap_or_default();
+        let marker = marker.node.and_then(|node| node.value).unwrap_or_default();
         for prefix in self.prefixes.all() {
             let old = read(&self.old, prefix).await.map_err(&explain)?;
-            self.resumed = Prefixes::from_marker(&begun, &old.cluster_id);
+            self.resumed = Prefixes::from_marker(&marker, &old.cluster_id);
             self.cluster_id.clone_from(&old.cluster_id);
             if old.node.is_none() {
                 bail!("--prefix: the old store has no key {prefix}");
             }
-            let new = read(&self.new, prefix).await.map_err(CopyError::new)?;
+            let new = read(&self.new, prefix).await.map_err(CopyError::new_store)?;
             if old.cluster_id == new.cluster_id && !old.cluster_id.is_empty() {
                 bail!(SAME_CLUSTER);
             }
@@ -217,14 +217,14 @@ impl Copier {
     async fn next_change(&self) -> Result<Option<Response>, CopyError> {
         let watched = self.prefixes.common_ancestor();
         let next = self.index + 1;
-        let change = self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)?;
+        let change = self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old_store)?;
         let is_next = |change: &Response| change.node.as_ref().is_none_or(|node| node.modified_index == next);
         if change.as_ref().is_none_or(is_next) {
             return Ok(change);
         }
         // Hidden keys may have changed at the skipped indexes. Those changes are now in the past, so a second
         // watch reports them.
-        self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old)
+        self.old.watch_once(&watched, Some(next), true).await.map_err(CopyError::old_store)
     }
 
     async fn replay(&mut self, change: &Response) -> Result<(), CopyError> {
@@ -269,8 +269,11 @@ impl Copier {
             parts.push(changed_keys(&self.old, &watched, from, until.min(from + CHANGES_PER_TASK)));
             from += CHANGES_PER_TASK;
         }
-        let keys: Vec<BTreeSet<String>> =
-            stream::iter(parts).buffered(MAX_CONCURRENCY).try_collect().await.map_err(CopyError::old)?;
+        let keys: Vec<BTreeSet<String>> = stream::iter(parts)
+            .buffered(MAX_CONCURRENCY)
+            .try_collect()
+            .await
+            .map_err(CopyError::old_store)?;
         let mut copied = 0;
         for key in keys.into_iter().flatten().collect::<BTreeSet<_>>() {
             // There may be hidden keys below hidden keys.
@@ -309,8 +312,8 @@ impl Copier {
     }
 
     async fn read_both(&self, key: &str) -> Result<OldAndNew, CopyError> {
-        let old = read(&self.old, key).await.map_err(CopyError::old)?;
-        let new = read(&self.new, key).await.map_err(CopyError::new)?;
+        let old = read(&self.old, key).await.map_err(CopyError::old_store)?;
+        let new = read(&self.new, key).await.map_err(CopyError::new_store)?;
         Ok(OldAndNew { old, new })
     }
 
@@ -330,7 +333,7 @@ impl Copier {
     }
 
     async fn apply(&self, step: &CopyStep) -> Result<(), CopyError> {
-        let done = match step {
+        let result = match step {
             CopyStep::Delete(key) => {
                 let options = DeleteOptions { recursive: true, dir: true, ..DeleteOptions::default() };
                 self.new.delete(key, options).await
@@ -354,10 +357,10 @@ impl Copier {
                 }
             }
         };
-        match done {
+        match result {
             // Error 100 (key not found): the key has already expired in the new store.
             Err(ClientError::Api { code: 100, .. }) if matches!(step, CopyStep::Delete(_)) => Ok(()),
-            other => other.map(drop).map_err(CopyError::new),
+            other => other.map(drop).map_err(CopyError::new_store),
         }
     }
 
@@ -367,7 +370,7 @@ impl Copier {
         if !self.has_in_order_keys {
             return Ok(());
         }
-        let counter = read(&self.new, COUNTER).await.map_err(CopyError::new)?;
+        let counter = read(&self.new, COUNTER).await.map_err(CopyError::new_store)?;
         let from = counter.etcd_index;
         let until = self.index;
         if from < until {
@@ -378,14 +381,14 @@ impl Copier {
         } else if counter.node.is_none() {
             return Ok(());
         }
-        let count = |_| self.new.put(COUNTER, PutOptions::default());
+        let bump_index = |_| self.new.put(COUNTER, PutOptions::default());
         stream::iter(from..until)
-            .map(count)
+            .map(bump_index)
             .buffer_unordered(MAX_CONCURRENCY)
             .try_for_each(|_| async { Ok(()) })
             .await
-            .map_err(CopyError::new)?;
-        self.new.delete(COUNTER, DeleteOptions::default()).await.map_err(CopyError::new)?;
+            .map_err(CopyError::new_store)?;
+        self.new.delete(COUNTER, DeleteOptions::default()).await.map_err(CopyError::new_store)?;
         Ok(())
     }
 }

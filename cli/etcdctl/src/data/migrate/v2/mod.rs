@@ -84,13 +84,13 @@ pub(super) async fn run(
 /// Copies the last changes, and checks that all clients have stopped writing.
 async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
     copy_rest(copier).await?;
-    let mut until = Instant::now() + WARN_AFTER;
+    let mut warn_at = Instant::now() + WARN_AFTER;
     loop {
         sleep(coordinator.quiet_time()).await;
         let Some(key) = copy_rest(copier).await? else { break };
-        if Instant::now() >= until {
+        if Instant::now() >= warn_at {
             coordinator.report_writer(&key)?;
-            until = Instant::now() + WARN_AFTER;
+            warn_at = Instant::now() + WARN_AFTER;
         }
     }
     coordinator.v2_finished().await;
@@ -108,9 +108,9 @@ async fn finish(copier: &mut Copier, coordinator: &Coordinator) -> Result<()> {
 async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
     let mut is_disconnected = false;
     loop {
-        let done = copier.copy_remaining().await;
+        let result = copier.copy_remaining().await;
         print_lines(copier.take_notes())?;
-        match done {
+        match result {
             Err(error) if error.is_temporary() && error.is_from_new_store() => {
                 wait_before_retry(&one_line(&error), mem::replace(&mut is_disconnected, true)).await?;
             }
@@ -123,7 +123,7 @@ async fn copy_rest(copier: &mut Copier) -> Result<Option<String>> {
                     )
                 });
             }
-            done => return Ok(done?),
+            result => return Ok(result?),
         }
     }
 }
@@ -140,11 +140,11 @@ fn hidden_keys_note(prefixes: &Prefixes) -> Option<String> {
     if hidden.len() == prefixes.all().len() {
         return None;
     }
-    let shown = hidden.iter().take(MAX_SHOWN).map(|place| name(place)).collect::<Vec<_>>().join(", ");
+    let listed = hidden.iter().take(MAX_SHOWN).map(|prefix| name(prefix)).collect::<Vec<_>>().join(", ");
     let copied = match hidden.len() {
         0 => "none was found".to_owned(),
-        1..=MAX_SHOWN => format!("found and copied: {shown}"),
-        all => format!("found and copied: {shown} and {} more", all - MAX_SHOWN),
+        1..=MAX_SHOWN => format!("found and copied: {listed}"),
+        all => format!("found and copied: {listed} and {} more", all - MAX_SHOWN),
     };
     Some(format!(
         "Keys whose name begins with _ are hidden ({copied}). To find all, run `cli store dump --hidden DIR` on the old data directory; \

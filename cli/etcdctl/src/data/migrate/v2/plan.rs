@@ -53,13 +53,13 @@ pub(super) fn is_removal(change: &Response) -> bool {
 /// Returns a node and all of its descendants, indexed by key. The store's root has no key and is omitted.
 fn flatten(root: &Node) -> BTreeMap<&str, &Node> {
     let mut all = BTreeMap::new();
-    let mut left = vec![root];
+    let mut pending = vec![root];
     if !root.key.is_empty() {
         all.insert(root.key.as_str(), root);
     }
-    while let Some(node) = left.pop() {
+    while let Some(node) = pending.pop() {
         all.extend(node.nodes.iter().map(|child| (child.key.as_str(), child)));
-        left.extend(&node.nodes);
+        pending.extend(&node.nodes);
     }
     all
 }
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn plan_writes_only_differences_in_creation_order() {
-        let ends = |ttl| Node { ttl: Some(ttl), ..file("/ttl", "t", 3) };
+        let with_ttl = |ttl| Node { ttl: Some(ttl), ..file("/ttl", "t", 3) };
         let old = dir(
             "",
             0,
@@ -164,7 +164,7 @@ mod tests {
                 file("/same", "1", 9),
                 file("/late", "2", 8),
                 dir("/d", 4, vec![file("/d/a", "3", 5)]),
-                ends(60),
+                with_ttl(60),
                 file("/was-dir", "4", 7),
             ],
         );
@@ -174,7 +174,7 @@ mod tests {
             vec![
                 file("/same", "1", 1),
                 file("/late", "other", 2),
-                ends(58),
+                with_ttl(58),
                 dir("/was-dir", 3, vec![file("/was-dir/x", "", 4)]),
                 dir("/gone", 5, vec![file("/gone/x", "", 6)]),
                 file("/gone-too", "", 7),
@@ -193,8 +193,8 @@ mod tests {
             ]
         );
         assert_eq!(plan(&old, &old), []);
-        let sooner = dir("", 0, vec![ends(10)]);
-        assert_eq!(plan(&dir("", 0, vec![ends(60)]), &sooner), [write("/ttl", "t", Some(60))]);
+        let sooner = dir("", 0, vec![with_ttl(10)]);
+        assert_eq!(plan(&dir("", 0, vec![with_ttl(60)]), &sooner), [write("/ttl", "t", Some(60))]);
     }
 
     #[test]
@@ -208,8 +208,11 @@ mod tests {
         };
         assert_eq!(change("set", file("/a", "1", 1)), Some(write("/a", "1", None)));
         assert_eq!(change("expire", file("/a", "1", 1)), Some(delete("/a")));
-        let ends = Node { ttl: Some(-1), ..dir("/d", 1, Vec::new()) };
-        assert_eq!(change("update", ends), Some(CopyStep::Directory { key: "/d".to_owned(), ttl: Some(1) }));
+        let expiring = Node { ttl: Some(-1), ..dir("/d", 1, Vec::new()) };
+        assert_eq!(
+            change("update", expiring),
+            Some(CopyStep::Directory { key: "/d".to_owned(), ttl: Some(1) })
+        );
     }
 
     #[test]

@@ -23,12 +23,12 @@ pub(super) enum KeyScope {
 
 impl Prefixes {
     /// Normalizes the paths that the user gave, and drops those that another path already covers.
-    pub(super) fn new(named: &[String]) -> Self {
+    pub(super) fn new(paths: &[String]) -> Self {
         let mut prefixes = Self::default();
         // Shorter ones first, because they may contain the longer ones.
-        let mut named: Vec<String> = named.iter().map(|path| normalize(path)).collect();
-        named.sort_by_key(String::len);
-        for path in named {
+        let mut paths: Vec<String> = paths.iter().map(|path| normalize(path)).collect();
+        paths.sort_by_key(String::len);
+        for path in paths {
             if prefixes.scope_of(&path) != KeyScope::Inside {
                 prefixes.0.push(path);
             }
@@ -83,11 +83,14 @@ impl Prefixes {
     pub(super) fn scope_of(&self, key: &str) -> KeyScope {
         // Use the longest matching prefix, because a prefix at or below a hidden key makes that subtree
         // visible.
-        let enclosing =
-            self.0.iter().filter(|place| relative_path(place, key).is_some()).max_by_key(|place| place.len());
-        let Some(rest) = enclosing.and_then(|place| relative_path(place, key)) else {
+        let enclosing = self
+            .0
+            .iter()
+            .filter(|prefix| relative_path(prefix, key).is_some())
+            .max_by_key(|prefix| prefix.len());
+        let Some(rest) = enclosing.and_then(|prefix| relative_path(prefix, key)) else {
             let above: Vec<String> =
-                self.0.iter().filter(|place| relative_path(key, place).is_some()).cloned().collect();
+                self.0.iter().filter(|prefix| relative_path(key, prefix).is_some()).cloned().collect();
             return if above.is_empty() { KeyScope::Elsewhere } else { KeyScope::Above(above) };
         };
         let Some(at) = rest.find("/_") else { return KeyScope::Inside };
@@ -116,8 +119,8 @@ fn relative_path<'a>(directory: &str, key: &'a str) -> Option<&'a str> {
 mod tests {
     use super::*;
 
-    fn prefixes(named: &[&str]) -> Prefixes {
-        Prefixes::new(&named.iter().map(|&path| path.to_owned()).collect::<Vec<_>>())
+    fn prefixes(paths: &[&str]) -> Prefixes {
+        Prefixes::new(&paths.iter().map(|&path| path.to_owned()).collect::<Vec<_>>())
     }
 
     #[test]
@@ -128,26 +131,26 @@ mod tests {
 
     #[test]
     fn marker_is_accepted_only_for_the_same_cluster() {
-        let noted = prefixes(&["/a b", "/c/_d"]).to_marker("cdf8");
-        let begun = Prefixes::from_marker(&noted, "cdf8");
-        for (key, place) in [
+        let marker = prefixes(&["/a b", "/c/_d"]).to_marker("cdf8");
+        let resumed = Prefixes::from_marker(&marker, "cdf8");
+        for (key, scope) in [
             ("/a b", KeyScope::Inside),
             ("/c/_d/x", KeyScope::Inside),
             ("/c", KeyScope::Above(vec!["/c/_d".to_owned()])),
         ] {
-            assert_eq!(begun.scope_of(key), place);
+            assert_eq!(resumed.scope_of(key), scope);
         }
-        for (noted, from) in [(noted.as_str(), "cdf9"), ("", ""), ("\n/", "")] {
-            assert_eq!(Prefixes::from_marker(noted, from).scope_of("/a b"), KeyScope::Elsewhere);
+        for (marker, from) in [(marker.as_str(), "cdf9"), ("", ""), ("\n/", "")] {
+            assert_eq!(Prefixes::from_marker(marker, from).scope_of("/a b"), KeyScope::Elsewhere);
         }
     }
 
     #[test]
     fn common_ancestor_contains_all_prefixes() {
-        for (named, common) in
+        for (paths, common) in
             [(&["/a/b"][..], "/a/b"), (&["/a/b/c", "/a/b/d", "/a/bc"], "/a"), (&["/a", "/_h"], "/")]
         {
-            assert_eq!(prefixes(named).common_ancestor(), common);
+            assert_eq!(prefixes(paths).common_ancestor(), common);
         }
     }
 

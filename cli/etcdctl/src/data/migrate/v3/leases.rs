@@ -47,7 +47,7 @@ impl RenewedLeases {
     /// Starts to renew the leases that came with the backup.
     pub(super) async fn adopt_all(&mut self) -> Result<()> {
         let now = Instant::now();
-        let ids = ids(&self.stores.quick).await?.unwrap_or_default();
+        let ids = ids(&self.stores.failover).await?.unwrap_or_default();
         *self.due.get_mut() = ids.into_iter().map(|id| (id, now)).collect();
         Ok(())
     }
@@ -82,10 +82,10 @@ impl RenewedLeases {
 
     /// Grants the leases that are new in the old store, and revokes those that have ended there. The caller
     /// must ensure that no key is attached to a lease while this runs.
-    pub(super) async fn sync(&self, living: Option<BTreeSet<i64>>) -> Result<()> {
-        let Some(living) = living else { return Ok(()) };
-        let ended: Vec<i64> = self.due.borrow().keys().filter(|id| !living.contains(id)).copied().collect();
-        self.ensure_granted(living).await?;
+    pub(super) async fn sync(&self, live_ids: Option<BTreeSet<i64>>) -> Result<()> {
+        let Some(live_ids) = live_ids else { return Ok(()) };
+        let ended: Vec<i64> = self.due.borrow().keys().filter(|id| !live_ids.contains(id)).copied().collect();
+        self.ensure_granted(live_ids).await?;
         stream::iter(ended)
             .map(|id| self.revoke_if_unused(id))
             .buffer_unordered(MAX_CONCURRENCY)
@@ -106,9 +106,9 @@ impl RenewedLeases {
     }
 
     async fn renew(&self, id: i64) {
-        let renewed = self.stores.quick.client.lease_keep_alive_once(id).await;
+        let renewed = self.stores.failover.client.lease_keep_alive_once(id).await;
         let mut leases = self.due.borrow_mut();
-        let pause = match renewed {
+        let delay = match renewed {
             // If the lease's expiry deleted any keys, the periodic revision check detects it.
             Err(error) if error.is_lease_not_found() => {
                 leases.remove(&id);
@@ -118,7 +118,7 @@ impl RenewedLeases {
             Ok(answer) => Duration::from_secs(u64::try_from(answer.ttl).unwrap_or_default()) / 3,
         };
         if let Some(due) = leases.get_mut(&id) {
-            *due = Instant::now() + pause;
+            *due = Instant::now() + delay;
         }
     }
 
@@ -128,7 +128,7 @@ impl RenewedLeases {
             0 => ENDED_TTL_S,
             granted => granted,
         };
-        let new = &self.stores.quick;
+        let new = &self.stores.failover;
         match new.with_retry(|| new.client.lease_grant(LeaseGrantRequest { id, ttl })).await {
             Err(error) if !error.to_string().contains("lease already exists") => Err(new.explain(error)),
             _ => {
@@ -140,9 +140,9 @@ impl RenewedLeases {
 
     /// Revokes a lease that has ended in the old store, once it has no keys in the new one.
     async fn revoke_if_unused(&self, id: i64) -> Result<()> {
-        let new = &self.stores.quick;
-        let known = time_to_live(new, id, true).await?;
-        if !known.keys.is_empty() {
+        let new = &self.stores.failover;
+        let lease = time_to_live(new, id, true).await?;
+        if !lease.keys.is_empty() {
             return Ok(());
         }
         self.due.borrow_mut().remove(&id);

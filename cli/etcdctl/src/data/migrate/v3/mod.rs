@@ -66,7 +66,7 @@ struct Stores {
     old: StoreAccess,
     new: StoreAccess,
     /// A second client for the new store. Its short timeout makes it fail over to another member quickly.
-    quick: StoreAccess,
+    failover: StoreAccess,
 }
 
 /// How the two stores relate when the command starts.
@@ -95,14 +95,14 @@ pub(super) struct Replayer {
 
 /// Verifies that the new store was restored from the old one, and prepares the replay. `failover` is a client
 /// for the new store with a short timeout. `old` and `new` have timeouts that allow for large responses.
-pub(super) async fn prepare(old: Client, new: Client, quick: Client) -> Result<StartState> {
+pub(super) async fn prepare(old: Client, new: Client, failover: Client) -> Result<StartState> {
     let stores = Rc::new(Stores {
-        old: StoreAccess::old(old),
-        new: StoreAccess::new(new),
-        quick: StoreAccess::new(quick),
+        old: StoreAccess::old_store(old),
+        new: StoreAccess::new_store(new),
+        failover: StoreAccess::new_store(failover),
     });
     let old = stores.old.state().await?;
-    let new = stores.quick.state().await?;
+    let new = stores.failover.state().await?;
     if old.cluster_id == new.cluster_id {
         bail!(SAME_CLUSTER);
     }
@@ -127,11 +127,11 @@ pub(super) async fn prepare(old: Client, new: Client, quick: Client) -> Result<S
     if revision > INITIAL_REVISION {
         leases.adopt_all().await?;
     }
-    let found = tokio::select! {
-        found = difference(&stores, revision) => found?,
+    let differing_key = tokio::select! {
+        differing_key = difference(&stores, revision) => differing_key?,
         never = leases.keep_alive() => match never {},
     };
-    if let Some(key) = found {
+    if let Some(key) = differing_key {
         let key = String::from_utf8_lossy(&key);
         return Err(diverged_error(&format!("at revision {revision} they differ in the key {}", name(&key))));
     }
@@ -151,9 +151,9 @@ fn diverged_error(detail: &str) -> anyhow::Error {
     )
 }
 
-fn concurrent_writer_error(now: i64, expected: i64) -> anyhow::Error {
+fn concurrent_writer_error(actual: i64, expected: i64) -> anyhow::Error {
     anyhow!(
-        "another client writes to the new store: it is at revision {now} instead of {expected}. Stop that client, or remove \
+        "another client writes to the new store: it is at revision {actual} instead of {expected}. Stop that client, or remove \
          --mirror-overlay, and {RESTART_ADVICE}"
     )
 }
@@ -216,9 +216,9 @@ impl Replayer {
             sleep(CHECK_INTERVAL).await;
             if self.revision.get() > INITIAL_REVISION {
                 // List the leases before taking the lock, because the old store may be slow.
-                let living = self.leases.list_in_old_store().await?;
+                let live_ids = self.leases.list_in_old_store().await?;
                 let _guard = self.last_condition.lock().await;
-                self.leases.sync(living).await?;
+                self.leases.sync(live_ids).await?;
                 self.check_no_other_writer().await?;
             }
         }
@@ -226,9 +226,9 @@ impl Replayer {
 
     /// Checks that no other client has written to the new store.
     async fn check_no_other_writer(&self) -> Result<()> {
-        let now = self.stores.quick.revision().await?;
+        let actual = self.stores.failover.revision().await?;
         let expected = self.revision.get();
-        if now == expected { Ok(()) } else { Err(concurrent_writer_error(now, expected)) }
+        if actual == expected { Ok(()) } else { Err(concurrent_writer_error(actual, expected)) }
     }
 
     /// Periodically prints the replication lag while the new store is behind.
@@ -285,8 +285,8 @@ impl Replayer {
         let revisions = revisions(events);
         let mut rest = revisions.as_slice();
         while !rest.is_empty() {
-            let (together, later) = rest.split_at(batch_len(rest));
-            self.replay_batch(together).await?;
+            let (batch, later) = rest.split_at(batch_len(rest));
+            self.replay_batch(batch).await?;
             rest = later;
         }
         Ok(())
@@ -327,7 +327,7 @@ impl Replayer {
             let count = self.send(rest).await?;
             if count == 0 {
                 return Err(concurrent_writer_error(
-                    self.stores.quick.revision().await?,
+                    self.stores.failover.revision().await?,
                     self.revision.get(),
                 ));
             }
@@ -342,7 +342,7 @@ impl Replayer {
         let sent =
             requests.iter().take(MAX_IN_FLIGHT).map(|(revision, request)| self.apply(revision, request));
         // A server may process the newest of several simultaneous requests first, so send a dummy read last.
-        let (answers, _) = tokio::join!(join_all(sent), self.stores.quick.client.range(local_read()));
+        let (answers, _) = tokio::join!(join_all(sent), self.stores.failover.client.range(local_read()));
         let answers: Vec<bool> = answers.into_iter().collect::<Result<_>>()?;
         let count = answers.iter().take_while(|is_done| **is_done).count();
         self.revision.set(self.revision.get() + i64::try_from(count)?);
@@ -353,26 +353,30 @@ impl Replayer {
     /// `false` if it arrived before its predecessor and was not applied.
     async fn apply(&self, revision: &MigratedRevision, request: &TxnRequest) -> Result<bool> {
         let number = revision.number;
-        let new = &self.stores.quick;
+        let new = &self.stores.failover;
         let mut is_in_doubt = false;
         loop {
             match new.client.txn(request.clone()).await {
                 Ok(answer) => {
                     new.mark_reachable();
-                    let now = answer.header.map_or(0, |header| header.revision);
+                    let store_revision = answer.header.map_or(0, |header| header.revision);
                     if answer.succeeded {
-                        return if now == number {
+                        return if store_revision == number {
                             Ok(true)
                         } else {
-                            Err(concurrent_writer_error(now, number))
+                            Err(concurrent_writer_error(store_revision, number))
                         };
                     }
-                    if now < number - 1 {
+                    if store_revision < number - 1 {
                         return Ok(false);
                     }
                     // An earlier attempt, whose response was lost, may have been applied.
-                    let is_done = is_in_doubt && now >= number;
-                    return if is_done { Ok(true) } else { Err(concurrent_writer_error(now, number - 1)) };
+                    let is_done = is_in_doubt && store_revision >= number;
+                    return if is_done {
+                        Ok(true)
+                    } else {
+                        Err(concurrent_writer_error(store_revision, number - 1))
+                    };
                 }
                 Err(error) if error.is_lease_not_found() => {
                     self.leases.grant_again(revision.leases()).await?;
@@ -402,15 +406,15 @@ impl Replayer {
             self.check_equal().await?;
             let until = *warn_at.get_or_insert_with(|| Instant::now() + WARN_AFTER);
             sleep_until(started + coordinator.quiet_time()).await;
-            let now = self.stores.old.revision().await?;
-            self.replay_until(watch, now).await?;
+            let latest = self.stores.old.revision().await?;
+            self.replay_until(watch, latest).await?;
             let written = self.last_put.borrow();
             let Some((_, key)) = written.as_ref().filter(|(revision, _)| *revision > goal) else { break };
             if Instant::now() >= until {
                 coordinator.report_writer(&String::from_utf8_lossy(key))?;
                 warn_at = None;
             }
-            goal = now;
+            goal = latest;
         }
         if goal > INITIAL_REVISION {
             let _guard = self.last_condition.lock().await;

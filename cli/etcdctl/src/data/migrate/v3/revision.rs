@@ -61,7 +61,7 @@ pub(super) fn batch_len(revisions: &[MigratedRevision]) -> usize {
         if at > 0 && revision.bulk_delete_range().is_some() {
             return at;
         }
-        if revision.witness().is_some_and(|mark| mark.is_delete && created.contains(&*mark.kv.key)) {
+        if revision.witness().is_some_and(|witness| witness.is_delete && created.contains(&*witness.kv.key)) {
             return at + 1;
         }
         created.extend(
@@ -105,7 +105,7 @@ impl MigratedRevision {
 
     /// Returns a key that this revision puts, or `None` if it only deletes.
     pub(super) fn written(&self) -> Option<&[u8]> {
-        self.witness().filter(|mark| !mark.is_delete).map(|mark| &*mark.kv.key)
+        self.witness().filter(|witness| !witness.is_delete).map(|witness| &*witness.kv.key)
     }
 
     /// Returns a condition that holds when this is a store's latest revision, but not at earlier revisions.
@@ -185,12 +185,12 @@ fn operation(request: Request) -> RequestOp {
     RequestOp { request: Some(request) }
 }
 
-fn compare(kv: &KeyValue, target: CompareTarget, result: CompareResult, wanted: TargetUnion) -> Compare {
+fn compare(kv: &KeyValue, target: CompareTarget, result: CompareResult, operand: TargetUnion) -> Compare {
     Compare {
         result: result.into(),
         target: target.into(),
         key: kv.key.clone(),
-        target_union: Some(wanted),
+        target_union: Some(operand),
         ..Compare::default()
     }
 }

@@ -36,9 +36,9 @@ impl Store {
     fn delete(&mut self, delete: &DeleteRangeRequest, events: &mut Vec<Event>) {
         let end =
             if delete.range_end.is_empty() { successor(&delete.key) } else { delete.range_end.to_vec() };
-        let gone: Vec<Vec<u8>> =
+        let deleted: Vec<Vec<u8>> =
             self.keys.range(delete.key.to_vec()..end).map(|(key, _)| key.clone()).collect();
-        for key in gone {
+        for key in deleted {
             self.keys.remove(&key);
             let kv = KeyValue { key: key.into(), mod_revision: self.revision + 1, ..KeyValue::default() };
             events.push(Event { r#type: EventType::Delete.into(), kv: Some(kv), ..Event::default() });
@@ -61,12 +61,12 @@ impl Store {
 
     fn holds(&self, compare: &Compare) -> bool {
         let kv = self.keys.get(&*compare.key).cloned().unwrap_or_default();
-        let (is, wanted) = match compare.target_union.as_ref().unwrap() {
-            TargetUnion::Version(wanted) => (kv.version, *wanted),
-            TargetUnion::ModRevision(wanted) => (kv.mod_revision, *wanted),
+        let (actual, operand) = match compare.target_union.as_ref().unwrap() {
+            TargetUnion::Version(operand) => (kv.version, *operand),
+            TargetUnion::ModRevision(operand) => (kv.mod_revision, *operand),
             other => panic!("{other:?}"),
         };
-        if compare.result() == CompareResult::Greater { is > wanted } else { is == wanted }
+        if compare.result() == CompareResult::Greater { actual > operand } else { actual == operand }
     }
 
     /// Executes a transaction and returns the events that a watch would report.
@@ -114,24 +114,25 @@ impl Store {
         let mut rest = all.as_slice();
         let mut emitted = Vec::new();
         while !rest.is_empty() {
-            let (together, later) = rest.split_at(batch_len(rest));
+            let (batch, later) = rest.split_at(batch_len(rest));
             rest = later;
-            let mut present: Vec<KeyValue> = match together[0].bulk_delete_range() {
+            let mut present: Vec<KeyValue> = match batch[0].bulk_delete_range() {
                 Some((key, end)) => self.keys.range(key..end).map(|(_, kv)| kv.clone()).collect(),
                 None => Vec::new(),
             };
             let mut in_flight = Vec::new();
-            for revision in together {
+            for revision in batch {
                 assert_eq!(revision.key_changed_twice(), None);
                 in_flight.push(revision.request(before.as_ref(), &std::mem::take(&mut present)));
                 *before = revision.applied_condition();
             }
-            for tries in 0.. {
+            for attempt in 0.. {
                 if in_flight.is_empty() {
                     break;
                 }
                 // The random sequence may never pick the transaction that is due, so force it periodically.
-                let at = if tries % 100 == 99 { 0 } else { rng.next().unwrap_or_default() % in_flight.len() };
+                let at =
+                    if attempt % 100 == 99 { 0 } else { rng.next().unwrap_or_default() % in_flight.len() };
                 let events = self.txn(&in_flight[at]);
                 if !events.is_empty() {
                     emitted.extend(events);
@@ -283,8 +284,8 @@ proptest! {
             events.extend(old.change(&[(&name(key), puts.then_some("small"))]));
         }
         let mut new = Store::default();
-        let told = new.replay(events.clone(), &mut None, rng.into_iter().cycle());
+        let replayed = new.replay(events.clone(), &mut None, rng.into_iter().cycle());
         prop_assert_eq!(new, old);
-        prop_assert_eq!(told, events);
+        prop_assert_eq!(replayed, events);
     }
 }

@@ -31,11 +31,11 @@ pub(super) struct StoreState {
 }
 
 impl StoreAccess {
-    pub(super) fn old(client: Client) -> Self {
+    pub(super) fn old_store(client: Client) -> Self {
         Self { client, is_old: true, outage_reported: Cell::default() }
     }
 
-    pub(super) fn new(client: Client) -> Self {
+    pub(super) fn new_store(client: Client) -> Self {
         Self { client, is_old: false, outage_reported: Cell::default() }
     }
 

@@ -18,7 +18,7 @@ pub const TTL_S: u64 = 600;
 
 /// A host that got no subnet lease because another host advertises the same address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct AddressConflict {
     /// The hostname, which a cloned machine shares with its original.
     pub hostname: String,
     /// The address that two hosts advertise.
@@ -40,13 +40,13 @@ pub struct Holder {
     pub hostname: String,
 }
 
-pub fn refusals_dir(prefix: &str) -> String {
+pub fn address_conflicts_dir(prefix: &str) -> String {
     format!("{}/refused", prefix.trim_end_matches('/'))
 }
 
 /// Returns the key of the conflict record for a host that advertises `public_ip`.
-pub fn refusal_key(prefix: &str, public_ip: IpAddr) -> String {
-    format!("{}/{public_ip}", refusals_dir(prefix))
+pub fn address_conflict_key(prefix: &str, public_ip: IpAddr) -> String {
+    format!("{}/{public_ip}", address_conflicts_dir(prefix))
 }
 
 #[cfg(test)]
@@ -57,10 +57,10 @@ mod tests {
     #[test]
     fn format_is_as_documented() {
         let text = r#"{"hostname":"web2","public_ip":"10.0.2.15","addresses":["192.168.33.12"],"holder":{"subnet":"172.17.9.0/24","hostname":"web1"}}"#;
-        let refusal: Refusal = serde_json::from_str(text).unwrap();
-        assert_eq!(serde_json::to_string(&refusal).unwrap(), text);
+        let conflict: AddressConflict = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&conflict).unwrap(), text);
         assert_eq!(
-            refusal_key("/coreos.com/network/", refusal.public_ip),
+            address_conflict_key("/coreos.com/network/", conflict.public_ip),
             "/coreos.com/network/refused/10.0.2.15"
         );
     }

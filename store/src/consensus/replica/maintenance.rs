@@ -14,7 +14,7 @@ use crate::state_machine::membership::{ClusterApi, V2_VERSION};
 use crate::wire::command::Command;
 
 /// How often the leader proposes the expiry of v2 keys. etcd uses the same period.
-const SYNC_PERIOD: Duration = Duration::from_millis(500);
+const EXPIRE_PERIOD: Duration = Duration::from_millis(500);
 /// The maximum number of nodes that one `Expire` entry removes. Applying such an entry takes about 10 ms,
 /// during which the state is locked.
 pub const EXPIRE_BATCH_SIZE: u32 = 1000;
@@ -26,10 +26,10 @@ const ALARM_PERIOD: Duration = Duration::from_secs(1);
 
 /// The timers and in-flight proposals of the commands that a member proposes on its own.
 #[derive(Debug)]
-pub(super) struct Duties {
+pub(super) struct MaintenanceScheduler {
     cluster_version: &'static str,
     expire_batch_size: u32,
-    last_sync: Instant,
+    last_expire: Instant,
     expiry: Option<Expiry>,
     check_period: Option<Duration>,
     last_check: Instant,
@@ -37,8 +37,8 @@ pub(super) struct Duties {
     /// The cluster version that this leader has proposed, or has found in the applied state.
     version: ClusterApi,
     leases: LeaseProposals,
-    has_checkpoints: bool,
-    last_checkpoint: Instant,
+    has_lease_checkpoints: bool,
+    last_lease_checkpoint: Instant,
     /// A moment before this term began.
     before_term: Instant,
     /// The index of the last entry that may contain a token secret.
@@ -68,20 +68,20 @@ struct Expiry {
     now_ns: i64,
 }
 
-impl Duties {
-    pub(super) fn new(settings: &ReplicaSettings, now: Instant) -> Duties {
-        Duties {
+impl MaintenanceScheduler {
+    pub(super) fn new(settings: &ReplicaSettings, now: Instant) -> MaintenanceScheduler {
+        MaintenanceScheduler {
             cluster_version: settings.cluster_version,
             expire_batch_size: settings.expire_batch_size,
-            last_sync: now,
+            last_expire: now,
             expiry: None,
             check_period: settings.check_period,
             last_check: now,
             last_alarm: now,
             version: ClusterApi::Undecided,
             leases: LeaseProposals::default(),
-            has_checkpoints: settings.lease_checkpoints,
-            last_checkpoint: now,
+            has_lease_checkpoints: settings.lease_checkpoints,
+            last_lease_checkpoint: now,
             before_term: now,
             secret_index: 0,
         }
@@ -103,18 +103,18 @@ impl Duties {
     /// A command is due every [`EXPIRE_PERIOD`] while any key has an expiry time. It is due at once if the
     /// last `Expire` entry reached its batch size and left expired keys behind. In that case the command
     /// reuses the timestamp of that entry, so that the series of batches ends even if the clock jumps.
-    pub(super) fn expire(&mut self, now: Now, applied: u64, next: Option<i64>) -> Option<Command> {
+    pub(super) fn expire(&mut self, now: Now, applied: u64, next_expiry: Option<i64>) -> Option<Command> {
         if self.expiry.as_ref().is_some_and(|expiry| expiry.index > applied) {
             return None;
         }
-        let before = self.expiry.take().map(|expiry| expiry.now_ns);
-        let next = next?;
-        let now_ns = match before.filter(|before| next <= *before) {
-            Some(before) => before,
-            None if now.monotonic - self.last_sync >= SYNC_PERIOD => now.wall_ns,
+        let previous_ns = self.expiry.take().map(|expiry| expiry.now_ns);
+        let next_expiry = next_expiry?;
+        let now_ns = match previous_ns.filter(|previous_ns| next_expiry <= *previous_ns) {
+            Some(previous_ns) => previous_ns,
+            None if now.monotonic - self.last_expire >= EXPIRE_PERIOD => now.wall_ns,
             None => return None,
         };
-        self.last_sync = now.monotonic;
+        self.last_expire = now.monotonic;
         Some(Command::Expire { now_ns, most: self.expire_batch_size })
     }
 
@@ -135,35 +135,37 @@ impl Duties {
         &mut self,
         now: Now,
         applied: u64,
-        (next, checkpoint): (Option<i64>, Option<i64>),
+        (next_expiry, lease_checkpoint): (Option<i64>, Option<i64>),
         all_can_apply: impl FnOnce() -> bool,
     ) -> Vec<V3Op> {
         if applied < self.leases.term_start_index.max(self.leases.proposed) {
             return Vec::new();
         }
-        let Some(ends_ns) = next else {
+        let Some(ends_ns) = next_expiry else {
             self.leases.is_restarted = true;
             self.leases.promised.clear();
             return Vec::new();
         };
-        let checkpoint = checkpoint.filter(|_| self.has_checkpoints);
+        let lease_checkpoint = lease_checkpoint.filter(|_| self.has_lease_checkpoints);
         if !self.leases.is_restarted {
             // Renewals of this term may be in flight, with timestamps from this leader's clock. They must not
             // be treated as older than the lease checkpoint.
             let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
             let began_ns = now.steady_ns.saturating_sub(term_ns);
             return vec![
-                checkpoint.map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
+                lease_checkpoint
+                    .map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
             ];
         }
-        if self.has_checkpoints && now.monotonic - self.last_checkpoint >= LEASE_CHECKPOINT_PERIOD {
-            self.last_checkpoint = now.monotonic;
-            if checkpoint.is_some() || all_can_apply() {
+        if self.has_lease_checkpoints && now.monotonic - self.last_lease_checkpoint >= LEASE_CHECKPOINT_PERIOD
+        {
+            self.last_lease_checkpoint = now.monotonic;
+            if lease_checkpoint.is_some() || all_can_apply() {
                 return vec![V3Op::CheckpointLeases(())];
             }
         }
-        let end = (ends_ns <= now.steady_ns).then_some(V3Op::ExpireLeases(self.expire_batch_size));
-        self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(end).collect()
+        let expire_op = (ends_ns <= now.steady_ns).then_some(V3Op::ExpireLeases(self.expire_batch_size));
+        self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(expire_op).collect()
     }
 
     /// Records that the operations from [`MaintenanceScheduler::leases`] were proposed, the last one at `index`. `ends_ns`
@@ -181,13 +183,13 @@ impl Duties {
     /// would not restart the TTLs and so would not make up for a lost renewal.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
         let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
-        let may_end = self.has_checkpoints
+        let may_expire = self.has_lease_checkpoints
             || applied < self.leases.term_start_index
             || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
-        if !may_end {
+        if !may_expire {
             self.leases.promised.insert(lease);
         }
-        !may_end
+        !may_expire
     }
 
     /// Returns whether an entry with a token secret may be in flight, from this leader or the previous one.
@@ -234,16 +236,16 @@ impl Duties {
     /// returns the API in the applied state. The version is never lowered.
     pub(super) fn version(
         &mut self,
-        possible: impl FnOnce() -> ClusterApi,
-        set: impl FnOnce() -> ClusterApi,
+        supported_api: impl FnOnce() -> ClusterApi,
+        applied_api: impl FnOnce() -> ClusterApi,
     ) -> Option<Command> {
         if self.version == ClusterApi::V3 {
             return None;
         }
         if self.version == ClusterApi::Undecided {
-            self.version = set();
+            self.version = applied_api();
         }
-        let version = match (self.version, possible()) {
+        let version = match (self.version, supported_api()) {
             (ClusterApi::Undecided, ClusterApi::Undecided | ClusterApi::V3)
             | (ClusterApi::V2, ClusterApi::V3) => self.cluster_version,
             (ClusterApi::Undecided, ClusterApi::V2) => V2_VERSION,
