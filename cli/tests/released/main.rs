@@ -7,8 +7,9 @@
 //! | `items.rs` | the public items | run `record-items`, as its header comment explains |
 //! | `cli.txt` | the arguments of `cli` and of its symlinks | when the tests have passed, copy `target/tmp/released-cli.txt` over it |
 //! | `daemons.txt` | the arguments of `store` and `overlayd` | add the new rows of their tables of flags |
+//! | `problem-codes.txt` | the codes that `cli health`, `cli ping-mesh` and the metrics report | add the new codes |
 //!
-//! In the two text files, each paragraph lists commands, then a colon, and then the arguments that all of
+//! In the two lists of arguments, each paragraph lists commands, then a colon, and then the arguments that all of
 //! those commands accept. `--flag=` denotes a flag with a value.
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -21,6 +22,7 @@ use std::path::Path;
 use std::process::Command;
 
 use overlay_api::config::UsageError;
+use overlay_api::wire::problem::Code;
 use weft_test_support::{command, programs::ours};
 
 /// The flags, fixed values and subcommands that each command accepts.
@@ -172,6 +174,15 @@ fn overlayd_refuses_no_released_flag() {
             !matches!(parsed, Err(UsageError::Refused { .. })),
             "released earlier but now rejected: {flag}"
         );
+    }
+}
+
+/// A code is derived from the name of its variant, so renaming the variant would change it.
+#[test]
+fn every_released_problem_code_exists() {
+    let codes: Vec<String> = Code::ALL.iter().map(Code::to_string).collect();
+    for released in include_str!("problem-codes.txt").split_whitespace() {
+        assert!(codes.iter().any(|code| code == released), "released earlier but now missing: {released}");
     }
 }
 

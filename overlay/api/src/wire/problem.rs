@@ -12,7 +12,7 @@ pub enum Severity {
     Error,
     /// Something could not be checked, so it may work or fail.
     NotTested,
-    /// Everything works, but not optimally.
+    /// Nothing has failed, but something is at risk or degraded.
     Warning,
 }
 
@@ -23,12 +23,12 @@ impl fmt::Display for Severity {
 }
 
 macro_rules! codes {
-    ($($code:ident $severity:ident $meaning:literal => $cure:literal,)*) => {
+    ($($(#[$attribute:meta])? $code:ident $severity:ident $meaning:literal => $fix:literal,)*) => {
         /// A problem code. It is displayed and serialized in kebab case.
         #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
         #[serde(rename_all = "kebab-case")]
         pub enum Code {
-            $($code,)*
+            $($(#[$attribute])? $code,)*
             #[default]
             #[serde(other)]
             Other,
@@ -40,7 +40,7 @@ macro_rules! codes {
             /// Returns the severity, the meaning and the fix.
             fn entry(self) -> (Severity, &'static str, &'static str) {
                 match self {
-                    $(Self::$code => (Severity::$severity, $meaning, $cure),)*
+                    $(Self::$code => (Severity::$severity, $meaning, $fix),)*
                     Self::Other => (Severity::Error, "A host runs a different release of overlayd, and reports a problem without a code that this release knows.", "Follow the advice in the message."),
                 }
             }
@@ -97,6 +97,7 @@ codes! {
     NamesStore Error "A host cannot publish its DNS records to the store." => "Depending on the message, restore access to the store, grant the missing permission, or upgrade the store.",
     NamesServer Error "A host's DNS server cannot listen on port 53, cannot save its records to disk, or has no usable upstream server." => "Depending on the message, free the port, fix the file error, or set an upstream server with `-dns-upstream`.",
     ContainerOutside Error "Some containers are not attached to the overlay, so other hosts cannot reach them." => "Attach the containers to the `weft` network. See `cli help compose`.",
+    #[serde(rename = "separation")]
     Isolation Error "A host fails to enforce some or all of the `weft.allow` labels or NetworkPolicies." => "Fix the cause shown in the message, such as a missing `-network-policy` flag. See `cli help isolation`.",
     LabelUnreadable Error "Connections to a container are blocked, because its `weft.allow` label is invalid." => "Correct the label, and recreate the container.",
     LabelUnmatched Warning "A `weft.allow` label refers to a Compose service without its project name." => "Write the entry as `SERVICE.PROJECT`, such as `web.shop`.",
@@ -108,6 +109,7 @@ codes! {
     PathTunnel Error "Two hosts cannot reach each other through the tunnel." => "Fix any other problem reported for either host. If the network config has changed, restart overlayd on both.",
     PathForwarding Error "Two hosts can reach each other, but their containers cannot." => "Fix any other problem reported for either host, such as `ip-forward` or `packet-filter`.",
     PathLength Error "The path MTU between two hosts is too small for the overlay's MTU: small packets arrive, but full-size packets are lost." => "Raise the MTU of the network between the hosts, or lower `Backend.MTU` in the network config.",
+    #[serde(rename = "path-shortcut")]
     PathFastPath Error "Packets between two hosts are lost only when they take the eBPF fast path." => "Restart overlayd with `-datapath-fast-path=false`, and report the bug.",
     PathIpv6 Error "IPv4 works between two hosts of a dual-stack network, but IPv6 does not." => "Fix the IPv6 failure that the rest of the message describes.",
     PathLoss Warning "Some of the probes between two hosts were lost, both on the first attempt and on the retry." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
