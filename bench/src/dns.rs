@@ -124,7 +124,8 @@ pub(crate) fn run(args: &NamesArgs) -> Result<BenchReport> {
     figures.extend(measure_query_latency(args, &fabric, &node)?);
     Ok(BenchReport {
         method: vec![format!(
-            "{} other hosts with {} containers each, one member, all on this machine; medians of {} rounds, with {QUERIES} queries each",
+            "{} other hosts with {} containers each, one member, all on this machine; medians of {} rounds, \
+             with {QUERIES} queries each",
             args.hosts, args.containers, args.rounds
         )],
         machine: BenchMachine::current(),

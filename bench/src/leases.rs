@@ -357,7 +357,8 @@ fn report(args: &LeasesArgs, implementations: &[Implementation], measured: &[Lea
     BenchReport {
         method: vec![
             format!(
-                "time until all routes are installed, from process start and from the last response to {} new leases; best of {} alternating rounds",
+                "time until all routes are installed, from process start and from the last response to {} \
+                 new leases; best of {} alternating rounds",
                 args.burst, args.rounds
             ),
             "host and store are namespaces on one machine, without TLS; netlink requests alone: neighbours, FDB entries \

@@ -163,7 +163,8 @@ fn report(args: &OverlayArgs, measured: &[PathMeasurement<'_>]) -> BenchReport {
                 "one TCP stream of iperf3 for {} s and a flood ping of 2000, {} alternating rounds, medians",
                 args.seconds, args.rounds
             ),
-            "hosts and containers are namespaces on one machine, connected by veth pairs and a bridge; the manually configured device has flannel's routes, entries and firewall rules"
+            "hosts and containers are namespaces on one machine, connected by veth pairs and a bridge; the \
+             manually configured device has flannel's routes, entries and firewall rules"
                 .to_owned(),
         ],
         machine: BenchMachine::current(),

@@ -105,7 +105,8 @@ fn every_error_names_the_file_and_the_field() {
         ),
         (
             one_profile(&format!(r#""expiry": "1h", "backdate": "60m", {usages}"#)),
-            "ca-config.json: signing.profiles.p.backdate: must be shorter than the expiry, or the certificate would have expired already",
+            "ca-config.json: signing.profiles.p.backdate: must be shorter than the expiry, or the \
+             certificate would have expired already",
         ),
         (
             one_profile(r#""expiry": "1h""#),

@@ -218,8 +218,9 @@ fn startup_fails_with_a_fix_when_the_overlay_equals_the_host_network() {
     let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
     let mut daemon = hosts.overlayd(0, &[], &[]);
     assert_eq!(exit_code(&mut daemon), 1);
-    let expected_error = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 overlaps 10.99.0.0/24, the network of \
-                 interface eth0. Set Network in the network config to a range that no host uses";
+    let expected_error = "no subnet can be leased: the unleased part of the overlay network 10.99.0.0/24 \
+        overlaps 10.99.0.0/24, the network of interface eth0. Set Network in the network config to a range \
+        that no host uses";
     assert!(daemon.log().contains(expected_error), "{}", daemon.log());
     hosts.ping(0, "10.99.0.3");
 }
@@ -441,7 +442,8 @@ fn a_store_behind_the_default_route_stays_reachable() {
         let mut daemon = hosts.overlayd(1, &["-etcd-endpoints=http://10.50.1.9:2379"], &[]);
         assert_eq!(exit_code(&mut daemon), 1);
         let expected_error = format!(
-            "the store's address 10.50.1.9 lies in the overlay network, and the {backend} backend would capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
+            "the store's address 10.50.1.9 lies in the overlay network, and the {backend} backend would \
+             capture the traffic to it: add a host route (`ip route add 10.50.1.9 via ROUTER`"
         );
         assert!(daemon.log().contains(&expected_error), "{}", daemon.log());
     }

@@ -34,8 +34,8 @@ fn error_names_a_vxlan_device_with_the_same_vni_or_port() {
             "ip link del other; ip link add cilium_vxlan type vxlan external dstport 8472; ip link set cilium_vxlan up",
         );
         let error = open(&VXLAN).await.map(drop).unwrap_err();
-        let expected_error = "flannel.1: bring it up: UDP port 8472 is taken by the VXLAN device cilium_vxlan, which does not share it: set another \
-                     Backend.Port in the network config";
+        let expected_error = "flannel.1: bring it up: UDP port 8472 is taken by the VXLAN device \
+            cilium_vxlan, which does not share it: set another Backend.Port in the network config";
         assert!(error.contains(expected_error), "{error}");
     });
 }
@@ -86,9 +86,8 @@ fn sync_repairs_drift_and_keeps_foreign_entries() {
         assert_eq!(vxlan.sync(&want).await.unwrap(), 10);
         assert_eq!(vxlan.sync(&want).await.unwrap(), 0);
         let inspect = || {
-            sh(
-                "ip -4 -o addr show flannel.1 | cut -d: -f2-; ip route show dev flannel.1; ip -4 neigh show dev flannel.1; bridge fdb show dev flannel.1",
-            )
+            sh("ip -4 -o addr show flannel.1 | cut -d: -f2-; ip route show dev flannel.1; ip -4 neigh show \
+                 dev flannel.1; bridge fdb show dev flannel.1")
         };
         let good = inspect();
         // This route reserves the network, because dockerd avoids networks to which the host has a route. No
@@ -136,9 +135,8 @@ fn external_interface_can_be_renamed_and_recreated() {
         let want = peers(2);
         vxlan.sync(&want).await.unwrap();
         let inspect = || {
-            sh(
-                "ip -d -o link show flannel.1 | grep -o 'dev up[0-9]'; ip route show dev flannel.1; ip -4 neigh show dev flannel.1; bridge fdb show dev flannel.1",
-            )
+            sh("ip -d -o link show flannel.1 | grep -o 'dev up[0-9]'; ip route show dev flannel.1; ip -4 \
+                 neigh show dev flannel.1; bridge fdb show dev flannel.1")
         };
         let good = inspect();
         // Rename the interface, and give its old name to another one.
@@ -152,9 +150,8 @@ fn external_interface_can_be_renamed_and_recreated() {
         sh("ip link del up0");
         let error = vxlan.sync(&want).await.unwrap_err().to_string();
         assert!(error.contains("external interface up0 is gone"), "{error}");
-        sh(
-            "ip link add up0 mtu 1600 type veth peer name up1 && ip link set up0 up && ip link set up1 up && ip addr add 10.99.0.2/24 dev up0",
-        );
+        sh("ip link add up0 mtu 1600 type veth peer name up1 && ip link set up0 up && ip link set up1 up \
+             && ip addr add 10.99.0.2/24 dev up0");
         assert!(vxlan.sync(&want).await.unwrap() > 0);
         assert_eq!(inspect(), good);
     });

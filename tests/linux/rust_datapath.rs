@@ -223,9 +223,8 @@ async fn share_a_port(has_vxlan: bool) {
     /// The addresses of this host, a peer and an unknown sender, for each family.
     const UNDERLAY: [[&str; 3]; 2] =
         [["10.99.0.2", "10.99.0.3", "10.99.0.4"], ["fd99::2", "fd99::3", "fd99::4"]];
-    sh(
-        "ip addr add fd99::2/64 dev up0 nodad; for n in 3 4; do ip addr add 10.99.0.$n/32 dev lo; ip addr add fd99::$n/128 dev lo; done",
-    );
+    sh("ip addr add fd99::2/64 dev up0 nodad; for n in 3 4; do ip addr add 10.99.0.$n/32 dev lo; ip addr \
+         add fd99::$n/128 dev lo; done");
     let dir = tempfile::tempdir().unwrap();
     let network = Vxlan::from(VXLAN);
     let netlink = Netlink::open().unwrap();

@@ -170,7 +170,8 @@ fn the_daemon_repairs_the_table_and_counts_from_its_start() {
         let engine = engine(&hosts);
         (engine.total.drops["spoofed_source"], engine.peers[0].counters.dropped)
     };
-    let spoofing_table = "add table ip disguise { chain out { type filter hook postrouting priority 300; udp dport 8472 ip saddr set 10.99.0.9; }; }";
+    let spoofing_table = "add table ip disguise { chain out { type filter hook postrouting priority 300; \
+        udp dport 8472 ip saddr set 10.99.0.9; }; }";
     hosts.exec(1, &["nft", spoofing_table]);
     assert!(
         hosts.try_exec(1, &["ping", "-c", "1", "-W", &SILENCE.as_secs_f32().to_string(), &a]).ok().is_err()

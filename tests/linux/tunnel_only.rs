@@ -46,7 +46,8 @@ impl Fixture {
         sh(
             &hosts,
             1,
-            "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
+            "ip addr add fd99::3/64 dev eth0 nodad; ip route add default via fd99::2; sysctl -qw \
+             net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.eth0.rp_filter=0",
         );
         // Simulate another program's policy route, which takes precedence over all of overlayd's routes.
         for (family, (_, host)) in ["-4", "-6"].into_iter().zip(REMOTE) {

@@ -224,7 +224,10 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
     })?;
 
     // Simulate a firewall in front of web3 that allows only VXLAN on the tunnel's port.
-    fabric.hosts[2].ns.nft("add table ip way; add chain ip way in { type filter hook prerouting priority -500; }; add rule ip way in udp dport 8472 @th,64,8 != 8 drop")?;
+    fabric.hosts[2].ns.nft(
+        "add table ip way; add chain ip way in { type filter hook prerouting priority \
+        -500; }; add rule ip way in udp dport 8472 @th,64,8 != 8 drop",
+    )?;
     survives(app, "a change that is rolled back", |app| {
         let failed = app.run("cli cluster up --encrypt --yes")?;
         println!("{failed}");

@@ -275,8 +275,8 @@ fn host_misconfiguration_is_reported_with_a_fix() -> Result<()> {
         ports.split(": ").nth(1).and_then(|name| name.split('@').next()).context("a container's port")?;
     ns.ip(&format!("link set {port} mtu 1500"))?;
     let line = format!(
-        "{node}containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: start dockerd with --mtu=1450, as \
-         `cli docker-opts` writes it, and recreate the containers"
+        "{node}containers have an MTU of 1500 and the overlay has 1450, so large datagrams can be lost: \
+         start dockerd with --mtu=1450, as `cli docker-opts` writes it, and recreate the containers"
     );
     wait_hosts_section(&fabric, &["hosts: 2 of 2 report, 1 problem", &line])?;
     ns.ip(&format!("link set {port} mtu 1450"))?;

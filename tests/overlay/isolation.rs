@@ -252,7 +252,10 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     }
     let db = fixture.db().address;
     check_tunnel_port_is_closed(&fabric, &fixture)?;
-    host.nft(&format!("add table ip p; add chain ip p in {{ type nat hook prerouting priority -100; }}; add rule ip p in tcp dport 81 dnat to {db}:80"))?;
+    host.nft(&format!(
+        "add table ip p; add chain ip p in {{ type nat hook prerouting priority -100; }}; add \
+        rule ip p in tcp dport 81 dnat to {db}:80"
+    ))?;
     let _published = fixture.db().ns.enter(|| TcpListener::bind((db, 80)))??;
     fabric.outside.enter(|| TcpStream::connect_timeout(&(HOSTS[A], 81).into(), TIMEOUT))??;
 
@@ -320,7 +323,8 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
 fn check_tunnel_port_is_closed(fabric: &Fabric, fixture: &Fixture<'_>) -> Result<()> {
     for tunnel in [HOSTS[A], HOSTS[B], fixture.nodes[A].env.base] {
         let ends = [&fabric.hosts[A].ns, &fabric.hosts[B].ns];
-        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority 200; }; add rule ip t in udp sport 7 counter";
+        let count = "add table ip t; flush table ip t; add chain ip t in { type filter hook input priority \
+            200; }; add rule ip t in udp sport 7 counter";
         let sender = fixture.clients(B)[1].ns.enter(|| UdpSocket::bind("0.0.0.0:7"))??;
         // The sender's host may learn of the label later than the receiver's.
         wait_for("only the datagram that is not for the tunnel port", TIMEOUT, || {
@@ -380,7 +384,10 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
     let host = &fabric.hosts[B].ns;
     let [shop, blog] = fixture.clients(B);
     host.sh("ip link add private up type bridge; ip address add 172.20.0.1/16 dev private")?;
-    host.nft("add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d out ip saddr 172.20.0.0/16 masquerade")?;
+    host.nft(
+        "add table ip d; add chain ip d out { type nat hook postrouting priority 100; }; add rule ip d \
+        out ip saddr 172.20.0.0/16 masquerade",
+    )?;
     for (client, last, is_admitted) in [(shop, 2, true), (blog, 3, false)] {
         client.ns.ip(&format!("link add eth1 up type veth peer name second{last} netns {}", host.name()))?;
         client.ns.sh(&format!(

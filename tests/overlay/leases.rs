@@ -117,7 +117,8 @@ fn invalid_leases_are_ignored_and_reported() -> Result<()> {
             "  the lease {SUBNETS}/{b}-25 of 192.168.31.99 is ignored: it overlaps {b}/24 of 192.168.31.65"
         ),
         format!(
-            "  the lease {SUBNETS}/{container}-32 of 192.168.31.99 is ignored: it has an invalid size: subnets of 172.17.0.0/16 must be between /18 and /30"
+            "  the lease {SUBNETS}/{container}-32 of 192.168.31.99 is ignored: it has an invalid size: \
+             subnets of 172.17.0.0/16 must be between /18 and /30"
         ),
         format!(
             "  the lease {SUBNETS}/172.17.201.0-24 of 224.0.0.1 is ignored: it has the PublicIP 224.0.0.1, which is a \
@@ -378,7 +379,8 @@ fn cloned_host_generates_a_new_vtep_address() -> Result<()> {
     let mut cloned = overlay.node(B, &[])?;
     let log = cloned.process()?.log();
     let expected = format!(
-        "this host has the same VTEP address as the holder of {}/24 at 192.168.31.63, so one of the two is a clone: generating a new one",
+        "this host has the same VTEP address as the holder of {}/24 at 192.168.31.63, so one of the two is \
+         a clone: generating a new one",
         original.env.base
     );
     ensure!(log.contains(&expected), "no {expected:?} in\n{log}");

@@ -140,7 +140,8 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
         host.ns.ip("link del docker0")?;
     }
     let no_bridge = format!(
-        "container traffic was not probed at {A}, {B}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"
+        "container traffic was not probed at {A}, {B}: there is no bridge for containers yet; docker \
+         creates it when it starts, other runtimes with the first container"
     );
     wait_complete(&[&no_bridge])?;
 
@@ -166,7 +167,8 @@ fn tunnel_probes_decide_when_container_traffic_cannot_be_probed() -> Result<()> 
     fabric.set_cable(1, false)?;
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")?;
     pair.wait_mesh_lines(&[
-        &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker creates it when it starts, other runtimes with the first container"),
+        &format!("container traffic was not probed at {A}: there is no bridge for containers yet; docker \
+            creates it when it starts, other runtimes with the first container"),
         &format!(
             "{} at {B} (<S>): no report: overlayd is down there or cannot reach the store, or the host runs flanneld",
             name.trim()
@@ -199,7 +201,8 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
 
     let filter = |rule: &str, position: &str| {
         format!(
-            "{B} (<S>): {DROP_MESSAGE}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: iptables {position} {ACCEPT_OVERLAY}"
+            "{B} (<S>): {DROP_MESSAGE}: `FORWARD {rule}`; to fix that until the next boot, run on {B}: \
+             iptables {position} {ACCEPT_OVERLAY}"
         )
     };
     host.ns.run("iptables", "-P FORWARD DROP")?.ok()?;
@@ -324,8 +327,9 @@ fn foreign_route_to_a_peer_subnet_is_reported() -> Result<()> {
     ns.ip(&format!("route add {to}/24 dev eth0 table 100"))?;
     ns.ip(&format!("rule add to {to}/24 lookup 100"))?;
     let expected = format!(
-        "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, remove the route or rule that another program (a \
-         VPN, for example) has added there: `ip rule` and `ip route get {to}` show it\""
+        "): \"packets to {to}/24 go through eth0 and not through flannel.1; to fix that, remove the route \
+         or rule that another program (a VPN, for example) has added there: `ip rule` and `ip route get \
+         {to}` show it\""
     );
     wait_for("the route to be reported", SOON, || {
         let out = pair.cli(&["ping-mesh"])?;
@@ -429,7 +433,8 @@ fn drop_rule_in_dockers_chains_is_reported() -> Result<()> {
     }
     let out = pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I DOCKER-USER 1 {ACCEPT_OVERLAY}"
+            "{B} (<S>): {DROP_MESSAGE}: `{rule}`; to fix that until the next boot, run on {B}: iptables -I \
+             DOCKER-USER 1 {ACCEPT_OVERLAY}"
         ),
         &format!("{A} -> {B}: containers cannot reach each other: their packets are lost from {A} to {B}"),
         "mesh is broken: 2 hosts, 1 of 2 paths",
@@ -448,7 +453,9 @@ fn drop_rule_for_a_single_container_is_reported() -> Result<()> {
     ns.run("iptables", &format!("-t raw -A {rule}"))?.ok()?;
     pair.wait_mesh_lines(&[
         &format!(
-            "{B} (<S>): iptables drops packets from other hosts' containers to {container}: `{rule}` in table raw; to fix that, leave out -docker-forward-rules=false and -iptables-forward-rules=false"
+            "{B} (<S>): iptables drops packets from other hosts' containers to {container}: `{rule}` in \
+             table raw; to fix that, leave out -docker-forward-rules=false and \
+             -iptables-forward-rules=false"
         ),
         "mesh is broken: 2 hosts, 2 of 2 paths pass the probes, but see the problems above",
     ])?;
@@ -497,7 +504,8 @@ fn port_that_is_closed_in_one_direction_is_reported() -> Result<()> {
         let rule = format!("-s {A}/32 -p udp -m udp --dport 8472 -j DROP");
         fabric.hosts[1].ns.run(program, &format!("-I INPUT {rule}"))?.ok()?;
         let fault_line = format!(
-            "{B} (<S>): {program} drops tunnel packets from other hosts: `INPUT {rule}`; to fix that until the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
+            "{B} (<S>): {program} drops tunnel packets from other hosts: `INPUT {rule}`; to fix that until \
+             the next boot, run on {B}: {program} -I INPUT 1 -s {A}/32 -p udp --dport 8472 -j ACCEPT"
         );
         pair.apply_fix(&pair.wait_mesh_lines(&[&fault_line, forward, back, broken])?)?;
     }
@@ -652,8 +660,8 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
 
     host.ns.sysctl("net/ipv6/conf/all/forwarding", "0")?;
     let forwarding = format!(
-        "{B} (<S6>): it does not forward container packets: net.ipv6.conf.all.forwarding is 0; to fix that until the next boot, run on \
-         {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
+        "{B} (<S6>): it does not forward container packets: net.ipv6.conf.all.forwarding is 0; to fix that \
+         until the next boot, run on {B}: sysctl -w net.ipv6.conf.all.forwarding=1"
     );
     pair.apply_fix(&pair.wait_mesh_lines(&[&forwarding, &lost(A, B), &lost(B, A), broken])?)?;
 
@@ -670,9 +678,9 @@ fn ipv6_only_faults_are_reported() -> Result<()> {
     let table = "nft add table inet t; nft add chain inet t in '{ type filter hook input priority 0; }'";
     shell(host, &format!("{table}; nft add rule inet t in meta nfproto ipv6 udp dport 8472 drop"))?;
     let port = format!(
-        "{B} (<S6>): nftables drops tunnel packets from other hosts: `meta nfproto ipv6 udp dport 8472 drop` in table inet t, \
-         chain in; to fix that, add the same rules to the file that makes the table, and run on {B}: nft insert rule inet t in ip6 saddr \
-         fd99::63/128 udp dport 8472 accept"
+        "{B} (<S6>): nftables drops tunnel packets from other hosts: `meta nfproto ipv6 udp dport 8472 \
+         drop` in table inet t, chain in; to fix that, add the same rules to the file that makes the \
+         table, and run on {B}: nft insert rule inet t in ip6 saddr fd99::63/128 udp dport 8472 accept"
     );
     let no_reply = "unreachable: none of 3 probes answered";
     let out =
@@ -722,7 +730,9 @@ fn loss_on_the_fast_path_only_is_reported() -> Result<()> {
     let wait_for_fault = |pair: &ContainerPair<'_>, hosts: &str| {
         let broken_paths = [(A, B), (B, A)].map(|(from, to)| {
             format!(
-                "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",
+                "{from} -> {to}: the first packet of a flow arrives, but packets on the fast path are lost; \
+                 to disable the fast path, restart overlayd on {} with -datapath-fast-path=false \
+                 (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.replace("<both>", &format!("{from} and {to}"))
             )
         });

@@ -163,8 +163,9 @@ fn conflicts_between_networks_are_rejected_before_a_lease_is_taken() -> Result<(
     let same_vni = r#"{"Network": "172.21.0.0/16", "Backend": {"Type": "vxlan"}}"#;
     let why = BlueDaemon::start(&overlay, host, same_vni, &[])?.refused(&overlay)?;
     let expected = format!(
-        "the network /blue/network has the VNI 1, which the network /coreos.com/network already uses on this host ({holder}): set another \
-         Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts"
+        "the network /blue/network has the VNI 1, which the network /coreos.com/network already uses on \
+         this host ({holder}): set another Backend.VNI in one of the two configs (only the vxlan backend \
+         has this option), and restart overlayd on all hosts"
     );
     ensure!(why.contains(&expected), "{why}");
 

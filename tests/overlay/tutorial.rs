@@ -1,4 +1,4 @@
-//! Runs the manual installation guide for etcd and flannel from start to finish, with Weft's binaries in
+//! Runs the etcd and flannel tutorial (`tests/tutorial`) from start to finish, with Weft's binaries in
 //! place of cfssl, etcd and flanneld. The guide's unit files, environment files and commands are used
 //! unchanged (see `weft_tests::tutorial`).
 //!

@@ -1,4 +1,4 @@
-//! Starts a private `dockerd` on a host of the fabric, with the unit from the manual installation guide. It
+//! Starts a private `dockerd` on a host of the fabric, with the unit from the etcd and flannel tutorial. It
 //! shares nothing with the test machine's own Docker.
 //!
 //! It runs in a PID namespace, so the kernel always kills its descendants (containerd, shims, containers)

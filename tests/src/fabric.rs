@@ -28,7 +28,7 @@ use crate::wait::{ONE_TRY, SOON, wait_for};
 /// The underlay's router, which is the bridge itself.
 pub const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 1);
 
-/// The addresses of the three hosts in the manual installation guide.
+/// The addresses of the three hosts in the etcd and flannel tutorial.
 pub const HOSTS: [Ipv4Addr; 3] =
     [Ipv4Addr::new(192, 168, 31, 63), Ipv4Addr::new(192, 168, 31, 65), Ipv4Addr::new(192, 168, 31, 66)];
 

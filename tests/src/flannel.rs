@@ -1,5 +1,5 @@
 //! Checks that overlayd creates the same state as flanneld v0.10 (`subnet.env`, device, leases, routes and
-//! firewall rules) on the two overlay hosts of the manual installation guide, which have the indexes 1 and 2.
+//! firewall rules) on the two overlay hosts of the etcd and flannel tutorial, which have the indexes 1 and 2.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -155,7 +155,8 @@ pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> 
         format!("-A POSTROUTING ! -s {network} -d {subnet} -j RETURN"),
         // Newer flannel releases also exempt packets with kube-proxy's mark.
         format!(
-            "-A POSTROUTING -d {network} -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment overlayd-172-17-0-0-16 -j RETURN"
+            "-A POSTROUTING -d {network} -o flannel.1 -m mark --mark 0x4000/0x4000 -m comment --comment \
+             overlayd-172-17-0-0-16 -j RETURN"
         ),
         format!("-A POSTROUTING ! -s {network} -d {network} -j MASQUERADE"),
     ];

@@ -24,7 +24,7 @@
 //! | [`transfers`] | a workload that checks the atomicity of two-key transactions |
 //! | [`faults`], [`rng`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
-//! | [`tutorial`], [`systemd`] | the files of the manual installation guide, and the commands that systemd would run for them |
+//! | [`tutorial`], [`systemd`] | the files of the etcd and flannel tutorial, and the commands that systemd would run for them |
 //! | [`nodes`] | configurable overlay hosts that share one store, for data path tests and benchmarks |
 //! | [`kube`] | a kube-apiserver backed by our store, and overlayd configured like flannel's pod |
 //! | [`leases`] | clients that check the revisions in the responses about v3 leases |
@@ -35,7 +35,7 @@
 //! | [`older_kernel`] | runs programs as if the kernel lacked recent features |
 //! | [`flows`], [`vxlan`] | traffic whose every byte is checked; crafted VXLAN packets |
 //! | [`tcpdump`] | packet captures with tcpdump |
-//! | [`tutorial_hosts`] | the three hosts of the manual installation guide, brought up step by step |
+//! | [`tutorial_hosts`] | the three hosts of the etcd and flannel tutorial, brought up step by step |
 //! | [`flannel`] | checks that a host's state matches what flanneld would create |
 //! | [`docker`] | a private `dockerd` in a namespace |
 //! | [`machine`] | Debian systems that boot with systemd |

@@ -26,8 +26,9 @@ pub fn init(dir: &Path, args: &str) -> Result<()> {
 /// When it fails.
 pub fn issue(dir: &Path, name: &str, names: &str) -> Result<()> {
     let args = format!(
-        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -CA ca.pem -CAkey ca-key.pem -keyout {name}-key.pem \
-         -out {name}.pem -addext basicConstraints=critical,CA:FALSE -addext subjectAltName={names}"
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -CA ca.pem -CAkey \
+         ca-key.pem -keyout {name}-key.pem -out {name}.pem -addext basicConstraints=critical,CA:FALSE \
+         -addext subjectAltName={names}"
     );
     let mut openssl = Command::new(programs::tool("openssl")?);
     command::run(openssl.args(args.split_ascii_whitespace()).current_dir(dir))?.ok()?;

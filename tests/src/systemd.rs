@@ -1,4 +1,4 @@
-//! Parses the subset of systemd's unit and environment file syntax that the manual installation guide uses,
+//! Parses the subset of systemd's unit and environment file syntax that the etcd and flannel tutorial uses,
 //! so that tests can run the commands that systemd would run.
 //!
 //! Rules from systemd.service(5) and systemd.exec(5): a trailing backslash joins lines, `${NAME}` is replaced

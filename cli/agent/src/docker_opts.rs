@@ -138,9 +138,9 @@ fn missing_subnet_warning(name: &str, input: Option<&str>) -> String {
         Some(_) => "the file has no FLANNEL_SUBNET",
     };
     format!(
-        "{name}: {cause}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and containers may not reach those \
-         of other hosts. overlayd writes the file once it has a subnet: see `journalctl -u overlayd`, then run this again and restart \
-         Docker"
+        "{name}: {cause}, so Docker gets no --bip: docker0 keeps its address, or Docker chooses one, and \
+         containers may not reach those of other hosts. overlayd writes the file once it has a subnet: see \
+         `journalctl -u overlayd`, then run this again and restart Docker"
     )
 }
 
@@ -307,7 +307,8 @@ DOCKER_OPTS=\" --bip=172.17.11.1/24 --ip-masq=false --mtu=1450\"
             rendered("FLANNEL_MTU=1450\nFLANNEL_SUBNET = 172.17.11.1/24\n", &[], ALL)
                 .unwrap_err()
                 .to_string(),
-            "-f subnet.env: line 2: a shell would run \"FLANNEL_SUBNET\" as a command: write NAME=VALUE without spaces around the =, and quote a value that contains spaces"
+            "-f subnet.env: line 2: a shell would run \"FLANNEL_SUBNET\" as a command: write NAME=VALUE \
+             without spaces around the =, and quote a value that contains spaces"
         );
     }
 

@@ -83,7 +83,8 @@ fn resolve(path: &Path) -> Result<PathBuf> {
         let entry = fs::symlink_metadata(&next)?;
         ensure!(
             only_root_controls(&dir, &entry),
-            "users other than root can write to {}, so it could be a link to any file: keep keys in /etc/weft/ssl, or run chown yourself",
+            "users other than root can write to {}, so it could be a link to any file: keep keys in \
+             /etc/weft/ssl, or run chown yourself",
             resolved.display()
         );
         if entry.is_symlink() {

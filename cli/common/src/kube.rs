@@ -35,7 +35,8 @@ pub enum KubeError {
     #[error("the Kubernetes API at {server} has not answered within {limit:?}; {fix}")]
     Slow { server: String, limit: Duration, fix: &'static str },
     #[error(
-        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or specify overlayd's network config with --net-config-path"
+        "there is no ConfigMap {CONFIG_MAP} with a net-conf.json: run `cli kube install`, or specify \
+         overlayd's network config with --net-config-path"
     )]
     NoConfig,
     #[error("{0}, or specify overlayd's network config with --net-config-path")]

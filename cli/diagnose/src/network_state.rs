@@ -158,12 +158,13 @@ fn describe_refusal(leases: &[Lease], node: &Node) -> Option<(String, String)> {
         if addresses.is_empty() { String::new() } else { format!(" (also {})", english_list(&addresses)) };
     let why = match neighbour {
         Some(mac) => format!(
-            "another machine on its LAN, with the MAC address {}, has the same address {public_ip}; give one of them a different address",
+            "another machine on its LAN, with the MAC address {}, has the same address {public_ip}; give \
+             one of them a different address",
             output::name(&mac)
         ),
         None => format!(
-            "it advertises {public_ip}, which belongs to {} with the lease {}; give it an address of its own with overlayd's -iface or \
-             -public-ip",
+            "it advertises {public_ip}, which belongs to {} with the lease {}; give it an address of its \
+             own with overlayd's -iface or -public-ip",
             output::name(&holder.hostname),
             holder.subnet
         ),

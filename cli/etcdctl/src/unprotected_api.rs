@@ -24,16 +24,19 @@ async fn warning(enabled: Api, store: &Client) -> Option<&'static str> {
             let answer = store.v2().v2_users(&["enable"], UsersRequest::Get).await;
             let is_open = answer.is_ok_and(|answer| answer["enabled"] == false);
             is_open.then_some(
-                "warning: only v3 keys are protected now: anyone who can reach the client port can still read and write every v2 key, including those \
-                 of the overlay. To protect v2 keys too, first give overlayd a user (see the section on the v2 API in `cli help authentication`), and then run: export ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; cli -u root role revoke guest \
-                 --path '/*' --readwrite",
+                "warning: only v3 keys are protected now: anyone who can reach the client port can still \
+                 read and write every v2 key, including those of the overlay. To protect v2 keys too, \
+                 first give overlayd a user (see the section on the v2 API in `cli help authentication`), \
+                 and then run: export ETCDCTL_API=2; cli -u root user add root; cli -u root auth enable; \
+                 cli -u root role revoke guest --path '/*' --readwrite",
             )
         }
         Api::V2 => {
             let answer = store.auth_status(AuthStatusRequest {}).await;
             answer.is_ok_and(|answer| !answer.enabled).then_some(
-                "warning: only v2 keys are protected now: anyone who can reach the client port can still read and write every v3 key. To protect v3 \
-                 keys too, run: export ETCDCTL_API=3; cli --user root user add root; cli --user root auth enable",
+                "warning: only v2 keys are protected now: anyone who can reach the client port can still \
+                 read and write every v3 key. To protect v3 keys too, run: export ETCDCTL_API=3; cli \
+                 --user root user add root; cli --user root auth enable",
             )
         }
     }

@@ -106,8 +106,8 @@ impl InitOptions {
         let advice = if self.reuse_ca {
             "to replace them and keep the CA, add --force"
         } else {
-            "to replace them and keep the CA, add --reuse-ca --force; --force alone also creates a new CA, and certificates of the old one \
-             are no longer accepted"
+            "to replace them and keep the CA, add --reuse-ca --force; --force alone also creates a new CA, \
+             and certificates of the old one are no longer accepted"
         };
         format!("these files exist: {list}; nothing was written ({advice})")
     }

@@ -131,7 +131,8 @@ pub(super) fn run(
     if !servers.hosts.contains(&host) && !API_NAMES.contains(&name.as_str()) && name != "127.0.0.1" {
         if !has_control_plane {
             super::print_stderr(format_args!(
-                "warning: apiserver.pem does not name {host}, so nodes may refuse it: run this with --force and without --nodes as well"
+                "warning: apiserver.pem does not name {host}, so nodes may refuse it: run this with --force \
+                 and without --nodes as well"
             ));
         }
         servers.hosts.push(host);

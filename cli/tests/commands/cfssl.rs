@@ -207,8 +207,8 @@ fn harmless_input_is_accepted_with_a_warning() {
     for (command, warning) in [
         (
             "cfssl print-defaults config > c.json; cfssl gencert -initca -config=c.json -profile=www ca-csr.json".to_owned(),
-            "warning: -config and -profile have no effect on a new CA, only on certificates that it signs: set its expiry in the \"ca\" \
-             section of its request\n",
+            "warning: -config and -profile have no effect on a new CA, only on certificates that it signs: \
+             set its expiry in the \"ca\" section of its request\n",
         ),
         (
             "cfssl gencert -ca ca.pem -ca-key ca-key.pem -hostname a.example -profile=client ca-csr.json".to_owned(),

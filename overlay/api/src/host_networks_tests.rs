@@ -316,7 +316,7 @@ fn overlap_warning_in_kubernetes_mentions_leftover_flanneld_routes() {
     );
     assert_eq!(
         warning(false),
-        "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: no subnets are leased there. \
-         Set Network in the network config to a range that no host uses"
+        "the overlay network 10.244.0.0/16 overlaps 10.244.2.0/24, which this host reaches via 10.99.0.4: \
+         no subnets are leased there. Set Network in the network config to a range that no host uses"
     );
 }

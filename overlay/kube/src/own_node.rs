@@ -169,7 +169,9 @@ impl OwnNode {
 /// but does not belong to the host.
 pub fn foreign_address(key: &str, address: IpAddr, interface: &str) -> String {
     format!(
-        "the Node's annotation {key}: {address} is not an address of this host, but lies in the network of its interface {interface}, so packets from other Nodes do not arrive; set an address that this host has, or remove the annotation"
+        "the Node's annotation {key}: {address} is not an address of this host, but lies in the network of \
+         its interface {interface}, so packets from other Nodes do not arrive; set an address that this \
+         host has, or remove the annotation"
     )
 }
 

@@ -35,7 +35,9 @@ pub enum DeviceError {
     )]
     Mtu { name: String, tunnel: &'static str, bytes: u16, error: TypeError },
     #[error(
-        "IPv6 needs an MTU of {}, but {tunnel} over {name} leaves only {inner}: raise the interface's MTU (and Backend.MTU, if the network config sets it) to {needed} or more, or remove EnableIPv6 from the network config",
+        "IPv6 needs an MTU of {}, but {tunnel} over {name} leaves only {inner}: raise the interface's MTU \
+         (and Backend.MTU, if the network config sets it) to {needed} or more, or remove EnableIPv6 from \
+         the network config",
         Mtu::IPV6_MIN
     )]
     Ipv6Mtu { name: String, tunnel: &'static str, inner: Mtu, needed: u16 },
@@ -59,12 +61,13 @@ pub enum DeviceError {
     #[error("cannot configure the keys and peers of the WireGuard device: {0}")]
     WireGuard(std::io::Error),
     #[error(
-        "another program is using UDP port {0}, which WireGuard needs; `ss -lunp` shows it, and Backend.ListenPort in the network config changes \
-         the port on all hosts"
+        "another program is using UDP port {0}, which WireGuard needs; `ss -lunp` shows it, and \
+         Backend.ListenPort in the network config changes the port on all hosts"
     )]
     WireGuardPort(u16),
     #[error(
-        "the kernel has no WireGuard support, which the network config requires: install the wireguard-go package, or upgrade to Linux 5.6 or later"
+        "the kernel has no WireGuard support, which the network config requires: install the wireguard-go \
+         package, or upgrade to Linux 5.6 or later"
     )]
     NoWireGuard,
     #[error("the kernel has no WireGuard, and wireguard-go cannot start: {0}")]
@@ -73,7 +76,8 @@ pub enum DeviceError {
     #[error("{0}")]
     Family(&'static str),
     #[error(
-        "cannot bind UDP {address} to receive packets from other hosts: {error}; `ss -lunp` shows which program has the port, and Backend.Port in the network config changes it on all hosts"
+        "cannot bind UDP {address} to receive packets from other hosts: {error}; `ss -lunp` shows which \
+         program has the port, and Backend.Port in the network config changes it on all hosts"
     )]
     UdpPort { address: SocketAddrV4, error: std::io::Error },
     #[error("cannot create the overlay's TUN device through /dev/net/tun: {0}")]

@@ -295,7 +295,9 @@ impl DataPath for Routed {
             let Some(tunnel) = &mut self.tunnel else {
                 self.unreachable.set(off_link_peers.iter().map(|(subnet, peer)| {
                     format!(
-                        "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, and the host-gw backend has no tunnel. In the network config, set Backend.Type to vxlan and Backend.DirectRouting to true, and restart overlayd on all hosts",
+                        "containers in {subnet} cannot be reached: their host {} is not in the LAN of {}, \
+                         and the host-gw backend has no tunnel. In the network config, set Backend.Type to \
+                         vxlan and Backend.DirectRouting to true, and restart overlayd on all hosts",
                         peer.public_ip, self.host.external.name
                     )
                 }));

@@ -175,7 +175,8 @@ impl Planner {
                 self.missing.insert(key, rounds);
             }
             Some(format!(
-                "{table} is missing VPC routes to other hosts' subnets, such as {}. Check that host's log. If the hosts use different AWS route tables, list all of them in Backend.RouteTableID",
+                "{table} is missing VPC routes to other hosts' subnets, such as {}. Check that host's log. \
+                 If the hosts use different AWS route tables, list all of them in Backend.RouteTableID",
                 first_missing?
             ))
         };
@@ -198,7 +199,9 @@ impl Planner {
         let is_repair = self.was_correct.contains(table);
         if let Some((foreign, true)) = foreign {
             plan.problems.push(format!(
-                "{table} has VPC routes into {network} without a lease, such as {} to {}. If another cluster created them, give one of the two clusters a different Network; otherwise delete them",
+                "{table} has VPC routes into {network} without a lease, such as {} to {}. If another \
+                 cluster created them, give one of the two clusters a different Network; otherwise delete \
+                 them",
                 foreign.to, foreign.target
             ));
         }
@@ -217,7 +220,9 @@ impl Planner {
                             || self.replaced.contains(&(table.to_owned(), target.clone()))) =>
             {
                 plan.problems.push(format!(
-                    "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this host's containers. It may belong to someone else, so overlayd leaves it alone: delete it, or choose a different Network"
+                    "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this \
+                     host's containers. It may belong to someone else, so overlayd leaves it alone: delete \
+                     it, or choose a different Network"
                 ));
             }
             old => plan.changes.push(Change::Set { table, old, is_repair }),

@@ -23,7 +23,9 @@ pub enum DaemonError {
     /// The store's address lies in the overlay network, the backend routes that whole network, and the host has no more
     /// specific route to the store.
     #[error(
-        "the store's address {address} lies in the overlay network, and the {backend} backend would capture the traffic to it: add a host route (`ip route add {address} via ROUTER`, and make it persistent across reboots), or set Network in the network config to a range that no host uses"
+        "the store's address {address} lies in the overlay network, and the {backend} backend would capture \
+         the traffic to it: add a host route (`ip route add {address} via ROUTER`, and make it persistent \
+         across reboots), or set Network in the network config to a range that no host uses"
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
     /// A netlink request failed before the device existed.

@@ -81,8 +81,9 @@ impl StackSetup<'_> {
             log_only(
                 Code::IpForward,
                 &format!(
-                    "containers cannot reach other hosts over {family}, because {parameter} is 0: start the container runtime, which turns it on, \
-                 or run `sysctl -w {parameter}=1`, which lasts until the next boot"
+                    "containers cannot reach other hosts over {family}, because {parameter} is 0: start the \
+                     container runtime, which turns it on, or run `sysctl -w {parameter}=1`, which lasts \
+                     until the next boot"
                 ),
             );
         }

@@ -188,7 +188,8 @@ fn log_host_status(claim: &Claim, was_answering: Option<bool>, unanswered_for: D
         Some((false, true)) => log_info(&format!("the host of {host} answers again")),
         Some((false, false)) if unanswered_for > WARN_AFTER && table.records().contains_key(&claim.key) => {
             log_warn(&format!(
-                "DNS avoids the containers in {host}, because their host no longer answers at {}, UDP port {PORT}: if the host is up, run `cli ping-mesh`, and open that port in its firewall",
+                "DNS avoids the containers in {host}, because their host no longer answers at {}, UDP port \
+                 {PORT}: if the host is up, run `cli ping-mesh`, and open that port in its firewall",
                 server_address(host)
             ));
         }

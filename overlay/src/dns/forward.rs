@@ -95,7 +95,8 @@ impl Forwarder {
         drop(state);
         if self.is_outage() {
             log_warn(&format!(
-                "containers cannot resolve external names, because the name servers {servers:?} do not answer: fix /etc/resolv.conf or -dns-upstream"
+                "containers cannot resolve external names, because the name servers {servers:?} do not \
+                 answer: fix /etc/resolv.conf or -dns-upstream"
             ));
         }
     }

@@ -118,7 +118,10 @@ impl Saver {
         let text = text.expect("serialization cannot fail, because all map keys are strings");
         self.problems.set(file::write_secret(&self.path, &text).err().map(|error| {
             let path = self.path.display();
-            format!("containers on other hosts will not resolve if overlayd starts while the store is unreachable: {path} cannot be written: {error}")
+            format!(
+                "containers on other hosts will not resolve if overlayd starts while the store is \
+                unreachable: {path} cannot be written: {error}"
+            )
         }));
         text.len()
     }

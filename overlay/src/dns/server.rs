@@ -233,7 +233,8 @@ impl Server {
         };
         if permit.is_none() {
             log_warn(
-                "DNS queries of containers fail, because too many are waiting for the host's name servers: check that those servers respond",
+                "DNS queries of containers fail, because too many are waiting for the host's name servers: \
+                 check that those servers respond",
             );
             return query.reply_with_code(RCODE::ServerFailure);
         }

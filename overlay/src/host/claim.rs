@@ -51,7 +51,9 @@ impl fmt::Display for VniTaken {
             }
             other => write!(
                 f,
-                "the network {network} has the VNI {vni}, which the network {} already uses on this host ({holder}): set another Backend.VNI in one of the two configs (only the vxlan backend has this option), and restart overlayd on all hosts",
+                "the network {network} has the VNI {vni}, which the network {} already uses on this host \
+                 ({holder}): set another Backend.VNI in one of the two configs (only the vxlan backend has \
+                 this option), and restart overlayd on all hosts",
                 other.as_deref().unwrap_or("(unknown)")
             ),
         }
@@ -256,8 +258,8 @@ mod tests {
         let claim = VniClaim::try_take(vni, "/coreos.com/network").unwrap();
         let me = format!("process {}", std::process::id());
         let error = VniClaim::try_take(vni, "/blue/network").unwrap_err().to_string();
-        let expected = "the network /blue/network has the VNI 16777201, which the network /coreos.com/network already uses on this host \
-            (process ";
+        let expected = "the network /blue/network has the VNI 16777201, which the network \
+            /coreos.com/network already uses on this host (process ";
         assert!(error.starts_with(expected) && error.contains(&me), "{error}");
         assert!(error.contains("another Backend.VNI in one of the two configs"), "{error}");
         let twice = VniClaim::try_take(vni, "/coreos.com/network").unwrap_err().to_string();

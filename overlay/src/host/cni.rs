@@ -166,7 +166,8 @@ async fn remove_stale_bridge(netlink: Netlink, network: CniNetwork) {
             Ok(None) => return,
             Ok(Some(StaleAddress { address, has_containers: false })) => {
                 return info!(
-                    "removed the bridge {bridge}, which had the earlier address {address} and no containers: it is recreated when the next container starts"
+                    "removed the bridge {bridge}, which had the earlier address {address} and no \
+                     containers: it is recreated when the next container starts"
                 );
             }
             Ok(Some(stale)) => {

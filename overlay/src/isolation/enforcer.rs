@@ -147,7 +147,10 @@ impl Enforcer {
         let Some(scope) = self.scope.clone() else { return };
         self.caveat = None;
         let result = self.ensure(&scope).map_err(|error| {
-            anyhow::anyhow!("network isolation is not enforced correctly, because nftables refuses the rules: {error}; run `modprobe nf_tables`")
+            anyhow::anyhow!(
+                "network isolation is not enforced correctly, because nftables refuses the \
+                rules: {error}; run `modprobe nf_tables`"
+            )
         });
         if let Err(why) = &result {
             self.caveat = Some(why.to_string());
@@ -236,7 +239,9 @@ impl Enforcer {
         tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
         let spoofing_problem = scanned.and(ports.map(drop)).err().map(|error| {
             format!(
-                "a container can bypass isolation by spoofing a neighbour's address, because addresses cannot be bound to bridge ports: {error}; this needs Linux 5.3 with CONFIG_NF_TABLES_BRIDGE"
+                "a container can bypass isolation by spoofing a neighbour's address, because addresses \
+                 cannot be bound to bridge ports: {error}; this needs Linux 5.3 with \
+                 CONFIG_NF_TABLES_BRIDGE"
             )
         });
         let unfiltered = self.filter_bridges(&rules);

@@ -105,8 +105,8 @@ pub(super) fn without_effect(list: &List) -> Vec<String> {
     let warning = |container: &Container| {
         let name = container.name.as_ref().unwrap_or(&container.id);
         format!(
-            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a container that is not running: give \
-             it a network, or remove the label"
+            "the label {ALLOW} of {name} has no effect, because it uses the host's network or that of a \
+             container that is not running: give it a network, or remove the label"
         )
     };
     list.containers.iter().filter(|it| it.allow.is_some() && !has_network(it)).map(warning).collect()
@@ -127,7 +127,8 @@ pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inv
         let name = container.name.as_ref().unwrap_or(&container.id);
         let entries = container.allow.as_ref().map_or(Ok(Vec::new()), parse).unwrap_or_else(|why| {
             unreadable.push(format!(
-                "the container {name} admits nobody, because its label {ALLOW} cannot be read: {why}. Correct it, and recreate the container"
+                "the container {name} admits nobody, because its label {ALLOW} cannot be read: {why}. \
+                 Correct it, and recreate the container"
             ));
             Vec::new()
         });
@@ -138,7 +139,8 @@ pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inv
             let service = format!("{client_name}.{}", compose.project);
             if service.parse().is_ok_and(|service| known.contains(&id(&ClientSelector::Named(service)))) {
                 unmatched.push(format!(
-                    "the label {ALLOW} of {name} names {client_name}, which is not a project or container: for the service, write {service}"
+                    "the label {ALLOW} of {name} names {client_name}, which is not a project or container: \
+                     for the service, write {service}"
                 ));
             }
         }

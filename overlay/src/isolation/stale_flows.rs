@@ -119,7 +119,8 @@ impl StaleFlows {
     pub(super) fn finish_search(&mut self, result: io::Result<SearchResult>, rules: Option<&Rules>) {
         self.search_problems.set(result.as_ref().err().map(|error| {
             format!(
-                "a container may receive datagrams meant for the previous owner of its address, because the conntrack table cannot be read: {error}; run `modprobe nf_conntrack_netlink`"
+                "a container may receive datagrams meant for the previous owner of its address, because the \
+                 conntrack table cannot be read: {error}; run `modprobe nf_conntrack_netlink`"
             )
         }));
         let Ok(SearchResult { searched, entries }) = result else { return };

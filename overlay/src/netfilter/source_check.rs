@@ -130,7 +130,9 @@ impl State {
                 _ => "run `modprobe nf_tables`".to_owned(),
             };
             anyhow::anyhow!(
-                "anybody who reaches UDP port {port} over {family} can send packets to containers, because the source check cannot be set in nftables: {error}; {fix}, or pass -datapath-source-check=false"
+                "anybody who reaches UDP port {port} over {family} can send packets to containers, because \
+                 the source check cannot be set in nftables: {error}; {fix}, or pass \
+                 -datapath-source-check=false"
             )
         });
         let check = format!("the source check for {family}");

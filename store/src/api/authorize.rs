@@ -28,12 +28,17 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The error when only the v2 API has authentication enabled and its root user is required. `store-client`
 /// matches "the v2 API has users".
-const NEEDS_V2_ROOT: &str = "etcdserver: permission denied: the v2 API has users, so its root user is required: pass that user's name and password to `cli` (--username root:PASSWORD), or use a certificate whose common name is root";
+const NEEDS_V2_ROOT: &str = "etcdserver: permission denied: the v2 API has users, so its root user is \
+    required: pass that user's name and password to `cli` (--username root:PASSWORD), or use a certificate \
+    whose common name is root";
 /// The variant of [`NEEDS_V2_ROOT`] for a snapshot, which contains the keys of both APIs.
-const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot also contains the v2 keys, and the v2 API has users, so its root user is required: run `cli backup save` with --username or --v2-username root:PASSWORD, or with a certificate whose common name is root";
+const SNAPSHOT_NEEDS_V2_ROOT: &str = "etcdserver: permission denied: a snapshot also contains the v2 keys, \
+    and the v2 API has users, so its root user is required: run `cli backup save` with --username or \
+    --v2-username root:PASSWORD, or with a certificate whose common name is root";
 
 /// The error when only the v3 API has authentication enabled and its root user is required.
-const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root user is required: pass that user's name and password (--username root:PASSWORD), or use the certificate of a v3 user with the root role";
+const NEEDS_V3_ROOT: &str = "the v3 API has users, so its root user is required: pass that user's name and \
+    password (--username root:PASSWORD), or use the certificate of a v3 user with the root role";
 
 /// A client's credentials together with the access level that its request requires.
 #[derive(Clone, Copy)]

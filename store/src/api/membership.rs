@@ -15,7 +15,8 @@ use crate::wire::command::encoded_len;
 use crate::wire::v2::ApiError;
 
 /// The error for a change that a member with an early, v2-only build of 0.1.0 could not apply.
-pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs an early build of 0.1.0, which does not support membership changes; upgrade it";
+pub(super) const NOT_CAPABLE: &str = "etcdserver: not capable: a member runs an early build of 0.1.0, which \
+    does not support membership changes; upgrade it";
 
 /// The reason why a membership change failed.
 #[derive(Debug)]

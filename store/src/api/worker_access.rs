@@ -53,11 +53,13 @@ pub enum WorkerRefusal {
     )]
     Lease,
     #[error(
-        "a worker host may only advertise an address that is in its certificate, or that it connects from: give it a certificate with this address"
+        "a worker host may only advertise an address that is in its certificate, or that it connects from: \
+         give it a certificate with this address"
     )]
     Address,
     #[error(
-        "a worker host may only advertise an IPv6 address that no other host's lease has: give it another address, or remove the other host with `cli cluster remove`"
+        "a worker host may only advertise an IPv6 address that no other host's lease has: give it another \
+         address, or remove the other host with `cli cluster remove`"
     )]
     TakenAddress,
 }

@@ -121,7 +121,8 @@ impl FileSettings {
             self.args.extend(argument(flag, value)?);
         } else if affects_membership_or_access(flag) && !matches!(argument(flag, value), Ok(None)) {
             bail!(
-                "{key_path} is not supported, and ignoring it could affect membership or access control: correct its name, or remove it"
+                "{key_path} is not supported, and ignoring it could affect membership or access control: \
+                 correct its name, or remove it"
             );
         } else {
             self.unknown.push(key_path.to_owned());

@@ -253,7 +253,8 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
 }
 
 const MAX_LEARNERS_FLAG: &str = "experimental-max-learners";
-const DEFAULT_CLIENT_URL_WARNING: &str = "--advertise-client-urls is not set: if this process becomes a member, it will be advertised to clients as http://localhost:2379";
+const DEFAULT_CLIENT_URL_WARNING: &str = "--advertise-client-urls is not set: if this process becomes a \
+    member, it will be advertised to clients as http://localhost:2379";
 
 impl Config {
     /// Reads the command line (without the program's name) and the environment.

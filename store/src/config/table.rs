@@ -44,7 +44,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("listen-metrics-urls", Kind::Value, "", Full, "Comma-separated list of additional URLs that serve only /metrics and /health. http URLs need no certificate."),
     ("initial-advertise-peer-urls", Kind::Value, "http://localhost:2380", Full, "Comma-separated list of peer URLs to advertise to the other members."),
     ("advertise-client-urls", Kind::Value, "http://localhost:2379", Full, "Comma-separated list of URLs to advertise to clients."),
-    ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, as name=url,name=url; this member alone if empty. With state 'existing': members of the cluster to join."),
+    ("initial-cluster", Kind::Value, "", Full, "Members of a new cluster, as name=url,name=url; this member \
+        alone if empty. With state 'existing': members of the cluster to join."),
     ("discovery", Kind::Value, "", Full, "URL for v2 discovery: a directory in another store where the initial members register."),
     ("discovery-proxy", Kind::Value, "", Full, "HTTP proxy for reaching the --discovery URL."),
     ("discovery-fallback", Kind::Value, "proxy", Full, "Action if discovery finds the cluster full: 'proxy' or 'exit'."),
@@ -75,9 +76,11 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("auth-token", Kind::Value, "simple", Full, "Token type: 'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
     ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which an unused token expires."),
     ("max-txn-ops", Kind::Value, "128", Full, "Maximum number of operations in a v3 transaction."),
-    ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause while reading a response, from 20s to 1h. Apart from pauses, it must read at least 256 KiB/s."),
+    ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause while reading a \
+        response, from 20s to 1h. Apart from pauses, it must read at least 256 KiB/s."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
-    ("v2-deprecation", Kind::Value, "not-yet", Full, "Deprecation stage of the v2 API. 'not-yet' keeps it; 'write-only', 'write-only-drop-data' and 'gone' imply --enable-v2=false."),
+    ("v2-deprecation", Kind::Value, "not-yet", Full, "Deprecation stage of the v2 API. 'not-yet' keeps it; \
+        'write-only', 'write-only-drop-data' and 'gone' imply --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),
     ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "Time between progress notifications, for v3 watches that ask for them."),
     ("mirror-overlay", Kind::Value, "", Full, "Key prefix of a flannel network to mirror between the v2 and v3 keyspaces."),
@@ -85,7 +88,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("key-file", Kind::Value, "", Full, "Private key (PEM) for --cert-file."),
     ("trusted-ca-file", Kind::Value, "", Full, "CA certificate (PEM) for verifying client certificates."),
     ("client-cert-auth", Kind::Bool, "false", Full, "Require a certificate from clients."),
-    ("host-whitelist", Kind::Value, "", Full, "Comma-separated list of additional host names that browsers may use to reach http URLs on a loopback address; '*' for any."),
+    ("host-whitelist", Kind::Value, "", Full, "Comma-separated list of additional host names that browsers \
+        may use to reach http URLs on a loopback address; '*' for any."),
     ("cors", Kind::Value, "", Full, "Comma-separated list of allowed CORS origins, such as https://example.com; '*' for all."),
     ("client-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER) for client certificates."),
     ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. A client certificate must be valid for one of them."),
@@ -103,7 +107,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("peer-client-cert-file", Kind::Value, "", Full, "Client certificate (PEM) for outgoing peer connections. Defaults to --peer-cert-file."),
     ("peer-client-key-file", Kind::Value, "", Full, "Private key (PEM) for --peer-client-cert-file."),
     ("peer-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. A peer certificate must be valid for one of them."),
-    ("peer-auto-tls", Kind::Bool, "false", Unless("peer-cert-file"), "Encrypt peer traffic with self-signed certificates, which are not verified. Ignored if --peer-cert-file is given."),
+    ("peer-auto-tls", Kind::Bool, "false", Unless("peer-cert-file"), "Encrypt peer traffic with self-signed \
+        certificates, which are not verified. Ignored if --peer-cert-file is given."),
     ("self-signed-cert-validity", Kind::Value, "1", Full, "Validity in years of the certificates that --auto-tls and --peer-auto-tls generate."),
     ("peer-ca-file", Kind::Value, "", Full, "Deprecated. Equivalent to --peer-trusted-ca-file with --peer-client-cert-auth."),
     ("log-level", Kind::Value, "info", Full, "Log level: error, warn, info, debug or trace, or a tracing filter."),

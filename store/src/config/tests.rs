@@ -17,7 +17,7 @@ fn error(args: &[&str]) -> (String, u8) {
     (error.to_string(), error.exit_code())
 }
 
-/// The manual installation guide's systemd unit passes every setting as a flag, and most of them in the
+/// The etcd and flannel tutorial's systemd unit passes every setting as a flag, and most of them in the
 /// environment as well.
 #[test]
 fn settings_may_be_given_as_both_flags_and_variables() {

@@ -122,7 +122,9 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
         verification_flags.iter().find(|(is_given, _)| *is_given && peers.self_signed_validity.is_some())
     {
         return Err(ConfigError::Conflict(format!(
-            "--{flag} verifies members' certificates, and those that --peer-auto-tls generates cannot be verified; pass --peer-cert-file and --peer-key-file, or remove one of the two conflicting flags"
+            "--{flag} verifies members' certificates, and those that --peer-auto-tls generates cannot be \
+             verified; pass --peer-cert-file and --peer-key-file, or remove one of the two conflicting \
+             flags"
         )));
     }
     Ok((clients, peers))
@@ -237,7 +239,10 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
         |url: &&Url| url.listen_addr().is_some_and(|address| !address.ip().to_canonical().is_loopback());
     let open = |scheme| listen_peer.iter().filter(move |url| url.scheme() == scheme).find(is_open);
     let plain = open(Scheme::Http).map(|url| {
-        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because http does not authenticate peers; use https")
+        format!(
+            "--listen-peer-urls: everybody who can reach {url} can change all keys, because http does \
+            not authenticate peers; use https"
+        )
     });
     let unverified = open(Scheme::Https).filter(|_| peer_tls.self_signed_validity.is_some()).map(|url| {
         format!(
@@ -247,7 +252,10 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     });
     let has_no_ca = peer_tls.self_signed_validity.is_none() && peer_tls.trusted_ca.is_none();
     let without_ca = open(Scheme::Https).filter(|_| has_no_ca).map(|url| {
-        format!("--listen-peer-urls: everybody who can reach {url} can change all keys, because peers are not verified without --peer-trusted-ca-file")
+        format!(
+            "--listen-peer-urls: everybody who can reach {url} can change all keys, because peers are \
+            not verified without --peer-trusted-ca-file"
+        )
     });
     let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
     let without_auth = is_cert_optional.then(|| {

@@ -27,7 +27,8 @@ pub(crate) fn become_sole_member(
 ) -> anyhow::Result<()> {
     if marker.is_set() {
         tracing::warn!(
-            "--force-new-cluster is ignored, because an earlier start has already applied it: remove the flag. To apply it again, first start this member once without it"
+            "--force-new-cluster is ignored, because an earlier start has already applied it: remove the \
+             flag. To apply it again, first start this member once without it"
         );
         return Ok(());
     }
@@ -47,7 +48,8 @@ pub(crate) fn become_sole_member(
     tracing::warn!(
         raft_index = machine.applied.index,
         removed = before - 1,
-        "--force-new-cluster: this member is now the only one of its cluster, and the others are removed permanently. Remove the flag, and add new members with `cli member add`"
+        "--force-new-cluster: this member is now the only one of its cluster, and the others are removed \
+         permanently. Remove the flag, and add new members with `cli member add`"
     );
     Ok(())
 }

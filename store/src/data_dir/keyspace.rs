@@ -76,7 +76,8 @@ fn check_no_gap(
             format!("{} is damaged at byte {offset}: ", path.display())
         });
         bail!(
-            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry {truncated_index}: the entries in between are lost. Nothing was changed. {ADVICE}",
+            "v3 keyspace in {dir}: {}it ends at raft entry {index}, and the raft log begins after entry \
+             {truncated_index}: the entries in between are lost. Nothing was changed. {ADVICE}",
             location.unwrap_or_default()
         );
     }

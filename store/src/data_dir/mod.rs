@@ -73,7 +73,8 @@ pub(crate) fn claim(config: &Config) -> anyhow::Result<()> {
         );
     } else if has_etcd_files {
         bail!(
-            "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and import the keys with `cli backup restore {dir}`",
+            "--data-dir: {dir} was written by etcd. Give this store a directory of its own, and import the \
+             keys with `cli backup restore {dir}`",
             dir = config.data_dir.display()
         );
     }
@@ -109,7 +110,9 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
         let is_lost = log.is_empty() && !config.force_new_cluster;
         if is_lost && ![bootstrap, Position::default()].contains(&machine.applied) {
             bail!(
-                "the raft log in {} is missing, but this member has run before. Without it the member would forget its votes and the entries that it has acknowledged. Put it back as it was when this member stopped, or run `cli member replace NAME --peer-url URL`",
+                "the raft log in {} is missing, but this member has run before. Without it the member would \
+                 forget its votes and the entries that it has acknowledged. Put it back as it was when \
+                 this member stopped, or run `cli member replace NAME --peer-url URL`",
                 log_dir.display()
             );
         }

@@ -253,7 +253,8 @@ fn populate_member_dir(
     let Restored { tree, mut keyspace } = restored;
     if skipped_revisions > 0 && keyspace.bump_revision(skipped_revisions).is_none() {
         bail!(
-            "--bump-revision={skipped_revisions} is too large: no revisions would be left for later writes. 1000000000 is usually enough"
+            "--bump-revision={skipped_revisions} is too large: no revisions would be left for later writes. \
+             1000000000 is usually enough"
         );
     }
     if let Some(tree) = tree {

@@ -104,7 +104,9 @@ fn backup_of_store_dir(path: &Path, verify: bool) -> anyhow::Result<Bolt> {
     let offline::OfflineData { machine, lost_log } = offline::read(path, None)?;
     if let Some(log) = lost_log.filter(|_| verify) {
         bail!(
-            "there is no raft log in {log}, so the latest writes may be missing. If the log is elsewhere (--wal-dir), create a symlink to it: ln -s DIRECTORY {log}. To continue without it, add --skip-hash-check",
+            "there is no raft log in {log}, so the latest writes may be missing. If the log is elsewhere \
+             (--wal-dir), create a symlink to it: ln -s DIRECTORY {log}. To continue without it, add \
+             --skip-hash-check",
             log = log.display()
         );
     }

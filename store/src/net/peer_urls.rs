@@ -87,8 +87,8 @@ pub async fn match_own_urls(config: &mut Config) -> anyhow::Result<()> {
             }
             Ok(false) => return Ok(()),
             Err(error) if now() >= deadline => bail!(
-                "--initial-cluster and --initial-advertise-peer-urls have different URLs for {}: {error:#}; write the same URLs in both, \
-                 or add the name to DNS or /etc/hosts",
+                "--initial-cluster and --initial-advertise-peer-urls have different URLs for {}: {error:#}; \
+                 write the same URLs in both, or add the name to DNS or /etc/hosts",
                 config.name
             ),
             Err(error) => {

@@ -27,7 +27,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 pub enum StartRefused {
     /// This member has run before, and has lost its data.
     #[error(
-        "member {member:x} has already been bootstrapped (reported by member {by:x} at {url}), but its data directory is empty: its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. It must not rejoin under its old id without its data: it has forgotten its votes and the entries that it acknowledged, so writes could be lost. If its latest data directory still exists, start with that; an older copy is not safe. Otherwise replace the member: run `cli member replace {member:x} --peer-url URL`, which explains how to start the replacement"
+        "member {member:x} has already been bootstrapped (reported by member {by:x} at {url}), but its data \
+         directory is empty: its data is lost, or --data-dir (or --wal-dir) has changed or is not mounted. \
+         It must not rejoin under its old id without its data: it has forgotten its votes and the entries \
+         that it acknowledged, so writes could be lost. If its latest data directory still exists, start \
+         with that; an older copy is not safe. Otherwise replace the member: run `cli member replace \
+         {member:x} --peer-url URL`, which explains how to start the replacement"
     )]
     AlreadyBootstrapped {
         member: u64,
@@ -38,7 +43,10 @@ pub enum StartRefused {
     },
     /// This member was restored from a backup, and the other one still belongs to the old cluster.
     #[error(
-        "member {member:x} was restored from a backup, but member {by:x} at {url} still belongs to the old cluster, which also had a member {member:x}: both have the same peer URLs and --initial-cluster-token. Restore all members of the new cluster from the backup again, with a different --initial-cluster-token, and do not start any of the old members"
+        "member {member:x} was restored from a backup, but member {by:x} at {url} still belongs to the old \
+         cluster, which also had a member {member:x}: both have the same peer URLs and \
+         --initial-cluster-token. Restore all members of the new cluster from the backup again, with a \
+         different --initial-cluster-token, and do not start any of the old members"
     )]
     OldCluster {
         member: u64,
@@ -75,7 +83,9 @@ impl StartRefused {
 }
 
 /// The advice for the operator of a member that was removed.
-pub const REMOVED_ADVICE: &str = "a removed member cannot rejoin. To use this host again, empty --data-dir, add a new member with `cli member add` if you have not done so yet, and start it with --initial-cluster-state=existing";
+pub const REMOVED_ADVICE: &str = "a removed member cannot rejoin. To use this host again, empty --data-dir, \
+    add a new member with `cli member add` if you have not done so yet, and start it with \
+    --initial-cluster-state=existing";
 
 enum StartReply {
     Welcome(u64),

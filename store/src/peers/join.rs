@@ -59,8 +59,8 @@ pub struct JoinedCluster {
 pub enum JoinError {
     /// This member has not been added to the cluster.
     #[error(
-        "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (reported by {by}); add this member first, \
-         with `cli member add {name} --peer-urls={urls}`"
+        "--initial-cluster-state=existing: no member of the cluster has the peer URLs {urls} (reported by \
+         {by}); add this member first, with `cli member add {name} --peer-urls={urls}`"
     )]
     NotAdded {
         name: String,
@@ -71,7 +71,10 @@ pub enum JoinError {
     },
     /// This member has run before, and has lost its data.
     #[error(
-        "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has run before, but the data directory is empty. It must not rejoin under its old id: it has forgotten its votes and the entries that it acknowledged. If its latest data directory still exists, start with that; otherwise run `cli member replace {id:x} --peer-url {urls}`"
+        "--initial-cluster-state=existing: member {id:x} with the peer URLs {urls} has run before, but the \
+         data directory is empty. It must not rejoin under its old id: it has forgotten its votes and the \
+         entries that it acknowledged. If its latest data directory still exists, start with that; \
+         otherwise run `cli member replace {id:x} --peer-url {urls}`"
     )]
     AlreadyBootstrapped {
         id: u64,

@@ -54,7 +54,8 @@ pub(super) enum SpoolError {
     #[error("{path}: {source}", path = path.display())]
     Io { path: PathBuf, source: io::Error },
     #[error(
-        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed} for the snapshot file, the checkpoint that is created from it, and the raft log",
+        "{dir} has {free} bytes left, and a snapshot of {total} bytes needs {needed} for the snapshot file, \
+         the checkpoint that is created from it, and the raft log",
         dir = dir.display()
     )]
     NoSpace { dir: PathBuf, free: u64, total: u64, needed: u64 },

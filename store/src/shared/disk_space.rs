@@ -139,7 +139,8 @@ impl DiskSpaceMonitor {
         let needed = ALARM_CLEAR_BYTES >> 20;
         let text = format!("no space: {} has {free} MiB free, this member needs {needed} MiB", dir.display());
         tracing::error!(
-            "{text}: client writes are refused until space is available; reads and deletes still work. Free some space or enlarge the file system; no restart is needed"
+            "{text}: client writes are refused until space is available; reads and deletes still work. Free \
+             some space or enlarge the file system; no restart is needed"
         );
         self.status.set_low(Some(text.into()));
     }

@@ -341,7 +341,8 @@ pub fn belongs_to(certificate: &CertificateDer<'_>, peer_urls: &[Url]) -> anyhow
     }
     let urls: Vec<&str> = peer_urls.iter().map(Url::text).collect();
     Err(anyhow::anyhow!(
-        "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it with the host of one of these URLs as a SAN",
+        "its certificate is not that of this member: it is valid for none of its peer URLs ({}); reissue it \
+         with the host of one of these URLs as a SAN",
         urls.join(", ")
     ))
 }

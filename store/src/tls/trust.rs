@@ -49,7 +49,8 @@ pub(super) struct Trust {
 }
 
 /// The warning for a certificate that is its own CA: if its key leaks, it can sign any other certificate.
-const OWN_CA: &str = "the peer presents a self-signed certificate that is itself in the CA file, so its key can sign others that are trusted as well; use a separate CA to issue certificates";
+const OWN_CA: &str = "the peer presents a self-signed certificate that is itself in the CA file, so its key \
+    can sign others that are trusted as well; use a separate CA to issue certificates";
 
 /// The kind of remote party whose certificates are verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

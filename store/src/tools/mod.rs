@@ -60,7 +60,8 @@ const RESTORE_FLAGS: &[Flag] = &[
         name: "mark-compacted",
         kind: Kind::Bool,
         default: "false",
-        help: "Mark earlier revisions as compacted, which cancels their watches and makes clients reread all keys. Requires --bump-revision.",
+        help: "Mark earlier revisions as compacted, which cancels their watches and makes clients reread \
+            all keys. Requires --bump-revision.",
     },
     Flag {
         name: "initial-memory-map-size",
@@ -203,7 +204,8 @@ fn warn_if_log_missing(lost_log: Option<PathBuf>) {
     let Some(log) = lost_log else { return };
     let _ = writeln!(
         io::stderr(),
-        "warning: there is no raft log in {}. If it is elsewhere, specify it with --wal-dir. If it is lost, writes from the last seconds before this member stopped may be missing from the output",
+        "warning: there is no raft log in {}. If it is elsewhere, specify it with --wal-dir. If it is lost, \
+         writes from the last seconds before this member stopped may be missing from the output",
         log.display()
     );
 }

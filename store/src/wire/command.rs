@@ -163,7 +163,8 @@ pub enum MemberChange {
 pub enum DecodeError {
     /// Written by a newer version of the store.
     #[error(
-        "command of version {0}, but this binary supports only versions up to {PROTOBUF}; another member may run a newer release: upgrade this member"
+        "command of version {0}, but this binary supports only versions up to {PROTOBUF}; another member \
+         may run a newer release: upgrade this member"
     )]
     Version(u8),
     /// The bytes are not a valid command.

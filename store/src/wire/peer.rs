@@ -261,7 +261,9 @@ impl HelloReply {
                 "this member has already been bootstrapped, but has an empty data directory"
             }
             HelloReply::BadCertificateName => {
-                "the other side refuses our certificate: it is not valid for the address that this member dials from (SAN missing), or it does not belong to this member; see the peer's log. Reissue --peer-cert-file with the host of this member's peer URL as a SAN"
+                "the other side refuses our certificate: it is not valid for the address that this member \
+                 dials from (SAN missing), or it does not belong to this member; see the peer's log. \
+                 Reissue --peer-cert-file with the host of this member's peer URL as a SAN"
             }
             HelloReply::Removed => "this member has been removed from the cluster",
         }

@@ -263,7 +263,8 @@ impl Network {
             list[WAIT_FOR].as_str().is_none_or(|file| Path::new(file).exists())
         };
         while !is_started() {
-            let text = "overlayd has not confirmed this host's subnet since the host booted; `systemctl status overlayd` shows what it is waiting for";
+            let text = "overlayd has not confirmed this host's subnet since the host booted; `systemctl \
+                status overlayd` shows what it is waiting for";
             timeout = timeout.checked_sub(POLL_INTERVAL).ok_or_else(|| Failure::new(TRY_LATER, text))?;
             thread::sleep(POLL_INTERVAL);
         }

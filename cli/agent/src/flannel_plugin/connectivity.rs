@@ -99,8 +99,8 @@ pub(super) async fn fault_in_overlay(
     for subnet in subnets {
         if !netlink.receives_at(subnet.base()).await? {
             return Ok(Some(format!(
-                "other hosts cannot reach {subnet}, because no device that is up has the overlay's address {}. overlayd sets it up: see \
-                 `systemctl status overlayd`",
+                "other hosts cannot reach {subnet}, because no device that is up has the overlay's address \
+                 {}. overlayd sets it up: see `systemctl status overlayd`",
                 subnet.base()
             )));
         }

@@ -38,8 +38,8 @@ pub(super) enum DelegateError {
     #[error("'delegate' dictionary must not have '{0}' field, it'll be set by flannel")]
     Reserved(&'static str),
     #[error(
-        "is missing {0}: overlayd writes it; if mk-docker-opts.sh or cli docker-opts writes to the same file, pass a different file to its -d flag, \
-         and restart overlayd"
+        "is missing {0}: overlayd writes it; if mk-docker-opts.sh or cli docker-opts writes to the same \
+         file, pass a different file to its -d flag, and restart overlayd"
     )]
     Missing(String),
     #[error("is not a CNI list written by overlayd: {0}")]

@@ -205,7 +205,8 @@ impl Project {
                 service.networks().into_iter().partition(|network| self.reason_to_keep(network).is_none());
             if let Some(network) = mapped.iter().find(|network| service.fixed.contains(**network)) {
                 bail!(
-                    "{display_name} has a fixed address in the network {}, which would not fit a host's subnet: remove it, and use the service's name",
+                    "{display_name} has a fixed address in the network {}, which would not fit a host's \
+                     subnet: remove it, and use the service's name",
                     name(network)
                 );
             }
@@ -256,7 +257,8 @@ impl Project {
             let options = settings.get("driver_opts").map(mapping).unwrap_or_default();
             if let Some(option) = options.keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str())) {
                 bail!(
-                    "the network {} has the option {}, which {NAME} cannot keep: remove it. To publish a port at one address, write that in `ports`",
+                    "the network {} has the option {}, which {NAME} cannot keep: remove it. To publish a \
+                     port at one address, write that in `ports`",
                     name(network),
                     name(option)
                 );

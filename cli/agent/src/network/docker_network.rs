@@ -112,7 +112,8 @@ impl DesiredNetwork {
         if let Some(slice) = layout.ipv4.slices.docker0.filter(|slice| !docker0_subnets.contains(slice)) {
             let docker0_subnets = docker0_subnets.first().map_or("no address".to_owned(), Subnet::to_string);
             bail!(
-                "docker0 has {docker0_subnets} instead of {slice}: run `systemctl restart docker`, which also updates the network {NAME}"
+                "docker0 has {docker0_subnets} instead of {slice}: run `systemctl restart docker`, which \
+                 also updates the network {NAME}"
             );
         }
         let families = layout.families().filter(|family| docker0_has(family.slices.docker0));

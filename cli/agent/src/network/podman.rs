@@ -65,7 +65,8 @@ fn ruleset(layout: &Layout) -> String {
         for destination in ["oifname \"flannel*\"".to_owned(), format!("{ip} daddr {}", family.subnet)] {
             let _ = writeln!(
                 text,
-                "add rule inet {TABLE} postrouting iifname \"{PODMAN_BRIDGE}\" {destination} ct status & dnat == 0 snat {ip} to {ip} saddr"
+                "add rule inet {TABLE} postrouting iifname \"{PODMAN_BRIDGE}\" {destination} ct status & \
+                 dnat == 0 snat {ip} to {ip} saddr"
             );
         }
     }

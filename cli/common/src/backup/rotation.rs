@@ -197,7 +197,10 @@ async fn save(store: &Client, part: &Path, saved: &mut Vec<SavedBackup>) -> Resu
         let free = statvfs(part).map(|disk| disk.blocks_available() * disk.fragment_size())?;
         let count = count_to_delete(saved, free, size).with_context(|| {
             let [size, free, reserve] = [size, free, size.max(RESERVE)].map(|bytes| bytes.div_ceil(1 << 20));
-            format!("a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} MiB are free: free up space on this disk")
+            format!(
+                "a backup takes {size} MiB and must leave {reserve} MiB for the store, but only {free} \
+                MiB are free: free up space on this disk"
+            )
         })?;
         delete(&saved.drain(..count).collect::<Vec<_>>())
     };

@@ -94,7 +94,8 @@ fn list_problems(host: &Host, is_managed: bool) -> Vec<String> {
     if host.published.is_none() {
         let fix = if is_managed { "run `cli cluster up`" } else { "set FLANNELD_DNS=true (`cli help dns`)" };
         return vec![format!(
-            "no list of containers, so they have no names: the host or its overlayd is down, or DNS is disabled there. If it is up, {fix}"
+            "no list of containers, so they have no names: the host or its overlayd is down, or DNS is \
+             disabled there. If it is up, {fix}"
         )];
     }
     let Some(list) = host.list() else {
@@ -202,7 +203,8 @@ fn shared_service_notes(entries: &[Entry<'_>]) -> Vec<String> {
     let line = |(hosts, names): (String, Vec<Name>)| {
         let names = english_list(&names);
         format!(
-            "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, remove it, and use `up --no-deps`"
+            "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, \
+             remove it, and use `up --no-deps`"
         )
     };
     shared_names(entries, service).into_iter().map(line).collect()

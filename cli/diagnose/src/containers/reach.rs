@@ -154,7 +154,11 @@ impl Containers {
         let reply =
             reply.transpose().map_err(|why| anyhow!("{} cannot resolve {name}: {why}", client.host.name))?;
         reply.and_then(|reply| reply.addresses).with_context(|| {
-            format!("for {}, {name} does not resolve to a container; `cli containers` lists the names. Labels never restrict traffic to external addresses", client.name())
+            format!(
+                "for {}, {name} does not resolve to a container; `cli containers` lists the names. \
+                Labels never restrict traffic to external addresses",
+                client.name()
+            )
         })
     }
 

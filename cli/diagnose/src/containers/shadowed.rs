@@ -76,7 +76,8 @@ fn shadowed_during_outage<'a>(
             let is_listed = host.list().is_some_and(|list| list.services.contains(qualified_name));
             if !is_listed && !local_names.contains(&(host.subnet, qualified_name.clone())) {
                 let line = format!(
-                    "while the host of {qualified_name} is down, {short_name} can resolve to another container for the project {project}: use {qualified_name}"
+                    "while the host of {qualified_name} is down, {short_name} can resolve to another \
+                     container for the project {project}: use {qualified_name}"
                 );
                 lines.push((line, *host));
             }

@@ -210,7 +210,8 @@ fn print_syscalls_and_waits(out: &mut dyn Write, engine: &Engine) -> io::Result<
     writeln!(out, "  system calls    {} per packet: {calls} for {packets}", ratio(calls, packets))?;
     writeln!(
         out,
-        "                  tap reads {tap_reads}, tap writes {tap_writes}, sends {sends}, injected {injects}, receives {receives}, polls {polls}"
+        "                  tap reads {tap_reads}, tap writes {tap_writes}, sends {sends}, injected \
+         {injects}, receives {receives}, polls {polls}"
     )?;
     let workers = (engine.workers.len() as u64).max(1);
     let total_worker_ns = engine.uptime_ms.saturating_mul(1_000_000).saturating_mul(workers);

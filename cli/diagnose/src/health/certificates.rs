@@ -87,7 +87,9 @@ pub(super) fn evaluate(
         let expiry = match certificate.status {
             Status::NotYetValid => {
                 return Some(format!(
-                    "the certificate {subject} of {} is not valid before {not_before}: the clock is wrong on this machine or on the machine that issued it; run `timedatectl set-ntp true` on both",
+                    "the certificate {subject} of {} is not valid before {not_before}: the clock is wrong \
+                     on this machine or on the machine that issued it; run `timedatectl set-ntp true` on \
+                     both",
                     english_list(users)
                 ));
             }

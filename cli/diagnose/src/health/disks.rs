@@ -39,8 +39,8 @@ pub(super) fn evaluate(measured: Vec<DiskLatency>) -> Option<Disks> {
     let mut problems = Problems::default();
     for DiskLatency { of, save_time_ms } in measured.iter().filter(is_slow) {
         let line = format!(
-            "the disk of {of} takes {save_time_ms} ms to save a write, {effect}: run `iostat -x 1` there to see what keeps it busy, or \
-             use a faster one"
+            "the disk of {of} takes {save_time_ms} ms to save a write, {effect}: run `iostat -x 1` there to \
+             see what keeps it busy, or use a faster one"
         );
         problems.add(Code::SlowDisk, [of], line);
     }

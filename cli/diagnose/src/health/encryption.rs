@@ -105,8 +105,8 @@ fn different_psks(by_psk: BTreeMap<u32, Vec<&str>>) -> Vec<(String, Code, String
     let mut groups: Vec<_> = by_psk.into_values().collect();
     groups.sort_by_key(|names| (names.len(), names.first().copied()));
     let text = format!(
-        "the PSK differs from that of {}, and tunnels between them stop working within 3 minutes: restart overlayd on each host that has not been \
-         restarted since the network config changed",
+        "the PSK differs from that of {}, and tunnels between them stop working within 3 minutes: restart \
+         overlayd on each host that has not been restarted since the network config changed",
         english_list(groups.pop().unwrap_or_default()),
     );
     groups.into_iter().flatten().map(|name| (name.to_owned(), Code::Encryption, text.clone())).collect()

@@ -41,7 +41,8 @@ pub(super) fn evaluate(
         (IsolationMode::Policies(number @ 1..), None) => Some((
             Code::PoliciesNotEnforced,
             format!(
-                "the cluster has {}, and overlayd enforces none: unless another program does, run `cli kube install` with --network-policy",
+                "the cluster has {}, and overlayd enforces none: unless another program does, run `cli kube \
+                 install` with --network-policy",
                 count(number, "NetworkPolicy object")
             ),
         )),

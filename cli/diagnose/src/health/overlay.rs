@@ -132,7 +132,8 @@ fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Pr
         if requirements.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
     if !names.is_empty() {
         let line = format!(
-            "hosts use a different backend than the network config, so {unencrypted_note}hosts with the configured backend ignore their leases: {restart} on {}",
+            "hosts use a different backend than the network config, so {unencrypted_note}hosts with the \
+             configured backend ignore their leases: {restart} on {}",
             english_list(&names)
         );
         problems.add(Code::BackendDiffers, &names, line);
@@ -149,8 +150,8 @@ fn add_shared_addresses(state: &NetworkState, problems: &mut Problems) {
     }));
     for (ip, holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
         let line = format!(
-            "the leases {} have the same PublicIP {ip}: either all but one are old, or several hosts advertise that address; give each \
-             host its own with overlayd's -iface or -public-ip",
+            "the leases {} have the same PublicIP {ip}: either all but one are old, or several hosts \
+             advertise that address; give each host its own with overlayd's -iface or -public-ip",
             english_list(holders.values().map(|lease| lease.subnet))
         );
         problems.add(Code::SameAddress, holders.values().map(|lease| state.holder(lease)), line);

@@ -113,8 +113,9 @@ fn invalid_config_is_reported_and_leases_are_still_checked() {
     assert_eq!(lines[0], "overlay: 2 leases, 2 problems");
     assert_eq!(
         lines[1],
-        "  [config-invalid] the network config is invalid: \"Network 128.0.0.0/1 has multicast addresses (224.0.0.0/4); choose one that is \
-         free for containers, such as 172.17.0.0/16\". Hosts keep using the last valid one; correct the key /coreos.com/network/config"
+        "  [config-invalid] the network config is invalid: \"Network 128.0.0.0/1 has multicast addresses \
+         (224.0.0.0/4); choose one that is free for containers, such as 172.17.0.0/16\". Hosts keep using \
+         the last valid one; correct the key /coreos.com/network/config"
     );
     assert!(lines[2].contains("172.17.5.0-25 of 10.0.0.9 is ignored: it overlaps"), "{text}");
     let text = render(None, leases(), &[]).unwrap();

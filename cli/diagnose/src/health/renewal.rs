@@ -63,8 +63,9 @@ impl Renewal {
         if is_ours && *is_ca_expiring {
             // A certificate becomes unusable when its CA expires.
             return format!(
-                "replace the CA and all certificates that it signed: `cli pki init --hosts {hosts} --out DIR --force`, then copy the files \
-                 to the hosts as described in `cli help security` under \"Replacing a compromised key\""
+                "replace the CA and all certificates that it signed: `cli pki init --hosts {hosts} --out \
+                 DIR --force`, then copy the files to the hosts as described in `cli help security` under \
+                 \"Replacing a compromised key\""
             );
         }
         let command = if is_ours {

@@ -243,7 +243,8 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             MemberHealth::Unreachable if member.client_urls.is_empty() => {
                 writeln!(
                     out,
-                    "member {id} is unreachable: no available published client urls (it has not started yet: start it with the settings that `cli member add` printed)"
+                    "member {id} is unreachable: no available published client urls (it has not started \
+                     yet: start it with the settings that `cli member add` printed)"
                 )?;
             }
             MemberHealth::Unreachable => {

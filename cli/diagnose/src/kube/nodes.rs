@@ -30,8 +30,8 @@ use crate::{
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoLeaseReason {
     #[error(
-        "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with {network} in --cluster-cidr \
-         (kubeadm: podSubnet)"
+        "no {family} podCIDR is assigned: start kube-controller-manager with --allocate-node-cidrs and with \
+         {network} in --cluster-cidr (kubeadm: podSubnet)"
     )]
     NoPodCidr { family: Family, network: Subnet },
     #[error(
@@ -68,7 +68,9 @@ impl ListedNode {
             .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
         let unavailable = (network["status"] == "True").then(|| {
             format!(
-                "no pods are scheduled there, because another program has set its condition NetworkUnavailable ({}): prevent that, for example with the controller manager's --configure-cloud-routes=false, and restart overlayd there",
+                "no pods are scheduled there, because another program has set its condition \
+                 NetworkUnavailable ({}): prevent that, for example with the controller manager's \
+                 --configure-cloud-routes=false, and restart overlayd there",
                 quoted(text(&network["reason"]))
             )
         });
@@ -142,8 +144,9 @@ impl Membership {
             {
                 let key = annotations::node_public_ip_key(prefix, family);
                 let why = format!(
-                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits until the host has that address, and \
-                     flanneld reads it only at startup: correct or remove the annotation"
+                    "it announces {announced}, and its annotation {key} says {wanted}. overlayd waits until \
+                     the host has that address, and flanneld reads it only at startup: correct or remove \
+                     the annotation"
                 );
                 self.faults.push((node.name.clone(), Code::NodeAnnotation, why));
             }

@@ -63,12 +63,13 @@ pub(crate) async fn without_network(api: &Api) -> Result<BTreeMap<String, String
 fn describe_failure(message: &str) -> String {
     match missing_plugin(message) {
         Some(("flannel", directories)) => format!(
-            "pods do not start, because the CNI plugin flannel is not in {}: the DaemonSet copies it to /opt/cni/bin, so have the container \
-             runtime look there (containerd: bin_dir)",
+            "pods do not start, because the CNI plugin flannel is not in {}: the DaemonSet copies it to \
+             /opt/cni/bin, so have the container runtime look there (containerd: bin_dir)",
             quoted(directories)
         ),
         Some((plugin, directories)) if STANDARD_PLUGINS.contains(&plugin) => format!(
-            "pods do not start, because the CNI plugin {plugin} is not in {}: install the standard plugins there (containernetworking-plugins)",
+            "pods do not start, because the CNI plugin {plugin} is not in {}: install the standard plugins \
+             there (containernetworking-plugins)",
             quoted(directories)
         ),
         _ => format!("pods do not start: {}", quoted(message)),

@@ -100,7 +100,12 @@ impl Cluster {
             let namespace = parts.next().unwrap_or(namespace);
             let path = format!("/api/v1/namespaces/{}/services/{}", escape(namespace), escape(name));
             let found = self.api.find(&path).await?.filter(|_| !name.is_empty());
-            found.with_context(|| format!("there is no Service {namespace}/{name}: for a pod write NAMESPACE/POD, and for an external destination an address"))?
+            found.with_context(|| {
+                format!(
+                    "there is no Service {namespace}/{name}: for a pod write \
+                NAMESPACE/POD, and for an external destination an address"
+                )
+            })?
         };
         self.endpoints(&service, port).await
     }

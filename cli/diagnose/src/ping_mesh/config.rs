@@ -53,13 +53,15 @@ impl StoredConfig {
         }
         let Some(overhead) = backend.mtu_option_overhead(family) else {
             return Some(format!(
-                "the network between the hosts drops containers' packets that are larger than {largest} bytes; correct its MTU, or lower \
-                 that of the hosts' interfaces, and then restart overlayd, the container runtime and the containers on every host"
+                "the network between the hosts drops containers' packets that are larger than {largest} \
+                 bytes; correct its MTU, or lower that of the hosts' interfaces, and then restart \
+                 overlayd, the container runtime and the containers on every host"
             ));
         };
         Some(format!(
-            "the network between the hosts drops packets that are larger than {largest} bytes plus the tunnel's {overhead}; correct its \
-             MTU, or restart overlayd, the container runtime and the containers on every host after you {}",
+            "the network between the hosts drops packets that are larger than {largest} bytes plus the \
+             tunnel's {overhead}; correct its MTU, or restart overlayd, the container runtime and the \
+             containers on every host after you {}",
             // `Backend.MTU` is the MTU of the underlay.
             self.describe_change(&[("MTU", underlay_mtu(&(family, largest)).into())])
         ))

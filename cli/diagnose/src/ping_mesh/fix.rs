@@ -270,7 +270,8 @@ mod tests {
             "nft insert rule inet t f iifname flannel.1 accept",
             "nft insert rule arp t f oifname br-1 accept",
             "nft insert rule arp t f arp ptype ip accept",
-            "nft insert rule bridge t f ip saddr 172.17.0.0/16 ip daddr 172.17.0.0/16 accept && nft insert rule bridge t f ether type arp accept",
+            "nft insert rule bridge t f ip saddr 172.17.0.0/16 ip daddr 172.17.0.0/16 accept && nft insert \
+             rule bridge t f ether type arp accept",
             "nft insert rule netdev t d udp dport 8472 accept",
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --reload",
             "firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --reload",

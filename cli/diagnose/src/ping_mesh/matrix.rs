@@ -360,8 +360,9 @@ impl Mesh {
             }
             self.missing.entry(address.to_string()).or_insert_with(|| {
                 format!(
-                    "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster up`, which starts overlayd there, or \
-                     `cli cluster remove {name}` if the host was removed permanently"
+                    "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster \
+                     up`, which starts overlayd there, or `cli cluster remove {name}` if the host was \
+                     removed permanently"
                 )
             });
         }

@@ -157,9 +157,18 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
              systemctl restart overlayd",
             from.name, to.name
         ),
-        PathFault::UnderlayBlocked { .. } | PathFault::NoRoute { .. } | PathFault::Cloud { .. } | PathFault::WireGuard if is_explained => String::new(),
+        PathFault::UnderlayBlocked { .. }
+        | PathFault::NoRoute { .. }
+        | PathFault::Cloud { .. }
+        | PathFault::WireGuard
+            if is_explained =>
+        {
+            String::new()
+        }
         PathFault::RepliesOnly { encapsulation: Encapsulation::IpInIp } => format!(
-            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; allow IP protocol 4 in the firewall of {0} and in any firewall in front of it, and try again after {MAX_CONFIRMATION_S} s without probes",
+            "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; allow IP \
+             protocol 4 in the firewall of {0} and in any firewall in front of it, and try again after \
+             {MAX_CONFIRMATION_S} s without probes",
             to.name
         ),
         PathFault::RepliesOnly { encapsulation } => {
@@ -170,23 +179,31 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             } else {
                 String::new()
             };
-            let fix = format!("; open it in the firewall in front of {host} (of the cloud, or a router), or have the NAT there forward it");
+            let fix = format!(
+                "; open it in the firewall in front of {host} (of the cloud, or a router), or have the NAT there forward it"
+            );
             format!(
-                "UDP port {port} of {host} accepts only replies, so packets are lost unless {host} has just sent some itself{despite_keepalives}{}",
+                "UDP port {port} of {host} accepts only replies, so packets are lost unless {host} has just \
+                 sent some itself{despite_keepalives}{}",
                 if to.has_definite_fault() { "" } else { &fix }
             )
         }
-        PathFault::OtherLan => format!("{} is not on the same LAN as {}, and the backend has no tunnel", to.name, from.name),
+        PathFault::OtherLan => {
+            format!("{} is not on the same LAN as {}, and the backend has no tunnel", to.name, from.name)
+        }
         PathFault::NoRoute { is_back, is_in_lan } => no_route(direction(is_back), is_in_lan),
         PathFault::Cloud { is_back } => {
             let [sender, receiver] = direction(is_back);
             format!(
-                "the cloud does not carry packets from {} to {}; `cli health` shows whether a route is missing. Otherwise allow the overlay network in the cloud's firewall, and with aws-vpc list the route tables of all hosts in Backend.RouteTableID",
+                "the cloud does not carry packets from {} to {}; `cli health` shows whether a route is \
+                 missing. Otherwise allow the overlay network in the cloud's firewall, and with aws-vpc \
+                 list the route tables of all hosts in Backend.RouteTableID",
                 sender.name, receiver.subnet
             )
         }
-        PathFault::WireGuard => "the tunnel's port is open, but WireGuard carries nothing; if a host's address has changed, that may last 3 \
-                            minutes; if the network config has changed, run on both: systemctl restart overlayd"
+        PathFault::WireGuard => "the tunnel's port is open, but WireGuard carries nothing; if a host's \
+            address has changed, that may last 3 minutes; if the network config has changed, run on both: \
+            systemctl restart overlayd"
             .to_owned(),
         PathFault::UnderlayBlocked { encapsulation, is_back, no_ping } => {
             let [sender, receiver] = direction(is_back).map(|node| &node.name);
@@ -214,7 +231,9 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             format!("containers cannot reach each other: their {lost} lost from {sender} to {receiver}")
         }
         PathFault::ReportedByHost => "containers cannot reach each other".to_owned(),
-        PathFault::PathMtu { longest: 0, mtu } => format!("small packets pass, but not those of {mtu} bytes, which containers send"),
+        PathFault::PathMtu { longest: 0, mtu } => {
+            format!("small packets pass, but not those of {mtu} bytes, which containers send")
+        }
         PathFault::PathMtu { longest, mtu } => {
             format!("packets of more than {longest} bytes are lost, and containers send up to {mtu}")
         }
@@ -222,7 +241,9 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             let hosts = [(here, from), (there, to)].into_iter().filter(|(uses_fast_path, _)| *uses_fast_path);
             let hosts: Vec<&str> = hosts.map(|(_, node)| node.name.as_str()).collect();
             format!(
-                "the first packet of a flow arrives, but packets on the fast path are lost; to disable the fast path, restart overlayd on {} with -datapath-fast-path=false (FLANNELD_DATAPATH_FAST_PATH=false)",
+                "the first packet of a flow arrives, but packets on the fast path are lost; to disable the \
+                 fast path, restart overlayd on {} with -datapath-fast-path=false \
+                 (FLANNELD_DATAPATH_FAST_PATH=false)",
                 hosts.join(" and ")
             )
         }

@@ -37,7 +37,8 @@ impl Mesh {
         let (_, all) = self.reached();
         let mut lines = vec![match oldest.filter(|_| seen > 0) {
             Some(oldest) => format!(
-                "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at most {oldest} s old; {ENCRYPTION_CAVEAT}"
+                "containers' packets were seen encrypted on {seen} of {all} paths, with keys that are at \
+                 most {oldest} s old; {ENCRYPTION_CAVEAT}"
             ),
             None => "encryption was not seen on any path".to_owned(),
         }];
@@ -82,7 +83,8 @@ impl Mesh {
         };
         let names = self.names(is_untested)?;
         Some(format!(
-            "not tested whether the tunnel port accepts unsolicited packets at {names}: the test requires an overlayd of this release with CAP_NET_RAW"
+            "not tested whether the tunnel port accepts unsolicited packets at {names}: the test requires \
+             an overlayd of this release with CAP_NET_RAW"
         ))
     }
 
@@ -90,7 +92,8 @@ impl Mesh {
     fn keepalive_mismatches(&self) -> Option<String> {
         let names = self.names(|node| node.has_keepalive_mismatch(&self.requirements))?;
         Some(format!(
-            "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run there: systemctl restart overlayd"
+            "the network config has a different PersistentKeepaliveInterval than {names}; to apply it, run \
+             there: systemctl restart overlayd"
         ))
     }
 
@@ -101,8 +104,9 @@ impl Mesh {
         let names = self.names(|node| ends.contains(&node.id))?;
         let traffic = if self.requirements.is_encrypted { "probes or containers' packets" } else { "probes" };
         Some(format!(
-            "not yet verified whether keepalives hold the path to {names} open when it is idle: try again after {MAX_CONFIRMATION_S} s without {traffic}; \
-             paths from flanneld or earlier releases stay untested"
+            "not yet verified whether keepalives hold the path to {names} open when it is idle: try again \
+             after {MAX_CONFIRMATION_S} s without {traffic}; paths from flanneld or earlier releases stay \
+             untested"
         ))
     }
 
@@ -115,8 +119,8 @@ impl Mesh {
         }));
         let line = |((bridge_mtu, mtu), names): ((u16, u16), Vec<&str>)| {
             format!(
-                "no packets of more than {bridge_mtu} bytes probed at {}: that is the MTU of the containers' bridge there, and the overlay \
-                 has {mtu}",
+                "no packets of more than {bridge_mtu} bytes probed at {}: that is the MTU of the \
+                 containers' bridge there, and the overlay has {mtu}",
                 join_truncated(names)
             )
         };

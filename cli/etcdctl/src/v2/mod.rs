@@ -63,7 +63,8 @@ pub enum StoreError {
     Users(String),
     /// The command took longer than `--total-timeout`.
     #[error(
-        "Error:  no result within {0:?}; run `cli health` to check for unreachable members, or increase --total-timeout. If this was a write, it may still take effect"
+        "Error:  no result within {0:?}; run `cli health` to check for unreachable members, or increase \
+         --total-timeout. If this was a write, it may still take effect"
     )]
     TotalTimeout(Duration),
     /// Standard input or output failed.

@@ -64,7 +64,8 @@ impl CaDirs {
         let root = self.root()?;
         hosts::ca_dirs(root).find(|dir| has_key_for(dir, trusted)).with_context(|| {
             format!(
-                "the key of the cluster's CA is not on this machine. Copy ca-key.pem from the machine that created the cluster into a subdirectory of {}, or pass its directory with --ca",
+                "the key of the cluster's CA is not on this machine. Copy ca-key.pem from the machine that \
+                 created the cluster into a subdirectory of {}, or pass its directory with --ca",
                 root.display()
             )
         })

@@ -136,7 +136,8 @@ impl Session<'_> {
             Some(install) => self.plan_install(&installed, install, &*settings?, &mut wanted).await?,
             None if installed.enforces_policies(&installed.current) && !wanted.record.images.is_empty() => {
                 bail!(
-                    "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: first run `cli kube install` with --no-network-policy"
+                    "flannel would leave the rules of the NetworkPolicies in place, and new pods blocked: \
+                     first run `cli kube install` with --no-network-policy"
                 )
             }
             None if !wanted.record.images.is_empty() => wanted.undo(daemon_index),
@@ -214,7 +215,8 @@ impl Session<'_> {
             // them.
             ensure!(
                 text(&installed.container()["image"]) == args.image,
-                "the image and NetworkPolicies cannot change together, because a rollback could leave pods blocked: first change one, and then run the command again"
+                "the image and NetworkPolicies cannot change together, because a rollback could leave pods \
+                 blocked: first change one, and then run the command again"
             );
             wanted.set_variable(installed.daemon_index, NETWORK_POLICY, &is_on.to_string());
             ensure!(
@@ -474,7 +476,9 @@ impl Session<'_> {
                 // Do not suggest flannel's current images as values: they would stay pinned when a chart
                 // upgrade needs newer ones.
                 return self.screen.print(&format!(
-                    "If you have set Weft's image in the Helm values, remove it from the output of `helm get values {release} -n {namespace} -o yaml`, and pass the result to `helm upgrade --reset-values -f`."
+                    "If you have set Weft's image in the Helm values, remove it from the output of `helm \
+                     get values {release} -n {namespace} -o yaml`, and pass the result to `helm upgrade \
+                     --reset-values -f`."
                 ));
             }
             self.screen.print(&format!(

@@ -136,8 +136,8 @@ pub(super) fn daemon_set<'a>(
     }
     match candidates[..] {
         [set] if other_network(set).is_some() => bail!(
-            "the DaemonSet {} is Canal, in which Calico starts the pods and enforces their policies. Weft cannot replace that. If you need no \
-             policies, move the cluster to plain flannel first",
+            "the DaemonSet {} is Canal, in which Calico starts the pods and enforces their policies. Weft \
+             cannot replace that. If you need no policies, move the cluster to plain flannel first",
             full_name(set)
         ),
         [set] => return Ok(Some(set)),
@@ -152,8 +152,8 @@ pub(super) fn daemon_set<'a>(
     }
     if let Some((set, network)) = sets.iter().find_map(other_network) {
         bail!(
-            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its documentation describes, run this command \
-             again, and then restart all pods",
+            "the pod network is {network} (DaemonSet {}), and Weft replaces only flannel. Remove it as its \
+             documentation describes, run this command again, and then restart all pods",
             full_name(set)
         );
     }
@@ -175,7 +175,9 @@ fn check_no_host_flannel(nodes: &[KubeNode]) -> Result<()> {
         nodes.iter().filter(|it| it.is_announced && it.is_linux).map(|it| &*it.name).collect();
     ensure!(
         announced.is_empty(),
-        "no DaemonSet runs flannel, but it has announced {}. If it runs as a service on the hosts, replace it there (`cli help migration`). If it was removed, delete its annotation: kubectl annotate nodes --all flannel.alpha.coreos.com/kube-subnet-manager-",
+        "no DaemonSet runs flannel, but it has announced {}. If it runs as a service on the hosts, replace \
+         it there (`cli help migration`). If it was removed, delete its annotation: kubectl annotate nodes \
+         --all flannel.alpha.coreos.com/kube-subnet-manager-",
         english_list(announced.iter().copied())
     );
     Ok(())

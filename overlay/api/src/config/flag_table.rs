@@ -133,13 +133,15 @@ pub(crate) const FLAGS: &[Flag] = &[
         "cni-conf",
         Kind::Value,
         "",
-        "CNI config file to write for containerd, podman and other CNI runtimes, such as /etc/cni/net.d/10-weft.conflist; none by default",
+        "CNI config file to write for containerd, podman and other CNI runtimes, such as \
+         /etc/cni/net.d/10-weft.conflist; none by default",
     ),
     flag(
         "cni-state-dir",
         Kind::Value,
         "",
-        "directory in which a non-root overlayd records its subnet, such as /var/lib/weft/cni; `cli cni-list` then writes -cni-conf; none by default",
+        "directory in which a non-root overlayd records its subnet, such as /var/lib/weft/cni; `cli \
+         cni-list` then writes -cni-conf; none by default",
     ),
     flag(
         "subnet-lease-renew-margin",
@@ -219,7 +221,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "datapath-fast-path-external",
         Kind::Bool,
         "false",
-        "rust data path: also use the fast path for published ports and external connections; firewall rules then see only one of their packets per second",
+        "rust data path: also use the fast path for published ports and external connections; firewall \
+         rules then see only one of their packets per second",
     ),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
@@ -227,7 +230,8 @@ pub(crate) const FLAGS: &[Flag] = &[
         "status-socket",
         Kind::Value,
         "",
-        "Unix socket that reports the data path's status, or off; defaults to overlayd.sock next to subnet.env (overlayd-X.sock next to X.env)",
+        "Unix socket that reports the data path's status, or off; defaults to overlayd.sock next to \
+         subnet.env (overlayd-X.sock next to X.env)",
     ),
     flag("log-level", Kind::Value, "info", "error, warn, info, debug or trace"),
     flag("log-format", Kind::Value, "text", "text or json"),

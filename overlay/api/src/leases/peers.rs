@@ -334,7 +334,8 @@ impl Accepted {
                 None => format!("the {id} of {}", other.subnet),
             };
             bail!(
-                "carries {duplicate_id}: one of the two hosts is a copy of the other; restart overlayd on {public_ip} so that it generates a new one"
+                "carries {duplicate_id}: one of the two hosts is a copy of the other; restart overlayd on \
+                 {public_ip} so that it generates a new one"
             );
         }
         // A route to a subnet that contains a host's public IP would send underlay traffic into the overlay

@@ -7,7 +7,8 @@ use overlay_types::Subnet;
 
 use self::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
-const RESTART_PODMAN_CONTAINERS: &str = "stop all of podman's containers in the weft network, and start them again when `cli network show` reports no problem";
+const RESTART_PODMAN_CONTAINERS: &str = "stop all of podman's containers in the weft network, and start \
+    them again when `cli network show` reports no problem";
 
 /// The bridges to which container runtimes give the host's subnet, or a slice of it, when they are restarted.
 pub const RUNTIME_BRIDGES: [&str; 6] =

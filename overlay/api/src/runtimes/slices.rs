@@ -160,7 +160,8 @@ pub fn faults(
             found.push((Code::BridgeAddress, text));
         } else if let Some(container_mtu) = bridge.containers_mtu.filter(|found| *found > u32::from(mtu)) {
             let text = format!(
-                "containers in the weft network have an MTU of {container_mtu} and the overlay has {mtu}, so large datagrams can be lost: {}",
+                "containers in the weft network have an MTU of {container_mtu} and the overlay has {mtu}, \
+                 so large datagrams can be lost: {}",
                 runtime.new_subnet_advice()
             );
             found.push((Code::ContainerMtu, text));

@@ -187,7 +187,8 @@ async fn choose_datapath(
             // This happens in a pod that has only the capabilities from flannel's manifest.
             (Err(why), Err(error)) if context.netlink.has_vxlan().await? => {
                 let text = format!(
-                    "using the kernel data path, although rust was requested: {why}. The user-space data path is also unavailable: {error}"
+                    "using the kernel data path, although rust was requested: {why}. The user-space data \
+                     path is also unavailable: {error}"
                 );
                 log_persistent(Code::SlowPath, &text);
                 None

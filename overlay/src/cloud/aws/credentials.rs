@@ -46,8 +46,8 @@ impl CredentialsProvider {
         }
         if let Some(name) = UNSUPPORTED_PROVIDERS.into_iter().find(|name| env_var(name).is_some()) {
             return Err(CloudError::Permanent(format!(
-                "overlayd does not support credentials from {name}: unset it and give the instance a role, or set AWS_ACCESS_KEY_ID and \
-                 AWS_SECRET_ACCESS_KEY"
+                "overlayd does not support credentials from {name}: unset it and give the instance a role, \
+                 or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             )));
         }
         let (credentials, expires) = match self.0.take() {

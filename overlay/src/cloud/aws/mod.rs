@@ -127,16 +127,31 @@ impl Aws {
         let error = match code.as_str() {
             "RequestLimitExceeded" | "Throttling" => api.throttled(),
             // EC2 is eventually consistent, so the last read may have been stale.
-            "RouteAlreadyExists" | "InvalidRoute.NotFound" => CloudError::Transient(format!("EC2 returned {code}")),
-            code if is_forbidden(code) => CloudError::Permanent(format!("{credentials_source} lacks a permission: allow ec2:{action}")),
+            "RouteAlreadyExists" | "InvalidRoute.NotFound" => {
+                CloudError::Transient(format!("EC2 returned {code}"))
+            }
+            code if is_forbidden(code) => {
+                CloudError::Permanent(format!("{credentials_source} lacks a permission: allow ec2:{action}"))
+            }
             "RouteLimitExceeded" => CloudError::Permanent(
-                "the route table is full: raise the \"Routes per route table\" quota, remove hosts that no longer exist, or use the vxlan backend"
+                "the route table is full: raise the \"Routes per route table\" quota, remove hosts that no \
+                 longer exist, or use the vxlan backend"
                     .to_owned(),
             ),
-            "AuthFailure" | "RequestExpired" | "ExpiredToken" | "SignatureDoesNotMatch" | "InvalidClientTokenId" => {
-                let text = format!("EC2 rejected {credentials_source} ({code}): check the credentials, and this host's clock");
+            "AuthFailure"
+            | "RequestExpired"
+            | "ExpiredToken"
+            | "SignatureDoesNotMatch"
+            | "InvalidClientTokenId" => {
+                let text = format!(
+                    "EC2 rejected {credentials_source} ({code}): check the credentials, and this host's clock"
+                );
                 // If cached role credentials were used, a retry may fetch new ones.
-                if self.credentials_provider.invalidate() { CloudError::Transient(text) } else { CloudError::Permanent(text) }
+                if self.credentials_provider.invalidate() {
+                    CloudError::Transient(text)
+                } else {
+                    CloudError::Permanent(text)
+                }
             }
             _ => {
                 let message = sanitize(element_text("Message").unwrap_or_default(), &secrets);
@@ -161,18 +176,17 @@ impl Aws {
             return Ok((nic, None));
         }
         let params = [("NetworkInterfaceId", nic.id.as_str()), ("SourceDestCheck.Value", "false")];
-        let problem = match self
-            .call("ModifyNetworkInterfaceAttribute", &params)
-            .await
-            .map_err(CloudError::from)
-        {
-            Ok(_) => None,
-            Err(CloudError::Permanent(why)) => Some(format!(
-                "the EC2 network interface {0} drops containers' packets, because its source/destination check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} --no-source-dest-check`. overlayd cannot disable the check, because {why}",
-                nic.id
-            )),
-            Err(transient) => return Err(transient),
-        };
+        let problem =
+            match self.call("ModifyNetworkInterfaceAttribute", &params).await.map_err(CloudError::from) {
+                Ok(_) => None,
+                Err(CloudError::Permanent(why)) => Some(format!(
+                    "the EC2 network interface {0} drops containers' packets, because its source/destination \
+                 check is on: run `aws ec2 modify-network-interface-attribute --network-interface-id {0} \
+                 --no-source-dest-check`. overlayd cannot disable the check, because {why}",
+                    nic.id
+                )),
+                Err(transient) => return Err(transient),
+            };
         Ok((nic, problem))
     }
 

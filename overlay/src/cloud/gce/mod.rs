@@ -156,8 +156,9 @@ impl Gce {
         project.clone_into(&mut self.project);
         let problem = (instance["canIpForward"] != true).then(|| {
             format!(
-                "the GCE instance {path} drops containers' packets, because IP forwarding is disabled: set canIpForward with `gcloud compute \
-                 instances update-from-file`, or create it again with --can-ip-forward"
+                "the GCE instance {path} drops containers' packets, because IP forwarding is disabled: set \
+                 canIpForward with `gcloud compute instances update-from-file`, or create it again with \
+                 --can-ip-forward"
             )
         });
         Ok((path, problem))

@@ -139,10 +139,13 @@ impl Mailbox {
         let mut problems = Problems::new(Code::PortTaken);
         let listener = loop {
             // Fall back to IPv4 on a kernel without IPv6.
-            match listen((Ipv6Addr::UNSPECIFIED, PORT).into()).or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into())) {
+            match listen((Ipv6Addr::UNSPECIFIED, PORT).into())
+                .or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into()))
+            {
                 Ok(listener) => break listener,
                 Err(error) => problems.warn(&format!(
-                    "`cli health` and `cli ping-mesh` get no reports from this Node, because its TCP port {PORT} cannot be opened: {error}"
+                    "`cli health` and `cli ping-mesh` get no reports from this Node, because its TCP port \
+                     {PORT} cannot be opened: {error}"
                 )),
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -45,7 +45,8 @@ impl OtherInterface<'_> {
             // The uplink is correct, but the route goes through a VPN or a second NIC.
             network if self.is_strict && (self.is_in_uplinks_network || network.is_none()) => (
                 format!(
-                    "the kernel drops packets from {peer} on {uplink}, because its own route to that host goes through {name} (rp_filter)"
+                    "the kernel drops packets from {peer} on {uplink}, because its own route to that host \
+                     goes through {name} (rp_filter)"
                 ),
                 // In sysctl keys, a dot in an interface name is written as a slash.
                 format!("{UNTIL_BOOT}run: sysctl -w net.ipv4.conf.{}.rp_filter=2", uplink.replace('.', "/")),

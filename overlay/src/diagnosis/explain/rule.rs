@@ -22,7 +22,8 @@ const FIX_TUNNEL_BYPASS: &str =
     "remove the route that bypasses the encrypted tunnel: `ip rule` and `ip route show table all` show it";
 
 /// The fix if overlayd's source check drops the packets. A rule added to that table would be overwritten.
-const FIX_WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give this one -datapath-source-check=false";
+const FIX_WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give \
+    this one -datapath-source-check=false";
 
 /// The name prefixes of the tables and chains that enforce Kubernetes network policies.
 const POLICY_PREFIXES: [&str; 6] =
@@ -416,7 +417,8 @@ mod tests {
             messages(&kept, &[TrafficKind::TunnelIngress]),
             [
                 "iptables drops tunnel packets from other hosts: `FORWARD -j DROP` in table raw",
-                "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
+                "add the same rules to /etc/iptables/rules.v4, and run: iptables -t raw -I FORWARD 3 -s \
+                 10.0.0.2/32 -p udp --dport 8472 -j ACCEPT"
             ]
         );
         let guard = Rule {

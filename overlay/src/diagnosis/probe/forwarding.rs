@@ -114,7 +114,8 @@ pub(super) async fn route_override(
         format!("add a route to {} through the gateway of {tunnel}", firewall.network)
     } else {
         format!(
-            "remove the route or rule that another program (a VPN, for example) has added there: `ip rule` and `ip route get {}` show it",
+            "remove the route or rule that another program (a VPN, for example) has added there: `ip rule` \
+             and `ip route get {}` show it",
             subnet.base()
         )
     };

@@ -69,7 +69,9 @@ fn public_ip_is_the_source_address_if_the_host_has_it() {
     }
     assert_eq!(
         chosen(&endpoint_flags(&["eth1"], "10.77.0.99"), &host),
-        "flag -public-ip: 10.77.0.99 is not an address of this host, and lies in 10.77.0.0/24, the network of its interface eth1, so packets that other hosts send to it do not arrive; pass an address that this host has, or omit the flag"
+        "flag -public-ip: 10.77.0.99 is not an address of this host, and lies in 10.77.0.0/24, the network \
+         of its interface eth1, so packets that other hosts send to it do not arrive; pass an address that \
+         this host has, or omit the flag"
     );
 }
 

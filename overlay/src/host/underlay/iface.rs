@@ -80,7 +80,9 @@ pub enum InterfaceError {
     Mtu(String, TypeError),
     /// The address to advertise is in one of the host's connected networks, but is not assigned to the host.
     #[error(
-        "flag {}: {public_ip} is not an address of this host, and lies in {network}, the network of its interface {interface}, so packets that other hosts send to it do not arrive; pass an address that this host has, or omit the flag",
+        "flag {}: {public_ip} is not an address of this host, and lies in {network}, the network of its \
+         interface {interface}, so packets that other hosts send to it do not arrive; pass an address that \
+         this host has, or omit the flag",
         public_ip_flag(Family::of(*public_ip))
     )]
     PublicIp { public_ip: IpAddr, interface: String, network: Subnet },

@@ -105,7 +105,8 @@ pub enum LeaseError {
     OutOfSubnets,
     /// All unleased subnets overlap this host's own networks.
     #[error(
-        "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. Set Network in the network config to a range that no host uses"
+        "no subnet can be leased: the unleased part of the overlay network {network} overlaps {reached}. \
+         Set Network in the network config to a range that no host uses"
     )]
     UsedByHost { network: Subnet, reached: ReachableNetwork },
     /// Another host with our public address acquired its lease first.
@@ -139,7 +140,8 @@ pub enum LeaseLoss {
     Duplicate { subnet: Subnet, public_ip: std::net::IpAddr, cleanup: LeaseRequest },
     /// An older lease has our VTEP address.
     #[error(
-        "this host has the same VTEP address as the host with the older lease {subnet}: overlayd generates a new VTEP address when it restarts"
+        "this host has the same VTEP address as the host with the older lease {subnet}: overlayd generates \
+         a new VTEP address when it restarts"
     )]
     DuplicateVtep { subnet: Subnet },
 }

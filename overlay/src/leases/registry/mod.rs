@@ -108,7 +108,8 @@ impl Registry {
             NetworkConfig::parse(&text).map_err(|error| RegistryError::Config { key: key.clone(), error })?;
         if config.is_backend_missing {
             info!(
-                "the backend is vxlan, because {key} does not specify one; if a host of this network runs flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
+                "the backend is vxlan, because {key} does not specify one; if a host of this network runs \
+                 flanneld, which defaults to udp, add \"Backend\": {{\"Type\": \"vxlan\"}}"
             );
         }
         Ok((config, text))

@@ -22,8 +22,8 @@ pub enum SourceError {
     #[error(transparent)]
     PodCidr(#[from] NoSubnet),
     #[error(
-        "this host's podCIDR {own} overlaps {reached}, which pods would make unreachable: give the cluster a pod network that no host uses \
-         (--cluster-cidr of kube-controller-manager)"
+        "this host's podCIDR {own} overlaps {reached}, which pods would make unreachable: give the cluster \
+         a pod network that no host uses (--cluster-cidr of kube-controller-manager)"
     )]
     PodCidrInUse { own: Subnet, reached: ReachableNetwork },
     #[error("flag -kube-subnet-mgr: {0}")]

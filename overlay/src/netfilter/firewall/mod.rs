@@ -284,7 +284,8 @@ async fn check_iptables(
     }
     if added_docker_rule && dockerd_drops(&filter) && should_log("dockerd drops") {
         info!(
-            "dockerd drops packets that come from outside its bridges: added a rule that accepts packets arriving on {} from {} to {} (to disable it, pass -docker-forward-rules=false)",
+            "dockerd drops packets that come from outside its bridges: added a rule that accepts packets \
+             arriving on {} from {} to {} (to disable it, pass -docker-forward-rules=false)",
             wanted.device, wanted.network, wanted.subnet
         );
     }

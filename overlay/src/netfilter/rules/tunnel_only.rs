@@ -224,7 +224,10 @@ impl TunnelOnly {
         let (to, interface) = self.closed_to_containers().find(|(to, _)| is_free(to))?;
         let prefix = if to.base().is_ipv6() { "IPv6" } else { "" };
         Some(format!(
-            "the route to {to} through {interface} bypasses the tunnel, and hosts may lease subnets there. So only this host's own packets take it, unencrypted, and its containers' packets are dropped. If containers need the route, set {prefix}SubnetMin and {prefix}SubnetMax in the network config to a range that excludes it, and restart overlayd on all hosts"
+            "the route to {to} through {interface} bypasses the tunnel, and hosts may lease subnets there. \
+             So only this host's own packets take it, unencrypted, and its containers' packets are \
+             dropped. If containers need the route, set {prefix}SubnetMin and {prefix}SubnetMax in the \
+             network config to a range that excludes it, and restart overlayd on all hosts"
         ))
     }
 

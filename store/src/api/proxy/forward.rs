@@ -116,7 +116,8 @@ impl Targets {
         let (_, session) = stream.get_ref().get_ref();
         let own = certificate.as_ref().and_then(|own| own.cert.first()).and_then(tls::common_name);
         if !session.alpn_protocol().is_some_and(tls::is_proxied) && own.is_some() {
-            let why = "the server is etcd or an earlier release, and may treat all clients of this proxy as the user in the proxy's certificate; give the proxy a certificate without a common name";
+            let why = "the server is etcd or an earlier release, and may treat all clients of this proxy as \
+                the user in the proxy's certificate; give the proxy a certificate without a common name";
             self.warn_throttled(target, "clients may be authenticated as the proxy's user", why);
         }
         Ok(Box::new(stream))

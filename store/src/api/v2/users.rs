@@ -120,7 +120,8 @@ async fn enable(
             tracing::info!(?roots, "enabled authentication for the v2 API; these users have the root role");
             if !api.handle.shared().is_v3_auth_enabled() {
                 tracing::warn!(
-                    "authentication is now enabled for the v2 API but not for the v3 API: any client can still read and write the v3 keys; see `cli help authentication`"
+                    "authentication is now enabled for the v2 API but not for the v3 API: any client can \
+                     still read and write the v3 keys; see `cli help authentication`"
                 );
             }
         }

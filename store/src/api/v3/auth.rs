@@ -55,7 +55,8 @@ pub(super) async fn enable(
     tracing::info!(?roots, "enabled authentication for the v3 API; these users have the root role");
     if !caller.shared().is_v2_auth_enabled() {
         tracing::warn!(
-            "authentication is now enabled for the v3 API but not for the v2 API: any client can still read and write the v2 keys; see `cli help authentication`"
+            "authentication is now enabled for the v3 API but not for the v2 API: any client can still read \
+             and write the v2 keys; see `cli help authentication`"
         );
     }
     Ok(AuthEnableResponse { header })

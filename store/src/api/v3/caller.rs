@@ -112,7 +112,8 @@ impl Caller {
         let why = match self.shared().api() {
             ClusterApi::V3 => return Ok(()),
             ClusterApi::V2 => {
-                "rejected a v3 call: a member runs an early build of 0.1.0 without the v3 API; upgrade that member (the leader's log names it)"
+                "rejected a v3 call: a member runs an early build of 0.1.0 without the v3 API; upgrade that \
+                 member (the leader's log names it)"
             }
             ClusterApi::Undecided => {
                 "rejected a v3 call: the members have not agreed on the cluster's version yet"

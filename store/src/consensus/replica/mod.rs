@@ -696,7 +696,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             tracing::warn!(
                 applied,
                 saved,
-                "this leader has stopped applying or persisting entries, so it is transferring leadership; check whether its disk is overloaded"
+                "this leader has stopped applying or persisting entries, so it is transferring leadership; \
+                 check whether its disk is overloaded"
             );
             self.transfer_leadership(None);
         }

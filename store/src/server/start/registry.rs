@@ -92,7 +92,8 @@ where
                 if matches!(error.rpc_code(), Some(Code::PermissionDenied | Code::InvalidArgument)) =>
             {
                 bail!(
-                    "{error}; --discovery-user and --discovery-password, or --discovery-cert, must name a user who may read and write there"
+                    "{error}; --discovery-user and --discovery-password, or --discovery-cert, must name a \
+                     user who may read and write there"
                 );
             }
             Err(error) => wait_before_retry(&store.endpoints().join(","), &error).await,

@@ -265,7 +265,8 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
     }
     if (config.proxy.is_on || config.discovery.is_some()) && proxy::has_run(config) {
         tracing::info!(
-            "this data directory was last used by a proxy: using the members in {0}, not those in the flags. To use the flags, remove {0}",
+            "this data directory was last used by a proxy: using the members in {0}, not those in the \
+             flags. To use the flags, remove {0}",
             config.data_dir.join("proxy").display()
         );
         return proxy::run(config).await;

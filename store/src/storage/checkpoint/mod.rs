@@ -68,7 +68,10 @@ pub enum StateError {
     },
     /// The state read from disk does not match the digest that was stored with it.
     #[error(
-        "applied state in {dir}: its digest is {found}, but {wanted} was written: the data on disk is corrupt or incomplete. Leave this member stopped, keep the directory, and run `cli member replace NAME --peer-url URL`: the other members keep working as long as they have a quorum. See `cli help consistency`"
+        "applied state in {dir}: its digest is {found}, but {wanted} was written: the data on disk is \
+         corrupt or incomplete. Leave this member stopped, keep the directory, and run `cli member replace \
+         NAME --peer-url URL`: the other members keep working as long as they have a quorum. See `cli help \
+         consistency`"
     )]
     Digest {
         /// The directory of the checkpoint.

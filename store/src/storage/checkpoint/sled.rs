@@ -103,7 +103,8 @@ impl SledState {
         match files::current(dir)? {
             Some(number) => state.checkpoint = Some(Checkpoint::open(dir, number)?),
             None if has_prerelease_checkpoint(dir) => {
-                let what = "its format predates the first release (an early build of 0.1.0): start the member once with that release, which converts it";
+                let what = "its format predates the first release (an early build of 0.1.0): start the \
+                    member once with that release, which converts it";
                 return Err(ErrorContext::new(dir).damaged(what));
             }
             None => {}

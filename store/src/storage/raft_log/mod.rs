@@ -39,7 +39,9 @@ pub enum LogError {
     },
     /// The log is corrupt or incomplete.
     #[error(
-        "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and this member's acknowledged writes and votes may be lost: do not start it on this copy or an older one. {ADVICE}",
+        "raft log: {path} is damaged{}: {what}. The disk or another program has changed it, and this \
+         member's acknowledged writes and votes may be lost: do not start it on this copy or an older one. \
+         {ADVICE}",
         format_offset(*.offset)
     )]
     Damaged {

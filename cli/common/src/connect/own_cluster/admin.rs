@@ -112,7 +112,8 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     // A client needs a CA even if it verifies nothing.
     let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
     let (at, der) = first_certificate(endpoints, &any_ca.path).context(
-        "this machine cannot reach any member of the store on port 2379. Run this command on one of the hosts, or `cli cluster check`, which uses ssh",
+        "this machine cannot reach any member of the store on port 2379. Run this command on one of the \
+         hosts, or `cli cluster check`, which uses ssh",
     )?;
     endpoints.swap(0, at);
     let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
@@ -128,7 +129,8 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
     keys.extend(CertificateIdentity::from_der(&der).ok().map(|identity| identity.key));
     ensure!(
         !known.is_other_cluster(&keys),
-        "it belongs to a different cluster: its fingerprints match neither the CA nor the key of {}. `cli cluster up` updates the file, or explains what to do",
+        "it belongs to a different cluster: its fingerprints match neither the CA nor the key of {}. `cli \
+         cluster up` updates the file, or explains what to do",
         endpoints[0]
     );
     let leaves = cluster::make_leaves(&spec, &authority, now)?;

@@ -160,7 +160,10 @@ impl<R: Remote> Cluster<'_, R> {
         });
         for (id, name) in to_restart.into_iter().map(|it| (it.id, it.host.name.clone())).collect::<Vec<_>>() {
             if !self.read_store().await?.members.iter().all(|member| member.is_serving) {
-                self.fail(&format!("{name}: its member was not restarted, because another member is unhealthy. Run the same command again when that is fixed"));
+                self.fail(&format!(
+                    "{name}: its member was not restarted, because another member is \
+                    unhealthy. Run the same command again when that is fixed"
+                ));
                 continue;
             }
             let restart = async |target: &mut Target| {

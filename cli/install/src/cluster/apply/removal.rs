@@ -133,7 +133,8 @@ impl<R: Remote> Cluster<'_, R> {
                 format!("{name} has an earlier release: run `cli cluster upgrade`, and then `cli cluster up`")
             }
             Enforcement::Nothing => format!(
-                "{name} serves clients without a certificate: check ETCD_CLIENT_CERT_AUTH and the URLs in its {}, and run `cli cluster up`",
+                "{name} serves clients without a certificate: check ETCD_CLIENT_CERT_AUTH and the URLs in \
+                 its {}, and run `cli cluster up`",
                 files::STORE_ENV
             ),
             Enforcement::Revocations(_) => format!("{name} has not caught up: run `cli cluster up` again"),

@@ -74,7 +74,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     }
     let names: Vec<&str> = remaining.iter().map(|host| host.name.as_str()).collect();
     session.screen.print(&format!(
-        "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that no longer exist, delete {}.",
+        "The cluster may still run on {}: {}. Run the same command again when that is fixed. For hosts that \
+         no longer exist, delete {}.",
         format_host_count(names.len()),
         names.join(", "),
         session.args.list.display()
@@ -96,7 +97,8 @@ fn findings(layout: &Layout, unreachable: &[Host]) -> Vec<Finding> {
         cluster_checks::other_cluster(&layout.survey).map(|note| Finding { is_problem: true, ..note });
     let reworded = |finding: &Finding| {
         if finding.text == NOT_IN_CLUSTER {
-            let text = "it is not among the cluster's hosts: do not name it. `down` tears down the whole cluster, and `remove` removes one host";
+            let text = "it is not among the cluster's hosts: do not name it. `down` tears down the whole \
+                cluster, and `remove` removes one host";
             Finding::problem("login", &finding.host, text)
         } else {
             finding.clone()

@@ -73,7 +73,8 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     };
     if session.args.hosts.is_empty() && session.read_inventory()?.is_empty() {
         cli_common::output::print_stderr(format_args!(
-            "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, create a new one with `cli cluster up HOST`, and restore with --ignore backup",
+            "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, \
+             create a new one with `cli cluster up HOST`, and restore with --ignore backup",
             session.args.list.display()
         ));
         return Ok(Exit::Usage);
@@ -166,12 +167,14 @@ fn fatal_problems(layout: &Layout, revoked: &[Revocation]) -> Vec<Finding> {
     if first_host(layout, &[]).is_some() && first_host(layout, revoked).is_none() {
         // The host ids of the initial members derive from their addresses, so a backup from a previous
         // cluster at the same addresses may have revoked the same ids.
-        let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse these too. Add a member first \
-                    (cli cluster up HOST --store HOST), or restore into a new cluster of one host, and then add the others";
+        let text = "the backup has revoked earlier hosts at the addresses of all members, and would refuse \
+            these too. Add a member first (cli cluster up HOST --store HOST), or restore into a new \
+            cluster of one host, and then add the others";
         findings.push(Finding::problem("store", "all hosts", text));
     }
     if first_host(layout, &[]).is_none() && !layout.survey.machines.is_empty() {
-        let text = "no reachable host has the binaries and certificates of a member. If all such hosts are lost, create a new cluster first: see `cli help recovery`";
+        let text = "no reachable host has the binaries and certificates of a member. If all such hosts are \
+            lost, create a new cluster first: see `cli help recovery`";
         findings.push(Finding::problem("store", "all hosts", text));
     }
     for Target { host, machine, .. } in old_members(layout) {

@@ -128,7 +128,9 @@ fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
     let ours = survey.machines.iter().filter(|machine| machine.belongs_to_cluster);
     let names: Vec<&str> = ours.map(|machine| machine.inspected.facts.name.as_str()).collect();
     session.abort(&format!(
-        ": {} was written for a different cluster from the one on {}: neither the CA nor any member matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to recreate it.",
+        ": {} was written for a different cluster from the one on {}: neither the CA nor any member \
+         matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to \
+         recreate it.",
         session.args.list.display(),
         names.join(", ")
     ));

@@ -367,7 +367,8 @@ async fn verify<R: Remote>(
     } else if members > 0 && members % 2 == 0 {
         let fewer = members - 1;
         screen.print(&format!(
-            "The store has {members} members, and tolerates no more failures than with {fewer}: add one, or remove a host that has one."
+            "The store has {members} members, and tolerates no more failures than with {fewer}: add one, or \
+             remove a host that has one."
         ));
     }
     screen.print(&format!(

@@ -33,7 +33,10 @@ pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> 
     let name = &host.name;
     let address = host.address;
     let text = format!(
-        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or name the new one: `cli cluster up root@NEW`. Add --ignore address if another machine now uses the old address and this host is not a clone. Behind NAT, its inventory line is `{name} OWN_ADDRESS public={address}`",
+        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or name the \
+         new one: `cli cluster up root@NEW`. Add --ignore address if another machine now uses the old \
+         address and this host is not a clone. Behind NAT, its inventory line is `{name} OWN_ADDRESS \
+         public={address}`",
         present.join(", ")
     );
     Some(Finding::problem("address", &host.name, text))
@@ -93,7 +96,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         if !facts.has_vxlan {
             warn(
                 "kernel",
-                "its kernel has no VXLAN support, so overlayd uses the slower user-space data path. On Ubuntu for the Raspberry Pi, the module is in linux-modules-extra-raspi"
+                "its kernel has no VXLAN support, so overlayd uses the slower user-space data path. On \
+                 Ubuntu for the Raspberry Pi, the module is in linux-modules-extra-raspi"
                     .to_owned(),
             );
         }
@@ -108,7 +112,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             let name = &host.name;
             let seconds = time_to_root.as_secs();
             let text = format!(
-                "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \"127.0.1.1 {name}\" to /etc/hosts"
+                "sudo takes {seconds} s there, usually because the host's own name does not resolve: add \
+                 \"127.0.1.1 {name}\" to /etc/hosts"
             );
             warn("root", text);
         }
@@ -180,7 +185,9 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
             return vec![warn(
-                "there is no Docker. It will use the host's subnet once it is installed: apt-get install docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing containerd or podman",
+                "there is no Docker. It will use the host's subnet once it is installed: apt-get install \
+                 docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing \
+                 containerd or podman",
             )];
         }
         None if !has_cni_plugins => {
@@ -261,7 +268,8 @@ pub(crate) fn ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let without = hosts
         .iter()
         .filter(|(host, inspected)| !inspected.facts.has_ipv6 || tunnel::lacks_ipv6(host, &inspected.facts));
-    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which IPv6 for containers needs: give it both, or use --encrypt, which carries IPv6 in IPv4";
+    let text = "it has no IPv6 address on its interface to the others, or no IPv6 default route, which IPv6 \
+        for containers needs: give it both, or use --encrypt, which carries IPv6 in IPv4";
     without.map(|(host, _)| Finding::problem("address", &host.name, text)).collect()
 }
 

@@ -52,8 +52,8 @@ fn clones(machines: &[&InspectedHost]) -> Vec<Finding> {
                 problem(format!("this is the same host as {}: name it once", other.ssh));
             } else if has_same_id {
                 problem(format!(
-                    "it is a clone of {}, and DHCP may give both the same address. Run there: {}rm -f /etc/machine-id /var/lib/dbus/machine-id; \
-                     systemd-machine-id-setup; reboot",
+                    "it is a clone of {}, and DHCP may give both the same address. Run there: {}rm -f \
+                     /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup; reboot",
                     other.ssh,
                     if has_same_name { "hostnamectl set-hostname NAME; " } else { "" }
                 ));
@@ -89,7 +89,8 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
     let fix = if layout.has_had_quorum() || layout.targets.iter().any(|target| target.machine.has_data()) {
-        "Bring a majority of the members back up. If they are lost, `cli cluster restore FILE` recovers from a backup, and `cli help recovery` explains how to recover without one"
+        "Bring a majority of the members back up. If they are lost, `cli cluster restore FILE` recovers \
+         from a backup, and `cli help recovery` explains how to recover without one"
     } else {
         "If there is no cluster yet, remove any host that will not join from your inventory"
     };
@@ -99,8 +100,9 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
 
 /// Reports that the cluster once had a store, but no host has its data now.
 pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
-    let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With --ignore store, the cluster gets an \
-                empty store, which does not know what was revoked: run `cli cluster renew --new-ca` afterwards";
+    let text = "no host has the store's data any more: run `cli cluster restore FILE` with a backup. With \
+        --ignore store, the cluster gets an empty store, which does not know what was revoked: run `cli \
+        cluster renew --new-ca` afterwards";
     let is_lost =
         layout.status == Status::Missing && layout.has_had_quorum() && !layout.roster.hosts.is_empty();
     is_lost.then(|| Finding::problem("store", "all hosts", text))
@@ -112,7 +114,8 @@ pub(crate) fn lost_data(layout: &Layout) -> Option<Finding> {
 pub(crate) fn no_cluster(layout: &Layout, had_cluster: bool) -> Option<Finding> {
     let Survey { listed, named, machines, .. } = &layout.survey;
     let is_expected = named.is_empty() && !machines.is_empty() && listed.iter().any(|host| host.is_store);
-    let text = "there is no cluster on the hosts in your inventory: it was torn down, or has not been created yet. `cli cluster up` creates one";
+    let text = "there is no cluster on the hosts in your inventory: it was torn down, or has not been \
+        created yet. `cli cluster up` creates one";
     (is_expected && layout.status == Status::Missing && !layout.has_had_quorum())
         .then(|| Finding { is_problem: had_cluster, ..Finding::problem("store", "all hosts", text) })
 }
@@ -129,7 +132,8 @@ pub(crate) fn other_cluster(survey: &Survey) -> Option<Finding> {
         && !stores().any(is_in_cluster);
     let names: Vec<&str> = hosts.iter().map(|host| host.name.as_str()).collect();
     let text = format!(
-        "this cluster may not match your inventory: it has {}, and none of the inventory's store hosts. If it is the right cluster, `cli cluster up` rewrites the inventory",
+        "this cluster may not match your inventory: it has {}, and none of the inventory's store hosts. If \
+         it is the right cluster, `cli cluster up` rewrites the inventory",
         names.join(", ")
     );
     is_other.then(|| Finding::warning("login", "all hosts", text))
@@ -161,8 +165,9 @@ pub(crate) fn removal_blocker(layout: &Layout, is_replaced: bool) -> Option<Find
     let staying: Vec<&Member> = layout.store.members.iter().filter(|member| !is_leaving(member)).collect();
     let serving = staying.iter().filter(|member| member.is_serving).count();
     if layout.status != Status::Working || member_of(layout, host).is_some() && 2 * serving <= staying.len() {
-        let text = "without it, the store cannot accept writes. If it has the only member, give another host one first: `cli cluster up --store NAME`. \
-                    `cli cluster up` starts members that are stopped. If most are lost, see `cli help recovery`";
+        let text = "without it, the store cannot accept writes. If it has the only member, give another \
+            host one first: `cli cluster up --store NAME`. `cli cluster up` starts members that are \
+            stopped. If most are lost, see `cli help recovery`";
         return problem("store", text);
     }
     if !layout.targets.iter().any(|target| target.credentials.has("admin")) {
@@ -235,8 +240,9 @@ pub(crate) fn leftovers(layout: &Layout) -> Vec<Finding> {
 }
 
 /// The message about a removed host whose keys are not all known.
-pub(crate) const UNREVOKED: &str = "it was removed from the cluster, but not all of its certificates could be revoked, so the store may still accept one. If somebody \
-                                    can access its disk, run: cli cluster renew --new-ca";
+pub(crate) const UNREVOKED: &str = "it was removed from the cluster, but not all of its certificates could \
+    be revoked, so the store may still accept one. If somebody can access its disk, run: cli cluster renew \
+    --new-ca";
 
 /// Reports the pending changes to hosts and their permissions that `up` would make.
 pub(crate) fn pending(layout: &Layout, is_overprivileged: impl Fn(&Target) -> bool) -> Vec<Finding> {

@@ -177,7 +177,8 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     const CONSEQUENCE: &str = "so its containers cannot resolve containers on other hosts";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
-            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_DNS_UPSTREAM in {}, and run `cli cluster up`",
+            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_DNS_UPSTREAM in \
+             {}, and run `cli cluster up`",
             dockerd::option_source(option),
             files::OVERLAYD_ENV
         ));
@@ -185,8 +186,9 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     let is_chosen = inspected.network_settings().is_some_and(|settings| settings.dns.docker);
     let network = docker.networks_without_host.first().filter(|_| !is_chosen)?;
     Some(format!(
-        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not configured to use it, {CONSEQUENCE}: give the containers in that network their own \
-         --dns, set WEFT_NAMES=docker in {}, and run `cli cluster up`",
+        "containers in Docker's network {network} cannot reach this host's DNS server. Docker is not \
+         configured to use it, {CONSEQUENCE}: give the containers in that network their own --dns, set \
+         WEFT_NAMES=docker in {}, and run `cli cluster up`",
         settings::FILE
     ))
 }
@@ -214,7 +216,8 @@ pub fn warnings(inspected: &InspectedHost) -> Vec<String> {
             "let it listen only at its own addresses"
         };
         messages.push(format!(
-            "{program} uses port 53 at the address where containers send DNS queries, so this host has no container DNS: {fix}, and run `cli cluster up`"
+            "{program} uses port 53 at the address where containers send DNS queries, so this host has no \
+             container DNS: {fix}, and run `cli cluster up`"
         ));
     }
     if let Some(docker) = &inspected.facts.docker {
@@ -222,7 +225,10 @@ pub fn warnings(inspected: &InspectedHost) -> Vec<String> {
         let has_ndots = |name| docker.option(name).filter(|option| option.value.contains("ndots"));
         messages.extend(has_ndots("dns-opts").or(has_ndots("dns-opt")).map(|option| {
             let source = dockerd::option_source(option);
-            format!("with \"ndots\" in {source}, containers in the network weft resolve containers on other hosts only as NAME.weft.internal: remove that option")
+            format!(
+                "with \"ndots\" in {source}, containers in the network weft resolve containers on other \
+                hosts only as NAME.weft.internal: remove that option"
+            )
         }));
     }
     messages

@@ -164,7 +164,8 @@ pub(crate) fn warnings(docker: &Docker, subnet_env: &str) -> Vec<String> {
     let mtu = docker.option("mtu").and_then(|option| option.value.parse::<u32>().ok());
     if let Some(mtu) = mtu.filter(|mtu| *mtu > overlay_mtu) {
         messages.push(format!(
-            "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {overlay_mtu}, so large packets may be dropped: remove that setting"
+            "Docker keeps its \"mtu\" of {mtu}, but the overlay's MTU is {overlay_mtu}, so large packets \
+             may be dropped: remove that setting"
         ));
     }
     if docker.is_on("ip-masq") {

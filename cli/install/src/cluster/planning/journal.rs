@@ -48,7 +48,8 @@ pub(crate) fn split_brain_warning(layout: &Layout) -> Option<String> {
     let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
     (2 * names.len() > members).then(|| {
         format!(
-            "if {} come back, they form a second store, whose writes are lost. Keep them powered off, or re-add each one immediately with `cli cluster up HOST`",
+            "if {} come back, they form a second store, whose writes are lost. Keep them powered off, or \
+             re-add each one immediately with `cli cluster up HOST`",
             names.join(", ")
         )
     })
@@ -71,7 +72,8 @@ pub(crate) fn check_backup_origin(layout: &Layout, saved: Option<&Roster>) -> Op
     }
     let names: Vec<&str> = saved.hosts.iter().map(|entry| entry.host.name.as_str()).collect();
     let text = format!(
-        "the backup seems to be another cluster's: this one knows no key of its hosts ({}). If that is what you want, add --ignore backup",
+        "the backup seems to be another cluster's: this one knows no key of its hosts ({}). If that is what \
+         you want, add --ignore backup",
         names.join(", ")
     );
     Some(Finding::problem("backup", "all hosts", text))

@@ -355,7 +355,8 @@ impl Layout {
     /// Treats a machine as new, although it has files from a cluster that it used to belong to.
     fn forget(&mut self, machine: &mut Machine, relation: Relation) {
         if relation == Relation::Foreign {
-            let text = "it is in another cluster: remove it there first, with `cli cluster remove`. If that cluster is gone, add --ignore taken";
+            let text = "it is in another cluster: remove it there first, with `cli cluster remove`. If that \
+                cluster is gone, add --ignore taken";
             self.findings.push(Finding::problem("taken", &machine.inspected.facts.name, text));
         }
         if relation != Relation::Blank {
@@ -397,8 +398,8 @@ impl Layout {
             let name = &inspected.facts.name;
             if let Some(other) = self.roster.hosts.iter().find(|entry| entry.host.name == *name) {
                 let text = format!(
-                    "the cluster has a host called {name}, at {}. If that one is lost: cli cluster replace {name} {}. Otherwise give this one \
-                     another name: hostnamectl set-hostname NAME",
+                    "the cluster has a host called {name}, at {}. If that one is lost: cli cluster replace \
+                     {name} {}. Otherwise give this one another name: hostnamectl set-hostname NAME",
                     other.host.reached_at(),
                     inspected.ssh
                 );
@@ -496,7 +497,8 @@ impl Layout {
             let target = self.targets.iter_mut().find(|target| target.host.is_called(name));
             let unknown = || {
                 format!(
-                    "--no-store {name}: no host of that name was reached. If it belongs to the cluster and is dead, use `cli cluster replace`"
+                    "--no-store {name}: no host of that name was reached. If it belongs to the cluster and \
+                     is dead, use `cli cluster replace`"
                 )
             };
             target.with_context(unknown)?.gives_up_member = true;

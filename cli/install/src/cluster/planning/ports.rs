@@ -56,7 +56,9 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
         let name = &host.name;
         if from == [name.as_str()] {
             let text = format!(
-                "it cannot reach itself at its public address, which its store member requires. Enable hairpin NAT in the router, or run this on {name} now and at each boot: iptables -t nat -A OUTPUT -d {address} -j DNAT --to {}",
+                "it cannot reach itself at its public address, which its store member requires. Enable \
+                 hairpin NAT in the router, or run this on {name} now and at each boot: iptables -t nat -A \
+                 OUTPUT -d {address} -j DNAT --to {}",
                 host.address
             );
             return Some(Finding::problem("ports", name, text));
@@ -102,7 +104,8 @@ fn mtu_black_holes(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) ->
         let others: BTreeSet<&str> = affected_pairs.flatten().filter(|other| other != name).collect();
         let device = inspected.facts.addresses.iter().find(|known| known.ip == *address);
         let text = format!(
-            "large packets between it and {} are silently dropped, so connections to the store would hang. Run this on {name}, and persist it in its network settings: ip link set {} mtu {mtu}",
+            "large packets between it and {} are silently dropped, so connections to the store would hang. \
+             Run this on {name}, and persist it in its network settings: ip link set {} mtu {mtu}",
             Vec::from_iter(others).join(", "),
             device.map_or("INTERFACE", |known| &known.interface),
         );
@@ -251,8 +254,9 @@ mod tests {
         let network = Subnet::new([172, 17, 0, 0].into(), 16);
         assert_eq!(
             allow_command(Firewall::Firewalld, &allow_rules(&[Port::Udp(8472)], network.as_slice())),
-            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --zone=trusted --add-source=172.17.0.0/16 && \
-             firewall-cmd --permanent --add-port=8472/udp && firewall-cmd --add-port=8472/udp"
+            "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd \
+             --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --permanent --add-port=8472/udp && \
+             firewall-cmd --add-port=8472/udp"
         );
     }
 }

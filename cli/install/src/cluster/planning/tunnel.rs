@@ -128,7 +128,9 @@ pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
     let is_public = !(address.is_private() || address.is_link_local() || is_shared);
     (is_public && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
         format!(
-            "the others reach it at the public address {address}. Unless the cluster is created with --encrypt, container traffic can be read in transit. To use a private network, write the host's private address into weft.hosts"
+            "the others reach it at the public address {address}. Unless the cluster is created with \
+             --encrypt, container traffic can be read in transit. To use a private network, write the \
+             host's private address into weft.hosts"
         )
     })
 }

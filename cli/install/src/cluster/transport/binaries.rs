@@ -53,7 +53,8 @@ impl Binaries {
         found.with_context(|| {
             let available: Vec<&str> = self.0.iter().map(|release| release.machine).collect();
             format!(
-                "its CPU architecture is {machine}, but these binaries are for {}: build others with `packaging/build {machine}`, and pass their directory with --binaries",
+                "its CPU architecture is {machine}, but these binaries are for {}: build others with \
+                 `packaging/build {machine}`, and pass their directory with --binaries",
                 available.join(", ")
             )
         })
@@ -67,7 +68,10 @@ impl Release {
         for (path, sum) in paths.iter().zip(&mut sums) {
             *sum = files::sha256(path).map_err(|error| {
                 let path = path.display();
-                anyhow!("{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo build` and `cargo install` build them")
+                anyhow!(
+                    "{path}: {error}. The hosts get store, overlayd and cli from one directory: `cargo \
+                    build` and `cargo install` build them"
+                )
             })?;
         }
         let elf = std::fs::read(&paths[2])?;

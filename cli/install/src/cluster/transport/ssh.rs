@@ -417,7 +417,8 @@ fn path_of_copy(stdout: &str) -> Result<String, LoginError> {
         ["incomplete", ..] => "the uploaded copy of cli is incomplete: is the disk full?".to_owned(),
         ["fails", ..] => match missing_glibc(stdout) {
             Some(needed) => format!(
-                "its C library is older than {needed}, which these binaries need: pass others with --binaries, such as those built by packaging/build"
+                "its C library is older than {needed}, which these binaries need: pass others with \
+                 --binaries, such as those built by packaging/build"
             ),
             None => format!("the cli binary does not run there: {}", to_line(&words[1..].join(" "))),
         },

@@ -207,7 +207,8 @@ impl BackendConfig {
 
 /// Implements [`BackendConfig::unsupported_reason`] for a backend that supports only IPv4.
 fn no_ipv6(family: Family) -> Option<&'static str> {
-    let why = "the network's backend does not support IPv6: set Backend.Type to \"vxlan\", \"wireguard\" or \"host-gw\" in the network config";
+    let why = "the network's backend does not support IPv6: set Backend.Type to \"vxlan\", \"wireguard\" or \
+        \"host-gw\" in the network config";
     (family == Family::V6).then_some(why)
 }
 

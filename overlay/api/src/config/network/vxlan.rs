@@ -48,7 +48,8 @@ impl VxlanConfig {
     pub(super) fn unsupported_reason(&self, family: Family) -> Option<&'static str> {
         let is_too_long = device_name(self.vni, family).len() > MAX_DEVICE_NAME_LEN;
         is_too_long.then_some(
-            "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI below 10000 in the network config",
+            "the name of the IPv6 device, flannel-v6.<VNI>, is too long for the kernel: set a Backend.VNI \
+             below 10000 in the network config",
         )
     }
 

@@ -216,7 +216,8 @@ impl LeaseMaintainer for NodeMaintainer {
         self.shares_address = peer.is_some();
         self.same_address.set(peer.map(|(subnet, address)| {
             format!(
-                "the Node with the podCIDR {subnet} has this Node's address {address} too, so their pods are cut off: pass -iface or -iface-regex to overlayd, or delete that Node if it is gone"
+                "the Node with the podCIDR {subnet} has this Node's address {address} too, so their pods \
+                 are cut off: pass -iface or -iface-regex to overlayd, or delete that Node if it is gone"
             )
         }));
     }

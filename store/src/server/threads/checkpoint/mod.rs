@@ -508,7 +508,8 @@ impl<S: StateStore> CheckpointWriter<S> {
                 %error,
                 held_back,
                 again_in = ?delay,
-                "cannot write the checkpoint of the applied state; nothing is lost, because the raft log keeps the unwritten changes; check the disk and its free space"
+                "cannot write the checkpoint of the applied state; nothing is lost, because the raft log \
+                 keeps the unwritten changes; check the disk and its free space"
             );
         }
         *self.shared.checkpoint_error.lock() = Some(error.to_string());

@@ -150,7 +150,8 @@ impl Copier {
             let existing = stats(&new).count;
             if existing > 0 && !self.may_replace(prefix) {
                 bail!(
-                    "the new store has {existing} keys in {prefix} already: to replace them with those of the old store, use --overwrite"
+                    "the new store has {existing} keys in {prefix} already: to replace them with those of \
+                     the old store, use --overwrite"
                 );
             }
             pairs.push(OldAndNew { old, new });

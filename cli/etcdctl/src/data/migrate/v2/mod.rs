@@ -147,8 +147,8 @@ fn hidden_keys_note(prefixes: &Prefixes) -> Option<String> {
         all => format!("found and copied: {listed} and {} more", all - MAX_SHOWN),
     };
     Some(format!(
-        "Keys whose name begins with _ are hidden ({copied}). To find all, run `cli store dump --hidden DIR` on the old data directory; \
-         add those that are missing with --prefix"
+        "Keys whose name begins with _ are hidden ({copied}). To find all, run `cli store dump --hidden \
+         DIR` on the old data directory; add those that are missing with --prefix"
     ))
 }
 

@@ -108,8 +108,9 @@ pub(super) async fn prepare(old: Client, new: Client, failover: Client) -> Resul
     }
     if new.revision == INITIAL_REVISION && old.revision > INITIAL_REVISION {
         bail!(
-            "the old store has v3 keys ({}), so the new one must start from a backup of it: run `cli backup save` on the old store, `cli \
-             backup restore` on each new host, and then this command again. To copy only v2 keys, use --only v2",
+            "the old store has v3 keys ({}), so the new one must start from a backup of it: run `cli backup \
+             save` on the old store, `cli backup restore` on each new host, and then this command again. \
+             To copy only v2 keys, use --only v2",
             old.keys
         );
     }
@@ -146,8 +147,9 @@ pub(super) async fn prepare(old: Client, new: Client, failover: Client) -> Resul
 
 fn diverged_error(detail: &str) -> anyhow::Error {
     anyhow!(
-        "the v3 keys of the new store do not come from a backup of the old one, or have changed since: {detail}. Stop the clients that \
-         write to the new store, and {RESTART_ADVICE}. Leases that expired in the new store change its keys too"
+        "the v3 keys of the new store do not come from a backup of the old one, or have changed since: \
+         {detail}. Stop the clients that write to the new store, and {RESTART_ADVICE}. Leases that expired \
+         in the new store change its keys too"
     )
 }
 
@@ -160,8 +162,8 @@ fn concurrent_writer_error(actual: i64, expected: i64) -> anyhow::Error {
 
 fn compacted_error(revision: i64) -> anyhow::Error {
     anyhow!(
-        "the old store has compacted the changes after revision {revision}, which the new one still needs. Before the next compaction, \
-         {RESTART_ADVICE}"
+        "the old store has compacted the changes after revision {revision}, which the new one still needs. \
+         Before the next compaction, {RESTART_ADVICE}"
     )
 }
 

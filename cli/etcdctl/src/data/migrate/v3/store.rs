@@ -117,7 +117,8 @@ impl StoreAccess {
         } else if self.is_old {
             "the old store requires authentication: pass root with --from-username, or copy only v2 keys with --only v2"
         } else {
-            "the new store requires authentication, because the backup has users: pass root with --username, or copy only v2 keys with --only v2"
+            "the new store requires authentication, because the backup has users: pass root with \
+             --username, or copy only v2 keys with --only v2"
         };
         anyhow::Error::new(error).context(context)
     }
