@@ -202,6 +202,14 @@ impl H2 {
         self.send_call(path, body, 0)
     }
 
+    /// Sends more of the body of a call that [`Self::begin_call`] has started.
+    ///
+    /// # Errors
+    /// When the server has closed the connection.
+    pub fn continue_call(&mut self, stream: u32, body: &[u8]) -> Result<()> {
+        self.send(&frame(DATA, 0, stream, body))
+    }
+
     fn send_call(&mut self, path: &str, body: &[u8], flags: u8) -> Result<u32> {
         let (stream, mut bytes) = self.request("POST", path, &[("content-type", "application/grpc")], false);
         bytes.extend(frame(DATA, flags, stream, body));

@@ -180,6 +180,8 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     let plain = endpoint.address;
     let half_hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03".as_slice();
     let body = put_head("slow", 100_000);
+    let mut idle = H2::open(plain, 65_535)?;
+    let idle_watch = idle.begin_call("/etcdserverpb.Watch/Watch", &[])?;
     let mut call = H2::open(plain, 65_535)?;
     let unfinished = call.begin_call("/etcdserverpb.KV/Put", &[0, 0, 0, 0, 9])?;
     let closed =
@@ -214,6 +216,11 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     });
     normal_clients_result?;
     call.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
+    // A stream has been idle for just as long. Its next request, to watch the key `k`, may arrive in parts.
+    idle.continue_call(idle_watch, &[0, 0, 0, 0, 5])?;
+    std::thread::sleep(weft_tests::wait::SILENCE);
+    idle.continue_call(idle_watch, b"\x0a\x03\x0a\x01k")?;
+    idle.wait(TIMEOUT, |frame| frame.is(h2::DATA, idle_watch)).context("a request on an idle stream")?;
     for (what, status, ended) in outcomes {
         let ended = ended.map_err(|_| anyhow::anyhow!("panic"))?.context(what)?;
         ensure!(ended.lifetime >= MIN_SLOW_CLIENT_TIMEOUT, "{what}: closed after {:?}", ended.lifetime);

@@ -119,7 +119,10 @@ impl RequestFrames {
                 |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
             let frame = if self.is_stream && buffered_bytes == 0 {
                 // No timeout: a stream may be idle for hours.
-                self.body.frame().await
+                let frame = self.body.frame().await;
+                // The time limit of a message starts with its first byte.
+                started_at = now();
+                frame
             } else {
                 let time_left = || time_until(started_at + body_timeout(buffered_bytes));
                 within(time_left, self.body.frame()).await.map_err(timed_out)?
