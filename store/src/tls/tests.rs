@@ -491,6 +491,19 @@ fn a_revoked_certificate_is_refused_as_soon_as_it_is_in_the_list() {
 }
 
 #[test]
+fn revoked_certificate_is_refused_even_if_the_ca_file_contains_it() {
+    let (dir, ca) = authority(&[("both", BOTH), ("lost", BOTH)]);
+    let dir = dir.path();
+    fs::write(dir.join("ca.pem"), ca.pem() + &fs::read_to_string(dir.join("lost.pem")).unwrap()).unwrap();
+    write_crl(dir, &ca, &["lost"]);
+    let files = Tls { crl_file: Some(dir.join("crl.pem")), ..tls(dir, "both", true) };
+    let server = server_config(&files, true, &[]).unwrap().unwrap();
+    let client = |name| client_config(&tls(dir, name, true)).unwrap().unwrap();
+    handshake(&client("both"), &server, "127.0.0.1").unwrap();
+    handshake(&client("lost"), &server, "127.0.0.1").unwrap_err();
+}
+
+#[test]
 fn self_signed_certificate_in_the_ca_file_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let key = KeyPair::generate().unwrap();

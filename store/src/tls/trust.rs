@@ -105,14 +105,15 @@ impl Verifiers {
         })
     }
 
-    /// Returns whether this exact certificate is in the CA file and currently valid. etcd accepts such a
-    /// self-signed certificate, although strict verifiers do not.
+    /// Returns whether this exact certificate is in the CA file, currently valid and not revoked. etcd
+    /// accepts such a self-signed certificate, although strict verifiers do not.
     fn is_in_ca_file(&self, certificate: &CertificateDer<'_>, now: UnixTime) -> bool {
-        let is_current = || {
-            x509_parser::parse_x509_certificate(certificate)
-                .is_ok_and(|(_, parsed)| version_1::is_current(&parsed, now))
+        let is_valid = || {
+            x509_parser::parse_x509_certificate(certificate).is_ok_and(|(_, parsed)| {
+                version_1::is_current(&parsed, now) && !version_1::is_revoked(&parsed, &self.crls)
+            })
         };
-        self.listed.contains(certificate) && is_current()
+        self.listed.contains(certificate) && is_valid()
     }
 
     /// Calls [`trust::verify`] with the loaded CAs and CRLs.

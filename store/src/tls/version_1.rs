@@ -78,13 +78,18 @@ pub(super) fn verify(
     if !is_current(&parsed, now) {
         return Err(CertificateError::Expired);
     }
-    let issuer = content(parsed.issuer().as_raw());
-    let mut lists = revoked.iter().filter(|list| Some(list.issuer()) == issuer);
-    // Fail closed: a CRL that cannot be searched is treated as revoking the certificate.
-    if lists.any(|list| !matches!(list.find_serial(parsed.raw_serial()), Ok(None))) {
+    if is_revoked(&parsed, revoked) {
         return Err(CertificateError::Revoked);
     }
     Ok(())
+}
+
+/// Returns whether a CRL of the certificate's issuer lists it.
+pub(super) fn is_revoked(certificate: &X509Certificate<'_>, lists: &[CertRevocationList<'_>]) -> bool {
+    let issuer = content(certificate.issuer().as_raw());
+    let mut lists = lists.iter().filter(|list| Some(list.issuer()) == issuer);
+    // Fail closed: a CRL that cannot be searched is treated as revoking the certificate.
+    lists.any(|list| !matches!(list.find_serial(certificate.raw_serial()), Ok(None)))
 }
 
 /// Returns whether `signature` is valid for `key` under one of `algorithms`.
