@@ -6,6 +6,7 @@ use rcgen::{CertificateRevocationListParams, KeyIdMethod, RevokedCertParams, Ser
 use rustls_pki_types::CertificateRevocationListDer;
 use rustls_pki_types::pem::PemObject;
 use time::{Duration, OffsetDateTime};
+use x509_parser::extensions::ParsedExtension;
 use x509_parser::num_bigint::BigUint;
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
@@ -154,13 +155,19 @@ impl Authority {
         now: OffsetDateTime,
         validity: Duration,
     ) -> Result<rcgen::CertificateRevocationList, RevokeError> {
+        // OpenSSL finds a CRL's issuer by this identifier, and CAs from other tools derive it differently.
+        let ca = x509::certificate(&self.cert).map_err(|error| self.cannot_sign(&error))?;
+        let key_id = ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+            _ => None,
+        });
         let list = CertificateRevocationListParams {
             this_update: now,
             next_update: now + validity,
             crl_number: number.into(),
             issuing_distribution_point: None,
             revoked_certs: revoked,
-            key_identifier_method: KeyIdMethod::Sha256,
+            key_identifier_method: key_id.map_or(KeyIdMethod::Sha256, KeyIdMethod::PreSpecified),
         };
         let issuer = rcgen::Issuer::from_ca_cert_der(&self.cert, self.key.pair())
             .map_err(|error| self.cannot_sign(&error))?;

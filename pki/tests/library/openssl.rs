@@ -251,6 +251,10 @@ fn openssl_ca_signs_with_every_key_format() {
             let authority = Authority::new("ca.pem", &cert, "ca-key.pem", &key, now()).unwrap();
             write(dir, &[("leaf.pem", &leaf(&authority, &www(), P256, &[], now()).issued.cert_pem)]);
             openssl(dir, &["verify", "-x509_strict", "-CAfile", "ca.pem", "leaf.pem"]);
+            // openssl's clock is coarser than ours, and could consider a CRL from this moment not yet valid.
+            let crl = authority.revoke(&[], None, now() - time::Duration::MINUTE).unwrap();
+            write(dir, &[("crl.pem", &crl)]);
+            openssl(dir, &["verify", "-crl_check", "-CRLfile", "crl.pem", "-CAfile", "ca.pem", "leaf.pem"]);
         }
     }
 }
