@@ -94,7 +94,7 @@ impl Fixture {
 }
 
 /// A store that never becomes ready, with a child process of its own.
-const STUCK: &str = "sleep 600 & exec sleep 600 \"$0\"";
+const STUCK: &str = "sleep 600 & wait";
 const STORES: &str = "three stores";
 
 fn text(output: &Output) -> String {

@@ -87,7 +87,7 @@ proptest! {
         prop_assert!(have <= had);
         if turned.is_none() {
             // A record takes 1016 bytes in the file: 1000 of data, 12 of chunk header and 4 of length.
-            prop_assert!(have + 1016 * (have / 1000 + 1) > 0 && have >= (whole as u64 / 1016) * 1000 || have == had);
+            prop_assert!(have >= (whole as u64 / 1016) * 1000 || have == had);
         }
         write_until(&mut arriving, &bytes, id.total);
         prop_assert_eq!(arriving.finish().unwrap().machine.snapshot(), bytes);
