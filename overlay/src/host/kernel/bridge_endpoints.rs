@@ -9,6 +9,7 @@ use std::net::IpAddr;
 
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_ROUTE;
+use nix::libc::{EACCES, EINVAL};
 use overlay_types::{Family, Subnet};
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
@@ -112,8 +113,7 @@ impl BridgeEndpoints {
             all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
         }
         for (namespace, mut endpoint) in endpoints.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
-            // The namespace may have been deleted in the meantime.
-            let devices = mac_addresses(&socket, namespace).unwrap_or_default();
+            let devices = empty_if_inaccessible(mac_addresses(&socket, namespace))?;
             endpoint.attachments = devices
                 .into_iter()
                 .filter_map(|(index, mac)| Some((all_ports.remove(&(namespace, index))?, mac)))
@@ -121,7 +121,7 @@ impl BridgeEndpoints {
             if endpoint.attachments.is_empty() {
                 continue;
             }
-            let inside = addresses(&socket, Some(namespace)).unwrap_or_default();
+            let inside = empty_if_inaccessible(addresses(&socket, Some(namespace)))?;
             let others = inside
                 .iter()
                 .filter(|it| non_overlay_ends.contains(&(namespace, it.0)) && !is_ipv6_link_local(it.1));
@@ -182,6 +182,15 @@ fn parse_link(body: &[u8], own: &[Subnet]) -> Option<Link> {
         peer: field(5).and_then(|value| read_u32(value, 0)),
         unfiltered: own.iter().map(|subnet| subnet.family()).filter(is_off).collect(),
     })
+}
+
+/// Treats a network namespace as empty if it was just deleted, or belongs to an unrelated user namespace. Any
+/// other error says nothing about the namespace, and must not unbind its addresses.
+fn empty_if_inaccessible<T>(dump: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
+    match dump {
+        Err(error) if matches!(error.raw_os_error(), Some(EINVAL | EACCES)) => Ok(Vec::new()),
+        dump => dump,
+    }
 }
 
 /// Returns the interface index and MAC address of each device in another namespace.

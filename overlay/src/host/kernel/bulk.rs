@@ -77,8 +77,9 @@ impl BulkSocket {
                 socket.recv(&mut buffer, 0)?;
                 for message in messages(&buffer).filter(|message| message.sequence == DUMP_SEQUENCE) {
                     match message.kind {
-                        DONE => return Ok(found),
-                        ERROR => return Err(std::io::Error::from_raw_os_error(message.error())),
+                        DONE if message.error() == 0 => return Ok(found),
+                        // A dump that fails midway reports its error in `NLMSG_DONE`.
+                        DONE | ERROR => return Err(std::io::Error::from_raw_os_error(message.error())),
                         _ => found.extend(read(message.body)),
                     }
                 }

@@ -85,19 +85,26 @@ pub(super) fn generation(socket: &Socket) -> io::Result<u32> {
     found.pop().ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Requests a dump, and collects the values that `read` parses from the responses. A failed request yields an
-/// empty list.
+/// Requests a dump, and collects the values that `read` parses from the responses. The list is empty if the
+/// kernel has no nftables.
 pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
-    // A kernel without nftables does not know the request.
-    Ok(query(&Socket::new(PROTOCOL)?, [request, REQUEST_DUMP], family, &[], read).unwrap_or_default())
+    empty_without_nftables(query(&Socket::new(PROTOCOL)?, [request, REQUEST_DUMP], family, &[], read))
+}
+
+fn empty_without_nftables<T>(dump: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
+    dump.or_else(|error| if table::means_no_nftables(&error) { Ok(Vec::new()) } else { Err(error) })
 }
 
 #[cfg(test)]
 mod tests {
+    use nix::libc;
+
     use super::*;
 
     #[test]
-    fn listing_rules_succeeds() {
-        assert!(list(GET_RULE, IPV4, |_| Some(())).is_ok());
+    fn failed_dump_is_not_an_empty_ruleset() {
+        let after = |code| empty_without_nftables::<()>(Err(io::Error::from_raw_os_error(code))).ok();
+        assert_eq!(after(libc::EINVAL), Some(Vec::new()));
+        assert_eq!([libc::ENOMEM, libc::ENOBUFS, libc::EPERM].map(after), [None, None, None]);
     }
 }
