@@ -32,6 +32,13 @@ struct Metadata {
     resource_version: String,
     creation_timestamp: Option<String>,
     labels: Labels,
+    annotations: Option<Annotations>,
+}
+
+#[derive(Deserialize)]
+struct Annotations {
+    #[serde(rename = "kubernetes.io/config.mirror")]
+    static_uid: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Deserialize)]
@@ -174,6 +181,8 @@ struct PodStatus {
 #[derive(Debug, PartialEq)]
 pub(super) struct Pod {
     pub uid: String,
+    /// For a mirror pod, the UID of its static pod. The container runtime knows only that UID.
+    pub static_uid: Option<String>,
     /// The creation time in RFC 3339 and UTC, so that string order is chronological order.
     pub created: Option<String>,
     pub labels: Labels,
@@ -225,7 +234,7 @@ impl CachedKind for ApiPod {
     /// still shows an address that may have been reassigned.
     fn split(self) -> (Key, Option<Pod>) {
         let Self {
-            metadata: Metadata { namespace, name, uid, creation_timestamp, labels, .. },
+            metadata: Metadata { namespace, name, uid, creation_timestamp, labels, annotations, .. },
             spec,
             status,
         } = self;
@@ -235,6 +244,7 @@ impl CachedKind for ApiPod {
         let named = ports.filter(|port| !port.name.is_empty());
         let pod = Pod {
             uid,
+            static_uid: annotations.and_then(|annotations| annotations.static_uid),
             created: creation_timestamp,
             labels,
             addresses: status.addresses.iter().filter_map(|it| it.get("ip")?.parse().ok()).collect(),

@@ -45,7 +45,8 @@ impl Cluster {
         let key = (new.namespace.clone(), new.name.clone());
         self.namespaces.as_ref()?.get(&(new.namespace.clone(), String::new()))?;
         let pods = self.pods.as_ref()?;
-        let pod = pods.get(&key).filter(|pod| new.uid.is_empty() || pod.uid == new.uid)?;
+        let has_uid = |pod: &Pod| pod.uid == new.uid || pod.static_uid.as_ref() == Some(&new.uid);
+        let pod = pods.get(&key).filter(|pod| new.uid.is_empty() || has_uid(pod))?;
         self.announced.retain(|key, (uid, addresses)| {
             pods.get(key).is_some_and(|pod| pod.uid == *uid)
                 && !addresses.iter().any(|it| new.addresses.contains(it))
@@ -167,7 +168,7 @@ impl Compiler<'_> {
                 let matching = pod
                     .named_ports
                     .iter()
-                    .filter(|(matching, port)| matching == name && port.protocol == protocol);
+                    .filter(|(port_name, port)| port_name == name && port.protocol == protocol);
                 found.extend(matching.map(|(_, port)| (*address, *port)));
             }
             found

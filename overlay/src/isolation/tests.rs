@@ -359,6 +359,25 @@ fn unknown_pod_is_blocked_and_cni_addresses_override_the_api() {
     );
 }
 
+#[test]
+fn static_pod_is_recognized_by_the_annotation_of_its_mirror_pod() {
+    let mut cluster = cluster(&json!({"policyTypes": ["Ingress"]}));
+    let mut mirror = pod("blog/agent", "1.9");
+    mirror["status"] = json!({});
+    mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash", "other": "value"});
+    cluster.pods = Some(listed::<ApiPod>([mirror]));
+    for (uid, is_known) in [("hash of another manifest", false), ("hash", true)] {
+        let new = NewPod {
+            namespace: "blog".into(),
+            name: "agent".into(),
+            uid: uid.into(),
+            addresses: vec![ip("1.9")],
+        };
+        assert_eq!(cluster.announce(&new).is_some(), is_known, "{uid}");
+        assert_eq!(passes(&rules_from_policies(&cluster), "1.9", "2.2", "80"), is_known, "{uid}");
+    }
+}
+
 proptest! {
     #[test]
     fn ip_block_matches_all_addresses_except_its_exceptions(
