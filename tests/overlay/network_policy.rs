@@ -52,9 +52,9 @@ const ROUNDS: usize = 8;
 fn pods_reach_what_the_policies_allow() -> Result<()> {
     raise_file_limit()?;
     let fabric = Fabric::new(&HOSTS[..2])?;
-    let namespaces = (0..PODS.len() + 2).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
+    let namespaces = (0..PODS.len() + 4).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::new(&fabric, &namespaces)?;
-    let cases: [fn(&mut _) -> Result<()>; 10] = [
+    let cases: [fn(&mut _) -> Result<()>; 11] = [
         Cluster::health_reports_nodes_that_do_not_enforce,
         Cluster::random_policies_match_the_oracle,
         Cluster::cases_where_the_oracle_differs,
@@ -62,6 +62,7 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
         Cluster::a_revoked_flow_stops,
         Cluster::pod_cannot_spoof_addresses,
         Cluster::a_reused_address_inherits_nothing,
+        Cluster::vm_in_a_pod_is_treated_as_the_pod,
         Cluster::rules_survive_restarts_and_a_flush,
         Cluster::refusals_are_explained,
         Cluster::without_policies_all_is_open,
@@ -866,6 +867,37 @@ impl<'f> Cluster<'f> {
             self.stays("", "db new UDP 5000 80")?;
         }
         Ok(())
+    }
+
+    /// Wires a pod as the bridge binding of `KubeVirt` does: the VM gets the pod's MAC and IP addresses, and an
+    /// idle device in the pod keeps a copy of them. A namespace takes the place of the VM.
+    fn vm_in_a_pod_is_treated_as_the_pod(&mut self) -> Result<()> {
+        let launcher = &self.spare[2];
+        let vm = &self.spare[3];
+        self.attach("vm", launcher, B, 40)?;
+        self.add_endpoint("vm", vm, addresses(B, 40)?);
+        let add_addresses =
+            "ip address add 10.244.1.40/24 dev eth0; ip address add fd00:244:0:1::40/64 dev eth0";
+        launcher.sysctl("net/ipv4/conf/all/arp_ignore", "1")?;
+        launcher.sh(&format!(
+            "ip link set eth0 down; ip address flush eth0; ip link set eth0 name nic address 02:00:00:00:aa:01
+             ip link add inner up type bridge; ip link set nic master inner up; bridge link set dev nic learning off
+             ip link add eth0 type bridge; {add_addresses}
+             ip link add tap0 master inner up type veth peer name eth0 address 02:00:00:00:01:40 netns {}",
+            vm.name()
+        ))?;
+        vm.sh(&format!(
+            "ip link set eth0 up; {add_addresses}
+             ip route add default via 10.244.1.1; ip route add default via fd00:244:0:1::1"
+        ))?;
+        let spec = json!({"nodeName": "b", "containers": [{"name": "main", "image": "none"}]});
+        let pod = self.add_pod("edge", "vm", &json!({}), &spec)?;
+        self.set_pod_status(&pod, "vm", "Running")?;
+        self.apply(&[deny_all("shop")])?;
+        self.becomes("tool vm, job vm, vm tool, vm job", "vm api")?;
+        let from_job = json!({"podSelector": {}, "ingress": [{"from": [app("job")]}]});
+        self.apply(&[policy("edge", "from-job", &from_job)])?;
+        self.becomes("job vm, vm api", "tool vm, cron vm")
     }
 
     /// Lets another process own the isolation table on Node `a` until `cli health` reports the problem.

@@ -369,7 +369,7 @@ fn port_key(name: impl AsRef<str>) -> Vec<u8> {
     name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
 }
 
-/// Builds the `bridge` table, which binds each container's addresses to its bridge ports and MAC addresses.
+/// Builds the `bridge` table, which binds each container's addresses to its bridge ports.
 pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoints) -> Layout {
     let mut layout = Layout::default();
     let all = || {
@@ -397,7 +397,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
             chain.rule([
                 Is(Field::FrameType, ether_type(family)),
                 is_in(address, *own),
-                In(binding_key(port, address), &named("bound", family)),
+                In(binding_key(rules.kind, port, address), &named("bound", family)),
                 Accept,
             ]);
         }
@@ -416,15 +416,15 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
         let bound_set = named("bound", family);
         layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
         let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, endpoint)| {
-            endpoint
-                .attachments
-                .iter()
-                .map(move |(port, mac)| [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat())
+            endpoint.attachments.iter().map(move |(port, mac)| match rules.kind {
+                Kind::Containers => [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat(),
+                Kind::Pods => [port_key(port), bytes(address)].concat(),
+            })
         });
-        layout.set(&bound_set, &binding_key(Field::InputInterface, from), pairs);
+        layout.set(&bound_set, &binding_key(rules.kind, Field::InputInterface, from), pairs);
         let is_ip = Is(Field::PacketType, ether_type(family));
         let drop_spoofed = |port, address| {
-            [In(vec![address], &claimed), NotIn(binding_key(port, address), &bound_set), Drop]
+            [In(vec![address], &claimed), NotIn(binding_key(rules.kind, port, address), &bound_set), Drop]
         };
         // Nearly all packets match their container's binding. One set lookup accepts them, and skips the
         // rules below.
@@ -432,7 +432,7 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
             [
                 Is(Field::FrameType, ether_type(family)),
                 is_in(address, *own),
-                In(binding_key(port, address), &bound_set),
+                In(binding_key(rules.kind, port, address), &bound_set),
                 Accept,
             ]
         };
@@ -471,9 +471,16 @@ pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoi
     layout
 }
 
-/// Returns the set key (port, MAC address, IP address) for a packet's ingress or egress port.
-fn binding_key(port: Field, address: Field) -> Vec<Field> {
-    vec![port, if port == Field::InputInterface { Field::SourceMac } else { Field::DestinationMac }, address]
+/// Returns the set key that binds an IP address to a packet's ingress or egress port.
+///
+/// For containers it includes the MAC address, because podman reuses the names of ports. CNI does not, and a
+/// pod may bridge its port to a virtual machine that has another MAC address.
+fn binding_key(kind: Kind, port: Field, address: Field) -> Vec<Field> {
+    let mac = if port == Field::InputInterface { Field::SourceMac } else { Field::DestinationMac };
+    match kind {
+        Kind::Containers => vec![port, mac, address],
+        Kind::Pods => vec![port, address],
+    }
 }
 
 fn ether_type(family: Family) -> Vec<u8> {
