@@ -121,6 +121,10 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     let peaks_mib = peaks_mib.collect::<Result<Vec<_>>>()?;
     rows.push(row("overlayd's peak memory, MiB", peaks_mib[..2].iter().copied(), 0));
     rows.push(row("  without the flag", peaks_mib[2..].iter().copied(), 0));
+    eprintln!("measuring IP blocks");
+    let block_costs = ip_block_costs(&api, &fabric, &pods, args.rounds)?;
+    let ratios = block_costs.iter().map(|[one, many]| many / one);
+    rows.push(row("cost of an external round trip, ratio of 1,000 IP blocks to one", ratios, 2));
     let policies = args.namespaces * APPS;
     let all_pods = args.namespaces * PODS;
     Ok(BenchReport {
@@ -131,7 +135,7 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
         machine: BenchMachine::current(),
         columns: ["", "median", "lowest", "highest"].map(str::to_owned).to_vec(),
         rows,
-        rounds: json!({"cost_us": costs, "remote_ms": remote_ms, "cpu_ms": cpu_ms, "local_ms": local_ms, "peak_mib": peaks_mib}),
+        rounds: json!({"cost_us": costs, "block_cost_us": block_costs, "remote_ms": remote_ms, "cpu_ms": cpu_ms, "local_ms": local_ms, "peak_mib": peaks_mib}),
     })
 }
 
@@ -270,4 +274,30 @@ fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last_oc
     let SocketPair { sender, receiver } = SocketPair::new(path(&client, server))?;
     first_arrival(&sender, &receiver)?;
     Ok(took.as_secs_f64() * 1e3)
+}
+
+/// Lets the first pod reach the router through one `ipBlock`, and the second through the last of 1,000. Returns
+/// the microseconds of a round trip for both, in each round. External traffic takes the slow path, so the rules
+/// evaluate every packet.
+fn ip_block_costs(
+    api: &ApiServer<'_>,
+    fabric: &Fabric,
+    pods: &[Container],
+    rounds: u8,
+) -> Result<Vec<[f64; 2]>> {
+    for (app, count) in [("app-0", 1), ("app-1", 1000)] {
+        let others = (1..count).map(|n| format!("172.{}.{}.0/24", 16 + n / 100, n % 100 * 2));
+        let cidrs = others.chain([format!("{ROUTER}/32")]);
+        let blocks: Value = cidrs.map(|cidr| json!({"ipBlock": {"cidr": cidr}})).collect();
+        let spec = json!({"podSelector": {"matchLabels": {"app": app}}, "egress": [{"to": blocks}]});
+        let policy = json!({"metadata": {"name": format!("blocks-{count}")}, "spec": spec});
+        api.request("POST", "/apis/networking.k8s.io/v1/namespaces/ns-0/networkpolicies", &policy)?;
+    }
+    let paths = [("one", &pods[0]), ("many", &pods[1])]
+        .map(|(name, pod)| (name, Path { from: &pod.ns, to: &fabric.outside, address: ROUTER.into() }));
+    let measure = || {
+        microseconds(paths, Exchange::RoundTrip, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100))
+    };
+    wait_for("the policies with IP blocks", TIMEOUT, measure)?;
+    (0..rounds).map(|_| measure()).collect()
 }

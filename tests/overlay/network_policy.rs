@@ -54,10 +54,11 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let namespaces = (0..PODS.len() + 4).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::new(&fabric, &namespaces)?;
-    let cases: [fn(&mut _) -> Result<()>; 11] = [
+    let cases: [fn(&mut _) -> Result<()>; 12] = [
         Cluster::health_reports_nodes_that_do_not_enforce,
         Cluster::random_policies_match_the_oracle,
         Cluster::cases_where_the_oracle_differs,
+        Cluster::many_ip_blocks_share_one_rule,
         Cluster::nodes_and_services,
         Cluster::a_revoked_flow_stops,
         Cluster::pod_cannot_spoof_addresses,
@@ -867,6 +868,37 @@ impl<'f> Cluster<'f> {
             self.stays("", "db new UDP 5000 80")?;
         }
         Ok(())
+    }
+
+    /// The blocks overlap, and include the first and the last address of both families.
+    fn many_ip_blocks_share_one_rule(&mut self) -> Result<()> {
+        let edges = [
+            "0.0.0.0/8",
+            "198.51.100.192/26",
+            "198.51.100.193/32",
+            "224.0.0.0/3",
+            "::/16",
+            "2001:db8::190/124",
+            "ff00::/8",
+        ];
+        let others = (0..1000).map(|n| format!("172.{}.{}.0/24", 16 + n / 100, n % 100 * 2));
+        let rules =
+            others.chain(edges.map(str::to_owned)).map(|cidr| json!({"to": [{"ipBlock": {"cidr": cidr}}]}));
+        self.apply(&[shop_policy("Egress", &rules.collect())])?;
+        self.becomes("db outside193, api outside193", "db outside1, db outside129, api outside129, db job")?;
+        let listing = self.fabric.hosts[A].ns.run("nft", "list table inet overlayd-separation-1")?;
+        // There is one rule for each family and packet direction.
+        ensure!(listing.ok()?.matches("shop/egress").count() == 4, "{listing}");
+        Namespace::new("saved")?.nft(listing.ok()?)?;
+
+        // A change of another table makes overlayd read its own back, which must not look like damage.
+        self.fabric.hosts[A].ns.nft("add table ip other; delete table ip other")?;
+        self.wait_cli_prints("reach shop/db 198.51.100.193:80", Some(0), "shop/egress")?;
+        ensure!(!self.daemons[A].log_tail().contains("isolation rules were removed or changed"));
+
+        let blocks = ["0.0.0.0/0", "::/0"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
+        self.apply(&[shop_policy("Egress", &json!([{"to": blocks, "ports": [{"port": 80}]}]))])?;
+        self.becomes("db outside1 TCP 80, api outside129 TCP 80", "db outside193 TCP 81")
     }
 
     /// Wires a pod as the bridge binding of `KubeVirt` does: the VM gets the pod's MAC and IP addresses, and an

@@ -6,7 +6,7 @@
 //! | `rules` | models which connections are allowed | yes |
 //! | `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
 //! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
-//! | `tables` | translates the rules into nftables tables | yes |
+//! | `tables`, `intervals` | translates the rules into nftables tables; merges address ranges | yes |
 //! | `containers`, `watching` | watches the container lists; watches the API server | |
 //! | `enforcer` | writes the tables, and reads them back | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
@@ -14,6 +14,7 @@
 
 mod containers;
 mod enforcer;
+mod intervals;
 mod inventory;
 mod labels;
 mod objects;

@@ -5,12 +5,14 @@
 //! Every packet is evaluated, and replies are evaluated with their addresses swapped. A rule change therefore
 //! stops an established flow in both directions, without packet marks or changes to conntrack.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_api::containers::allow::Ports;
 use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_types::{Encapsulation, Family, Octets, Subnet};
 
+use super::intervals;
 use super::rules::{Kind, Peers, Policy, Rules, id};
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::nftables::expression::Expression::{
@@ -325,20 +327,11 @@ fn add_policy(
 ) {
     let [_, peer] = view.subject_and_peer(family);
     let [_, server] = view.ends(family);
-    for (peers, ports) in &policy.allows {
+    for (peer_set, ports) in add_peer_sets(layout, rules, family, policy) {
+        let named_port = set_name("ports", &ports, family);
         let mut rule = vec![is_family(family)];
-        let group = set_name("peers", peers, family);
-        let named_port = set_name("ports", ports, family);
-        match *peers {
-            Peers::All => {}
-            Peers::Group(id) => {
-                layout.set(&group, &[Field::Source(family)], keys(family, rules.groups[&id].iter().copied()));
-                rule.push(In(vec![peer], &group));
-            }
-            Peers::Block(first, _) if Family::of(first) != family => continue,
-            Peers::Block(first, last) => rule.push(Between(peer, bytes(first), bytes(last))),
-        }
-        match *ports {
+        rule.extend(peer_set.as_deref().map(|set| In(vec![peer], set)));
+        match ports {
             Ports::All => {}
             Ports::Range(protocol, first, last) => rule.extend([
                 Is(Field::Protocol, vec![protocol as u8]),
@@ -358,6 +351,43 @@ fn add_policy(
         }
         layout.chain(chain).rule(rule.into_iter().chain([Return])).comment(&policy.name);
     }
+}
+
+/// Adds the sets of the peers that a policy allows. Returns the name of each set, or `None` for all peers,
+/// with the ports that those peers may use.
+///
+/// All `ipBlock`s with the same ports share one interval set, so a packet needs only one lookup for them.
+fn add_peer_sets(
+    layout: &mut Layout,
+    rules: &Rules,
+    family: Family,
+    policy: &Policy,
+) -> Vec<(Option<String>, Ports)> {
+    let key = Field::Source(family);
+    let mut sets = Vec::new();
+    let mut blocks_by_ports = BTreeMap::new();
+    for &(peers, ports) in &policy.allows {
+        match peers {
+            Peers::All => sets.push((None, ports)),
+            Peers::Group(group) => {
+                let name = set_name("peers", &peers, family);
+                layout.set(&name, &[key], keys(family, rules.groups[&group].iter().copied()));
+                sets.push((Some(name), ports));
+            }
+            Peers::Block(first, _) if Family::of(first) != family => {}
+            Peers::Block(first, last) => {
+                let (_, blocks) = blocks_by_ports.entry(id(&ports)).or_insert((ports, Vec::new()));
+                blocks.push((first, last));
+            }
+        }
+    }
+    for (ports, blocks) in blocks_by_ports.into_values() {
+        let boundaries = intervals::boundaries(family, blocks);
+        let name = set_name("blocks", &boundaries, family);
+        layout.interval_set(&name, key, boundaries.into_iter().map(bytes));
+        sets.push((Some(name), ports));
+    }
+    sets
 }
 
 fn set_name(kind: &str, contents: &impl std::hash::Hash, family: Family) -> String {

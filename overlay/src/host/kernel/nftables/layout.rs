@@ -75,6 +75,17 @@ impl Layout {
         self.sets.entry(name.to_owned()).or_insert_with(set);
     }
 
+    /// Adds a set of ranges, unless there is one of this name. In ascending order, the `boundaries` alternate
+    /// between the first key of a range and the first key after it. The set cannot be updated, so `name` must
+    /// change whenever the ranges do.
+    pub(crate) fn interval_set(&mut self, name: &str, key: Field, boundaries: impl Iterator<Item = Vec<u8>>) {
+        self.sets.entry(name.to_owned()).or_insert_with(|| Set {
+            key: vec![key],
+            kind: SetKind::Intervals,
+            elements: boundaries.map(|key| (key, None)).collect(),
+        });
+    }
+
     /// Adds a verdict map. `chains` pairs each key with its target chain.
     pub(crate) fn map(&mut self, name: &str, key: Field, chains: Vec<(Vec<u8>, String)>) {
         let elements = chains.into_iter().map(|(key, chain)| (key, Some(chain))).collect();
@@ -99,7 +110,11 @@ impl Layout {
             if *before != set.elements {
                 let removed = only_in(before, &set.elements).map(|it| Element { chain: None, ..it });
                 changes.push(TableChange::Remove(name, removed.collect()));
-                changes.push(TableChange::Add(name, only_in(&set.elements, before).collect()));
+                let added = only_in(&set.elements, before).enumerate().map(|(index, element)| Element {
+                    ends_interval: set.kind == SetKind::Intervals && index % 2 == 1,
+                    ..element
+                });
+                changes.push(TableChange::Add(name, added.collect()));
             }
         }
         let mut changed: Vec<_> =

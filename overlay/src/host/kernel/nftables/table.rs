@@ -44,6 +44,8 @@ pub(crate) enum SetKind {
     WithTimeouts,
     /// A verdict map whose values are chains.
     WithChains,
+    /// A set of ranges. Each is stored as its first key, and the key after its last.
+    Intervals,
 }
 
 /// An element of a set.
@@ -56,6 +58,8 @@ pub(crate) struct Element {
     pub timeout: Option<Duration>,
     /// The target chain, if the set is a verdict map.
     pub chain: Option<String>,
+    /// In a set of [`SetKind::Intervals`], whether this is the first key after a range.
+    pub ends_interval: bool,
 }
 
 /// One operation in a transaction on a table.
@@ -183,6 +187,8 @@ impl NetlinkTable {
                     SetKind::Plain => Vec::new(),
                     SetKind::WithCounters => counter(17, 0),
                     SetKind::WithTimeouts => number(3, 0x10),
+                    // `NFT_SET_INTERVAL`.
+                    SetKind::Intervals => number(3, 4),
                     // `NFT_SET_MAP` to `NFT_DATA_VERDICT`.
                     SetKind::WithChains => [number(3, 8), number(6, 0xffff_ff00)].concat(),
                 };
@@ -287,6 +293,8 @@ impl NetlinkTable {
 impl Element {
     fn encode(&self) -> Vec<u8> {
         let mut parts = vec![nested(1, &[attribute(1, &self.key)])];
+        // `NFT_SET_ELEM_INTERVAL_END`.
+        parts.extend(self.ends_interval.then(|| number(3, 1)));
         parts.extend(self.timeout.map(|timeout| attribute(4, &(timeout.as_secs() * 1000).to_be_bytes())));
         parts.extend(self.packets.map(|packets| counter(7, packets)));
         parts.extend(self.chain.as_deref().map(|chain| verdict(GOTO, Some(chain))));
