@@ -42,6 +42,7 @@ pub(super) struct Containers {
     label_search: Option<(u64, bool)>,
     /// The reporters for unparsable labels, labels that match nothing, and labels that are not enforced.
     faults: [Problems; 3],
+    misspelt_labels: Problems,
 }
 
 impl Containers {
@@ -66,6 +67,7 @@ impl Containers {
             lists: 0,
             label_search: None,
             faults,
+            misspelt_labels: Problems::new(Code::Isolation),
         }
     }
 
@@ -91,6 +93,16 @@ impl Containers {
         searched.1
             || self.inventory.entries().any(Entry::has_label)
             || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
+    }
+
+    /// Reports the local containers with a misspelt label. Such a label may be the only one in the cluster,
+    /// so call this even if no rules are needed.
+    pub(super) fn report_misspelt_labels(&mut self) {
+        let messages = match &*self.list.borrow() {
+            LocalList::Present(list) => labels::misspelt(list),
+            LocalList::Pending | LocalList::Missing => Vec::new(),
+        };
+        self.misspelt_labels.set(messages);
     }
 
     /// Returns whether the local list has changed since the last call, and a copy of it for [`Self::update`].

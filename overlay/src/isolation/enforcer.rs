@@ -171,6 +171,7 @@ impl Enforcer {
         let cluster = watcher.as_ref().map(|watcher| watcher.cluster.blocking_lock());
         let (is_wanted, is_complete) = match (&mut self.source, &cluster) {
             (Source::Containers(containers), _) => {
+                containers.report_misspelt_labels();
                 (scope.is_isolated || containers.has_labels(), containers.is_complete())
             }
             (_, Some(cluster)) if cluster.has_policies() != Some(false) => (true, cluster.is_complete()),

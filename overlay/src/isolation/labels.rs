@@ -147,3 +147,15 @@ pub(super) fn faults<'a>(local: impl Iterator<Item = &'a Entry>, inventory: &Inv
     }
     [unreadable, unmatched]
 }
+
+/// Returns a message for each container whose `weft.allow` label has a misspelt key.
+pub(super) fn misspelt(list: &List) -> Vec<String> {
+    let message = |container: &Container| {
+        let key = container.misspelt_label.as_ref()?;
+        let name = container.name.as_ref().unwrap_or(&container.id);
+        Some(format!(
+            "the label {key} of {name} has no effect: rename it to {ALLOW}, and recreate the container"
+        ))
+    };
+    list.containers.iter().filter_map(message).collect()
+}

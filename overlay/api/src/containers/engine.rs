@@ -226,6 +226,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let asks_overlayd = mounts.iter().flatten().any(is_ours);
     let id = Text::lossy(id.short());
     let name = Some(Text::lossy(name));
+    let allow = labels.remove(ALLOW).map(Into::into);
+    let misspelt_label = labels.keys().find(|key| allow.is_none() && resembles_allow(key));
     Ok(Some(Running {
         container: Container {
             id,
@@ -236,7 +238,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
             is_withdrawn: state.status == "stopping",
             is_temporary,
             asks_overlayd,
-            allow: labels.remove(ALLOW).map(Into::into),
+            allow,
+            misspelt_label: misspelt_label.map(|key| Text::lossy(key)),
             network_of,
             local,
             networks,
@@ -244,6 +247,15 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         pid: state.pid,
         stop_signal,
     }))
+}
+
+/// Returns whether a label's key was probably meant to be [`ALLOW`]. In a Compose list of labels, a colon
+/// instead of `=` makes the value part of the key.
+fn resembles_allow(key: &str) -> bool {
+    let key = key.trim().to_ascii_lowercase();
+    // Be stricter outside our own prefix, because `web.allow` may belong to another program.
+    let max_typos = if key.starts_with("weft") { 2 } else { 1 };
+    key.starts_with(ALLOW) || strsim::osa_distance(&key, ALLOW) <= max_typos
 }
 
 /// Reads the Compose labels. Any container inherits the `project` and `service` labels from an image that

@@ -201,3 +201,18 @@ fn hostile_labels_and_aliases_give_no_name_and_stay_printable() {
         .is_err()
     );
 }
+
+#[test]
+fn misspelt_allow_label_is_recorded() {
+    let is_recorded = |labels: Value| {
+        let response = modified_response(|response| response["Config"]["Labels"] = labels);
+        parse_inspect(&response, Runtime::Docker).unwrap().unwrap().container.misspelt_label.is_some()
+    };
+    for key in ["weft.alow", "weft.Allow", "weft-allow", "WEFT_ALLOW", "wfet.allow", "weft.allow: shop"] {
+        assert!(is_recorded(json!({key: "shop"})), "{key}");
+        assert!(!is_recorded(json!({key: "shop", ALLOW: "shop"})), "{key}");
+    }
+    for key in [ALLOW, "web.allow", "allow", "weft.outside-overlay", ""] {
+        assert!(!is_recorded(json!({key: "shop"})), "{key}");
+    }
+}

@@ -96,6 +96,9 @@ pub struct Container {
     /// The value of the container's [`ALLOW`] label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow: Option<Label>,
+    /// The key of a label that looks like a misspelling of [`ALLOW`], if the container lacks that label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub misspelt_label: Option<Text>,
     /// The ID or name of the container whose network namespace this container shares, as in a pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_of: Option<Text>,
@@ -281,6 +284,7 @@ impl Container {
             is_temporary: false,
             asks_overlayd: false,
             allow: None,
+            misspelt_label: None,
             network_of: None,
             local: LocalNames::default(),
             networks,
