@@ -16,7 +16,7 @@ use weft_tests::process::raise_file_limit;
 use weft_tests::raw::RawConnection;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::v2::MemberEndpoint;
-use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
 
 /// The minimum time that a member waits before it disconnects a slow client.
 const MIN_SLOW_CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -218,7 +218,7 @@ fn slow_clients_time_out_without_affecting_others() -> Result<()> {
     call.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, unfinished)).context("a stalled gRPC call")?;
     // A stream has been idle for just as long. Its next request, to watch the key `k`, may arrive in parts.
     idle.continue_call(idle_watch, &[0, 0, 0, 0, 5])?;
-    std::thread::sleep(weft_tests::wait::SILENCE);
+    std::thread::sleep(SILENCE);
     idle.continue_call(idle_watch, b"\x0a\x03\x0a\x01k")?;
     idle.wait(TIMEOUT, |frame| frame.is(h2::DATA, idle_watch)).context("a request on an idle stream")?;
     for (what, status, ended) in outcomes {

@@ -22,6 +22,7 @@ use store_client::v3::proto::etcdserverpb::watch_request::RequestUnion;
 use store_client::v3::proto::etcdserverpb::{
     LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use store_client::v3::proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use tokio::runtime::Runtime;
 use tokio::task::JoinHandle;
 use tonic::Streaming;
@@ -381,6 +382,12 @@ fn too_many_watches(fixture: &mut Fixture) -> Result<HeldConnections> {
         ensure!(answers[count - 1].cancel_reason.ends_with("cannot serve more watches"), "{bytes}");
         streams.push(watches);
     }
+    // Waiting for a lock takes a watch too. The call must fail instead of retrying in a busy loop.
+    fixture.put("lock/holder", 1)?;
+    let lock = LockRequest { name: "lock".into(), lease: 0 };
+    let status =
+        fixture.run(LockClient::new(client.channel()).lock(lock))?.err().context("the lock was taken")?;
+    ensure!(status.message().ends_with("cannot serve more watches"), "{status}");
     Ok(Box::new((client, streams)))
 }
 

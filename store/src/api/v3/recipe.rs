@@ -96,7 +96,15 @@ impl QueuedKey {
             };
             let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
             stream.create(watch);
-            while matches!(poll_fn(|cx| stream.poll_next(cx)).await.content, NotificationContent::Created) {}
+            loop {
+                match poll_fn(|cx| stream.poll_next(cx)).await.content {
+                    NotificationContent::Created => {}
+                    NotificationContent::Refused(refusal) => {
+                        return Err(GrpcStatus::new(GrpcCode::ResourceExhausted, refusal.to_string()));
+                    }
+                    _ => break,
+                }
+            }
         }
     }
 
