@@ -807,7 +807,8 @@ impl<'f> Cluster<'f> {
         let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
         let trusted = shop_policy("Ingress", &json!([{"from": [app("trusted")]}]));
         let closed = policy("lab", "closed", &json!({"podSelector": {}}));
-        for (last, is_stopped) in [(30, false), (31, true)] {
+        // `cli ping-mesh` may also use the address .62, which must not exempt a pod that has it.
+        for (last, is_stopped) in [(62, false), (31, true)] {
             self.apply(std::slice::from_ref(&trusted))?;
             self.becomes("tool job, db tool, api job", "tool db, tool api, job db, job api")?;
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;

@@ -269,9 +269,13 @@ impl Enforcer {
         let slices =
             |own: &Subnet| [0, 1, 2].map(|extra_bits| Subnet::containing(own.base(), own.len() + extra_bits));
         let probes = scope.own.iter().flat_map(slices).filter_map(|slice| probe_address(slice?));
-        let exempt = probes.chain(scope.own.iter().map(|own| own.base())).collect();
-        let rules =
-            Rules { own: scope.own.clone(), denies_unknown: scope.is_isolated, exempt, ..Rules::default() };
+        let rules = Rules {
+            own: scope.own.clone(),
+            denies_unknown: scope.is_isolated,
+            exempt: scope.own.iter().map(|own| own.base()).collect(),
+            probe_addresses: probes.collect(),
+            ..Rules::default()
+        };
         let mut scan = |is_due: bool| {
             if is_due || self.links_changed {
                 self.links_changed = true;

@@ -65,6 +65,9 @@ pub(super) struct Rules {
     pub denies_unknown: bool,
     /// The addresses that are exempt from `denies_unknown`.
     pub exempt: BTreeSet<IpAddr>,
+    /// The addresses that the probe endpoints of `cli ping-mesh` may use. Runtimes assign them to containers
+    /// too, so only their traffic on the probe port is exempt from `denies_unknown`.
+    pub probe_addresses: BTreeSet<IpAddr>,
     /// The addresses that are always blocked, because their owner may have changed.
     pub quarantined: BTreeSet<IpAddr>,
     /// The policies that guard each address in each direction, as indexes into `policies`. A connection of a

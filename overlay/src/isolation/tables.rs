@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use overlay_api::containers::allow::Ports;
+use overlay_api::wire::mesh::PORT as PROBE_PORT;
 use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_types::{Encapsulation, Family, Octets, Subnet};
 
@@ -135,7 +136,11 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsu
     for &side in rules.kind.sides() {
         add_refusals(&mut layout, rules, side);
         for is_reply in [true, false] {
-            add_guards(&mut layout, rules, View { side, is_reply });
+            let view = View { side, is_reply };
+            add_guards(&mut layout, rules, view);
+            if rules.denies_unknown {
+                add_unknown_addresses(&mut layout, rules, networks, view);
+            }
         }
     }
     layout
@@ -311,12 +316,40 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
                 is_family(family),
                 is_in(subject, *own),
                 NotIn(vec![subject], &known),
-                Goto(&closed),
+                Goto(&format!("unknown_{name}")),
             ]);
         } else {
             chain.rule([is_family(family), In(vec![subject], &named("doubted", family)), Goto(&closed)]);
         }
     }
+}
+
+/// Adds the chain for local addresses that belong to no known container. It allows only the traffic that
+/// `cli ping-mesh` exchanges with the rest of the overlay.
+fn add_unknown_addresses(layout: &mut Layout, rules: &Rules, networks: &[Subnet], view: View) {
+    let chain = format!("unknown_{}", view.name());
+    let is_probe_port = |field| Is(field, PROBE_PORT.to_be_bytes().to_vec());
+    let echo = vec![IsUdp, is_probe_port(view.port())];
+    let other_probe = match view.side {
+        Side::Egress => vec![Is(Field::Protocol, vec![Protocol::Tcp as u8]), is_probe_port(view.port())],
+        // conntrack does not see an injected echo, so the reply starts a new flow to a dynamic port.
+        Side::Ingress => {
+            let client_port = View { is_reply: !view.is_reply, ..view }.port();
+            vec![IsUdp, is_probe_port(client_port), Between(view.port(), vec![0xc0, 0], vec![0xff, 0xff])]
+        }
+    };
+    for network in networks {
+        let family = network.family();
+        let set = named("probes", family);
+        layout.set(&set, &[Field::Source(family)], keys(family, rules.probe_addresses.iter().copied()));
+        let [subject, _] = view.subject_and_peer(family);
+        let [_, server] = view.ends(family);
+        let addresses = [is_family(family), In(vec![subject], &set), is_in(server, *network)];
+        for ports in [&echo, &other_probe] {
+            layout.chain(&chain).rule([&addresses[..], ports, &[Return]].concat());
+        }
+    }
+    layout.chain(&chain).rule([Goto(&format!("closed_{}", view.side))]);
 }
 
 fn add_policy(
