@@ -371,7 +371,14 @@ pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
         .facts
         .firewall
         .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
-    ports.unwrap_or_default() + &docker.unwrap_or_default() + &dns::describe_teardown(name, &target.machine)
+    // Labels are enforced only on hosts that serve DNS.
+    let isolation = target.machine.facts.dns.is_served.then(|| {
+        format!("  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them afterwards\n")
+    });
+    isolation.unwrap_or_default()
+        + &ports.unwrap_or_default()
+        + &docker.unwrap_or_default()
+        + &dns::describe_teardown(name, &target.machine)
 }
 
 /// Formats the complete plan. Hosts with identical work share one line.

@@ -164,12 +164,10 @@ pub(crate) fn describe_rules(firewall: Firewall, rules: &[AllowRule]) -> String 
     let port = |rule: &AllowRule| if let AllowRule::Port(port) = rule { Some(*port) } else { None };
     let ports: Vec<Port> = rules.iter().filter_map(port).collect();
     let (name, network) = match firewall {
-        Firewall::Ufw => ("ufw", ports.is_empty().then_some("let the probes of `cli ping-mesh` through ufw")),
-        Firewall::Firewalld => (
-            "firewalld",
-            (ports.len() < rules.len()).then_some("put the containers' addresses into the trusted zone"),
-        ),
+        Firewall::Ufw => ("ufw", "let the probes of `cli ping-mesh` through ufw"),
+        Firewall::Firewalld => ("firewalld", "put the containers' addresses into the trusted zone"),
     };
+    let network = (ports.len() < rules.len()).then_some(network);
     let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for all sources", list(&ports)));
     ports.as_deref().into_iter().chain(network).collect::<Vec<_>>().join(", and ")
 }
