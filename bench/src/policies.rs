@@ -123,7 +123,7 @@ pub(crate) fn run(args: &PoliciesArgs) -> Result<BenchReport> {
     rows.push(row("  without the flag", peaks_mib[2..].iter().copied(), 0));
     eprintln!("measuring IP blocks");
     let block_costs = ip_block_costs(&api, &fabric, &pods, args.rounds)?;
-    let ratios = block_costs.iter().map(|[one, many]| many / one);
+    let ratios = block_costs.iter().map(|[one, many, _]| many / one);
     rows.push(row("cost of an external round trip, ratio of 1,000 IP blocks to one", ratios, 2));
     let policies = args.namespaces * APPS;
     let all_pods = args.namespaces * PODS;
@@ -277,14 +277,14 @@ fn local_pod_ms(api: &ApiServer<'_>, node: &Pod<'_>, server: &Container, last_oc
 }
 
 /// Lets the first pod reach the router through one `ipBlock`, and the second through the last of 1,000. Returns
-/// the microseconds of a round trip for both, in each round. External traffic takes the slow path, so the rules
-/// evaluate every packet.
+/// the microseconds of a round trip for both and for a pod without policies, in each round. External traffic
+/// takes the slow path, so the rules evaluate every packet.
 fn ip_block_costs(
     api: &ApiServer<'_>,
     fabric: &Fabric,
     pods: &[Container],
     rounds: u8,
-) -> Result<Vec<[f64; 2]>> {
+) -> Result<Vec<[f64; 3]>> {
     for (app, count) in [("app-0", 1), ("app-1", 1000)] {
         let others = (1..count).map(|n| format!("172.{}.{}.0/24", 16 + n / 100, n % 100 * 2));
         let cidrs = others.chain([format!("{ROUTER}/32")]);
@@ -293,7 +293,7 @@ fn ip_block_costs(
         let policy = json!({"metadata": {"name": format!("blocks-{count}")}, "spec": spec});
         api.request("POST", "/apis/networking.k8s.io/v1/namespaces/ns-0/networkpolicies", &policy)?;
     }
-    let paths = [("one", &pods[0]), ("many", &pods[1])]
+    let paths = [("one", &pods[0]), ("many", &pods[1]), ("none", &pods[2])]
         .map(|(name, pod)| (name, Path { from: &pod.ns, to: &fabric.outside, address: ROUTER.into() }));
     let measure = || {
         microseconds(paths, Exchange::RoundTrip, ClockId::CLOCK_THREAD_CPUTIME_ID, Duration::from_millis(100))

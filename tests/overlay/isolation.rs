@@ -316,7 +316,15 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     fixture.wait_cli_prints("health --strict", 1, "[label-unreadable]")?;
     reaches(&fixture.clients(B)[0].ns, fixture.db(), 5432, false)?;
     fixture.write_list(A, None)?;
-    reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)
+    reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)?;
+    check_misspelt_label_is_reported(&mut fixture)
+}
+
+fn check_misspelt_label_is_reported(fixture: &mut Fixture<'_>) -> Result<()> {
+    let containers = json!([{"id": "1", "name": "db", "runtime": "docker", "misspelt_label": "weft.alow"}]);
+    let list = List::new(serde_json::from_value(containers)?, Vec::new());
+    fixture.lists[A].as_mut().context("no writer")?.write(&list)?;
+    fixture.wait_cli_prints("health --strict", 1, "the label weft.alow of db has no effect")
 }
 
 /// Checks that a container cannot send its own encapsulated packets to a host's tunnel port.

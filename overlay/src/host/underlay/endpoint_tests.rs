@@ -203,7 +203,7 @@ fn failover_to_another_uplink_waits_for_a_lasting_failure() {
     assert_eq!(verdicts[32], "now eth1 10.78.0.12");
     // A short outage, as when a switch reboots, causes no failover.
     let verdicts =
-        follow(&EndpointFlags::default(), &[both.clone(), unplugged.clone(), unplugged.clone(), both]);
+        follow(&EndpointFlags::default(), &[first.clone(), unplugged.clone(), unplugged.clone(), both]);
     assert_eq!(verdicts[3], "good");
     // There is no failover without another uplink, or if the flags exclude it.
     let only = HostInterfaces { carrier: [2].into(), ..first.clone() };
