@@ -37,7 +37,7 @@ pub mod leases {
     /// Leases a subnet as a starting overlayd does, for a host that does not exist.
     ///
     /// # Errors
-    /// When no lease can be acquired.
+    /// Fails if no lease can be acquired.
     pub async fn acquire(
         registry: &Registry,
         config: &Config,

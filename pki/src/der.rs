@@ -98,7 +98,7 @@ fn split(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
 /// Encodes a DER element (tag, length, value) whose content is the concatenation of `parts`.
 ///
 /// # Panics
-/// When the content reaches 64 KiB. The largest key, RSA 8192, has less than 5 KiB.
+/// Panics if the content reaches 64 KiB. The largest key, RSA 8192, has less than 5 KiB.
 fn tlv(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let length: usize = parts.iter().map(|p| p.len()).sum();
     let length = u16::try_from(length).expect("a private key is far smaller than 64 KiB");

@@ -261,7 +261,7 @@ impl KeySpec {
     /// written as 0 or 256.
     ///
     /// # Errors
-    /// [`Problem::KeyAlgorithm`] or [`Problem::KeySize`].
+    /// Returns [`Problem::KeyAlgorithm`] or [`Problem::KeySize`].
     pub fn new(algorithm: &str, size: u64) -> Result<Self, Problem> {
         let size_error = |algorithm, sizes| Problem::KeySize { algorithm, size, sizes };
         Ok(match (algorithm, size) {

@@ -134,7 +134,7 @@ impl Authority {
     /// Returns a DER-encoded CRL that lists `serials` and is valid for `validity`.
     ///
     /// # Errors
-    /// [`RevokeError::Sign`].
+    /// Returns [`RevokeError::Sign`].
     pub fn revoke_serials(
         &self,
         serials: &SerialList,

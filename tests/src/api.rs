@@ -66,7 +66,7 @@ impl Api {
     /// that a read has failed.
     ///
     /// # Errors
-    /// When a conclusive reply is malformed or contradicts itself.
+    /// Fails if a conclusive reply is malformed or contradicts itself.
     pub fn outcome(self, request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
         match self {
             Self::V2 => history::outcome(request, reply),
@@ -77,7 +77,7 @@ impl Api {
     /// Returns the index or revision that this member has applied.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no answer.
     pub fn applied_index(self, endpoint: &MemberEndpoint<'_>) -> Result<u64> {
         match self {
             Self::V2 => {
@@ -95,7 +95,7 @@ impl Api {
     /// Lists the keys in `directory` with a quorum read, and checks that a local read returns the same.
     ///
     /// # Errors
-    /// When there is no answer, or the two differ.
+    /// Fails if there is no answer, or the two differ.
     pub fn listing(
         self,
         endpoint: &MemberEndpoint<'_>,

@@ -139,7 +139,7 @@ impl<'f> Application<'f> {
     /// Boots the fabric's three hosts, with the images and Compose.
     ///
     /// # Errors
-    /// When a machine does not come up.
+    /// Fails if a machine does not come up.
     pub fn new(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
         let operator = Operator::new(fabric)?;
         let disks = host_disks(&operator, &["debian-docker"; 3])?;
@@ -185,7 +185,7 @@ impl<'f> Application<'f> {
     /// Runs shell commands as the operator, and stops at the first failure.
     ///
     /// # Errors
-    /// When the commands time out.
+    /// Fails if the commands time out.
     pub fn run(&self, lines: &str) -> Result<Output> {
         let path = programs::directory()?.display();
         // Group the lines into one command, or `ssh` would consume the following lines from stdin.
@@ -195,7 +195,7 @@ impl<'f> Application<'f> {
     /// Returns the machine at this index.
     ///
     /// # Errors
-    /// When it is off.
+    /// Fails if it is off.
     pub fn machine(&self, index: usize) -> Result<&Machine> {
         self.machines[index].as_ref().context("the machine is off")
     }
@@ -203,7 +203,7 @@ impl<'f> Application<'f> {
     /// Creates a Weft cluster, and starts both projects with the documented commands.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub fn start_on_weft(&self) -> Result<()> {
         let [_install, up] = block("README.md#three-hosts", 0)?.commands()?;
         self.run(&format!("{up} --yes"))?.ok()?;
@@ -213,7 +213,7 @@ impl<'f> Application<'f> {
     /// Starts both projects on a cluster.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub fn start_projects(&self) -> Result<()> {
         self.run("scp -r blog root@web2:")?.ok()?;
         let blog = block("docs/guides/compose.md#compose-podman-and-the-weft-network", 0)?;
@@ -224,7 +224,7 @@ impl<'f> Application<'f> {
     /// Starts only the application.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub fn start_shop(&self) -> Result<()> {
         let convert = block("docs/start/application.md#deploying-across-the-hosts", 0)?;
         let start = block("docs/start/application.md#deploying-across-the-hosts", 1)?
@@ -238,7 +238,7 @@ impl<'f> Application<'f> {
     /// Creates a Docker swarm, and starts the application on it.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub fn start_on_swarm(&mut self) -> Result<()> {
         let service = "docker service create --quiet --no-resolve-image --endpoint-mode dnsrr --mode global";
         let script = format!(
@@ -261,7 +261,7 @@ impl<'f> Application<'f> {
     /// Waits until DNS returns both replicas in the nginx container.
     ///
     /// # Errors
-    /// When the wait times out.
+    /// Fails if the wait times out.
     pub fn wait_for_both_replicas(&self) -> Result<()> {
         wait_for("two replicas", LONG, || {
             let lookup = "docker exec $(docker ps --quiet --filter name=proxy) busybox nslookup -type=a web.shop. 127.0.0.11";
@@ -274,7 +274,7 @@ impl<'f> Application<'f> {
     /// Replaces both replicas, one after the other.
     ///
     /// # Errors
-    /// When a command fails.
+    /// Fails if a command fails.
     pub fn redeploy(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
         let weft = block("docs/start/application.md#performing-a-rolling-update", 0)?
@@ -287,7 +287,7 @@ impl<'f> Application<'f> {
     /// Shuts a machine down cleanly.
     ///
     /// # Errors
-    /// When it does not power off in time.
+    /// Fails if it does not power off in time.
     pub fn shut_down(&mut self, index: usize) -> Result<()> {
         self.machines[index].take().context("the machine is off")?.power_off()?;
         self.fabric.set_cable(index, false)
@@ -297,7 +297,7 @@ impl<'f> Application<'f> {
     /// machine.
     ///
     /// # Errors
-    /// When `ip` fails.
+    /// Fails if `ip` fails.
     pub fn cut_power(&mut self, index: usize) -> Result<()> {
         self.fabric.set_cable(index, false)?;
         self.machines[index] = None;
@@ -307,7 +307,7 @@ impl<'f> Application<'f> {
     /// Boots a machine that is off.
     ///
     /// # Errors
-    /// When it does not come up.
+    /// Fails if it does not come up.
     pub fn boot(&mut self, index: usize) -> Result<()> {
         let network = &self.fabric.hosts[index].ns;
         let plug_in = || self.fabric.set_cable(index, true);
@@ -318,7 +318,7 @@ impl<'f> Application<'f> {
     /// Sends ten requests a second, from before the event until they succeed again.
     ///
     /// # Errors
-    /// When the event fails, or requests keep failing.
+    /// Fails if the event fails, or requests keep failing.
     pub fn under_load(&mut self, event: impl FnOnce(&mut Self) -> Result<()>) -> Result<Outcome> {
         // The start time of each request, and its result once it has finished.
         let requests: Mutex<Vec<(Instant, Option<RequestResult>)>> = Mutex::default();

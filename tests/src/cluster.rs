@@ -36,7 +36,7 @@ impl Server {
     /// Returns the path of the binary.
     ///
     /// # Errors
-    /// When it is missing.
+    /// Fails if it is missing.
     pub fn program(self) -> Result<PathBuf> {
         match self {
             Self::Weft => programs::ours("store"),
@@ -82,7 +82,7 @@ impl<'f> Cluster<'f> {
     /// guide. `certs` holds `ca.pem`, `server.pem` and `server-key.pem`. Nothing is started yet.
     ///
     /// # Errors
-    /// When the program is missing.
+    /// Fails if the program is missing.
     pub fn on_fabric(fabric: &'f Fabric, server: Server, certs: &Path) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let names: Vec<String> = (1..=fabric.hosts.len()).map(|n| format!("etcd{n:02}")).collect();
@@ -118,7 +118,7 @@ impl<'f> Cluster<'f> {
     /// Configures one plaintext member at `address`, port 2379, inside a namespace. Nothing is started yet.
     ///
     /// # Errors
-    /// When the program is missing.
+    /// Fails if the program is missing.
     pub fn single(ns: &'f Namespace, server: Server, address: impl ToString + Copy) -> Result<Self> {
         Self::in_namespace(ns, server, address, 1)
     }
@@ -127,7 +127,7 @@ impl<'f> Cluster<'f> {
     /// Nothing is started yet. A link-local address needs a zone, as in `fe80::1%eth0`.
     ///
     /// # Errors
-    /// When the program is missing, or there is no such interface.
+    /// Fails if the program is missing, or there is no such interface.
     pub fn in_namespace(
         ns: &'f Namespace,
         server: Server,
@@ -156,7 +156,7 @@ impl<'f> Cluster<'f> {
     /// Configures `size` plaintext members on free loopback ports. Nothing is started yet.
     ///
     /// # Errors
-    /// When the program is missing or no port is free.
+    /// Fails if the program is missing or no port is free.
     pub fn on_loopback(server: Server, size: usize) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let addresses = ports::free_list(2 * size)?;
@@ -215,7 +215,7 @@ impl<'f> Cluster<'f> {
     /// Starts all members and waits until each serves and agrees on a leader.
     ///
     /// # Errors
-    /// When a member exits or does not become healthy in time. The error includes the end of its log.
+    /// Fails if a member exits or does not become healthy in time. The error includes the end of its log.
     pub fn start(&mut self) -> Result<()> {
         for member in &mut self.members {
             member.start()?;
@@ -248,7 +248,7 @@ impl<'f> Cluster<'f> {
     /// Transfers the leadership from the current leader of the members at `indexes` to the member `to`.
     ///
     /// # Errors
-    /// When `to` does not become leader in time.
+    /// Fails if `to` does not become leader in time.
     pub fn move_leader(&self, to: usize, indexes: &[usize]) -> Result<()> {
         wait_for(&format!("{} to lead", self.members[to].name), TIMEOUT, || {
             let status = self.members[to].endpoint().send(&post("/v3/maintenance/status", "{}"))?.json()?;
@@ -278,7 +278,7 @@ impl<'f> Cluster<'f> {
     /// Waits until the running members at `indexes` agree on a leader, and returns its index.
     ///
     /// # Errors
-    /// When they do not agree in time.
+    /// Fails if they do not agree in time.
     pub fn wait_leader(&self, indexes: &[usize]) -> Result<usize> {
         wait_for("agreement on a leader", TIMEOUT, || {
             let mut leader_names = Vec::new();
@@ -367,7 +367,7 @@ impl<'f> Member<'f> {
     /// Replaces the value of a flag that is already there.
     ///
     /// # Errors
-    /// When it is not there.
+    /// Fails if it is not there.
     pub fn set_flag(&mut self, name: &str, value: &str) -> Result<()> {
         let prefix = format!("--{name}=");
         let arg = self.args.iter_mut().find(|a| a.starts_with(&prefix)).context(prefix.clone())?;
@@ -388,7 +388,7 @@ impl<'f> Member<'f> {
     /// Starts the process with its existing data directory.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start(&mut self) -> Result<()> {
         // prlimit execs the program, so the child's pid is the program's.
         let executable =
@@ -411,7 +411,7 @@ impl<'f> Member<'f> {
     /// Simulates a lost disk by removing the data directory. The member must be stopped.
     ///
     /// # Errors
-    /// When it cannot be removed.
+    /// Fails if it cannot be removed.
     pub fn lose_disk(&self) -> Result<()> {
         std::fs::remove_dir_all(&self.data_dir)
             .with_context(|| format!("removing {}", self.data_dir.display()))
@@ -420,7 +420,7 @@ impl<'f> Member<'f> {
     /// Returns the running process.
     ///
     /// # Errors
-    /// When it was not started or was killed.
+    /// Fails if it was not started or was killed.
     pub fn process(&mut self) -> Result<&mut Process> {
         let name = &self.name;
         self.process.as_mut().ok_or_else(|| anyhow!("{name} is not started"))
@@ -429,7 +429,7 @@ impl<'f> Member<'f> {
     /// Kills the member with SIGKILL.
     ///
     /// # Errors
-    /// When the member is not running.
+    /// Fails if the member is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.process = None;
@@ -439,7 +439,7 @@ impl<'f> Member<'f> {
     /// Waits until the member reports that it is healthy.
     ///
     /// # Errors
-    /// When it exits or does not become healthy in time. The error includes the end of its log.
+    /// Fails if it exits or does not become healthy in time. The error includes the end of its log.
     pub fn wait_healthy(&mut self, timeout: Duration) -> Result<()> {
         let endpoint = MemberEndpoint { ns: self.ns, address: self.plaintext_address };
         self.process()?.wait_until("the member to become healthy", timeout, |_| endpoint.healthy())
@@ -448,7 +448,7 @@ impl<'f> Member<'f> {
     /// Copies the member's log into `directory`.
     ///
     /// # Errors
-    /// When it cannot be copied.
+    /// Fails if it cannot be copied.
     pub fn save_log(&self, directory: &Path) -> Result<()> {
         std::fs::copy(&self.log, directory.join(format!("{}.log", self.name)))
             .with_context(|| format!("copying {}", self.log.display()))?;
@@ -464,7 +464,7 @@ impl<'f> Member<'f> {
 /// Waits until this member has noticed that it lost the connection to a peer.
 ///
 /// # Errors
-/// When the wait times out.
+/// Fails if the wait times out.
 pub fn wait_peer_disconnected(member: &MemberEndpoint<'_>) -> Result<()> {
     wait_for("the member to report a disconnected peer", TIMEOUT, || {
         let metrics = member.get("/metrics")?.text();
@@ -477,7 +477,7 @@ pub fn wait_peer_disconnected(member: &MemberEndpoint<'_>) -> Result<()> {
 /// Offsets a command's wall clock by `ahead_s` seconds, which may be negative.
 ///
 /// # Errors
-/// When `faketime` is not installed.
+/// Fails if `faketime` is not installed.
 pub fn set_clock(command: &mut Command, ahead_s: i64) -> Result<()> {
     command.envs(fake_clock(format!("{ahead_s:+}s"))?);
     Ok(())

@@ -43,7 +43,7 @@ impl DemoFixture {
     /// Records the machine's state. The demo will run as the test's user.
     ///
     /// # Errors
-    /// When `/proc` cannot be read, or a directory cannot be created.
+    /// Fails if `/proc` cannot be read, or a directory cannot be created.
     pub fn new() -> Result<Self> {
         // All programs that create named namespaces share this directory, so none of them removes it.
         fs::create_dir_all("/run/netns")?;
@@ -60,7 +60,7 @@ impl DemoFixture {
     /// Like [`DemoFixture::new`], but the demo runs as [`NOBODY`].
     ///
     /// # Errors
-    /// When not root, or the programs cannot be copied.
+    /// Fails if not root, or the programs cannot be copied.
     pub fn for_nobody() -> Result<Self> {
         programs::require_root()?;
         let mut fixture = Self::new()?;
@@ -92,7 +92,7 @@ impl DemoFixture {
     /// Builds the command `cli ARGS` for the demo's user.
     ///
     /// # Errors
-    /// When `cli` is not there.
+    /// Fails if `cli` is not there.
     pub fn cli(&self, args: &[&str]) -> Result<Command> {
         let program = match &self.copies {
             Some(copies) => copies.path().join("cli"),
@@ -106,7 +106,7 @@ impl DemoFixture {
     /// Starts `cli demo`. The log is written outside the directories that are checked for leftovers.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start(&self) -> Result<Process> {
         self.start_with(&[])
     }
@@ -114,7 +114,7 @@ impl DemoFixture {
     /// Starts `cli demo` with additional options.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start_with(&self, options: &[&str]) -> Result<Process> {
         let args = [&["demo"], options].concat();
         Process::spawn("cli demo", self.cli(&args)?, &self.tmp.path().with_extension("log"))
@@ -123,7 +123,7 @@ impl DemoFixture {
     /// Runs `cli demo --keep`.
     ///
     /// # Errors
-    /// When it fails. The error includes its output.
+    /// Fails if it fails. The error includes its output.
     pub fn keep(&self) -> Result<KeptDemo<'_>> {
         let out = command::run_with(&mut self.cli(&["demo", "--keep"])?, b"", TIMEOUT)?;
         let stdout = out.ok()?.to_owned();
@@ -156,7 +156,7 @@ impl DemoFixture {
     /// exits.
     ///
     /// # Errors
-    /// When there is no inner process, or it does not exit in time.
+    /// Fails if there is no inner process, or it does not exit in time.
     pub fn kill_inner_process(&self) -> Result<()> {
         let all = self.processes();
         let inner = all.iter().find(|(_, line)| line.contains(INNER_PROCESS));
@@ -174,7 +174,7 @@ impl DemoFixture {
     /// Waits until no process, file, namespace, device or mount of the demo remains.
     ///
     /// # Errors
-    /// When something remains. The error lists it.
+    /// Fails if something remains. The error lists it.
     pub fn check_no_leftovers(&self) -> Result<()> {
         // Other tests' namespaces may come and go meanwhile; they are known by their names.
         let foreign = |name: &String| name.contains("weft-t") || name.starts_with("weft-ov");
@@ -216,7 +216,7 @@ impl KeptDemo<'_> {
     /// Checks that all processes of the demo cluster are running.
     ///
     /// # Errors
-    /// When one is missing, or there are too many.
+    /// Fails if one is missing, or there are too many.
     pub fn check_running(&self) -> Result<()> {
         // Between fork and exec, a process that spawns another briefly appears twice.
         wait_for("every program to run", TIMEOUT, || {
@@ -235,7 +235,7 @@ impl KeptDemo<'_> {
     /// Runs each command that the demo suggests under "Look around:", and checks its output.
     ///
     /// # Errors
-    /// When a line is missing, fails or shows something else.
+    /// Fails if a line is missing, fails or shows something else.
     pub fn run_suggested_commands(&self) -> Result<()> {
         let mut seen = Vec::new();
         for line in self.printed("Look around:")? {
@@ -262,7 +262,7 @@ impl KeptDemo<'_> {
     /// Returns the target address of the suggested `ping` command.
     ///
     /// # Errors
-    /// When there is no such line.
+    /// Fails if there is no such line.
     pub fn ping_target(&self) -> Result<&str> {
         let lines = self.printed("Look around:")?;
         lines.into_iter().find_map(|line| Some(line.split_once(" ping ")?.1)).context("no ping was printed")
@@ -271,7 +271,7 @@ impl KeptDemo<'_> {
     /// Runs the teardown command that the demo printed.
     ///
     /// # Errors
-    /// When none was printed or it cannot be run. The caller must check its exit status.
+    /// Fails if none was printed or it cannot be run. The caller must check its exit status.
     pub fn take_down(&mut self) -> Result<Output> {
         let line = self.printed("Take it down:")?.join("\n");
         self.down = true;
@@ -289,7 +289,7 @@ impl KeptDemo<'_> {
     /// Runs a printed line in a shell, as its user would.
     ///
     /// # Errors
-    /// When the command times out.
+    /// Fails if the command times out.
     pub fn run_in_shell(&self, line: &str) -> Result<Output> {
         let mut shell = self.fixture.command("/bin/sh");
         shell.args(["-c", line]).env("PATH", "/usr/bin:/bin:/usr/sbin:/sbin");

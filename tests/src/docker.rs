@@ -32,7 +32,7 @@ impl Dockerd {
     /// the file that `docker-opts` wrote, and waits until dockerd responds.
     ///
     /// # Errors
-    /// When docker is missing or does not come up in time.
+    /// Fails if docker is missing or does not come up in time.
     pub fn start(installation: &Installation<'_>, log: &Path) -> Result<Self> {
         let inner = installation.unit_command(DOCKER_UNIT, "ExecStart")?;
         let mut command = Command::new(programs::tool("unshare")?);
@@ -60,7 +60,7 @@ impl Dockerd {
     /// Runs `docker ARGS`, and returns its output without the trailing newline.
     ///
     /// # Errors
-    /// When the command fails. The error includes its output and dockerd's log.
+    /// Fails if the command fails. The error includes its output and dockerd's log.
     pub fn docker(&self, args: &[&str]) -> Result<String> {
         let out = self.docker_with(args, b"")?;
         Ok(out.ok().with_context(|| self.process.log_tail())?.trim_end().to_owned())
@@ -74,7 +74,7 @@ impl Dockerd {
     /// Builds [`IMAGE`] from Debian's static busybox.
     ///
     /// # Errors
-    /// When `busybox-static` is missing (or a dynamic busybox is installed), or the import fails.
+    /// Fails if `busybox-static` is missing (or a dynamic busybox is installed), or the import fails.
     pub fn import_busybox(&self) -> Result<()> {
         let root = tempfile::tempdir()?;
         let bin = root.path().join("bin");
@@ -95,7 +95,7 @@ impl Dockerd {
     /// Starts a container that idles; returns its address.
     ///
     /// # Errors
-    /// When it does not start.
+    /// Fails if it does not start.
     pub fn run_idle(&self, name: &str) -> Result<std::net::Ipv4Addr> {
         self.docker(&["run", "-d", "--name", name, IMAGE, "sleep", &LONG.as_secs().to_string()])?;
         let format = "{{.NetworkSettings.IPAddress}}";
@@ -106,7 +106,7 @@ impl Dockerd {
     /// Runs `docker exec CONTAINER ARGS`, and returns its output.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if it fails.
     pub fn exec(&self, container: &str, args: &[&str]) -> Result<String> {
         self.docker(&[&["exec", container], args].concat())
     }
@@ -114,7 +114,7 @@ impl Dockerd {
     /// Opens the network namespace of a container, for `setns`.
     ///
     /// # Errors
-    /// When the container is not running.
+    /// Fails if the container is not running.
     pub fn network_namespace(&self, container: &str) -> Result<std::fs::File> {
         let init = self.init.context("dockerd has no process")?;
         let pid = self.docker(&["inspect", "-f", "{{.State.Pid}}", container])?;
@@ -124,7 +124,7 @@ impl Dockerd {
     /// Returns dockerd's command line, as `ps` would show it.
     ///
     /// # Errors
-    /// When dockerd has exited.
+    /// Fails if dockerd has exited.
     pub fn command_line(&self) -> Result<String> {
         let init = self.init.context("dockerd has no process")?;
         let line = std::fs::read(format!("/proc/{init}/cmdline"))?;

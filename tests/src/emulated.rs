@@ -43,7 +43,7 @@ const WAIT_FOR: &str = r#"wait_for() {
 /// segment, checksum, verify and coalesce packets.
 ///
 /// # Errors
-/// When the kernel cannot be downloaded, or the machine does not power off in time.
+/// Fails if the kernel cannot be downloaded, or the machine does not power off in time.
 pub fn run(script: &str, files: &[(&str, &str)]) -> Result<String> {
     let kernel = prepared::directory("debian-kernel")?;
     let dir = tempfile::tempdir()?;

@@ -14,7 +14,7 @@ use crate::{command, programs};
 /// long enough for a stalling store.
 ///
 /// # Errors
-/// When it is not installed.
+/// Fails if it is not installed.
 pub fn etcdctl_command(ns: Option<&Namespace>, api: &str) -> Result<Command> {
     let program = programs::tool("etcdctl")?;
     let mut command = match ns {
@@ -53,7 +53,7 @@ impl<'a> Etcdctl<'a> {
     /// Builds a command without starting it.
     ///
     /// # Errors
-    /// When `etcdctl` is not installed.
+    /// Fails if `etcdctl` is not installed.
     pub fn command(&self, args: &[&str]) -> Result<Command> {
         let mut command = etcdctl_command(self.namespace, "3")?;
         if !self.endpoints.is_empty() {
@@ -66,7 +66,7 @@ impl<'a> Etcdctl<'a> {
     /// Runs a command, and returns its standard output.
     ///
     /// # Errors
-    /// When the command fails or times out.
+    /// Fails if the command fails or times out.
     pub fn run(&self, args: &[&str]) -> Result<String> {
         self.run_with_input(args, &[])
     }
@@ -74,7 +74,7 @@ impl<'a> Etcdctl<'a> {
     /// Runs a command with this standard input, and returns its standard output.
     ///
     /// # Errors
-    /// When the command fails or times out.
+    /// Fails if the command fails or times out.
     pub fn run_with_input(&self, args: &[&str], input: &[u8]) -> Result<String> {
         let output = command::run_with(&mut self.command(args)?, input, TIMEOUT)?;
         Ok(output.ok()?.to_owned())

@@ -104,7 +104,7 @@ impl Fabric {
     /// Builds the underlay with one host per address, MTU 1500.
     ///
     /// # Errors
-    /// When not root, or a device cannot be created.
+    /// Fails if not root, or a device cannot be created.
     pub fn new(addresses: &[Ipv4Addr]) -> Result<Self> {
         Self::with_mtu(addresses, 1500)
     }
@@ -148,7 +148,7 @@ impl Fabric {
     /// `fd99::1`.
     ///
     /// # Errors
-    /// When `ip` fails or forwarding cannot be turned on.
+    /// Fails if `ip` fails or forwarding cannot be turned on.
     pub fn add_ipv6(&self) -> Result<()> {
         self.outside.ip("address add fd99::1/64 dev br0")?;
         for host in &self.hosts {
@@ -162,7 +162,7 @@ impl Fabric {
     /// Applies `ethtool -K FEATURES` to both ends of each host's veth pair.
     ///
     /// # Errors
-    /// When ethtool fails.
+    /// Fails if ethtool fails.
     pub fn set_offloads(&self, features: &str) -> Result<()> {
         for host in &self.hosts {
             host.ns.run("ethtool", &format!("-K eth0 {features}"))?.ok()?;
@@ -174,7 +174,7 @@ impl Fabric {
     /// Plugs in or unplugs the host's cable. While it is unplugged, packets are silently lost.
     ///
     /// # Errors
-    /// When `ip` fails.
+    /// Fails if `ip` fails.
     pub fn set_cable(&self, host: usize, plugged: bool) -> Result<()> {
         let state = if plugged { "up" } else { "down" };
         self.outside.ip(&format!("link set {} {state}", self.hosts[host].port))?;
@@ -189,7 +189,7 @@ impl Fabric {
     /// Drops all packets between the hosts of each pair, in both directions.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub fn partition(&self, pairs: &[(usize, usize)]) -> Result<()> {
         self.drop_one_way(&pairs.iter().flat_map(|&(a, b)| [(a, b), (b, a)]).collect::<Vec<_>>())
     }
@@ -197,7 +197,7 @@ impl Fabric {
     /// Drops the packets from the first to the second host of each pair.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub fn drop_one_way(&self, pairs: &[(usize, usize)]) -> Result<()> {
         let table = Self::TABLE;
         for &(from, to) in pairs {
@@ -214,7 +214,7 @@ impl Fabric {
     /// Lets all packets through again.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub fn heal_partitions(&self) -> Result<()> {
         // Some versions of nft lack `destroy`. Creating the table first ensures that `delete` succeeds.
         let rules = format!("table {0} {{}}\ndelete table {0}\n", Self::TABLE);
@@ -227,7 +227,7 @@ impl Host {
     /// bridged traffic.
     ///
     /// # Errors
-    /// When the kernel lacks `br_netfilter`, or the rules are refused.
+    /// Fails if the kernel lacks `br_netfilter`, or the rules are refused.
     pub fn add_docker_rules(&self) -> Result<()> {
         if !Path::new("/proc/sys/net/bridge").exists() {
             self.ns.run("modprobe", "br_netfilter")?.ok()?;
@@ -242,7 +242,7 @@ impl Host {
     /// Creates `docker0` with the first address of the subnet, as dockerd does with `--bip` and `--mtu`.
     ///
     /// # Errors
-    /// When `ip` fails or forwarding cannot be turned on.
+    /// Fails if `ip` fails or forwarding cannot be turned on.
     pub fn add_docker0(&self, bip: &str, mtu: u32) -> Result<()> {
         self.ns.ip(&format!("link add docker0 mtu {mtu} type bridge forward_delay 0"))?;
         self.ns.ip(&format!("address add {bip} broadcast + dev docker0"))?;
@@ -253,7 +253,7 @@ impl Host {
     /// Attaches a container to `docker0` (see [`Self::add_docker0`]) at the address after the bridge's.
     ///
     /// # Errors
-    /// When `ip` fails or `bip` is not `a.b.c.d/len`.
+    /// Fails if `ip` fails or `bip` is not `a.b.c.d/len`.
     pub fn add_container(&self, label: &str, bip: &str, mtu: u32) -> Result<Container> {
         let gateway: Ipv4Addr = bip.split('/').next().unwrap_or_default().parse()?;
         self.add_container_at(label, bip, mtu, Ipv4Addr::from(u32::from(gateway) + 1))
@@ -285,7 +285,7 @@ impl Host {
     /// Attaches another container like `first`, at the next IPv4 and IPv6 address.
     ///
     /// # Errors
-    /// When `ip` fails.
+    /// Fails if `ip` fails.
     pub fn add_neighbour(&self, first: &Container) -> Result<Container> {
         self.add_neighbour_at(first, 1)
     }
@@ -293,7 +293,7 @@ impl Host {
     /// Attaches another container like `first`, at the addresses of `first` plus `offset`.
     ///
     /// # Errors
-    /// When `ip` fails.
+    /// Fails if `ip` fails.
     pub fn add_neighbour_at(&self, first: &Container, offset: u8) -> Result<Container> {
         let bridge: Value = serde_json::from_str(&self.ns.ip("-j link show docker0")?)?;
         // Pin the bridge's MAC address, or the bridge would adopt the new port's address if that is lower.
@@ -318,7 +318,7 @@ impl Host {
     /// Gives `docker0` this IPv6 address, and its container the next one.
     ///
     /// # Errors
-    /// When `ip` fails or `bip` is not `address/len`.
+    /// Fails if `ip` fails or `bip` is not `address/len`.
     pub fn add_ipv6(&self, container: &mut Container, bip: &str) -> Result<()> {
         let (gateway, length) =
             bip.split_once('/').with_context(|| format!("{bip} is not in CIDR notation"))?;
@@ -335,7 +335,7 @@ impl Host {
 /// Use this in polling loops, and for paths that must be blocked.
 ///
 /// # Errors
-/// When a packet is lost. The error includes the output of `ping`.
+/// Fails if a packet is lost. The error includes the output of `ping`.
 pub fn ping(from: &Namespace, to: impl Into<IpAddr>, payload_bytes: u32) -> Result<()> {
     ping_within(from, to.into(), payload_bytes, ONE_TRY.as_secs())
 }
@@ -369,7 +369,7 @@ fn ping_within(from: &Namespace, to: IpAddr, payload_bytes: u32, seconds: u64) -
 /// Pings `to` until the process is dropped, so that a capture has packets however late it begins.
 ///
 /// # Errors
-/// When `ping` cannot be started.
+/// Fails if `ping` cannot be started.
 pub fn keep_pinging(from: &Namespace, to: impl Into<IpAddr>) -> Result<Process> {
     let mut command = from.command(programs::tool("ping")?)?;
     command.args(["-n", "-q", "-i", "0.05"]).arg(to.into().to_string());
@@ -380,7 +380,7 @@ pub fn keep_pinging(from: &Namespace, to: impl Into<IpAddr>) -> Result<Process> 
 /// Returns the source address that the server saw.
 ///
 /// # Errors
-/// When the connection or the transfer fails, or stalls for [`SOON`].
+/// Fails if the connection or the transfer fails, or stalls for [`SOON`].
 pub fn tcp_exchange(client: &Namespace, server: &Namespace, address: Ipv4Addr) -> Result<IpAddr> {
     exchange_within(client, server, address, SOON)
 }

@@ -25,7 +25,7 @@ pub fn in_a_second() -> Instant {
 /// Runs `traffic`, and repeats it at a low rate until [`in_a_second`].
 ///
 /// # Errors
-/// When it fails.
+/// Fails if it fails.
 pub fn for_a_second(mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
     let end = in_a_second();
     loop {
@@ -81,7 +81,7 @@ impl HostDirection<'_> {
 /// Returns the fast path's section of the host's status.
 ///
 /// # Errors
-/// When the daemon does not answer, or has no fast path.
+/// Fails if the daemon does not answer, or has no fast path.
 pub fn status(node: &Node<'_>) -> Result<Value> {
     let status = node.datapath_status()?;
     status.get("shortcut").cloned().with_context(|| format!("no fast path in {status}"))
@@ -90,7 +90,7 @@ pub fn status(node: &Node<'_>) -> Result<Value> {
 /// Waits until the status lists the port in `list`, which is `ports` or `shaped_ports`.
 ///
 /// # Errors
-/// When the wait times out.
+/// Fails if the wait times out.
 pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     wait_for(&format!("{port} to be listed in {list}"), SOON, || {
         let status = status(node)?;
@@ -103,7 +103,7 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
 /// bypass.
 ///
 /// # Errors
-/// When the wait times out.
+/// Fails if the wait times out.
 pub fn wait_blocker_reported(node: &Node<'_>, what: &str) -> Result<()> {
     wait_for(&format!("the status to name {what}"), SOON, || {
         let status = status(node)?;
@@ -118,7 +118,7 @@ pub fn wait_blocker_reported(node: &Node<'_>, what: &str) -> Result<()> {
 /// Returns, for each direction, how many packets took the fast path and the slow path while `traffic` ran.
 ///
 /// # Errors
-/// When it fails, or a daemon does not answer.
+/// Fails if it fails, or a daemon does not answer.
 pub fn counts_during(
     directions: &[HostDirection<'_>],
     traffic: impl FnOnce() -> Result<()>,
@@ -134,7 +134,7 @@ pub fn counts_during(
 /// Repeats `traffic` until more than 80% of its packets take the fast path in each direction.
 ///
 /// # Errors
-/// When the wait times out, or immediately when `traffic` fails.
+/// Fails if the wait times out, or immediately when `traffic` fails.
 pub fn wait_taken(directions: &[HostDirection<'_>], mut traffic: impl FnMut() -> Result<()>) -> Result<()> {
     wait_for("packets to take the fast path", SOON, || {
         let counts = match counts_during(directions, &mut traffic) {
@@ -155,7 +155,7 @@ pub fn wait_taken(directions: &[HostDirection<'_>], mut traffic: impl FnMut() ->
 /// least [`SAMPLE_SIZE`] packets.
 ///
 /// # Errors
-/// When one does, or `traffic` fails.
+/// Fails if one does, or `traffic` fails.
 pub fn check_not_taken(directions: &[HostDirection<'_>], traffic: impl FnOnce() -> Result<()>) -> Result<()> {
     for (direction, counts) in directions.iter().zip(counts_during(directions, traffic)?) {
         // Allow a few packets, because the probes that overlayd sends after a rule change may take the fast
@@ -168,7 +168,7 @@ pub fn check_not_taken(directions: &[HostDirection<'_>], traffic: impl FnOnce() 
 /// Returns whether a device has a tc eBPF program, attached as a filter or with TCX.
 ///
 /// # Errors
-/// When there is no such device.
+/// Fails if there is no such device.
 pub fn has_programs(ns: &Namespace, device: &str) -> Result<bool> {
     let mut found = tcx_programs(ns, device)?.is_some_and(|count| count > 0);
     for side in ["ingress", "egress"] {
@@ -180,7 +180,7 @@ pub fn has_programs(ns: &Namespace, device: &str) -> Result<bool> {
 /// Returns the number of TCX programs on a device, which `tc` does not show. Returns `None` before Linux 6.6.
 ///
 /// # Errors
-/// When there is no such device.
+/// Fails if there is no such device.
 pub fn tcx_programs(ns: &Namespace, device: &str) -> Result<Option<u32>> {
     const PROG_QUERY: libc::c_long = 16;
     /// The attach types `BPF_TCX_INGRESS` and `BPF_TCX_EGRESS`.

@@ -80,7 +80,7 @@ impl FaultInjector<'_, '_> {
     /// the fault. Returns when all members are healthy again.
     ///
     /// # Errors
-    /// When a remaining quorum elects no leader, or a member does not recover.
+    /// Fails if a remaining quorum elects no leader, or a member does not recover.
     pub fn inject(
         &mut self,
         fault: InjectedFault,
@@ -178,7 +178,7 @@ impl FaultInjector<'_, '_> {
     /// Waits until all members have applied the same index or revision, and returns it.
     ///
     /// # Errors
-    /// When they do not converge in time.
+    /// Fails if they do not converge in time.
     pub fn wait_converged(&self, api: Api) -> Result<u64> {
         wait_for("the same index everywhere", TIMEOUT, || {
             let indices = self.cluster.members.iter().map(|member| api.applied_index(&member.endpoint()));

@@ -14,7 +14,7 @@ use crate::wait::{LONG, SOON, wait_for};
 /// Checks that `subnet.env` has exactly flannel's format, and returns its values.
 ///
 /// # Errors
-/// When the file is missing or differs.
+/// Fails if the file is missing or differs.
 pub fn checked_subnet_env(setup: &TutorialHosts<'_>, host: usize) -> Result<SubnetEnv> {
     let env = setup.subnet_env(host)?;
     let expected = format!(
@@ -38,7 +38,7 @@ fn json(text: &str) -> Result<Value> {
 /// Returns the MAC address of the namespace's `flannel.1`.
 ///
 /// # Errors
-/// When the device is missing.
+/// Fails if the device is missing.
 pub fn mac(ns: &Namespace) -> Result<String> {
     let links = json(&ns.ip("-j link show dev flannel.1")?)?;
     links[0]["address"].as_str().map(str::to_owned).context("MAC of flannel.1")
@@ -47,7 +47,7 @@ pub fn mac(ns: &Namespace) -> Result<String> {
 /// Checks that `flannel.1` has the settings that flanneld v0.10 gives it.
 ///
 /// # Errors
-/// When the device is missing or differs.
+/// Fails if the device is missing or differs.
 pub fn check_device(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let host = &fabric.hosts[host];
     let link = &json(&host.ns.ip("-d -j link show dev flannel.1")?)?[0];
@@ -77,7 +77,7 @@ pub fn check_device(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()>
 /// Checks the devices, leases and peer entries of both overlay hosts.
 ///
 /// # Errors
-/// When one of them is missing or differs.
+/// Fails if one of them is missing or differs.
 pub fn check_both_hosts(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     ensure!(envs[0].base != envs[1].base, "both hosts lease {}", envs[0].base);
     check_device(fabric, 1, &envs[0])?;
@@ -90,7 +90,7 @@ pub fn check_both_hosts(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[Subn
 /// Checks that the subnet leases in the store have flannel's key, its order of JSON fields, and a TTL of one day.
 ///
 /// # Errors
-/// When a lease is missing or differs.
+/// Fails if a lease is missing or differs.
 pub fn check_leases(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     for (host, env) in [1, 2].into_iter().zip(envs) {
         let key = format!("/coreos.com/network/subnets/{}-24", env.base);
@@ -115,7 +115,7 @@ pub fn check_leases(setup: &TutorialHosts<'_>, fabric: &Fabric, envs: &[SubnetEn
 /// no others.
 ///
 /// # Errors
-/// When the entries do not match in time.
+/// Fails if the entries do not match in time.
 pub fn check_peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &SubnetEnv)]) -> Result<()> {
     let mut routes = Vec::new();
     let mut neighbours = Vec::new();
@@ -145,7 +145,7 @@ pub fn check_peer_entries(fabric: &Fabric, host: usize, peers: &[(usize, &Subnet
 /// Checks the firewall rules and their order.
 ///
 /// # Errors
-/// When the rules do not match in time.
+/// Fails if the rules do not match in time.
 pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> {
     let subnet = format!("{}/24", env.base);
     let network = "172.17.0.0/16";
@@ -179,7 +179,7 @@ pub fn check_rules(fabric: &Fabric, host: usize, env: &SubnetEnv) -> Result<()> 
 /// the external network.
 ///
 /// # Errors
-/// When a path fails, or the receiver sees the wrong source address.
+/// Fails if a path fails, or the receiver sees the wrong source address.
 pub fn containers_reach_each_other(fabric: &Fabric, envs: &[SubnetEnv; 2]) -> Result<()> {
     let mut containers = Vec::new();
     for (host, env) in [1, 2].into_iter().zip(envs) {

@@ -61,7 +61,7 @@ impl Http2Frame {
     /// Returns the error code of an `RST_STREAM` or `GOAWAY` frame.
     ///
     /// # Errors
-    /// When the frame has a different type.
+    /// Fails if the frame has a different type.
     pub fn code(&self) -> Result<u32> {
         let at = match self.kind {
             RST_STREAM => 0,
@@ -75,7 +75,7 @@ impl Http2Frame {
     /// Returns the `:status` of a `HEADERS` frame, which must be its first field.
     ///
     /// # Errors
-    /// When the field uses an encoding that this client does not support.
+    /// Fails if the field uses an encoding that this client does not support.
     pub fn status(&self) -> Result<u16> {
         ensure!(self.kind == HEADERS, "{self:?}");
         // An update of the table's size may come first.
@@ -129,7 +129,7 @@ impl H2 {
     /// Connects with an initial stream window of `window` bytes.
     ///
     /// # Errors
-    /// When nothing listens there.
+    /// Fails if nothing listens there.
     pub fn open(address: SocketAddr, window: u32) -> Result<Self> {
         // Take the time before any of the server's timers can start.
         let opened_at = Instant::now();
@@ -189,7 +189,7 @@ impl H2 {
     /// Sends a gRPC call whose body fits into one frame, and returns its stream ID.
     ///
     /// # Errors
-    /// When the server has closed the connection.
+    /// Fails if the server has closed the connection.
     pub fn call(&mut self, path: &str, body: &[u8]) -> Result<u32> {
         self.send_call(path, body, END_STREAM)
     }
@@ -205,7 +205,7 @@ impl H2 {
     /// Sends more of the body of a call that [`Self::begin_call`] has started.
     ///
     /// # Errors
-    /// When the server has closed the connection.
+    /// Fails if the server has closed the connection.
     pub fn continue_call(&mut self, stream: u32, body: &[u8]) -> Result<()> {
         self.send(&frame(DATA, 0, stream, body))
     }
@@ -220,7 +220,7 @@ impl H2 {
     /// Sends a GET and returns its stream.
     ///
     /// # Errors
-    /// When the server has closed the connection.
+    /// Fails if the server has closed the connection.
     pub fn get(&mut self, path: &str) -> Result<u32> {
         let (stream, bytes) = self.request("GET", path, &[], true);
         self.send(&bytes)?;
@@ -277,7 +277,7 @@ impl H2 {
     /// Returns the next frame, or `None` when the connection is closed.
     ///
     /// # Errors
-    /// When neither comes within `limit`.
+    /// Fails if neither comes within `limit`.
     pub fn next(&mut self, limit: Duration) -> Result<Option<Http2Frame>> {
         let deadline = Instant::now() + limit;
         let mut buffer = [0; MAX_FRAME_SIZE];
@@ -310,7 +310,7 @@ impl H2 {
     /// Reads until a frame satisfies `wanted`, and returns that frame.
     ///
     /// # Errors
-    /// When the connection closes or `limit` expires first. The error lists the frames received.
+    /// Fails if the connection closes or `limit` expires first. The error lists the frames received.
     pub fn wait(&mut self, limit: Duration, wanted: impl Fn(&Http2Frame) -> bool) -> Result<Http2Frame> {
         let deadline = Instant::now() + limit;
         let mut seen = Vec::new();
@@ -327,7 +327,7 @@ impl H2 {
     /// Reads until the server closes the connection, and returns the time since it was opened.
     ///
     /// # Errors
-    /// When it does not within `limit`.
+    /// Fails if it does not within `limit`.
     pub fn until_closed(&mut self, limit: Duration) -> Result<Duration> {
         let deadline = Instant::now() + limit;
         loop {

@@ -45,7 +45,7 @@ pub struct Record {
 /// failed.
 ///
 /// # Errors
-/// When a conclusive reply is malformed.
+/// Fails if a conclusive reply is malformed.
 pub fn outcome(request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
     let body = reply.json()?;
     let index = reply.header("X-Etcd-Index").and_then(|text| text.parse().ok());
@@ -81,7 +81,7 @@ pub fn outcome(request: KeyRequest, reply: &Reply) -> Result<RequestOutcome> {
 /// Parses the value and index of a v2 node.
 ///
 /// # Errors
-/// When the value is not a number.
+/// Fails if the value is not a number.
 pub fn parse_node(node: &Value) -> Result<SeenValue> {
     let value = node["value"].as_str().and_then(|text| text.parse().ok());
     let index = node["modifiedIndex"].as_u64();
@@ -124,8 +124,8 @@ fn by_key(history: &[Record]) -> BTreeMap<&str, Vec<&Record>> {
 /// Checks that the history of every key is linearizable.
 ///
 /// # Errors
-/// When a key's history is not linearizable, or is undecided after `limit` steps. The error shows the calls
-/// around the conflict.
+/// Fails if a key's history is not linearizable, or is undecided after `limit` steps. The error shows the
+/// calls around the conflict.
 pub fn check_linearizable(history: &[Record], limit: u64) -> Result<()> {
     for (key, records) in by_key(history) {
         let calls: Vec<(Call<KeyOperation>, &Record)> =
@@ -178,7 +178,7 @@ fn line(record: &Record) -> String {
 /// decreases.
 ///
 /// # Errors
-/// When two requests contradict each other. The error shows both.
+/// Fails if two requests contradict each other. The error shows both.
 pub fn check_indices(history: &[Record]) -> Result<()> {
     let mut changes: BTreeMap<u64, &Record> = BTreeMap::new();
     // Each entry holds the response time, the index that the response proves, and the request.
@@ -227,7 +227,7 @@ pub fn acknowledged(history: &[Record]) -> BTreeMap<u64, &str> {
 /// Writes the history, a line of JSON for each request.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub fn write(history: &[Record], path: &Path) -> Result<()> {
     let file = std::fs::File::create(path).with_context(|| format!("{}", path.display()))?;
     let mut out = std::io::BufWriter::new(file);

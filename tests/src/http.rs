@@ -40,7 +40,7 @@ impl Reply {
     /// Parses the body as JSON.
     ///
     /// # Errors
-    /// When the body is not JSON. The error includes the status and the body.
+    /// Fails if the body is not JSON. The error includes the status and the body.
     pub fn json(&self) -> Result<serde_json::Value> {
         serde_json::from_slice(&self.body)
             .with_context(|| format!("status {}, body is not JSON: {}", self.status, self.text()))
@@ -62,7 +62,7 @@ pub struct Request<'a> {
 /// Sends `request` to `address`, from inside `ns` if given, and reads the whole response.
 ///
 /// # Errors
-/// When nothing listens there, the response is not HTTP, or it is not complete within `limit`.
+/// Fails if nothing listens there, the response is not HTTP, or it is not complete within `limit`.
 pub fn send(
     ns: Option<&Namespace>,
     address: SocketAddr,
@@ -104,7 +104,7 @@ impl Exchange {
     /// Connects within `limit` and sends the request.
     ///
     /// # Errors
-    /// When nothing listens there or the request cannot be sent.
+    /// Fails if nothing listens there or the request cannot be sent.
     pub fn start(
         ns: Option<&Namespace>,
         address: SocketAddr,
@@ -152,7 +152,7 @@ impl Exchange {
     /// watch.
     ///
     /// # Errors
-    /// When they do not come within `limit`.
+    /// Fails if they do not come within `limit`.
     pub fn wait_headers(&mut self, limit: Duration) -> Result<()> {
         self.read_until(limit, |bytes| bytes.windows(4).any(|w| w == b"\r\n\r\n"))
     }
@@ -160,7 +160,7 @@ impl Exchange {
     /// Waits for the body to hold `lines` lines, closes the connection and returns the response so far.
     ///
     /// # Errors
-    /// When they do not come within `limit`.
+    /// Fails if they do not come within `limit`.
     pub fn take_lines(mut self, lines: usize, limit: Duration) -> Result<Reply> {
         // A line of JSON never holds a newline, and chunk ends are CRLF.
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
@@ -172,7 +172,7 @@ impl Exchange {
     /// Returns all lines received so far.
     ///
     /// # Errors
-    /// When nothing comes within `limit`, or it is not HTTP.
+    /// Fails if nothing comes within `limit`, or it is not HTTP.
     pub fn wait_lines(&mut self, known: usize, limit: Duration) -> Result<Vec<String>> {
         let count = |bytes: &[u8]| bytes.windows(2).filter(|w| w == b"}\n").count();
         self.read_until(limit, |bytes| bytes.ends_with(b"}\n\r\n") && count(bytes) > known)?;
@@ -183,7 +183,7 @@ impl Exchange {
     /// Reads to the end of the response.
     ///
     /// # Errors
-    /// When it is not complete within `limit`, or is not HTTP.
+    /// Fails if it is not complete within `limit`, or is not HTTP.
     pub fn finish(mut self, limit: Duration) -> Result<Reply> {
         self.read_until(limit, |_| false)?;
         parse(&self.bytes, self.bodiless).with_context(|| self.description)
@@ -220,7 +220,7 @@ pub(crate) fn message(
 /// Parses a complete response.
 ///
 /// # Errors
-/// When it is not HTTP/1 or is cut short.
+/// Fails if it is not HTTP/1 or is cut short.
 pub fn parse(bytes: &[u8], bodiless: bool) -> Result<Reply> {
     let end = bytes.windows(4).position(|w| w == b"\r\n\r\n").context("no end of headers")?;
     let head = std::str::from_utf8(&bytes[..end]).context("the headers are not valid UTF-8")?;

@@ -47,7 +47,7 @@ impl<'f> ApiServer<'f> {
     /// Starts the store and the API server on the fabric's router, with flannel's service account and role.
     ///
     /// # Errors
-    /// When one does not start.
+    /// Fails if one does not start.
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         pki::init(dir.path(), &format!("--hosts {ROUTER} --out ssl"))?;
@@ -66,7 +66,7 @@ impl<'f> ApiServer<'f> {
     /// Starts the API server again after [`Self::kill9`], and waits until it is ready.
     ///
     /// # Errors
-    /// When it exits or is not ready in time.
+    /// Fails if it exits or is not ready in time.
     pub fn start(&mut self) -> Result<()> {
         let program = prepared::directory("kubernetes")?.join("bin/kube-apiserver");
         let flags = format!(
@@ -87,7 +87,7 @@ impl<'f> ApiServer<'f> {
     /// Starts kube-controller-manager with this one controller.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start_controller(&self, name: &str) -> Result<Process> {
         let program = prepared::directory("kubernetes")?.join("bin/kube-controller-manager");
         let mut command = self.fabric.outside.command(program)?;
@@ -99,7 +99,7 @@ impl<'f> ApiServer<'f> {
     /// The running server.
     ///
     /// # Errors
-    /// When it was killed.
+    /// Fails if it was killed.
     pub fn process(&mut self) -> Result<&mut Process> {
         self.running.as_mut().context("kube-apiserver is not running")
     }
@@ -107,7 +107,7 @@ impl<'f> ApiServer<'f> {
     /// Kills the API server with SIGKILL.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if it is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.running = None;
@@ -122,7 +122,7 @@ impl<'f> ApiServer<'f> {
     /// Writes a kubeconfig for the administrator, with a client certificate, and returns its path.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if it cannot be written.
     pub fn admin_kubeconfig(&self) -> Result<PathBuf> {
         let config = json!({
             "apiVersion": "v1", "kind": "Config", "current-context": "test",
@@ -137,7 +137,7 @@ impl<'f> ApiServer<'f> {
     /// Sends a request as the administrator. `PATCH` is a merge patch, and [`Value::Null`] means no body.
     ///
     /// # Errors
-    /// When the request fails.
+    /// Fails if the request fails.
     pub fn request(&self, method: &str, path: &str, body: &Value) -> Result<Value> {
         Ok(serde_json::from_str(&self.send(method, path, &text(body))?)?)
     }
@@ -146,7 +146,7 @@ impl<'f> ApiServer<'f> {
     /// consists of a method, a path and a body.
     ///
     /// # Errors
-    /// When a request fails.
+    /// Fails if a request fails.
     pub fn request_all<'a>(
         &self,
         requests: impl IntoIterator<Item = (&'a str, String, Value)>,
@@ -300,7 +300,7 @@ impl Pod<'_> {
     /// Starts overlayd with the manifest's flags and `flags`. Does not wait.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start(&self, flags: &[&str]) -> Result<Process> {
         self.start_program(&programs::ours("overlayd")?, flags)
     }
@@ -347,7 +347,7 @@ impl Pod<'_> {
     /// installed.
     ///
     /// # Errors
-    /// When overlayd does not confirm that.
+    /// Fails if overlayd does not confirm that.
     pub fn announce(&self, pod: &Value, addresses: &[std::net::IpAddr]) -> Result<()> {
         let field = |key| format!("{key}={}", pod["metadata"][key].as_str().unwrap_or_default());
         let mut query = ["namespace", "name", "uid"].map(field).to_vec();
@@ -367,7 +367,7 @@ impl Pod<'_> {
     /// Checks that `/readyz` reports the expected readiness.
     ///
     /// # Errors
-    /// When it does not.
+    /// Fails if it does not.
     pub fn check_readiness(&self, expected: bool) -> Result<()> {
         let args = format!("--silent --noproxy * --max-time {} http://127.0.0.1:8081/readyz", SOON.as_secs());
         let answer = self.host.ns.run("curl", &args)?;
@@ -378,7 +378,7 @@ impl Pod<'_> {
     /// Reads the pod's `subnet.env`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is none.
     pub fn env(&self) -> Result<SubnetEnv> {
         SubnetEnv::read(&self.dir.join("run/subnet.env"))
     }

@@ -23,7 +23,7 @@ pub const DIRECTORY_MIB: usize = 20;
 /// small request.
 ///
 /// # Errors
-/// When a response is incomplete.
+/// Fails if a response is incomplete.
 pub fn measure_concurrent_reads(endpoint: MemberEndpoint<'_>) -> Result<(Duration, Duration)> {
     let value = encoded(&"v".repeat(MIB));
     for n in 0..DIRECTORY_MIB {

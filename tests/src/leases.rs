@@ -37,7 +37,7 @@ impl LeaseClients {
     /// lifecycles that were fully checked.
     ///
     /// # Errors
-    /// When two responses contradict each other.
+    /// Fails if two responses contradict each other.
     pub fn run(
         &self,
         endpoints: &[MemberEndpoint<'_>],

@@ -73,7 +73,7 @@ impl Load {
     /// Waits until each of `members` has answered `more` further requests, within `limit`.
     ///
     /// # Errors
-    /// When they have not.
+    /// Fails if they have not.
     pub fn wait_answers(&self, members: &[usize], more: usize, limit: Duration) -> Result<()> {
         let answered = |member: usize| self.answered[member].load(Ordering::Relaxed);
         let goals: Vec<usize> = members.iter().map(|&member| answered(member) + more).collect();
@@ -95,7 +95,7 @@ impl Load {
     /// do not respond.
     ///
     /// # Errors
-    /// When a response is invalid.
+    /// Fails if a response is invalid.
     pub fn client(
         &self,
         client: usize,

@@ -83,7 +83,7 @@ impl Root {
     /// Creates a disk with a fresh Debian installation.
     ///
     /// # Errors
-    /// When it cannot be downloaded, or the disk is full.
+    /// Fails if it cannot be downloaded, or the disk is full.
     pub fn new() -> Result<Self> {
         Self::prepared("debian")
     }
@@ -119,7 +119,7 @@ impl Root {
     /// Runs a shell script on the disk, as root, without booting.
     ///
     /// # Errors
-    /// When it cannot be started or times out.
+    /// Fails if it cannot be started or times out.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut nspawn = Command::new(programs::tool("systemd-nspawn")?);
         nspawn.args(["--quiet", "--register=no", "--keep-unit", "--pipe", "--as-pid2", "--directory"]);
@@ -135,7 +135,7 @@ impl Root {
     /// Boots the machine in `network`.
     ///
     /// # Errors
-    /// When it does not boot in time. The error includes its console output.
+    /// Fails if it does not boot in time. The error includes its console output.
     pub fn boot(&self, network: &Namespace) -> Result<Machine> {
         let group = ControlGroup::new(self)?;
         let mut nspawn = Command::new("sh");
@@ -198,7 +198,7 @@ impl Machine {
     /// Runs a shell script as root.
     ///
     /// # Errors
-    /// When it cannot be started or times out.
+    /// Fails if it cannot be started or times out.
     pub fn run(&self, script: &str) -> Result<Output> {
         let mut nsenter = Command::new(programs::tool("nsenter")?);
         nsenter.args(["--all", "--target", &self.init, "--", "/usr/bin/env", "-i"]);
@@ -209,7 +209,7 @@ impl Machine {
     /// Turns the machine off, as an operator does.
     ///
     /// # Errors
-    /// When it does not power off in time.
+    /// Fails if it does not power off in time.
     pub fn power_off(mut self) -> Result<()> {
         self.run("systemctl --no-block poweroff")?.ok()?;
         self.nspawn.wait_exit(TIMEOUT)?;

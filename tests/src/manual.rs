@@ -28,7 +28,7 @@ pub fn anchor(heading: &str) -> String {
 /// Returns all code blocks of a page.
 ///
 /// # Errors
-/// When the page cannot be read.
+/// Fails if the page cannot be read.
 pub fn blocks(page: &str) -> Result<Vec<Block>> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
     let text = fs::read_to_string(path).context(page.to_owned())?;
@@ -60,7 +60,7 @@ fn find(section: &str, language: &str, index: usize) -> Result<Block> {
 /// Returns the `sh` block with this index below a heading, such as `docs/guides/authentication.md#enabling-authentication-for-the-v3-api`.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if there is none.
 pub fn block(section: &str, index: usize) -> Result<Block> {
     find(section, "sh", index)
 }
@@ -68,7 +68,7 @@ pub fn block(section: &str, index: usize) -> Result<Block> {
 /// Returns the text of the first block of this language below a heading.
 ///
 /// # Errors
-/// When there is none.
+/// Fails if there is none.
 pub fn file(section: &str, language: &str) -> Result<String> {
     Ok(find(section, language, 0)?.text)
 }
@@ -77,7 +77,7 @@ impl Block {
     /// Replaces every occurrence of `from` in the block with `to`.
     ///
     /// # Errors
-    /// When the block does not contain `from`.
+    /// Fails if the block does not contain `from`.
     pub fn with(self, from: &str, to: &str) -> Result<Self> {
         ensure!(self.text.contains(from), "{} has no `{from}` in\n{self}", self.section);
         Ok(Self { text: self.text.replace(from, to), ..self })
@@ -86,7 +86,8 @@ impl Block {
     /// Returns the block's commands without comments, for a test that runs them one by one. Only `\` continues a line.
     ///
     /// # Errors
-    /// When the block does not have exactly `N` commands, so that a newly added command cannot go untested.
+    /// Fails if the block does not have exactly `N` commands, so that a newly added command cannot go
+    /// untested.
     pub fn commands<const N: usize>(&self) -> Result<[String; N]> {
         let joined = self.text.replace("\\\n", "");
         let lines = joined.lines().map(|line| line.split(" # ").next().unwrap_or(line).trim());
@@ -97,7 +98,7 @@ impl Block {
     /// Returns the block's only command.
     ///
     /// # Errors
-    /// When it has several.
+    /// Fails if it has several.
     pub fn command(&self) -> Result<String> {
         self.commands().map(|[command]| command)
     }

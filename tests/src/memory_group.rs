@@ -16,7 +16,7 @@ impl MemoryGroup {
     /// Creates a cgroup whose processes may use `bytes` of memory in total.
     ///
     /// # Errors
-    /// When the process is not root, or cgroups cannot be modified.
+    /// Fails if the process is not root, or cgroups cannot be modified.
     pub fn new(bytes: u64) -> Result<Self> {
         let version_1 = Path::new("/sys/fs/cgroup/memory");
         let (parent, file) = if version_1.exists() {
@@ -37,7 +37,7 @@ impl MemoryGroup {
     /// Writes a wrapper script into `dir` that runs `program` in this cgroup, and returns its path.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if it cannot be written.
     pub fn program(&self, program: &Path, dir: &Path) -> Result<PathBuf> {
         let file = dir.join("in-group");
         let procs = self.0.join("cgroup.procs");

@@ -66,7 +66,7 @@ impl<'f> Overlay<'f> {
     /// Starts the store on the fabric's router and writes `network_config` (JSON) to it.
     ///
     /// # Errors
-    /// When the store does not start or refuses the write.
+    /// Fails if the store does not start or refuses the write.
     pub fn new(fabric: &'f Fabric, network_config: &str) -> Result<Self> {
         let mut store = Cluster::single(&fabric.outside, Server::Weft, ROUTER)?;
         store.start()?;
@@ -77,7 +77,7 @@ impl<'f> Overlay<'f> {
     /// Uses a store that already runs on the fabric's router.
     ///
     /// # Errors
-    /// When the temporary directory cannot be created.
+    /// Fails if the temporary directory cannot be created.
     pub fn with_store(fabric: &'f Fabric, store: Cluster<'f>) -> Result<Self> {
         Ok(Self { fabric, store, dir: tempfile::tempdir()? })
     }
@@ -96,7 +96,7 @@ impl<'f> Overlay<'f> {
     /// the form `NAME=VALUE` sets an environment variable.
     ///
     /// # Errors
-    /// When overlayd exits or is not ready in time. The error includes the end of its log.
+    /// Fails if overlayd exits or is not ready in time. The error includes the end of its log.
     pub fn node(&self, host: usize, flags: &[&str]) -> Result<Node<'f>> {
         let host = &self.fabric.hosts[host];
         let dir = self.dir.path().join(host.address.to_string());
@@ -114,7 +114,7 @@ impl Node<'_> {
     /// per host.
     ///
     /// # Errors
-    /// When `ip` fails.
+    /// Fails if `ip` fails.
     pub fn container(&self, label: &str) -> Result<Container> {
         let mut container = self.host.add_container(label, &self.env.bip, self.env.mtu)?;
         if let Some(bip) = &self.env.ipv6_bip {
@@ -134,7 +134,7 @@ impl Node<'_> {
     /// The running daemon.
     ///
     /// # Errors
-    /// When it was stopped.
+    /// Fails if it was stopped.
     pub fn process(&mut self) -> Result<&mut Process> {
         let address = self.host.address;
         self.running.as_mut().ok_or_else(|| anyhow!("overlayd on {address} is not running"))
@@ -143,7 +143,7 @@ impl Node<'_> {
     /// Kills overlayd with SIGKILL.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if it is not running.
     pub fn kill9(&mut self) -> Result<()> {
         self.process()?.kill9()?;
         self.running = None;
@@ -153,7 +153,7 @@ impl Node<'_> {
     /// Sends SIGTERM and waits for overlayd to exit, as `systemctl stop` and `systemctl restart` do.
     ///
     /// # Errors
-    /// When it is not running, or does not exit in time.
+    /// Fails if it is not running, or does not exit in time.
     pub fn stop(&mut self) -> Result<()> {
         self.process()?.terminate(TIMEOUT)?;
         self.running = None;
@@ -175,7 +175,7 @@ impl Node<'_> {
     /// cannot become ready then.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn spawn(&mut self) -> Result<()> {
         self.running = Some(spawn(self.host, &self.dir, &self.flags, &self.manager)?);
         Ok(())
@@ -204,7 +204,7 @@ impl Node<'_> {
     /// Returns the daemon's data path status, from `GET /v1/datapath` on its status socket.
     ///
     /// # Errors
-    /// When the socket is missing or the request fails.
+    /// Fails if the socket is missing or the request fails.
     pub fn datapath_status(&self) -> Result<Value> {
         datapath_status(&self.dir.join("overlayd.sock"))
     }

@@ -62,7 +62,7 @@ impl NotifySocket {
     /// Binds the socket at `path`, which must not exist yet.
     ///
     /// # Errors
-    /// When it cannot be bound.
+    /// Fails if it cannot be bound.
     pub fn bind(path: &Path) -> Result<Self> {
         let socket = UnixDatagram::bind(path).with_context(|| format!("binding {}", path.display()))?;
         let state = Arc::new(NotifyState::default());
@@ -82,7 +82,7 @@ impl NotifySocket {
     /// Succeeds once `READY=1` has arrived. Poll it with [`wait_for`].
     ///
     /// # Errors
-    /// When it has not arrived yet.
+    /// Fails if it has not arrived yet.
     pub fn ready(&self) -> Result<()> {
         ensure!(self.state.is_ready.load(Ordering::Relaxed), "no READY=1 on NOTIFY_SOCKET yet");
         Ok(())
@@ -102,7 +102,7 @@ impl NotifySocket {
     /// previous instance stored.
     ///
     /// # Errors
-    /// When `bash` is missing, or a descriptor cannot be duplicated.
+    /// Fails if `bash` is missing, or a descriptor cannot be duplicated.
     pub fn service(&self, mut command: Command) -> Result<Command> {
         self.catch_up()?;
         self.state.is_ready.store(false, Ordering::Relaxed);

@@ -29,7 +29,7 @@ impl Namespace {
     /// Creates a namespace with a unique name that ends in `label`.
     ///
     /// # Errors
-    /// When not root, `ip` is missing, or the kernel refuses.
+    /// Fails if not root, `ip` is missing, or the kernel refuses.
     pub fn new(label: &str) -> Result<Self> {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         static SWEPT: OnceLock<()> = OnceLock::new();
@@ -58,7 +58,7 @@ impl Namespace {
     /// is the program's. Unlike `ip netns exec`, it does not remount `/sys`, so the cgroups stay visible.
     ///
     /// # Errors
-    /// When `nsenter` is missing.
+    /// Fails if `nsenter` is missing.
     pub fn command(&self, program: impl Into<PathBuf>) -> Result<Command> {
         let mut command = Command::new(programs::tool("nsenter")?);
         command.arg(format!("--net={}", self.path().display())).arg("--").arg(program.into());
@@ -70,7 +70,7 @@ impl Namespace {
     /// Runs a system tool in the namespace. `args` is split at whitespace.
     ///
     /// # Errors
-    /// When it is missing, cannot be started or times out.
+    /// Fails if it is missing, cannot be started or times out.
     pub fn run(&self, tool: &str, args: &str) -> Result<Output> {
         let mut command = self.command(programs::tool(tool)?)?;
         command::run(command.args(args.split_ascii_whitespace()))
@@ -79,7 +79,7 @@ impl Namespace {
     /// Runs `ip ARGS` in the namespace, and returns its output.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if it fails.
     pub fn ip(&self, args: &str) -> Result<String> {
         let mut command = Command::new(programs::tool("ip")?);
         command.args(["-n", &self.name]).args(args.split_ascii_whitespace());
@@ -89,7 +89,7 @@ impl Namespace {
     /// Runs a system tool in the namespace, with `input` on its standard input.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if it fails.
     pub fn run_with_input(&self, tool: &str, args: &[&str], input: &str) -> Result<()> {
         let mut command = self.command(programs::tool(tool)?)?;
         command::run_with(command.args(args), input.as_bytes(), TIMEOUT)?.ok().map(drop)
@@ -98,7 +98,7 @@ impl Namespace {
     /// Runs a shell script in the namespace.
     ///
     /// # Errors
-    /// When one of its commands fails.
+    /// Fails if one of its commands fails.
     pub fn sh(&self, script: &str) -> Result<()> {
         self.run_with_input("sh", &["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")], "")
     }
@@ -106,7 +106,7 @@ impl Namespace {
     /// Runs these `nft` commands in the namespace.
     ///
     /// # Errors
-    /// When it refuses them.
+    /// Fails if it refuses them.
     pub fn nft(&self, commands: &str) -> Result<()> {
         self.run_with_input("nft", &["-f", "-"], commands)
     }
@@ -114,7 +114,7 @@ impl Namespace {
     /// Returns the packet count of the first counter in an nftables table. `table` is its family and name.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is none.
     pub fn nft_packet_count(&self, table: &str) -> Result<usize> {
         let out = self.run("nft", &format!("list table {table}"))?;
         let count = out.ok()?.split_once("counter packets ").and_then(|(_, rest)| rest.split(' ').next());
@@ -124,7 +124,7 @@ impl Namespace {
     /// Sets a kernel parameter of the namespace, named by its path below `/proc/sys`.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub fn sysctl(&self, path: &str, value: &str) -> Result<()> {
         self.enter(|| {
             std::fs::write(format!("/proc/sys/{path}"), value)
@@ -135,10 +135,10 @@ impl Namespace {
     /// Runs `f` on a new thread inside the namespace. Sockets that it opens stay in the namespace.
     ///
     /// # Errors
-    /// When the namespace cannot be entered.
+    /// Fails if the namespace cannot be entered.
     ///
     /// # Panics
-    /// When `f` does.
+    /// Panics if `f` does.
     pub fn enter<T: Send>(&self, f: impl FnOnce() -> T + Send) -> Result<T> {
         let file = File::open(self.path()).with_context(|| format!("namespace {}", self.name))?;
         std::thread::scope(|scope| {

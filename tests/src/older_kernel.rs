@@ -29,10 +29,10 @@ const FIRST_ARGUMENT: u32 = if cfg!(target_endian = "little") { 16 } else { 20 }
 /// restriction for its lifetime.
 ///
 /// # Errors
-/// When `start` fails, or this process is not root.
+/// Fails if `start` fails, or this process is not root.
 ///
 /// # Panics
-/// When `start` does.
+/// Panics if `start` does.
 pub fn without_tc_programs<T: Send>(start: impl FnOnce() -> Result<T> + Send) -> Result<T> {
     std::thread::scope(|scope| {
         let inside = scope.spawn(|| {

@@ -60,7 +60,7 @@ impl<'f> Operator<'f> {
     /// Creates an operator with a new home directory and ssh key.
     ///
     /// # Errors
-    /// When the key cannot be generated.
+    /// Fails if the key cannot be generated.
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let file = |path: &str| dir.path().join(path);
@@ -81,7 +81,7 @@ impl<'f> Operator<'f> {
     /// Adds the operator's key to the `authorized_keys` of `root` and `ops` on a disk.
     ///
     /// # Errors
-    /// When the disk is full.
+    /// Fails if the disk is full.
     pub fn authorize_on(&self, host: &Root) -> Result<()> {
         let key = self.dir.path().join("home/.ssh/id_ed25519.pub");
         for home in ["/root", "/home/ops"] {
@@ -94,7 +94,7 @@ impl<'f> Operator<'f> {
     /// Runs a script in the operator's shell.
     ///
     /// # Errors
-    /// When it does not finish within `limit`.
+    /// Fails if it does not finish within `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<Output> {
         command::run_with(&mut self.shell()?, script.as_bytes(), limit)
     }
@@ -106,7 +106,7 @@ impl<'f> Operator<'f> {
     /// last step. With `WEFT_CUT_STEPS=1`, the command is killed after every step.
     ///
     /// # Errors
-    /// When the command is never killed, or one run exceeds `limit`.
+    /// Fails if the command is never killed, or one run exceeds `limit`.
     pub fn run_with_interruptions(
         &self,
         path: &Path,
@@ -151,7 +151,7 @@ impl<'f> Operator<'f> {
     /// Runs a command on a terminal, and types each answer when its prompt is seen.
     ///
     /// # Errors
-    /// When it does not finish within `limit`.
+    /// Fails if it does not finish within `limit`.
     pub fn run_interactive(
         &self,
         command: &str,
@@ -168,7 +168,7 @@ impl<'f> Operator<'f> {
     /// Builds a command for the operator's shell, which reads its script from standard input.
     ///
     /// # Errors
-    /// When a program is missing.
+    /// Fails if a program is missing.
     pub fn shell(&self) -> Result<Command> {
         let mut shell = self.fabric.outside.command(programs::tool("unshare")?)?;
         // `ssh` takes the home directory from /etc/passwd and ignores `HOME`, so mount over /root.
@@ -185,7 +185,7 @@ impl<'f> Operator<'f> {
 /// password `secret`.
 ///
 /// # Errors
-/// When Debian's packages cannot be installed.
+/// Fails if Debian's packages cannot be installed.
 pub fn host_disks(operator: &Operator<'_>, recipes: &[&str]) -> Result<Vec<Root>> {
     let disk = |recipe: &&str| {
         let disk = Root::prepared(recipe)?;
@@ -198,7 +198,7 @@ pub fn host_disks(operator: &Operator<'_>, recipes: &[&str]) -> Result<Vec<Root>
 /// Boots these disks as the fabric's hosts `web1`, `web2` and so on, each with its own machine ID.
 ///
 /// # Errors
-/// When a machine does not come up.
+/// Fails if a machine does not come up.
 pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
     let hosts = (1..).zip(fabric.hosts.iter().zip(disks));
     hosts
@@ -217,7 +217,7 @@ pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
 /// Cuts the power of a machine, and boots it again from its disk.
 ///
 /// # Errors
-/// When it does not come up.
+/// Fails if it does not come up.
 pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<Machine> {
     // This kills all processes at once, without a chance to clean up.
     drop(machine);
@@ -228,7 +228,7 @@ pub fn cut_power(machine: Machine, disk: &Root, network: &Namespace) -> Result<M
 /// removed.
 ///
 /// # Errors
-/// When it does not come up.
+/// Fails if it does not come up.
 pub fn boot_again(disk: &Root, network: &Namespace, plug_in: impl FnOnce() -> Result<()>) -> Result<Machine> {
     // The namespace outlives the machine, and still has the devices and rules that the machine created.
     for device in ["docker0", "docker_gwbridge", "weft0", "flannel.1"] {

@@ -11,7 +11,7 @@ use crate::programs;
 /// Runs `cli pki init ARGS` in a directory.
 ///
 /// # Errors
-/// When it fails.
+/// Fails if it fails.
 pub fn init(dir: &Path, args: &str) -> Result<()> {
     let mut cli = Command::new(programs::ours("cli")?);
     command::run(cli.args(["pki", "init"]).args(args.split_ascii_whitespace()).current_dir(dir))?.ok()?;
@@ -23,7 +23,7 @@ pub fn init(dir: &Path, args: &str) -> Result<()> {
 /// verifying.
 ///
 /// # Errors
-/// When it fails.
+/// Fails if it fails.
 pub fn issue(dir: &Path, name: &str, names: &str) -> Result<()> {
     let args = format!(
         "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={name} -CA ca.pem -CAkey \

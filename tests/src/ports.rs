@@ -11,7 +11,7 @@ use crate::process::raise_file_limit;
 /// Returns `N` loopback addresses with reserved ports.
 ///
 /// # Errors
-/// When no port is free.
+/// Fails if no port is free.
 pub fn free_addresses<const N: usize>() -> Result<[SocketAddr; N]> {
     let mut free = [SocketAddr::from((Ipv4Addr::LOCALHOST, 0)); N];
     fill(&mut free)?;

@@ -14,7 +14,7 @@ use crate::{command, programs};
 /// it.
 ///
 /// # Errors
-/// When it cannot be built.
+/// Fails if it cannot be built.
 pub fn directory(name: &str) -> Result<PathBuf> {
     run(prepare()?.arg(name))
 }
@@ -22,7 +22,7 @@ pub fn directory(name: &str) -> Result<PathBuf> {
 /// Returns a Python interpreter with the packages of the recipe `python-NAME`.
 ///
 /// # Errors
-/// When they cannot be installed.
+/// Fails if they cannot be installed.
 pub fn python(name: &str) -> Result<PathBuf> {
     Ok(directory(&format!("python-{name}"))?.join("bin/python"))
 }
@@ -37,7 +37,7 @@ pub struct Package {
 /// Returns the Debian package and the tarball, and builds them if necessary.
 ///
 /// # Errors
-/// When they cannot be built.
+/// Fails if they cannot be built.
 pub fn package() -> Result<Package> {
     let dir = run(prepare()?.arg("package").env(programs::BIN_DIR_VARIABLE, programs::directory()?))?;
     let file = |extension: &str| -> Result<PathBuf> {
@@ -53,7 +53,7 @@ pub fn package() -> Result<Package> {
 /// `tests/tools/isolated` has put the test.
 ///
 /// # Errors
-/// When `nsenter` is missing.
+/// Fails if `nsenter` is missing.
 pub fn online(program: impl AsRef<OsStr>) -> Result<Command> {
     let Some(outside) = std::env::var_os("WEFT_OUTSIDE") else { return Ok(Command::new(program)) };
     let mut nsenter = Command::new(programs::tool("nsenter")?);

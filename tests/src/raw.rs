@@ -48,7 +48,7 @@ impl RawConnection {
     /// Connects and sends `bytes`.
     ///
     /// # Errors
-    /// When nothing listens there.
+    /// Fails if nothing listens there.
     pub fn open(address: SocketAddr, bytes: &[u8]) -> Result<Self> {
         // Take the time before any of the server's timers can start.
         let opened_at = Instant::now();
@@ -64,7 +64,7 @@ impl RawConnection {
     /// Sends more bytes.
     ///
     /// # Errors
-    /// When the server has closed the connection.
+    /// Fails if the server has closed the connection.
     pub fn send(&mut self, bytes: &[u8]) -> Result<()> {
         self.stream.write_all(bytes).context("sending")
     }
@@ -72,7 +72,7 @@ impl RawConnection {
     /// Reads until the received bytes satisfy `enough`, and returns them.
     ///
     /// # Errors
-    /// When `limit` expires or the connection closes first. The error includes the received bytes.
+    /// Fails if `limit` expires or the connection closes first. The error includes the received bytes.
     pub fn read_until(&mut self, limit: Duration, enough: impl Fn(&[u8]) -> bool) -> Result<Vec<u8>> {
         let deadline = Instant::now() + limit;
         let mut received = Vec::new();
@@ -103,7 +103,7 @@ impl RawConnection {
     /// cycling through it.
     ///
     /// # Errors
-    /// When it does not within `limit`.
+    /// Fails if it does not within `limit`.
     pub fn until_closed(mut self, drip: &[u8], limit: Duration) -> Result<ClosedConnection> {
         let mut received = Vec::new();
         let mut buffer = [0; 16 << 10];
@@ -130,7 +130,7 @@ impl RawConnection {
     /// Returns whether the connection is still open and has no unread data.
     ///
     /// # Errors
-    /// When the socket's blocking mode cannot be changed.
+    /// Fails if the socket's blocking mode cannot be changed.
     pub fn is_quiet(&self) -> Result<bool> {
         Ok(self.try_peek(&mut [0])?.is_err_and(|e| e.kind() == ErrorKind::WouldBlock))
     }
@@ -138,7 +138,7 @@ impl RawConnection {
     /// Returns the beginning of the unread data without consuming it.
     ///
     /// # Errors
-    /// When the socket's blocking mode cannot be changed.
+    /// Fails if the socket's blocking mode cannot be changed.
     pub fn peek(&self) -> Result<String> {
         let mut bytes = [0; 1024];
         let length = self.try_peek(&mut bytes)?.unwrap_or(0);

@@ -36,7 +36,7 @@ impl Relay {
     /// Listens at `at`, and forwards to `to` with a budget of `bytes`.
     ///
     /// # Errors
-    /// When the address is taken.
+    /// Fails if the address is taken.
     pub fn start(at: SocketAddr, to: SocketAddr, bytes: usize) -> Result<Self> {
         Self::with(at, to, bytes, |_| false)
     }
@@ -44,7 +44,7 @@ impl Relay {
     /// Starts a relay without a budget that calls `inspect` with each chunk before forwarding it.
     ///
     /// # Errors
-    /// When the address is taken.
+    /// Fails if the address is taken.
     pub fn inspecting(
         at: SocketAddr,
         to: SocketAddr,
@@ -60,7 +60,7 @@ impl Relay {
     /// connection instead of forwarding the response.
     ///
     /// # Errors
-    /// When the address is taken.
+    /// Fails if the address is taken.
     pub fn dropping_responses(at: SocketAddr, to: SocketAddr, pattern: &'static [u8]) -> Result<Self> {
         Self::with(at, to, usize::MAX, move |piece| piece.windows(pattern.len()).any(|part| part == pattern))
     }

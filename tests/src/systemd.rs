@@ -15,7 +15,7 @@ pub type Environment = BTreeMap<String, String>;
 /// Reads an environment file.
 ///
 /// # Errors
-/// When a line is not blank, a comment or an assignment.
+/// Fails if a line is not blank, a comment or an assignment.
 pub fn environment(text: &str) -> Result<Environment> {
     let mut variables = Environment::new();
     for line in text.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with(['#', ';'])) {
@@ -35,7 +35,7 @@ pub fn values(unit: &str, key: &str) -> Vec<String> {
 /// Expands a command line into the arguments that systemd would execute.
 ///
 /// # Errors
-/// When a `${` is not closed, or nothing is left.
+/// Fails if a `${` is not closed, or nothing is left.
 pub fn expand_command(line: &str, environment: &Environment) -> Result<Vec<String>> {
     let mut words = Vec::new();
     for word in line.split_ascii_whitespace() {

@@ -20,7 +20,7 @@ impl PacketCapture {
     /// Listens on a device of `ns` for `count` packets that match `filter` (pcap-filter(7)).
     ///
     /// # Errors
-    /// When tcpdump does not start to listen. The error includes its output.
+    /// Fails if tcpdump does not start to listen. The error includes its output.
     pub fn start(ns: &Namespace, device: &str, filter: &str, count: u32) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let mut command = ns.command(programs::tool("tcpdump")?)?;
@@ -34,7 +34,7 @@ impl PacketCapture {
     /// Waits for the packets, and returns tcpdump's output.
     ///
     /// # Errors
-    /// When they do not come in time.
+    /// Fails if they do not come in time.
     pub fn wait_for_packets(mut self) -> Result<String> {
         let status = self.process.wait_exit(TIMEOUT).with_context(|| self.description.clone())?;
         ensure!(status.success(), "{}: {status}\n{}", self.description, self.process.log_tail());

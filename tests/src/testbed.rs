@@ -56,7 +56,7 @@ pub const DUAL_STACK: &str = r#"{"Network": "172.17.0.0/16", "SubnetMax": "172.1
 /// Runs a test with each of [`DATA_PATH_COMBINATIONS`], on an underlay with this MTU.
 ///
 /// # Errors
-/// When the test fails. The error names the hosts' flags.
+/// Fails if the test fails. The error names the hosts' flags.
 pub fn on_each_data_path(mtu: u32, test: impl Fn(&Fabric, &Testbed<'_>) -> Result<()>) -> Result<()> {
     for flags in &DATA_PATH_COMBINATIONS {
         let fabric = Fabric::with_mtu(&HOSTS, mtu)?;
@@ -82,7 +82,8 @@ impl<'f> Testbed<'f> {
     /// `-datapath=`.
     ///
     /// # Errors
-    /// When a daemon does not start or uses another data path than requested, or a container is unreachable.
+    /// Fails if a daemon does not start or uses another data path than requested, or a container is
+    /// unreachable.
     pub fn new(fabric: &'f Fabric, flags: &[&[&str]]) -> Result<Self> {
         Self::start(Overlay::new(fabric, NETWORK_CONFIG)?, flags)
     }
@@ -163,7 +164,7 @@ impl<'f> Testbed<'f> {
     /// of them take the fast path through both hosts.
     ///
     /// # Errors
-    /// When they do not.
+    /// Fails if they do not.
     pub fn flows_on_the_fast_path(&self, options: FlowOptions) -> Result<Vec<StampedFlow>> {
         let paths = self.paths(A, B).chain(self.paths(B, A));
         let flows = paths.map(|path| StampedFlow::with_options(path, options)).collect::<Result<Vec<_>>>()?;
@@ -174,7 +175,7 @@ impl<'f> Testbed<'f> {
     /// Waits until these flows take the fast path through [`A`] and [`B`].
     ///
     /// # Errors
-    /// When they do not.
+    /// Fails if they do not.
     pub fn wait_on_the_fast_path(&self, flows: &[StampedFlow]) -> Result<()> {
         wait_taken(&through(&self.nodes[..=B]), || wait_for_arrivals(flows))
     }
@@ -182,7 +183,7 @@ impl<'f> Testbed<'f> {
     /// Turns the checksum and segmentation offloads `on` or `off` at both ends of a container's veth pair.
     ///
     /// # Errors
-    /// When ethtool fails.
+    /// Fails if ethtool fails.
     pub fn set_offloads(&self, index: usize, state: &str) -> Result<()> {
         let port = self.containers[index].port();
         for (ns, device) in
@@ -197,7 +198,7 @@ impl<'f> Testbed<'f> {
     /// Returns a counter from `engine.total` in a host's data path status.
     ///
     /// # Errors
-    /// When the daemon does not respond, or has no such counter.
+    /// Fails if the daemon does not respond, or has no such counter.
     pub fn counter(&self, node: usize, name: &str) -> Result<u64> {
         let status = self.nodes[node].datapath_status()?;
         let total = &status["engine"]["total"];
@@ -207,7 +208,7 @@ impl<'f> Testbed<'f> {
     /// Returns how many packets a host's data path has dropped for `reason`.
     ///
     /// # Errors
-    /// When the daemon does not answer, or knows no such reason.
+    /// Fails if the daemon does not answer, or knows no such reason.
     pub fn dropped(&self, node: usize, reason: &str) -> Result<u64> {
         let status = self.nodes[node].datapath_status()?;
         let drops = &status["engine"]["total"]["drops"];

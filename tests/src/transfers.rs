@@ -57,7 +57,7 @@ fn transact(connection: &mut KeepAliveConnection<'_>, txn: &Value) -> Option<Val
 /// Writes the initial balances.
 ///
 /// # Errors
-/// When the store does not answer.
+/// Fails if the store does not answer.
 pub fn create_accounts(endpoint: &MemberEndpoint<'_>) -> Result<()> {
     let mut connection = KeepAliveConnection::new(endpoint.ns, endpoint.address);
     let opened = transact(&mut connection, &json!({"success": puts([TOTAL, 0])}));
@@ -68,7 +68,8 @@ pub fn create_accounts(endpoint: &MemberEndpoint<'_>) -> Result<()> {
 /// `completed`.
 ///
 /// # Errors
-/// When a transfer is partially visible, an acknowledged one is lost, or one is refused without a conflict.
+/// Fails if a transfer is partially visible, an acknowledged one is lost, or one is refused without a
+/// conflict.
 pub fn client(
     endpoints: &[MemberEndpoint<'_>],
     seed: u64,

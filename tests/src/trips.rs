@@ -154,7 +154,7 @@ impl<'f> Trips<'f> {
     /// needs.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub fn open(&self, trip: Trip, family: Family) -> Result<(Path<'_>, Ports)> {
         let path = self.path(trip, family);
         let number = self.opened.replace(self.opened.get() + 1);
@@ -178,7 +178,7 @@ impl<'f> Trips<'f> {
     /// Adds a DNAT rule that sends new connections for the dialled port to the destination of `path`.
     ///
     /// # Errors
-    /// When `nft` fails.
+    /// Fails if `nft` fails.
     pub fn add_dnat(&self, path: Path<'_>, ports: Ports) -> Result<()> {
         let target = SocketAddr::new(path.address, ports.listening);
         let family = if target.is_ipv4() { "ip" } else { "ip6" };

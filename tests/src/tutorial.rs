@@ -45,7 +45,7 @@ pub const ENDPOINTS: &str =
 /// `ca-key.pem`, `server.pem` and `server-key.pem`.
 ///
 /// # Errors
-/// When a command fails or does not leave its files.
+/// Fails if a command fails or does not leave its files.
 pub fn make_certificates(dir: &Path) -> Result<()> {
     for (name, text) in
         [("ca-config.json", CA_CONFIG), ("ca-csr.json", CA_CSR), ("server-csr.json", SERVER_CSR)]
@@ -81,7 +81,7 @@ impl<'f> Installation<'f> {
     /// host's own address where the tutorial says so. `number` is 1 for `etcd01`.
     ///
     /// # Errors
-    /// When a file cannot be written or a program is missing.
+    /// Fails if a file cannot be written or a program is missing.
     pub fn new(host: &'f Host, root: &Path, number: usize, certs: &Path, server: Server) -> Result<Self> {
         for dir in [
             "opt/etcd/bin",
@@ -125,7 +125,7 @@ impl<'f> Installation<'f> {
     /// Builds a command that runs `argv` in the host's network namespace, with the host's disk.
     ///
     /// # Errors
-    /// When `nsenter` or `unshare` is missing.
+    /// Fails if `nsenter` or `unshare` is missing.
     pub fn command(&self, argv: &[String]) -> Result<Command> {
         // Each wrapper execs the next, so the child's pid is the program's.
         let mounts =
@@ -139,7 +139,7 @@ impl<'f> Installation<'f> {
     /// current contents of the unit's environment files.
     ///
     /// # Errors
-    /// When the unit has no such line, or its environment file cannot be read.
+    /// Fails if the unit has no such line, or its environment file cannot be read.
     pub fn unit_command(&self, unit: &str, key: &str) -> Result<Command> {
         let mut environment = systemd::Environment::new();
         for file in systemd::values(unit, "EnvironmentFile") {

@@ -51,7 +51,7 @@ impl<'f> TutorialHosts<'f> {
     /// Creates the certificates with the tutorial's commands, and installs every host.
     ///
     /// # Errors
-    /// When a command fails or a program is missing.
+    /// Fails if a command fails or a program is missing.
     pub fn new(fabric: &'f Fabric, server: Server) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let certs = dir.path().join("certs");
@@ -78,7 +78,7 @@ impl<'f> TutorialHosts<'f> {
     /// Runs a unit's `ExecStart` command on a host.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn start_unit(&self, host: usize, name: &str, unit: &str) -> Result<Unit> {
         let installation = &self.hosts[host];
         let name = format!("{name}-{}", installation.host.address);
@@ -103,7 +103,7 @@ impl<'f> TutorialHosts<'f> {
     /// Does the equivalent of `systemctl start etcd` on every host.
     ///
     /// # Errors
-    /// When a member exits or does not send `READY=1` in time.
+    /// Fails if a member exits or does not send `READY=1` in time.
     pub fn start_stores(&self) -> Result<Vec<Unit>> {
         let mut units = (0..self.hosts.len())
             .map(|n| self.start_unit(n, "etcd", ETCD_UNIT))
@@ -121,7 +121,7 @@ impl<'f> TutorialHosts<'f> {
     /// its `ExecStartPost`.
     ///
     /// # Errors
-    /// When the daemon exits or does not send `READY=1` in time.
+    /// Fails if the daemon exits or does not send `READY=1` in time.
     pub fn start_overlay(&self, host: usize) -> Result<Unit> {
         self.spawn_overlay(host)?.into_ready()
     }
@@ -129,7 +129,7 @@ impl<'f> TutorialHosts<'f> {
     /// Starts the `flanneld` unit without waiting.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if it cannot be started.
     pub fn spawn_overlay(&self, host: usize) -> Result<Unit> {
         self.start_unit(host, "flanneld", FLANNELD_UNIT)
     }
@@ -138,7 +138,7 @@ impl<'f> TutorialHosts<'f> {
     /// options.
     ///
     /// # Errors
-    /// When it is missing or incomplete.
+    /// Fails if it is missing or incomplete.
     pub fn subnet_env(&self, host: usize) -> Result<SubnetEnv> {
         SubnetEnv::read(&self.hosts[host].file("/run/flannel/subnet.env"))
     }
@@ -146,7 +146,7 @@ impl<'f> TutorialHosts<'f> {
     /// Runs the unit's `ExecStartPost`: `mk-docker-opts.sh -k DOCKER_NETWORK_OPTIONS -d /run/flannel/subnet.env`.
     ///
     /// # Errors
-    /// When it fails.
+    /// Fails if it fails.
     pub fn run_docker_opts(&self, host: usize) -> Result<()> {
         let mut post = self.hosts[host].unit_command(FLANNELD_UNIT, "ExecStartPost")?;
         command::run(&mut post)?.ok()?;
@@ -157,7 +157,7 @@ impl<'f> TutorialHosts<'f> {
     /// `ETCDCTL_API=2`.
     ///
     /// # Errors
-    /// When it cannot be started or times out.
+    /// Fails if it cannot be started or times out.
     pub fn etcdctl(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
         let mut argv = vec![
@@ -175,7 +175,7 @@ impl<'f> TutorialHosts<'f> {
     /// Runs `cli ARGS` on a host, with the tutorial's TLS files and endpoints.
     ///
     /// # Errors
-    /// When it cannot be started or times out.
+    /// Fails if it cannot be started or times out.
     pub fn cli(&self, host: usize, args: &[&str]) -> Result<Output> {
         let ssl = "/opt/etcd/ssl";
         let mut argv = vec!["/opt/etcd/bin/cli".to_owned()];
@@ -192,7 +192,7 @@ impl<'f> TutorialHosts<'f> {
     /// Runs the tutorial's `etcdctl set /coreos.com/network/config ...`.
     ///
     /// # Errors
-    /// When etcdctl fails or does not print the value back.
+    /// Fails if etcdctl fails or does not print the value back.
     pub fn write_network_config(&self) -> Result<()> {
         let out = self.etcdctl(0, &["set", "/coreos.com/network/config", NETWORK_CONFIG])?;
         anyhow::ensure!(out.ok()? == format!("{NETWORK_CONFIG}\n"), "{out}");
@@ -204,7 +204,7 @@ impl SubnetEnv {
     /// Reads the file.
     ///
     /// # Errors
-    /// When it is missing or incomplete.
+    /// Fails if it is missing or incomplete.
     pub fn read(path: &Path) -> Result<Self> {
         let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
         let variables = systemd::environment(&text)?;
@@ -224,7 +224,7 @@ impl Unit {
     /// Waits for READY=1.
     ///
     /// # Errors
-    /// When the process exits or the wait times out. The error includes the end of its log.
+    /// Fails if the process exits or the wait times out. The error includes the end of its log.
     pub fn wait_ready(&mut self) -> Result<()> {
         let notify = &self.notify;
         self.process.wait_until("READY=1", TIMEOUT, |_| notify.ready())

@@ -21,7 +21,7 @@ impl MemberEndpoint<'_> {
     /// Sends one request, and returns the response whatever its status.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no answer.
     pub fn send(&self, request: &Request<'_>) -> Result<Reply> {
         // The timeout exceeds etcd's request timeout, but is short enough that a polling loop can retry after
         // querying a stopped member.
@@ -31,7 +31,7 @@ impl MemberEndpoint<'_> {
     /// Sends a GET for `target`, and returns the response whatever its status.
     ///
     /// # Errors
-    /// When there is no answer.
+    /// Fails if there is no answer.
     pub fn get(&self, target: &str) -> Result<Reply> {
         self.send(&Request { target, ..Request::default() })
     }
@@ -39,7 +39,7 @@ impl MemberEndpoint<'_> {
     /// Sets `key` (which starts with `/`) to `value`; returns the event.
     ///
     /// # Errors
-    /// When there is no response, or the write fails.
+    /// Fails if there is no response, or the write fails.
     pub fn set(&self, key: &str, value: &str) -> Result<Value> {
         let body = format!("value={value}");
         let target = format!("/v2/keys{key}");
@@ -55,7 +55,7 @@ impl MemberEndpoint<'_> {
     /// Returns the value of `key`, from a quorum read or a local read.
     ///
     /// # Errors
-    /// When there is no answer, or no such key.
+    /// Fails if there is no answer, or no such key.
     pub fn value(&self, key: &str, quorum: bool) -> Result<String> {
         let reply = self.get(&format!("/v2/keys{key}?quorum={quorum}"))?;
         if reply.status != 200 {
@@ -68,7 +68,7 @@ impl MemberEndpoint<'_> {
     /// Returns the name and ID of the leader, according to this member.
     ///
     /// # Errors
-    /// When there is no answer, or no leader.
+    /// Fails if there is no answer, or no leader.
     pub fn leader(&self) -> Result<(String, String)> {
         let reply = self.get("/v2/members/leader")?;
         if reply.status != 200 {
@@ -83,7 +83,7 @@ impl MemberEndpoint<'_> {
     /// Succeeds when the member reports that it is healthy.
     ///
     /// # Errors
-    /// When there is no answer, or it is not healthy.
+    /// Fails if there is no answer, or it is not healthy.
     pub fn healthy(&self) -> Result<()> {
         let reply = self.get("/health")?;
         let health = reply.json()?["health"].clone();

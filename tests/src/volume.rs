@@ -28,7 +28,7 @@ impl Volume {
     /// Creates and mounts a volume of the default size.
     ///
     /// # Errors
-    /// When not root, a program is missing, or the kernel refuses.
+    /// Fails if not root, a program is missing, or the kernel refuses.
     pub fn new() -> Result<Self> {
         Self::with_mib(VOLUME_MIB)
     }
@@ -73,7 +73,7 @@ impl Volume {
     /// Allocates filler files until only `left` bytes are free.
     ///
     /// # Errors
-    /// When more than that stays free.
+    /// Fails if more than that stays free.
     pub fn fill(&self, left: u64) -> Result<()> {
         let free = self.free()?;
         for n in 0.. {
@@ -94,7 +94,7 @@ impl Volume {
     /// Removes the files that [`Self::fill`] created.
     ///
     /// # Errors
-    /// When a file cannot be removed.
+    /// Fails if a file cannot be removed.
     pub fn clear(&self) -> Result<()> {
         for entry in std::fs::read_dir(&self.mount)? {
             let path = entry?.path();
@@ -109,7 +109,7 @@ impl Volume {
     /// that writes here, because a process cannot be killed during such a write.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub fn freeze(&self) -> Result<Frozen<'_>> {
         command::run(Command::new(tool("fsfreeze")?).arg("--freeze").arg(&self.mount))?.ok()?;
         Ok(Frozen(&self.mount))

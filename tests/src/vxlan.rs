@@ -77,7 +77,7 @@ impl InnerPacket<'_> {
 /// Sends a crafted datagram with VNI 1 from the namespace `from` to the VXLAN port of `to`.
 ///
 /// # Errors
-/// When it cannot be sent.
+/// Fails if it cannot be sent.
 pub fn inject(from: &Namespace, to: Ipv4Addr, outer_tos: u8, inner: &InnerPacket<'_>) -> Result<()> {
     let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
     setsockopt(&socket, sockopt::Ipv4Tos, &i32::from(outer_tos))?;
@@ -104,7 +104,7 @@ impl CapturedDatagram {
     /// Captures the next datagram that passes through `ns` from the host `from` to the container port `port`.
     ///
     /// # Errors
-    /// When no such datagram arrives.
+    /// Fails if no such datagram arrives.
     pub fn capture(ns: &Namespace, from: Ipv4Addr, port: u16) -> Result<Self> {
         // The offsets of the outer and inner UDP headers.
         const OUTER: usize = 20;
@@ -144,7 +144,7 @@ impl CapturedDatagram {
     /// Returns a closure that replays the datagram from the namespace `from`.
     ///
     /// # Errors
-    /// When the port is taken there.
+    /// Fails if the port is taken there.
     pub fn repeater(&self, from: &Namespace) -> Result<impl Fn() -> Result<()>> {
         let socket = from.enter(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, self.source_port)))??;
         set_option(&socket, libc::SOL_SOCKET, libc::SO_NO_CHECK, i32::from(!self.has_checksum))?;
@@ -155,7 +155,7 @@ impl CapturedDatagram {
 /// Sends a frame through the overlay's device as if the host's stack had generated it.
 ///
 /// # Errors
-/// When there is no device, or it cannot be sent.
+/// Fails if there is no device, or it cannot be sent.
 pub fn put_on_device(ns: &Namespace, frame: &[u8]) -> Result<()> {
     ns.enter(|| -> Result<()> {
         let device = nix::ifaddrs::getifaddrs()?
@@ -186,7 +186,7 @@ fn checksum(bytes: &[u8]) -> u16 {
 /// Parses a MAC address such as `02:00:00:00:00:01`.
 ///
 /// # Errors
-/// When it is not six bytes in hexadecimal.
+/// Fails if it is not six bytes in hexadecimal.
 pub fn mac(text: &str) -> Result<[u8; 6]> {
     let bytes: Vec<u8> = text
         .trim()

@@ -49,7 +49,7 @@ impl MemberWatcher {
     /// unreachable.
     ///
     /// # Errors
-    /// When an event is duplicated or out of order, or a response is invalid.
+    /// Fails if an event is duplicated or out of order, or a response is invalid.
     pub fn watch(
         &self,
         api: Api,
@@ -170,7 +170,7 @@ fn resync(connection: &mut KeepAliveConnection<'_>, directory: &str) -> Result<O
 /// events. `acknowledged` maps the index of each acknowledged write to its key.
 ///
 /// # Errors
-/// When a watcher missed an event or saw a different one.
+/// Fails if a watcher missed an event or saw a different one.
 pub fn check_watchers(
     watchers: &[WatchedEvents],
     acknowledged: &BTreeMap<u64, &str>,

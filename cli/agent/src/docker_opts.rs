@@ -94,7 +94,7 @@ enum DockerOptsError {
 /// Runs `cli docker-opts`.
 ///
 /// # Errors
-/// When a file cannot be read or written, or a variable's value is wrong; the message names it.
+/// Fails if a file cannot be read or written, or a variable's value is wrong; the message names it.
 pub fn run(args: &DockerOptsArgs) -> anyhow::Result<Exit> {
     let both = !args.individual && !args.combined;
     let output_options = OutputOptions {

@@ -27,7 +27,7 @@ const LINKS: [(&str, &[&str]); 4] = [
 /// Rewrites a command line and parses it as `P`.
 ///
 /// # Errors
-/// A request for help, or a usage error.
+/// Returns a request for help, or a usage error.
 pub fn parse<P: Parser>(args: &[OsString]) -> Result<P, clap::Error> {
     P::try_parse_from(for_clap(args, &P::command()))
 }

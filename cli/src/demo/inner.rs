@@ -38,7 +38,7 @@ const STOPPED: i32 = 130;
 /// Carries out the plan in the file `plan`. Standard input is the socket to the supervisor.
 ///
 /// # Errors
-/// When the supervisor did not start this process, or has ended. A failed step gives exit code 1.
+/// Fails if the supervisor did not start this process, or has ended. A failed step gives exit code 1.
 pub(super) fn run(plan: &Path) -> Result<ExitCode> {
     ensure!(getpid().as_raw() == 1, "--stage is only for the demo itself: run `cli demo`");
     let text = fs::read(plan).with_context(|| format!("{}", plan.display()))?;

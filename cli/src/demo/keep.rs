@@ -68,7 +68,7 @@ fn record_path() -> PathBuf {
 /// called before [`super::privilege::enter`], after which the process may look like another user's.
 ///
 /// # Errors
-/// When another demo is up, or its record was not removed.
+/// Fails if another demo is up, or its record was not removed.
 pub(super) fn unused_record_path() -> Result<PathBuf> {
     let path = record_path();
     ensure!(

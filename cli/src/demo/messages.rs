@@ -54,7 +54,7 @@ pub(super) fn encode(message: &impl Serialize) -> Result<Vec<u8>> {
 /// Reads a message from a line.
 ///
 /// # Errors
-/// When the line holds no message, which means that the two processes are different builds.
+/// Fails if the line holds no message, which means that the two processes are different builds.
 pub(super) fn decode<T: for<'de> Deserialize<'de>>(line: &str) -> Result<T> {
     serde_json::from_str(line).with_context(|| {
         format!("`{line}` is not a message of the demo: its two processes are different builds of cli")
@@ -64,7 +64,7 @@ pub(super) fn decode<T: for<'de> Deserialize<'de>>(line: &str) -> Result<T> {
 /// Writes `message` to the other process.
 ///
 /// # Errors
-/// When the other process has ended.
+/// Fails if the other process has ended.
 pub(super) fn send(mut socket: &UnixStream, message: &impl Serialize) -> Result<()> {
     socket.write_all(&encode(message)?).context("the demo's other process has exited")
 }

@@ -77,7 +77,7 @@ pub(crate) struct DemoArgs {
 /// Runs the demo. Must be called before the process has a second thread.
 ///
 /// # Errors
-/// When the demo cannot start. A step that fails is printed and gives a failing exit code.
+/// Fails if the demo cannot start. A step that fails is printed and gives a failing exit code.
 pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     match args {
         DemoArgs { stage: Some(plan), .. } => inner::run(&plan),

@@ -43,7 +43,7 @@ const MAX_WORK_DIR_BYTES: usize = 107 - "/host1/flannel/overlayd.sock".len();
 /// Runs a demo from start to end.
 ///
 /// # Errors
-/// When the demo cannot start, or leaves something behind.
+/// Fails if the demo cannot start, or leaves something behind.
 pub(super) fn run(
     keep: bool,
     bin_dir: Option<PathBuf>,

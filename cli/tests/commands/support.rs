@@ -292,7 +292,7 @@ impl CommandResult {
 /// Waits until `condition` holds.
 ///
 /// # Panics
-/// When it does not hold in time.
+/// Panics if it does not hold in time.
 pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     eventually(what, TIMEOUT, || condition().then_some(()));
 }

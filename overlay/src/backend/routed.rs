@@ -101,7 +101,7 @@ impl Routed {
 /// returns true. Returns the names of the removed devices.
 ///
 /// # Errors
-/// When a netlink request fails.
+/// Fails if a netlink request fails.
 pub(crate) async fn remove_devices(
     netlink: &Netlink,
     vni: Vni,

@@ -46,7 +46,7 @@ impl InspectedIpv6 {
     ///   data path, if it was resumed.
     ///
     /// # Errors
-    /// When the host has no address that the backend can use.
+    /// Fails if the host has no address that the backend can use.
     pub(super) async fn inspect(
         netlink: &Netlink,
         config: &Config,

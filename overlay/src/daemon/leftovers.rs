@@ -16,7 +16,7 @@ use crate::netfilter::{Firewall, FirewallConfig, FirewallError, RuleScope, sourc
 /// `subnet.env` that names the network. For `prefer_nft`, see [`Firewall::find`].
 ///
 /// # Errors
-/// When a netlink request fails.
+/// Fails if a netlink request fails.
 pub fn remove<'a>(
     netlink: &'a Netlink,
     family: Family,
@@ -62,7 +62,7 @@ pub(super) fn remove_source_check(family: Family, vni: Vni) {
 /// Removes the tunnel filter of an encrypted network, for a host that leaves the network.
 ///
 /// # Errors
-/// When the filter exists and cannot be removed.
+/// Fails if the filter exists and cannot be removed.
 pub fn remove_filter(family: Family) -> LocalBoxFuture<'static, Result<(), FirewallError>> {
     Box::pin(async move { tunnel_filter::remove(family, true).await })
 }

@@ -109,7 +109,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
 /// other name server, even for external names. Returns immediately without `-dns`.
 ///
 /// # Errors
-/// When the signals cannot be caught.
+/// Fails if the signals cannot be caught.
 pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;

@@ -205,7 +205,7 @@ impl Stack {
     /// Inspects the host, then programs the peers after this `change`. Returns the time of the next reconciliation.
     ///
     /// # Errors
-    /// When the host's address has changed.
+    /// Fails if the host's address has changed.
     pub(super) async fn sync(
         &mut self,
         maintainer: &mut dyn LeaseMaintainer,

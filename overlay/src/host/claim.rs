@@ -73,7 +73,7 @@ impl VniClaim {
     /// Claims a VNI for a network, which is named by its key prefix in the store.
     ///
     /// # Errors
-    /// When another process holds the VNI and does not release it in time.
+    /// Fails if another process holds the VNI and does not release it in time.
     pub(crate) async fn take(vni: Vni, network: &str) -> Result<Self, VniTaken> {
         retry_while_taken(|| Self::try_take(vni, network), |_| true).await
     }

@@ -50,7 +50,7 @@ fn render(config: &Config, network: &CniNetwork) -> String {
 /// bridge that the container runtime will use.
 ///
 /// # Errors
-/// When the file cannot be written.
+/// Fails if the file cannot be written.
 pub(crate) fn install(
     config: &Config,
     network: CniNetwork,

@@ -206,7 +206,7 @@ impl HostWatch {
     /// Finds the host's own networks inside the overlay `network`. Call it right after the store has answered.
     ///
     /// # Errors
-    /// When the host's address has changed while it waited for the store.
+    /// Fails if the host's address has changed while it waited for the store.
     pub(crate) async fn discover_networks(
         &mut self,
         network: Subnet,
@@ -235,7 +235,7 @@ impl HostWatch {
     /// Checks that the other hosts can reach this one.
     ///
     /// # Errors
-    /// When packets sent to `-public-ip` cannot reach this host.
+    /// Fails if packets sent to `-public-ip` cannot reach this host.
     pub(crate) async fn check(&self) -> Result<(), HostError> {
         let host = self.read_host_state().await?;
         Ok(check(&self.flags, self.tracker.in_use(), &host)?)
@@ -270,7 +270,7 @@ impl HostWatch {
     /// peer's route shadows.
     ///
     /// # Errors
-    /// When the store has moved to such an address.
+    /// Fails if the store has moved to such an address.
     pub(crate) async fn check_store_moved(
         &self,
         endpoints: &[String],
@@ -292,7 +292,7 @@ impl HostWatch {
     /// packets can pass.
     ///
     /// # Errors
-    /// When the underlay address has changed, the flags no longer fit the host, or the host needs another
+    /// Fails if the underlay address has changed, the flags no longer fit the host, or the host needs another
     /// subnet and has no containers yet.
     pub(crate) async fn inspect(&mut self, own: Subnet) -> Result<bool, HostError> {
         self.last_good = None;

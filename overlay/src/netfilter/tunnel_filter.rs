@@ -49,7 +49,7 @@ pub enum FilterError {
 /// `-firewall-only`, which runs before the host's network is up.
 ///
 /// # Errors
-/// When the filter cannot be installed.
+/// Fails if the filter cannot be installed.
 pub fn set_saved_filter(config: &Config) -> LocalBoxFuture<'_, Result<(), FilterError>> {
     Box::pin(async move {
         let mut state = State::load(config)?;

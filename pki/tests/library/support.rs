@@ -80,7 +80,7 @@ pub(crate) fn leaf(
 /// Runs `openssl` in `dir`; returns whether it succeeded, and its output.
 ///
 /// # Panics
-/// When `openssl` is not installed.
+/// Panics if `openssl` is not installed.
 pub(crate) fn openssl_result(dir: &Path, args: &[&str]) -> (bool, String) {
     let output = match Command::new("openssl").args(args).current_dir(dir).output() {
         Ok(output) => output,

@@ -144,9 +144,9 @@ impl Client {
     /// Checks the configuration and reads the TLS files. Opens no connection.
     ///
     /// # Errors
-    /// [`ClientError::Config`], naming the URL or file, if there is no endpoint, a URL is invalid, a file is
-    /// unreadable or unusable, a certificate lacks its key, or an `https` endpoint has neither a CA file nor
-    /// system CA certificates.
+    /// Returns [`ClientError::Config`], naming the URL or file, if there is no endpoint, a URL is invalid, a
+    /// file is unreadable or unusable, a certificate lacks its key, or an `https` endpoint has neither a CA
+    /// file nor system CA certificates.
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { endpoints, tls, username, password, dial_timeout, request_timeout } = config;
         let is_https = endpoints.iter().any(|url| weft_common::url::is_tls(url));
@@ -175,7 +175,8 @@ impl Client {
     /// Makes the client connect through the HTTP proxy at the URL `proxy`.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if `proxy` is not `http://host:port` or `http://name:password@host:port`.
+    /// Returns [`ClientError::Config`] if `proxy` is not `http://host:port` or
+    /// `http://name:password@host:port`.
     pub fn through(self, proxy: &str) -> Result<Self, ClientError> {
         let dialer = self.pool.dialer.clone().through(HttpProxy::parse(proxy)?);
         Ok(Self { pool: Arc::new(Pool::new(dialer)), ..self })
@@ -215,7 +216,8 @@ impl Client {
     /// Reads a key or directory.
     ///
     /// # Errors
-    /// [`ClientError::Api`] with the store's error (100 if the key does not exist), or a transport error.
+    /// Returns [`ClientError::Api`] with the store's error (100 if the key does not exist), or a transport
+    /// error.
     pub async fn get(&self, key: &str, options: GetOptions) -> Result<Response, ClientError> {
         let query = [
             ("quorum", options.quorum.to_string()),
@@ -229,8 +231,8 @@ impl Client {
     /// Writes a key or directory: set, create, update or compare-and-swap, depending on the options.
     ///
     /// # Errors
-    /// [`ClientError::Api`] with the store's error, such as 101 (compare failed), 105 (key exists) or 100
-    /// (key not found).
+    /// Returns [`ClientError::Api`] with the store's error, such as 101 (compare failed), 105 (key exists) or
+    /// 100 (key not found).
     pub async fn put(&self, key: &str, options: PutOptions) -> Result<Response, ClientError> {
         let call = put_call(key, &options);
         let timeout = self.exchange_timeout();
@@ -281,8 +283,8 @@ impl Client {
     /// the server has accepted the poll; drop the future to give up.
     ///
     /// # Errors
-    /// [`ClientError::Api`] with code 401 if `wait_index` is older than the store's history. Read the key
-    /// again, and resume at that response's `etcd_index` plus one.
+    /// Returns [`ClientError::Api`] with code 401 if `wait_index` is older than the store's history. Read the
+    /// key again, and resume at that response's `etcd_index` plus one.
     pub async fn watch_once(
         &self,
         key: &str,

@@ -16,8 +16,8 @@ impl Client {
     /// the quorum immediately, so start it soon.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if a peer URL is invalid. [`ClientError::Http`] with status 409 if a member
-    /// already uses one of the URLs, or 500 or 503 if the cluster cannot accept a member now.
+    /// Returns [`ClientError::Config`] if a peer URL is invalid. [`ClientError::Http`] with status 409 if a
+    /// member already uses one of the URLs, or 500 or 503 if the cluster cannot accept a member now.
     /// [`ClientError::Unanswered`] if the outcome is unknown.
     pub async fn add_member(&self, peer_urls: &[String]) -> Result<Member, ClientError> {
         let body = Some(body(peer_urls)?);
@@ -67,7 +67,7 @@ fn check_status((endpoint, response): (&Endpoint, HttpResponse)) -> Result<(), C
 /// and a port, and must not have a path.
 ///
 /// # Errors
-/// [`ClientError::Config`] with etcd's message and the invalid URL.
+/// Returns [`ClientError::Config`] with etcd's message and the invalid URL.
 pub fn peer_urls(urls: &[String]) -> Result<Vec<String>, ClientError> {
     let bad = |why: String| ClientError::Config { field: "peer URLs", why };
     if urls.is_empty() {

@@ -40,7 +40,7 @@ pub fn algorithms() -> WebPkiSupportedAlgorithms {
 /// Reads all certificates in a file, at least one.
 ///
 /// # Errors
-/// [`FileError`].
+/// Returns [`FileError`].
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
     match found {
@@ -67,7 +67,7 @@ pub fn expiries(path: &Path) -> Vec<i64> {
 /// Reads the CA certificates that the other side's certificate is verified against.
 ///
 /// # Errors
-/// [`FileError`].
+/// Returns [`FileError`].
 pub fn roots(path: &Path) -> Result<RootCertStore, FileError> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates(path)? {
@@ -98,7 +98,7 @@ pub fn system_roots() -> Result<RootCertStore, String> {
 /// Reads a private key (PKCS#8, PKCS#1 or SEC1).
 ///
 /// # Errors
-/// [`FileError`].
+/// Returns [`FileError`].
 pub fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, FileError> {
     PrivateKeyDer::from_pem_slice(&read(path)?).map_err(|error| {
         let why = match error {

@@ -28,8 +28,8 @@ impl Client {
     /// Permanently revokes `host-ID` or `key-HASH`. The call is idempotent.
     ///
     /// # Errors
-    /// [`ClientError::Http`]: 404 from a member that is too old, 409 if it is this client's own certificate, 401 or 403 if this
-    /// client may not do it.
+    /// Returns [`ClientError::Http`]: 404 from a member that is too old, 409 if it is this client's own
+    /// certificate, 401 or 403 if this client may not do it.
     pub async fn revoke(&self, revocation: &str) -> Result<(), ClientError> {
         let path = format!("{PATH}/{}", url::escape_path(revocation));
         let call = HttpCall { method: Method::PUT, path, body: None };

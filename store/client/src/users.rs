@@ -25,9 +25,9 @@ impl Client {
     /// `["roles", NAME]` or `["enable"]`. Returns the JSON response, or `null` if the body is empty.
     ///
     /// # Errors
-    /// [`ClientError::Http`] with the store's message: 401 if the request needs root, 404 for an unknown user
-    /// or role, or 409 for a conflict with the current state. [`ClientError::Unanswered`] if the outcome is
-    /// unknown.
+    /// Returns [`ClientError::Http`] with the store's message: 401 if the request needs root, 404 for an
+    /// unknown user or role, or 409 for a conflict with the current state. [`ClientError::Unanswered`] if the
+    /// outcome is unknown.
     pub async fn v2_users(&self, path: &[&str], request: UsersRequest) -> Result<Value, ClientError> {
         let (method, body) = match request {
             UsersRequest::Get => (Method::GET, None),

@@ -82,7 +82,7 @@ impl HostPort {
     /// Checks that the host can be connected to or bound, which for a link-local address requires a zone.
     ///
     /// # Errors
-    /// [`HostPortError::NoZone`].
+    /// Returns [`HostPortError::NoZone`].
     pub fn check_connectable(self) -> Result<Self, HostPortError> {
         match self.host.parse::<Ipv6Addr>() {
             Ok(ip) if ip.is_unicast_link_local() => Err(HostPortError::NoZone),

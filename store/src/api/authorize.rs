@@ -79,7 +79,7 @@ impl AccessCheck<'_> {
     /// the check is not stale when the change is proposed.
     ///
     /// # Errors
-    /// [`ConfirmError`].
+    /// Returns [`ConfirmError`].
     pub(super) async fn confirm(
         self,
         api: &ApiContext,
@@ -100,7 +100,7 @@ impl AccessCheck<'_> {
     /// call.
     ///
     /// # Errors
-    /// A [`GrpcStatus`] with etcd's message.
+    /// Returns a [`GrpcStatus`] with etcd's message.
     pub(super) async fn check(self, api: &ApiContext, user: &str) -> Result<(), GrpcStatus> {
         let requirement = || self.level.requirement(self.api_version, api.handle.shared().auth_required());
         loop {
@@ -216,7 +216,7 @@ async fn is_v3_root(api: &ApiContext, credentials: &Credentials) -> bool {
 /// path after the route's prefix.
 ///
 /// # Errors
-/// [`WorkerRefusal`].
+/// Returns [`WorkerRefusal`].
 pub(super) fn check_worker_route(
     route: &RouteAccess,
     is_read: bool,

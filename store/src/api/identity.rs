@@ -215,7 +215,7 @@ impl Authenticator {
     /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
-    /// The user no longer exists, or this member can only verify tokens.
+    /// Returns the user no longer exists, or this member can only verify tokens.
     pub(super) fn issue_token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
         match &self.jwt {
             None => users.token(name, unix_s()),
@@ -270,7 +270,7 @@ impl Authenticator {
     /// disabled.
     ///
     /// # Errors
-    /// [`UserRefusal::InvalidToken`].
+    /// Returns [`UserRefusal::InvalidToken`].
     pub(super) fn v3_user(
         &self,
         shared: &SharedState,

@@ -111,7 +111,7 @@ impl<'a> WorkerKey<'a> {
 /// Checks a read or a watch of v3 keys.
 ///
 /// # Errors
-/// [`WorkerRefusal::Read`].
+/// Returns [`WorkerRefusal::Read`].
 pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
     let is_below = |dir: &str| {
         let starts = |key: &[u8]| key.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest.starts_with(b"/"));
@@ -126,7 +126,7 @@ pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
 /// Checks a read or a watch of a v2 key, with all that is below it.
 ///
 /// # Errors
-/// [`WorkerRefusal::Read`].
+/// Returns [`WorkerRefusal::Read`].
 pub fn check_v2_read(key: &str) -> Result<(), WorkerRefusal> {
     let key = path::clean(key);
     let is_in =
@@ -150,7 +150,7 @@ impl WorkerHost<'_> {
     /// Checks that a v3 lease belongs to this host.
     ///
     /// # Errors
-    /// [`WorkerRefusal::Lease`].
+    /// Returns [`WorkerRefusal::Lease`].
     pub fn check_lease(self, id: i64) -> Result<(), WorkerRefusal> {
         (id >> 32 == self.lease_prefix()).then_some(()).ok_or(WorkerRefusal::Lease)
     }
@@ -161,7 +161,7 @@ impl WorkerHost<'_> {
     /// revision. If that comparison fails now, it is rewritten so that it always fails.
     ///
     /// # Errors
-    /// [`WorkerRefusal`].
+    /// Returns [`WorkerRefusal`].
     pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
         let TxnRequest { compare, success, failure } = txn;
         compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;

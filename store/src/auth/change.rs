@@ -90,7 +90,7 @@ impl Users {
     /// Applies a change. Returns whether it modified anything.
     ///
     /// # Errors
-    /// [`UserRefusal`]; nothing is changed then.
+    /// Returns [`UserRefusal`]; nothing is changed then.
     pub fn change(&mut self, change: UserChange) -> Result<bool, UserRefusal> {
         let Some(kind) = change.kind else { return Ok(false) };
         let has_changed = self.apply_change(kind)?;

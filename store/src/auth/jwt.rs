@@ -78,7 +78,7 @@ impl Tokens {
     /// one.
     ///
     /// # Errors
-    /// [`JwtConfigError`].
+    /// Returns [`JwtConfigError`].
     pub fn new(
         method: &str,
         public: Option<&[u8]>,
@@ -145,8 +145,8 @@ impl Tokens {
     /// Verifies a token, and returns its user.
     ///
     /// # Errors
-    /// [`UserRefusal::InvalidToken`], also if any user or role has changed since the token was issued,
-    /// because the change may have been this user's password. All clients then request a new token.
+    /// Returns [`UserRefusal::InvalidToken`], also if any user or role has changed since the token was
+    /// issued, because the change may have been this user's password. All clients then request a new token.
     pub fn check(&self, users: &Users, token: &str) -> Result<String, UserRefusal> {
         let decoded =
             decode::<Claims>(token, &self.public, &self.validation).map_err(|_| UserRefusal::InvalidToken)?;

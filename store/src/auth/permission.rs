@@ -31,7 +31,7 @@ impl Users {
     /// Checks that the user exists, if authentication is enabled.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Returns [`UserRefusal`].
     pub fn check_user(&self, name: &str) -> Result<(), UserRefusal> {
         self.check_has_name(name)?;
         if !self.is_enabled || self.users.contains_key(name) { Ok(()) } else { Err(UserRefusal::Denied) }
@@ -41,7 +41,7 @@ impl Users {
     /// the same in every release.
     ///
     /// # Errors
-    /// [`UserRefusal::NoName`].
+    /// Returns [`UserRefusal::NoName`].
     pub(crate) fn check_has_name(&self, name: &str) -> Result<(), UserRefusal> {
         if self.is_enabled && name.is_empty() { Err(UserRefusal::NoName) } else { Ok(()) }
     }
@@ -49,7 +49,7 @@ impl Users {
     /// Checks that a user may change users, members and the store itself.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Returns [`UserRefusal`].
     pub fn check_root(&self, name: &str) -> Result<(), UserRefusal> {
         self.check_has_name(name)?;
         if !self.is_enabled || self.is_root(name) { Ok(()) } else { Err(UserRefusal::Denied) }
@@ -58,7 +58,7 @@ impl Users {
     /// Checks that a user has this access to all keys of a range.
     ///
     /// # Errors
-    /// [`UserRefusal`].
+    /// Returns [`UserRefusal`].
     pub fn check(
         &self,
         name: &str,

@@ -46,7 +46,7 @@ impl Url {
     /// Parses a URL.
     ///
     /// # Errors
-    /// [`UrlError`].
+    /// Returns [`UrlError`].
     pub fn parse(text: &str) -> Result<Url, UrlError> {
         if let Some(path) = url::socket_path(text) {
             return Url::from_socket_path(text, path);

@@ -82,7 +82,7 @@ impl Users {
     /// Decodes and stores an element of the `auth` bucket.
     ///
     /// # Errors
-    /// [`InvalidElement`].
+    /// Returns [`InvalidElement`].
     pub fn read_setting(&mut self, name: &[u8], value: &[u8]) -> Result<(), InvalidElement> {
         match name {
             ENABLED => self.is_enabled = *value == [1],
@@ -98,7 +98,7 @@ impl Users {
     /// Decodes and stores an element of the `authUsers` bucket.
     ///
     /// # Errors
-    /// [`InvalidElement`].
+    /// Returns [`InvalidElement`].
     pub fn read_user(&mut self, value: &[u8]) -> Result<(), InvalidElement> {
         let stored = StoredUser::decode(value).map_err(|_| InvalidElement)?;
         let StoredUser { name, mut password, mut roles, options } = stored;
@@ -118,7 +118,7 @@ impl Users {
     /// Decodes and stores an element of the `authRoles` bucket.
     ///
     /// # Errors
-    /// [`InvalidElement`].
+    /// Returns [`InvalidElement`].
     pub fn read_role(&mut self, value: &[u8]) -> Result<(), InvalidElement> {
         let StoredRole { name, permissions } = StoredRole::decode(value).map_err(|_| InvalidElement)?;
         self.roles.insert(String::from_utf8(name).map_err(|_| InvalidElement)?, Role { permissions });

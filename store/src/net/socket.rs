@@ -33,7 +33,8 @@ impl Listener {
     /// Listens on a Unix socket. A socket that a killed process has left at `path` is replaced.
     ///
     /// # Errors
-    /// [`io::ErrorKind::AddrInUse`] if a process listens there, [`io::ErrorKind::AlreadyExists`] if the file is not a socket.
+    /// Returns [`io::ErrorKind::AddrInUse`] if a process listens there, [`io::ErrorKind::AlreadyExists`] if
+    /// the file is not a socket.
     pub async fn unix(path: &Path) -> io::Result<Listener> {
         let listener = match UnixListener::bind(path) {
             Err(in_use) if in_use.kind() == io::ErrorKind::AddrInUse => {

@@ -43,7 +43,7 @@ pub(crate) fn lock_dir(dir: &Path) -> anyhow::Result<Flock<fs::File>> {
 /// Takes a shared `flock` on a file, without blocking.
 ///
 /// # Errors
-/// [`Errno::EAGAIN`] if a process holds an exclusive lock.
+/// Returns [`Errno::EAGAIN`] if a process holds an exclusive lock.
 pub(crate) fn lock_for_reading(path: &Path) -> Result<Flock<fs::File>, Errno> {
     let file =
         fs::File::open(path).map_err(|error| Errno::from_raw(error.raw_os_error().unwrap_or_default()))?;

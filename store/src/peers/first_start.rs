@@ -125,7 +125,7 @@ impl Tally {
 /// Waits until the `others` allow this member to start. Returns at once if there are no other members.
 ///
 /// # Errors
-/// [`StartRefused`]; the member must exit.
+/// Returns [`StartRefused`]; the member must exit.
 pub async fn wait_for_start_permission(others: &[PeerLink], dialler: &Dialler) -> Result<(), StartRefused> {
     let mut tally = Tally::new(others.iter().map(|other| other.id));
     if tally.is_decided() {

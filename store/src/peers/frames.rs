@@ -13,7 +13,7 @@ use crate::wire::peer::{self, FRAME_HEADER_BYTES, PeerFrameKind};
 /// Reads the next frame; `None` if the other side has closed the connection before it.
 ///
 /// # Errors
-/// [`LinkError`], including [`LinkError::Timeout`] if no data arrives for [`IO_TIMEOUT`].
+/// Returns [`LinkError`], including [`LinkError::Timeout`] if no data arrives for [`IO_TIMEOUT`].
 pub(super) async fn read_frame(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> Result<Option<(PeerFrameKind, Vec<u8>)>, LinkError> {
@@ -37,7 +37,7 @@ pub(super) async fn read_frame(
 /// Writes a frame whose body comes in parts; it may still be in a buffer afterwards.
 ///
 /// # Errors
-/// [`LinkError`], including [`LinkError::Timeout`] if the peer accepts no data for [`IO_TIMEOUT`].
+/// Returns [`LinkError`], including [`LinkError::Timeout`] if the peer accepts no data for [`IO_TIMEOUT`].
 async fn write_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     kind: PeerFrameKind,
@@ -55,7 +55,7 @@ async fn write_frame(
 /// Writes a frame and flushes it.
 ///
 /// # Errors
-/// [`LinkError`].
+/// Returns [`LinkError`].
 pub(super) async fn send_frame(
     stream: &mut (impl AsyncWrite + Unpin),
     kind: PeerFrameKind,
@@ -68,7 +68,7 @@ pub(super) async fn send_frame(
 /// Flushes the stream's buffer.
 ///
 /// # Errors
-/// [`LinkError`].
+/// Returns [`LinkError`].
 async fn flush(stream: &mut (impl AsyncWrite + Unpin)) -> Result<(), LinkError> {
     with_timeout(IO_TIMEOUT, stream.flush()).await
 }

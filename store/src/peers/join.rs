@@ -91,7 +91,7 @@ pub enum JoinError {
 /// Requests the member list from the members in `--initial-cluster`, until a list includes this member.
 ///
 /// # Errors
-/// [`JoinError`]; the member must exit.
+/// Returns [`JoinError`]; the member must exit.
 pub async fn join(config: &Config, dialler: &Dialler) -> Result<JoinedCluster, JoinError> {
     let own_urls: Vec<&str> = config.own_peer_urls().iter().map(Url::text).collect();
     let others: Vec<Url> = config

@@ -86,7 +86,7 @@ impl SnapshotReceiver {
     /// Receives the snapshot that member `sender` sends on `stream`, and passes it to the raft thread.
     ///
     /// # Errors
-    /// [`LinkError`]. A refused transfer is also reported to the sender.
+    /// Returns [`LinkError`]. A refused transfer is also reported to the sender.
     pub(super) async fn receive(
         &self,
         stream: impl PeerStream,

@@ -154,7 +154,7 @@ struct ReceiverProgress {
 /// `transfer_timeout`.
 ///
 /// # Errors
-/// The error of the last attempt.
+/// Returns the error of the last attempt.
 pub(super) async fn deliver(
     snapshot: &Arc<OutgoingSnapshot>,
     message: &Message,

@@ -143,7 +143,7 @@ impl ArrivingSnapshot {
     /// Resumes the snapshot `id` from its partial file, or starts a new file.
     ///
     /// # Errors
-    /// [`SpoolError::Io`] or [`SpoolError::NoSpace`].
+    /// Returns [`SpoolError::Io`] or [`SpoolError::NoSpace`].
     pub(super) fn begin(
         spool: OwnedMutexGuard<Spool>,
         id: SnapshotId,
@@ -225,7 +225,8 @@ impl ArrivingSnapshot {
     /// Verifies the body of a chunk frame, and appends it to the file.
     ///
     /// # Errors
-    /// [`SpoolError`]. An invalid chunk leaves the file unchanged. After any other error the file is deleted.
+    /// Returns [`SpoolError`]. An invalid chunk leaves the file unchanged. After any other error the file is
+    /// deleted.
     pub(super) fn write_chunk(&mut self, body: &[u8]) -> Result<(), SpoolError> {
         let chunk = SnapshotChunk::decode(body)?;
         if let Err(error) = self.incoming.add_chunk(&chunk) {
@@ -246,8 +247,8 @@ impl ArrivingSnapshot {
     /// Loads the state from the complete snapshot, and deletes the file.
     ///
     /// # Errors
-    /// [`SpoolError`] if the data is not a valid state or not the one that was offered, or if there is no
-    /// space for its checkpoint.
+    /// Returns [`SpoolError`] if the data is not a valid state or not the one that was offered, or if there
+    /// is no space for its checkpoint.
     pub(super) fn finish(mut self) -> Result<ReceivedState, SpoolError> {
         let read = self.read();
         self.remove();

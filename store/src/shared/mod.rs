@@ -256,7 +256,7 @@ impl SharedState {
     /// served meanwhile.
     ///
     /// # Errors
-    /// [`segments::Error`]: the disk is full or faulty.
+    /// Returns [`segments::Error`]: the disk is full or faulty.
     pub fn defragment(&self) -> Result<(), segments::Error> {
         let archive = self.archive.lock().clone();
         archive.map_or(Ok(()), |archive| self.metrics.disk.defragment(|| archive.defragment()))

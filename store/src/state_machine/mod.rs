@@ -235,7 +235,7 @@ impl Machine {
     /// Applies the entry at `position`. An empty entry, which every new leader adds, only moves the position.
     ///
     /// # Errors
-    /// [`ApplyError`] if the entry cannot be applied; the member must stop.
+    /// Returns [`ApplyError`] if the entry cannot be applied; the member must stop.
     pub fn apply(&mut self, position: Position, data: &[u8]) -> Result<Option<Applied>, ApplyError> {
         let decoded = if data.is_empty() { None } else { Some(CommandWithId::decode(data)?) };
         self.applied = position;
@@ -268,7 +268,7 @@ impl Machine {
     /// Applies an entry to the v3 keyspace only, whose stored copy is behind the rest of the state.
     ///
     /// # Errors
-    /// [`ApplyError`] if the entry cannot be applied; the member must stop.
+    /// Returns [`ApplyError`] if the entry cannot be applied; the member must stop.
     pub fn catch_up(&mut self, index: u64, data: &[u8]) -> Result<(), ApplyError> {
         if index <= self.keyspace_index {
             return Ok(());

@@ -247,7 +247,7 @@ pub fn write<W: Write>(
 /// Returns the index of the last Raft entry that was applied to the database (etcd's `consistent_index`).
 ///
 /// # Errors
-/// [`BoltError`].
+/// Returns [`BoltError`].
 pub fn applied_index(database: &Bolt) -> Result<u64, BoltError> {
     let mut applied = 0;
     database.for_each("meta", &mut |key, value| {
@@ -277,7 +277,7 @@ pub struct Fingerprint {
 /// Computes the figures of `etcdctl snapshot status`. The hash depends only on the content, not on the layout of pages.
 ///
 /// # Errors
-/// [`BoltError`].
+/// Returns [`BoltError`].
 pub fn fingerprint(database: &Bolt) -> Result<Fingerprint, BoltError> {
     let mut result = Fingerprint { bytes: database.size(), ..Fingerprint::default() };
     for bucket in database.buckets()? {
@@ -332,7 +332,7 @@ fn holds_container_addresses(key: &[u8]) -> bool {
 /// The next leader restarts the TTL of every lease, as after any leader change.
 ///
 /// # Errors
-/// [`BackupError`].
+/// Returns [`BackupError`].
 pub fn read(database: &Bolt, sink: &mut RecordSink<'_>) -> Result<Restored, BackupError> {
     let mut leases = StoredLeases::new();
     database.for_each("lease", &mut |_, value| {

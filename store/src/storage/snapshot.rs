@@ -144,7 +144,7 @@ impl Machine {
     /// Decodes a state machine from the bytes of a snapshot.
     ///
     /// # Errors
-    /// [`SnapshotError`] if any part of it cannot be read.
+    /// Returns [`SnapshotError`] if any part of it cannot be read.
     pub fn from_snapshot(bytes: &[u8]) -> Result<Machine, SnapshotError> {
         let mut records = RecentRecords::new();
         let mut machine = read(bytes, &mut |at, record| {
@@ -264,7 +264,7 @@ pub type RecordSink<'a> = dyn FnMut(Revision, KeyRecord) -> Result<(), ArchiveEr
 /// to the returned keyspace.
 ///
 /// # Errors
-/// [`SnapshotError`].
+/// Returns [`SnapshotError`].
 pub fn read(from: impl Read, sink: &mut RecordSink<'_>) -> Result<Machine, SnapshotError> {
     let mut records = SnapshotRecords { from, offset: 0, buffer: Vec::new(), error: None };
     let mut version = [0];

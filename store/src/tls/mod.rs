@@ -228,7 +228,7 @@ fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
 /// certificates if `tls.cert_auth` or `mutual` is set. The peer listener sets `mutual`.
 ///
 /// # Errors
-/// [`FileError`] with the file at fault.
+/// Returns [`FileError`] with the file at fault.
 pub fn server_config(
     tls: &Tls,
     mutual: bool,
@@ -280,7 +280,7 @@ pub fn server_config(
 /// if any. With `--peer-auto-tls`, members do not verify each other.
 ///
 /// # Errors
-/// [`FileError`] with the file at fault.
+/// Returns [`FileError`] with the file at fault.
 pub fn client_config(tls: &Tls, revoked: &Arc<RevocationList>) -> Result<Option<ClientTls>, FileError> {
     let trust = tls.trusted_ca.as_ref().map(|ca| Trust::open(ca, tls, CertificateOwner::Members, revoked));
     let trust = trust.transpose()?.map(Arc::new);

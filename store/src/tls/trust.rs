@@ -165,7 +165,7 @@ impl Trust {
     /// Loads the CA file and the CRL file, and copies the name allowlists from `tls`.
     ///
     /// # Errors
-    /// [`FileError`] with the file at fault.
+    /// Returns [`FileError`] with the file at fault.
     pub(super) fn open(
         ca: &Path,
         tls: &Tls,

@@ -79,7 +79,7 @@ struct V3KeyJson {
 /// Prints all keys of a member, including hidden ones. TTLs are relative to the Unix time `now_ns`.
 ///
 /// # Errors
-/// [`DumpError`].
+/// Returns [`DumpError`].
 pub fn write(
     machine: &Machine,
     now_ns: i64,
@@ -95,7 +95,7 @@ pub fn write(
 /// by name. Nested hidden nodes are printed too, because a listing of their hidden parent also omits them.
 ///
 /// # Errors
-/// [`DumpError::Write`].
+/// Returns [`DumpError::Write`].
 pub fn write_hidden(tree: &FrozenTree, out: &mut impl Write) -> Result<(), DumpError> {
     tree.for_each(&mut |path, _| {
         let is_hidden = path.rsplit('/').next().is_some_and(is_hidden_name);

@@ -203,8 +203,8 @@ impl CommandWithId {
     /// Decodes the data of an entry.
     ///
     /// # Errors
-    /// [`DecodeError`]; the member must stop, because skipping a committed entry would make its state differ
-    /// from that of the others.
+    /// Returns [`DecodeError`]; the member must stop, because skipping a committed entry would make its state
+    /// differ from that of the others.
     pub fn decode(data: &[u8]) -> Result<CommandWithId, DecodeError> {
         match data.split_first() {
             Some((&POSTCARD, body)) => postcard::from_bytes(body).map_err(|_| DecodeError::Damaged),

@@ -199,7 +199,7 @@ impl Hello {
     /// Decodes a hello.
     ///
     /// # Errors
-    /// [`PeerError::Magic`], [`PeerError::Version`] or [`PeerError::Purpose`].
+    /// Returns [`PeerError::Magic`], [`PeerError::Version`] or [`PeerError::Purpose`].
     pub fn decode(bytes: &[u8; HELLO_BYTES]) -> Result<Hello, PeerError> {
         check_magic_and_version(bytes)?;
         let number = |at: usize| {
@@ -280,7 +280,7 @@ impl HelloReply {
     /// Decodes the reply to a hello.
     ///
     /// # Errors
-    /// [`PeerError`] if the bytes are not a valid reply.
+    /// Returns [`PeerError`] if the bytes are not a valid reply.
     pub fn decode(bytes: &[u8; REPLY_BYTES]) -> Result<HelloReply, PeerError> {
         check_magic_and_version(bytes)?;
         let code = bytes[5];
@@ -301,7 +301,7 @@ fn check_magic_and_version(bytes: &[u8]) -> Result<(), PeerError> {
 /// Encodes the header of a frame whose body has `body_bytes` bytes.
 ///
 /// # Errors
-/// [`PeerError::TooLarge`].
+/// Returns [`PeerError::TooLarge`].
 pub fn frame_header(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME_HEADER_BYTES], PeerError> {
     let length = u32::try_from(body_bytes).unwrap_or(u32::MAX).saturating_add(1);
     if body_bytes > kind.max_body_bytes() {
@@ -316,7 +316,7 @@ pub fn frame_header(kind: PeerFrameKind, body_bytes: usize) -> Result<[u8; FRAME
 /// Parses a frame header into the kind and the length of the body.
 ///
 /// # Errors
-/// [`PeerError`] if the header is invalid.
+/// Returns [`PeerError`] if the header is invalid.
 pub fn parse_frame_header(head: [u8; FRAME_HEADER_BYTES]) -> Result<(PeerFrameKind, usize), PeerError> {
     let [a, b, c, d, code] = head;
     let length = u32::from_be_bytes([a, b, c, d]);

@@ -142,7 +142,7 @@ impl Offer {
     /// Decodes the body of an offer.
     ///
     /// # Errors
-    /// [`TransferError::Length`].
+    /// Returns [`TransferError::Length`].
     pub fn decode(body: &[u8]) -> Result<Offer, TransferError> {
         let (index, rest) = split_u64(body)?;
         let (term, rest) = split_u64(rest)?;
@@ -165,7 +165,7 @@ impl<'a> SnapshotChunk<'a> {
     /// Decodes a chunk and verifies its checksum.
     ///
     /// # Errors
-    /// [`TransferError::Length`] or [`TransferError::Checksum`].
+    /// Returns [`TransferError::Length`] or [`TransferError::Checksum`].
     pub fn decode(body: &'a [u8]) -> Result<SnapshotChunk<'a>, TransferError> {
         let (offset, rest) = split_u64(body)?;
         let (expected, data) = rest.split_first_chunk().ok_or(TransferError::Length)?;
@@ -198,7 +198,7 @@ pub fn encode_have(offset: u64) -> [u8; 8] {
 /// Decodes the body of a `have` frame.
 ///
 /// # Errors
-/// [`TransferError::Length`].
+/// Returns [`TransferError::Length`].
 pub fn decode_have(body: &[u8]) -> Result<u64, TransferError> {
     match split_u64(body)? {
         (offset, []) => Ok(offset),
@@ -229,7 +229,7 @@ impl SnapshotRefusal {
     /// Decodes the body of a `refused` frame.
     ///
     /// # Errors
-    /// [`TransferError::Length`] or [`TransferError::Refusal`].
+    /// Returns [`TransferError::Length`] or [`TransferError::Refusal`].
     pub fn decode(body: &[u8]) -> Result<SnapshotRefusal, TransferError> {
         let &[code] = body else { return Err(TransferError::Length) };
         SnapshotRefusal::ALL
@@ -292,8 +292,9 @@ impl Incoming {
     /// Adds the next chunk.
     ///
     /// # Errors
-    /// [`TransferError::Order`] or [`TransferError::PastEnd`]: the chunk is ignored. [`TransferError::SnapshotChecksum`]:
-    /// it was the last chunk, and the checksum of the whole is wrong, so that everything received is useless.
+    /// Returns [`TransferError::Order`] or [`TransferError::PastEnd`]: the chunk is ignored.
+    /// [`TransferError::SnapshotChecksum`]: it was the last chunk, and the checksum of the whole is wrong, so
+    /// that everything received is useless.
     pub fn add_chunk(&mut self, chunk: &SnapshotChunk<'_>) -> Result<(), TransferError> {
         let SnapshotChunk { offset, data } = *chunk;
         if offset != self.received_bytes {
@@ -325,7 +326,7 @@ impl Window {
     /// Starts at `have`, the receiver's reply to the offer of `total` bytes.
     ///
     /// # Errors
-    /// [`TransferError::InvalidAck`].
+    /// Returns [`TransferError::InvalidAck`].
     pub fn open(total: u64, have: u64) -> Result<Window, TransferError> {
         let mut window = Window { total, sent: have.min(total), acknowledged: 0 };
         window.record_acknowledged(have)?;
@@ -350,7 +351,7 @@ impl Window {
     /// Records that the receiver has the first `have` bytes. Returns whether that is more than before.
     ///
     /// # Errors
-    /// [`TransferError::InvalidAck`] if `have` is impossible.
+    /// Returns [`TransferError::InvalidAck`] if `have` is impossible.
     pub fn record_acknowledged(&mut self, have: u64) -> Result<bool, TransferError> {
         if have < self.acknowledged || have > self.sent {
             return Err(TransferError::InvalidAck { have, before: self.acknowledged, total: self.total });

@@ -59,7 +59,7 @@ fn max_parts(max_txn_ops: usize) -> usize {
 /// Estimates the additional memory that a request needs once it is decoded. Returns 0 for a small request.
 ///
 /// # Errors
-/// [`InvalidRequest::TooManyParts`].
+/// Returns [`InvalidRequest::TooManyParts`].
 pub fn parsed_bytes(path: &str, request: &[u8], max_txn_ops: usize) -> Result<usize, InvalidRequest> {
     let limit = max_parts(max_txn_ops);
     let Some(method) = Some(path).filter(|_| request.len() > SMALL_BYTES).and_then(method) else {

@@ -30,7 +30,7 @@ impl Connection {
     /// Opens a connection with ports that the kernel chooses.
     ///
     /// # Errors
-    /// When that does not succeed in time.
+    /// Fails if that does not succeed in time.
     pub fn open(path: Path<'_>) -> Result<Self> {
         Self::at(path, Ports::default())
     }
@@ -58,7 +58,7 @@ impl Connection {
     /// Sends `bytes` bytes to the server and as many back, and verifies them.
     ///
     /// # Errors
-    /// When the connection stalls for [`TIMEOUT`], or a byte is not what was sent.
+    /// Fails if the connection stalls for [`TIMEOUT`], or a byte is not what was sent.
     pub fn exchange(&self, bytes: usize) -> Result<()> {
         for (from, to, name) in
             [(&self.client, &self.server, "server"), (&self.server, &self.client, "client")]
@@ -88,7 +88,7 @@ impl Connection {
     /// Closes one end after the other.
     ///
     /// # Errors
-    /// When a FIN does not arrive.
+    /// Fails if a FIN does not arrive.
     pub fn close(self) -> Result<()> {
         for (from, mut to) in [(&self.client, &self.server), (&self.server, &self.client)] {
             from.shutdown(Shutdown::Write)?;
@@ -100,7 +100,7 @@ impl Connection {
     /// Aborts the connection from the client's end, with a RST.
     ///
     /// # Errors
-    /// When the server does not see the reset.
+    /// Fails if the server does not see the reset.
     pub fn reset(mut self) -> Result<()> {
         setsockopt(&self.client, sockopt::Linger, &linger { l_onoff: 1, l_linger: 0 })?;
         drop(self.client);

@@ -63,7 +63,7 @@ impl Ports {
 /// Checks that no TCP or UDP packet has arrived with a bad checksum. TCP would hide that by retransmitting.
 ///
 /// # Errors
-/// When one has.
+/// Fails if one has.
 pub fn check_no_checksum_errors(ns: &Namespace) -> Result<()> {
     let out = ns.run("nstat", "-as IpExtInCsumErrors TcpInCsumErrors UdpInCsumErrors Udp6InCsumErrors")?;
     ensure!(!out.ok()?.contains("Errors"), "{out}");

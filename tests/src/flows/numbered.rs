@@ -44,7 +44,7 @@ impl NumberedFlow {
     /// Waits until `more` further datagrams have arrived.
     ///
     /// # Errors
-    /// When they do not arrive in time.
+    /// Fails if they do not arrive in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.received.load(Ordering::Relaxed) + more;
         wait_for("datagrams", TIMEOUT, || {
@@ -56,7 +56,7 @@ impl NumberedFlow {
     /// Sends datagrams on all paths while `scenario` runs, and returns the counts for each path.
     ///
     /// # Errors
-    /// When `scenario` fails.
+    /// Fails if `scenario` fails.
     pub fn during(
         paths: &[Path<'_>],
         scenario: impl FnOnce(&[Self]) -> Result<()>,
@@ -67,7 +67,7 @@ impl NumberedFlow {
     /// Like [`Self::during`], but does not wait for up to `max_lost` missing datagrams on each path.
     ///
     /// # Errors
-    /// When `scenario` fails.
+    /// Fails if `scenario` fails.
     pub fn allowing_loss(
         max_lost: u64,
         paths: &[Path<'_>],

@@ -21,7 +21,7 @@ pub const NFT_MATCH: &str = "@nh,1280,32 0xa5a5a5a5";
 /// Sends banned and harmless datagrams in one flow, and checks that exactly the banned ones are dropped.
 ///
 /// # Errors
-/// When a banned datagram arrives, or a harmless one does not.
+/// Fails if a banned datagram arrives, or a harmless one does not.
 pub fn check_enforced(pair: &SocketPair) -> Result<()> {
     for fill in [[0, 0, BANNED, 0]; SAMPLE_SIZE].concat() {
         let mut datagram = [fill; BYTES];

@@ -32,7 +32,7 @@ impl Pulse {
     /// Waits until `more` further echoes have come back.
     ///
     /// # Errors
-    /// When they do not arrive within `limit`.
+    /// Fails if they do not arrive within `limit`.
     pub fn wait_more(&self, more: u64, limit: Duration) -> Result<()> {
         let goal = self.echoes() + more;
         wait_for("echoes", limit, || {
@@ -46,7 +46,7 @@ impl Pulse {
     /// time after the last one.
     ///
     /// # Errors
-    /// When `scenario` fails, or no reply arrives at all.
+    /// Fails if `scenario` fails, or no reply arrives at all.
     pub fn during(path: Path<'_>, scenario: impl FnOnce(&Self) -> Result<()>) -> Result<Duration> {
         let pair = SocketPair::new(path)?;
         let pulse = Self { stop: AtomicBool::new(false), echoes: AtomicU64::new(0) };

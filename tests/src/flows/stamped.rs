@@ -86,7 +86,7 @@ impl StampedFlow {
     /// Starts a flow of small datagrams.
     ///
     /// # Errors
-    /// When a socket cannot be opened.
+    /// Fails if a socket cannot be opened.
     pub fn start(path: Path<'_>) -> Result<Self> {
         Self::with_options(path, FlowOptions::default())
     }
@@ -118,7 +118,7 @@ impl StampedFlow {
     /// Waits for [`SAMPLE_SIZE`] datagrams that were sent after `moment`, which may be in the future.
     ///
     /// # Errors
-    /// When they do not arrive in time.
+    /// Fails if they do not arrive in time.
     pub fn arrivals_after(&self, moment: Instant) -> Result<Vec<Arrival>> {
         wait_for(&format!("datagrams at {}", self.target), TIMEOUT, || {
             let arrivals = self.shared.log().arrivals_after(moment);
@@ -130,7 +130,7 @@ impl StampedFlow {
     /// Waits until [`SAMPLE_SIZE`] datagrams have been sent after `moment`, whether or not they arrive.
     ///
     /// # Errors
-    /// When that takes too long.
+    /// Fails if that takes too long.
     pub fn wait_sent_after(&self, moment: Instant) -> Result<()> {
         wait_for("datagrams to be sent", TIMEOUT, || {
             let sent = self.shared.log().stamps.iter().rev().take_while(|stamp| **stamp > moment).count();
@@ -142,7 +142,7 @@ impl StampedFlow {
     /// Checks that no datagram sent after `moment` arrives.
     ///
     /// # Errors
-    /// When such a datagram arrives.
+    /// Fails if such a datagram arrives.
     pub fn check_blocked_after(&self, moment: Instant) -> Result<()> {
         self.wait_sent_after(moment)?;
         let arrived = self.shared.log().arrivals_after(moment).len();
@@ -153,7 +153,7 @@ impl StampedFlow {
     /// Checks that each datagram sent between `moment` and now has arrived exactly once.
     ///
     /// # Errors
-    /// When datagrams are missing or duplicated.
+    /// Fails if datagrams are missing or duplicated.
     pub fn check_lossless_since(&self, moment: Instant) -> Result<()> {
         let end = self.shared.log().stamps.len();
         // Give duplicates time to arrive.
@@ -193,7 +193,7 @@ impl Drop for StampedFlow {
 /// Waits until [`SAMPLE_SIZE`] newly sent datagrams of each flow have arrived.
 ///
 /// # Errors
-/// When they do not arrive in time.
+/// Fails if they do not arrive in time.
 pub fn wait_for_arrivals(flows: &[StampedFlow]) -> Result<()> {
     let now = Instant::now();
     flows.iter().try_for_each(|flow| flow.arrivals_after(now).map(drop))
@@ -247,7 +247,7 @@ impl Shared {
 /// [`receive_with_header`] needs.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel refuses.
 pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
     setsockopt(socket, sockopt::RcvBufForce, &RECEIVER_BYTES)?;
     if socket.local_addr()?.is_ipv4() {
@@ -265,7 +265,7 @@ pub fn prepare(socket: &UdpSocket, tos: u8) -> Result<()> {
 /// Receives a datagram, and returns its length with its source, traffic class and TTL.
 ///
 /// # Errors
-/// When no datagram arrives.
+/// Fails if no datagram arrives.
 pub fn receive_with_header(socket: &UdpSocket, buffer: &mut [u8]) -> Result<(usize, Arrival)> {
     let mut parts = [IoSliceMut::new(buffer)];
     let mut control = nix::cmsg_space!(i32, i32);

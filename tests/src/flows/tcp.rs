@@ -14,7 +14,7 @@ use crate::wait::{TIMEOUT, wait_for};
 /// Returns how often the TCP stack of a namespace has detected reordering.
 ///
 /// # Errors
-/// When the counters cannot be read.
+/// Fails if the counters cannot be read.
 pub fn reordered(ns: &Namespace) -> Result<u64> {
     let table = ns.enter(|| std::fs::read_to_string("/proc/thread-self/net/netstat"))??;
     // A line of names, then one of numbers.
@@ -61,7 +61,7 @@ impl<'a> Flow<'a> {
     /// Waits until `more` further bytes have arrived.
     ///
     /// # Errors
-    /// When they do not arrive in time.
+    /// Fails if they do not arrive in time.
     pub fn wait_more(&self, more: u64) -> Result<()> {
         let goal = self.progress.load(Ordering::Relaxed) + more;
         wait_for("bytes of a transfer", TIMEOUT, || {
@@ -74,7 +74,7 @@ impl<'a> Flow<'a> {
     /// Runs the transfers for as long as `scenario` runs.
     ///
     /// # Errors
-    /// When `scenario` fails, a connection stalls for [`TIMEOUT`], or data is corrupted.
+    /// Fails if `scenario` fails, a connection stalls for [`TIMEOUT`], or data is corrupted.
     pub fn during(flows: &[Self], scenario: impl FnOnce() -> Result<()>) -> Result<()> {
         let stop = AtomicBool::new(false);
         let stopped = || stop.load(Ordering::Relaxed);

@@ -28,7 +28,7 @@ impl SocketPair {
     /// that must arrive.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub fn new(path: Path<'_>) -> Result<Self> {
         Self::at(path, Ports::default())
     }
@@ -52,7 +52,7 @@ impl SocketPair {
     /// while the daemon that forwards it waits for a CPU.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub fn with_long_timeout(self) -> Result<Self> {
         for socket in [&self.sender, &self.receiver] {
             socket.set_read_timeout(Some(SOON))?;
@@ -64,7 +64,7 @@ impl SocketPair {
     /// be lost.
     ///
     /// # Errors
-    /// When a datagram is lost or corrupted.
+    /// Fails if a datagram is lost or corrupted.
     pub fn exchange(&self, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
         let target = self.receiver.local_addr()?;
         let mut buffer = vec![0_u8; 65_536];
@@ -85,7 +85,7 @@ impl SocketPair {
 /// Runs [`SocketPair::exchange`] on a new pair of sockets.
 ///
 /// # Errors
-/// When a datagram is lost or corrupted.
+/// Fails if a datagram is lost or corrupted.
 pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Result<()> {
     SocketPair::new(path)?.with_long_timeout()?.exchange(sizes)
 }
@@ -93,7 +93,7 @@ pub fn datagrams(path: Path<'_>, sizes: impl IntoIterator<Item = usize>) -> Resu
 /// Sets an integer socket option that the `nix` crate does not support.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel refuses.
 pub fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Result<()> {
     // SAFETY: the kernel reads one int, which lives until the call returns; its length is given.
     let result = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), 4) };
@@ -104,7 +104,7 @@ pub fn set_option(socket: &UdpSocket, level: i32, option: i32, value: i32) -> Re
 /// checks that all arrive intact and in order.
 ///
 /// # Errors
-/// When one is missing or is not what was sent.
+/// Fails if one is missing or is not what was sent.
 pub fn segmented_datagrams(path: Path<'_>, segment: u16, count: usize) -> Result<()> {
     segmented_flow(path, segment, count, 1)
 }
@@ -147,7 +147,7 @@ impl UdpReceiver {
     /// Opens a port at `address` inside `ns`.
     ///
     /// # Errors
-    /// When it cannot be bound.
+    /// Fails if it cannot be bound.
     pub fn open(ns: &Namespace, address: Ipv4Addr) -> Result<Self> {
         Self::open_at(ns, (address, 0))
     }
@@ -165,7 +165,7 @@ impl UdpReceiver {
     /// Returns the socket's local address.
     ///
     /// # Errors
-    /// When `getsockname` fails.
+    /// Fails if `getsockname` fails.
     pub fn address(&self) -> Result<SocketAddr> {
         Ok(self.socket.local_addr()?)
     }
@@ -173,7 +173,7 @@ impl UdpReceiver {
     /// Waits for the next datagram, and returns it as text.
     ///
     /// # Errors
-    /// When no datagram arrives in time.
+    /// Fails if no datagram arrives in time.
     pub fn wait(&self) -> Result<String> {
         wait_for("a datagram", SOON, || self.next()?.context("none has arrived"))
     }
@@ -181,7 +181,7 @@ impl UdpReceiver {
     /// Returns the next datagram as text, or `None` if none arrives within [`SILENCE`].
     ///
     /// # Errors
-    /// When the socket breaks.
+    /// Fails if the socket breaks.
     pub fn next(&self) -> Result<Option<String>> {
         let mut buffer = [0_u8; 2048];
         match self.socket.recv(&mut buffer) {

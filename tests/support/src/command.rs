@@ -29,7 +29,7 @@ impl Output {
     /// Checks that the command succeeded, and returns its standard output.
     ///
     /// # Errors
-    /// When the status is not 0. The error shows the command line, the status and both outputs.
+    /// Fails if the status is not 0. The error shows the command line, the status and both outputs.
     pub fn ok(&self) -> Result<&str> {
         self.exits(0)
     }
@@ -37,7 +37,7 @@ impl Output {
     /// Checks that the command exited with `code`, and returns its standard output.
     ///
     /// # Errors
-    /// When the status differs. The error shows the command line, the status and both outputs.
+    /// Fails if the status differs. The error shows the command line, the status and both outputs.
     pub fn exits(&self, code: i32) -> Result<&str> {
         if self.code != Some(code) {
             bail!("expected exit status {code} of {self}");
@@ -72,7 +72,7 @@ impl fmt::Display for Output {
 /// Checks that a command's standard output contains `expected`, whatever its exit status.
 ///
 /// # Errors
-/// When it does not. The error shows the command line, the status and both outputs.
+/// Fails if it does not. The error shows the command line, the status and both outputs.
 pub fn expect_stdout(output: &Output, expected: &str) -> Result<()> {
     ensure!(output.stdout.contains(expected), "no `{expected}` in {output}");
     Ok(())
@@ -88,8 +88,8 @@ pub fn line(command: &Command) -> String {
 /// Runs `command`, and waits at most [`TIMEOUT`] for it to exit.
 ///
 /// # Errors
-/// When it cannot be started or does not exit in time (it is killed then). A failing status is not an error
-/// here: check it with [`Output::ok`].
+/// Fails if it cannot be started or does not exit in time (it is killed then). A failing status is not an
+/// error here: check it with [`Output::ok`].
 pub fn run(command: &mut Command) -> Result<Output> {
     run_with(command, b"", TIMEOUT)
 }

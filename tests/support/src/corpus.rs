@@ -14,7 +14,7 @@ pub fn directory(target: &str) -> PathBuf {
 /// Returns the inputs of a fuzz target, sorted by file name.
 ///
 /// # Panics
-/// When there are fewer than `min_count`, because a test without its corpus would pass without checking
+/// Panics if there are fewer than `min_count`, because a test without its corpus would pass without checking
 /// anything.
 pub fn inputs(target: &str, min_count: usize) -> Vec<Vec<u8>> {
     let dir = directory(target);
@@ -33,7 +33,7 @@ pub fn inputs(target: &str, min_count: usize) -> Vec<Vec<u8>> {
 /// parsers.
 ///
 /// # Panics
-/// When `property` panics, or a parser has no input.
+/// Panics if `property` panics, or a parser has no input.
 pub fn replay(target: &str, parsers: usize, property: fn(&[u8])) {
     let inputs = inputs(target, parsers);
     for parser in 0..parsers {

@@ -18,7 +18,7 @@ impl HeldPort {
     /// Holds a free port.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if there is none.
     pub fn new() -> std::io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
         socket.set_reuse_address(true)?;

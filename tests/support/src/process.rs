@@ -19,7 +19,7 @@ pub const CPU_TICK: Duration = Duration::from_millis(10);
 /// Raises this process's limit on open files to the hard limit, and returns it.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel refuses.
 pub fn raise_file_limit() -> Result<u64> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
@@ -38,7 +38,7 @@ impl Process {
     /// Starts `command`; both outputs are appended to the file `log`.
     ///
     /// # Errors
-    /// When the log cannot be opened or the program cannot be started.
+    /// Fails if the log cannot be opened or the program cannot be started.
     pub fn spawn(name: &str, mut command: Command, log: &Path) -> Result<Self> {
         let out = File::options()
             .create(true)
@@ -79,8 +79,8 @@ impl Process {
     /// Waits for `probe` to succeed, at most `limit`, and gives up at once when the process exits.
     ///
     /// # Errors
-    /// When the process exits or `limit` expires. The error includes `what`, the probe's last error and the
-    /// end of the log.
+    /// Fails if the process exits or `limit` expires. The error includes `what`, the probe's last error and
+    /// the end of the log.
     pub fn wait_until<T>(
         &mut self,
         what: &str,
@@ -125,7 +125,7 @@ impl Process {
     /// Waits for the process to exit by itself.
     ///
     /// # Errors
-    /// When it has not exited within `limit`.
+    /// Fails if it has not exited within `limit`.
     pub fn wait_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
         let child = &mut self.child;
         let ended =
@@ -136,7 +136,7 @@ impl Process {
     /// Returns whether the process is still running.
     ///
     /// # Errors
-    /// When its status cannot be queried.
+    /// Fails if its status cannot be queried.
     pub fn is_running(&mut self) -> Result<bool> {
         Ok(self.child.try_wait()?.is_none())
     }
@@ -144,7 +144,7 @@ impl Process {
     /// Sends a signal.
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_raw(i32::try_from(self.child.id())?);
         kill(pid, signal).with_context(|| format!("sending {signal} to {}", self.name))
@@ -153,7 +153,7 @@ impl Process {
     /// Kills the process with SIGKILL, and reaps it.
     ///
     /// # Errors
-    /// When it cannot be reaped.
+    /// Fails if it cannot be reaped.
     pub fn kill9(&mut self) -> Result<()> {
         self.child.kill().with_context(|| format!("kill -9 of {}", self.name))?;
         self.child.wait()?;
@@ -163,7 +163,7 @@ impl Process {
     /// Sends SIGTERM, and waits for the process to exit.
     ///
     /// # Errors
-    /// When it does not exit within `limit`.
+    /// Fails if it does not exit within `limit`.
     pub fn terminate(&mut self, limit: Duration) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         self.wait_exit(limit)
@@ -172,7 +172,7 @@ impl Process {
     /// Returns the resident memory in KiB.
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn resident_kib(&self) -> Result<u64> {
         self.memory_kib("VmRSS:")
     }
@@ -180,7 +180,7 @@ impl Process {
     /// Returns the peak resident memory in KiB.
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn peak_kib(&self) -> Result<u64> {
         self.memory_kib("VmHWM:")
     }
@@ -189,7 +189,7 @@ impl Process {
     /// depends on the page cache.
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn peak_data_kib(&self) -> Result<u64> {
         Ok(self.peak_kib()?.saturating_sub(self.memory_kib("RssFile:")?))
     }
@@ -204,7 +204,7 @@ impl Process {
     /// Returns the CPU time of all threads, including those that have exited. Its resolution is [`CPU_TICK`].
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn cpu_time(&self) -> Result<Duration> {
         let path = format!("/proc/{}/stat", self.pid());
         let stat = std::fs::read_to_string(&path).with_context(|| format!("{path} of {}", self.name))?;
@@ -216,7 +216,7 @@ impl Process {
     /// a whole tick to the thread that runs when the clock ticks.
     ///
     /// # Errors
-    /// When the process has exited.
+    /// Fails if the process has exited.
     pub fn threads_time(&self) -> Result<Duration> {
         let threads = format!("/proc/{}/task", self.pid());
         let mut nanoseconds = 0;

@@ -55,7 +55,7 @@ pub const BIN_DIR_VARIABLE: &str = "WEFT_BIN_DIR";
 /// Returns the path of a system tool.
 ///
 /// # Errors
-/// When it is not installed. The error names the package to install.
+/// Fails if it is not installed. The error names the package to install.
 pub fn tool(name: &str) -> Result<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     // A user's PATH may omit the sbin directories.
@@ -77,7 +77,7 @@ pub fn tool(name: &str) -> Result<PathBuf> {
 /// Checks that the test may create namespaces and devices.
 ///
 /// # Errors
-/// When the effective user is not root.
+/// Fails if the effective user is not root.
 pub fn require_root() -> Result<()> {
     if nix::unistd::geteuid().is_root() {
         return Ok(());
@@ -88,7 +88,7 @@ pub fn require_root() -> Result<()> {
 /// Returns the path of one of our binaries (`store`, `overlayd`, `cli`), and builds it if it is out of date.
 ///
 /// # Errors
-/// When the build fails, or `WEFT_BIN_DIR` does not hold the program.
+/// Fails if the build fails, or `WEFT_BIN_DIR` does not hold the program.
 pub fn ours(name: &str) -> Result<PathBuf> {
     let dir = directory()?;
     let path = dir.join(name);
@@ -101,7 +101,7 @@ pub fn ours(name: &str) -> Result<PathBuf> {
 /// Returns the directory of our binaries, and builds them if they are out of date.
 ///
 /// # Errors
-/// When the build fails.
+/// Fails if the build fails.
 pub fn directory() -> Result<&'static Path> {
     static DIR: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     DIR.get_or_init(|| bin_dir().map_err(|e| format!("{e:#}"))).as_deref().map_err(|e| anyhow!("{e}"))
@@ -110,7 +110,7 @@ pub fn directory() -> Result<&'static Path> {
 /// The target directory that holds the running test.
 ///
 /// # Errors
-/// When the running test was not built by cargo.
+/// Fails if the running test was not built by cargo.
 pub fn target_dir() -> Result<PathBuf> {
     Ok(profile_dir()?.parent().context("target directory")?.to_owned())
 }

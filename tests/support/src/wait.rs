@@ -50,7 +50,7 @@ pub fn interrupt() {
 /// Fails once [`interrupt`] was called.
 ///
 /// # Errors
-/// When the program has been interrupted.
+/// Fails if the program has been interrupted.
 pub fn not_interrupted() -> Result<()> {
     ensure!(!INTERRUPTED.load(Ordering::Relaxed), "interrupted");
     Ok(())
@@ -60,7 +60,7 @@ pub fn not_interrupted() -> Result<()> {
 /// not hold yet.
 ///
 /// # Errors
-/// When `limit` expires, with `what` and the probe's last error. Fails immediately after [`interrupt`].
+/// Fails if `limit` expires, with `what` and the probe's last error. Fails immediately after [`interrupt`].
 pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Result<T>) -> Result<T> {
     let begun = Instant::now();
     loop {
@@ -81,7 +81,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut probe: impl FnMut() -> Resul
 /// value.
 ///
 /// # Panics
-/// When `limit` expires.
+/// Panics if `limit` expires.
 #[track_caller]
 pub fn eventually<T>(what: &str, limit: Duration, mut condition: impl FnMut() -> Option<T>) -> T {
     match wait_for(what, limit, || condition().context("the condition does not hold")) {

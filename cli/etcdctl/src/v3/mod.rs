@@ -7,7 +7,7 @@
 //! |---|---|
 //! | [`args`], [`member_args`], [`user_args`], [`range_args`], [`options`], [`unsupported`] | the command line |
 //! | [`requests`], [`txn`], [`quoted`] | convert arguments to requests, without contacting the store |
-//! | [`print`] | the output formats |
+//! | [`mod@print`] | the output formats |
 //! | [`kv`], [`watch`], [`lease`], [`lock`], [`members`], [`users`], [`cluster`], [`check`] | execute the commands |
 //! | [`replace`] | plans the replacement of a failed member |
 //! | [`queue`] | etcd's recipe for locks and elections |

@@ -125,7 +125,7 @@ fn decode_escape<'a>(text: &'a str, bytes: &mut Vec<u8>) -> Option<&'a str> {
 /// Go's escapes.
 ///
 /// # Errors
-/// If a quote is not closed or an escape is unknown.
+/// Fails if a quote is not closed or an escape is unknown.
 pub(super) fn split_args(line: &str) -> Result<Vec<OsString>, QuoteError> {
     let mut words = Vec::new();
     let mut rest = line.trim_start();

@@ -28,7 +28,7 @@ pub(super) fn clean_command(program: &Path, args: &[String]) -> Command {
 /// Runs a command inside `namespace` until it ends.
 ///
 /// # Errors
-/// When the program cannot be started.
+/// Fails if the program cannot be started.
 pub(super) fn run_in(namespace: &DemoNamespace, command: &mut Command) -> Result<Output> {
     let program = command.get_program().to_string_lossy().into_owned();
     namespace.run(|| command.output())?.with_context(|| format!("cannot run {program}"))

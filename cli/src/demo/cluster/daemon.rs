@@ -42,7 +42,7 @@ impl DemoProgram {
     /// Starts `program` in `namespace`; its output goes to the log called `name`.
     ///
     /// # Errors
-    /// When the log, the notify socket or the process cannot be created.
+    /// Fails if the log, the notify socket or the process cannot be created.
     pub(crate) fn start(
         name: &str,
         namespace: &DemoNamespace,

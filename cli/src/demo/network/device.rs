@@ -48,7 +48,7 @@ impl DemoNamespace {
     /// Creates a bridge and brings it up; with `mtu` 0 it keeps the kernel's default.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// Fails if the kernel refuses.
     pub(crate) fn add_bridge(&self, device: &str, mtu: u32) -> Result<()> {
         self.netlink(async |handle| {
             let mut bridge = LinkBridge::new(device);
@@ -64,7 +64,7 @@ impl DemoNamespace {
     /// `port_name` names the end at the bridge, and `peer_name` the end in `other`.
     ///
     /// # Errors
-    /// When the bridge does not exist or the kernel refuses.
+    /// Fails if the bridge does not exist or the kernel refuses.
     pub(crate) fn add_veth(
         &self,
         bridge: &str,
@@ -93,7 +93,7 @@ impl DemoNamespace {
     /// Brings a device up.
     ///
     /// # Errors
-    /// When there is no such device.
+    /// Fails if there is no such device.
     pub(crate) fn set_up(&self, device: &str) -> Result<()> {
         self.netlink(async |handle| {
             Ok(handle.link().set(LinkUnspec::new_with_name(device).up().build()).execute().await?)
@@ -104,7 +104,7 @@ impl DemoNamespace {
     /// Adds an address to a device.
     ///
     /// # Errors
-    /// When there is no such device or it has the address already.
+    /// Fails if there is no such device or it has the address already.
     pub(crate) fn add_address(&self, device: &str, cidr: Cidr) -> Result<()> {
         self.netlink(async |handle| {
             let index = index_of(&handle, device).await?;
@@ -122,7 +122,7 @@ impl DemoNamespace {
     /// Adds a default route through `gateway`.
     ///
     /// # Errors
-    /// When no device reaches the gateway, or there is a default route already.
+    /// Fails if no device reaches the gateway, or there is a default route already.
     pub(crate) fn add_default_route(&self, gateway: Ipv4Addr) -> Result<()> {
         self.netlink(async |handle| {
             let route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(gateway).build();

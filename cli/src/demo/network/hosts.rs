@@ -92,7 +92,7 @@ impl DockerBridge {
     /// Reads the text of a `subnet.env`.
     ///
     /// # Errors
-    /// When `FLANNEL_SUBNET` or `FLANNEL_MTU` is missing or cannot be read.
+    /// Fails if `FLANNEL_SUBNET` or `FLANNEL_MTU` is missing or cannot be read.
     pub(crate) fn from_subnet_env(text: &str) -> Result<Self> {
         let file = SubnetFile::parse(text);
         let [subnet, mtu] = [file.subnet(Family::V4), file.mtu()]

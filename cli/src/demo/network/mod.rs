@@ -47,7 +47,7 @@ impl DemoNetwork {
     /// [`HostNetwork::connect_container`].
     ///
     /// # Errors
-    /// When the kernel refuses a namespace, device, address or setting; the message says which.
+    /// Fails if the kernel refuses a namespace, device, address or setting; the message says which.
     pub(super) fn build() -> Result<Self> {
         let fabric = DemoNamespace::new("fabric")?;
         fabric.add_bridge(FABRIC_BRIDGE, FABRIC_MTU)?;
@@ -59,7 +59,7 @@ impl DemoNetwork {
     /// Returns references with which other processes can find the namespaces.
     ///
     /// # Errors
-    /// When a namespace's file cannot be read.
+    /// Fails if a namespace's file cannot be read.
     pub(super) fn namespaces(&self) -> Result<Vec<NamespaceRef>> {
         let host_namespaces = self.hosts.iter().flat_map(|host| [&host.namespace, &host.container]);
         std::iter::once(&self.fabric).chain(host_namespaces).map(DemoNamespace::to_ref).collect()
@@ -81,7 +81,7 @@ impl HostNetwork {
     /// Creates `docker0` and connects the container to it, as dockerd would.
     ///
     /// # Errors
-    /// When the kernel refuses a device, address or route.
+    /// Fails if the kernel refuses a device, address or route.
     pub(super) fn connect_container(&self, bridge: &DockerBridge) -> Result<()> {
         self.namespace.add_bridge(DOCKER_BRIDGE, bridge.mtu)?;
         self.namespace.add_address(DOCKER_BRIDGE, bridge.address)?;

@@ -44,7 +44,7 @@ impl DemoNamespace {
     /// Creates an empty network namespace whose loopback device is up. `name` is for messages only.
     ///
     /// # Errors
-    /// When the kernel does not allow it; the message names the namespace.
+    /// Fails if the kernel does not allow it; the message names the namespace.
     pub(crate) fn new(name: &str) -> Result<Self> {
         let created = in_thread(|| -> io::Result<File> {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -73,7 +73,7 @@ impl DemoNamespace {
     /// Returns a reference with which other processes can find the namespace.
     ///
     /// # Errors
-    /// When its file cannot be read, which does not happen to an open one.
+    /// Fails if its file cannot be read, which does not happen to an open one.
     pub(super) fn to_ref(&self) -> Result<NamespaceRef> {
         let metadata = self.file.metadata().with_context(|| format!("{}: cannot be read", self.name))?;
         Ok(NamespaceRef { name: self.name.clone(), fd: self.raw_fd(), inode: metadata.ino() })
@@ -82,7 +82,7 @@ impl DemoNamespace {
     /// Runs `work` on a thread inside the namespace and waits for it. A panic in `work` continues in the caller.
     ///
     /// # Errors
-    /// When the namespace cannot be entered.
+    /// Fails if the namespace cannot be entered.
     pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> Result<T> {
         in_thread(|| {
             setns(&self.file, CloneFlags::CLONE_NEWNET)?;
@@ -120,7 +120,7 @@ impl DemoNamespace {
     /// Writes one of the namespace's own kernel settings, such as `net/ipv4/ip_forward`.
     ///
     /// # Errors
-    /// When `/proc/sys` is read-only here or the setting does not exist; the message names the file.
+    /// Fails if `/proc/sys` is read-only here or the setting does not exist; the message names the file.
     pub(crate) fn sysctl(&self, key: &str, value: &str) -> Result<()> {
         let path = format!("/proc/sys/{key}");
         self.run(|| std::fs::write(&path, value))?

@@ -42,8 +42,8 @@ impl Echoes {
 /// Sends `count` echo requests of `payload_len` bytes to `target`, one after the other, each given `timeout`.
 ///
 /// # Errors
-/// When no raw socket can be opened (it takes `CAP_NET_RAW`) or there is no route. An unanswered request is not
-/// an error.
+/// Fails if no raw socket can be opened (it takes `CAP_NET_RAW`) or there is no route. An unanswered request
+/// is not an error.
 pub(crate) fn ping(
     target: Ipv4Addr,
     count: u16,
@@ -159,7 +159,7 @@ impl Connection {
     /// Connects `client` to `address` in `server`.
     ///
     /// # Errors
-    /// When the connection is not made within `timeout`.
+    /// Fails if the connection is not made within `timeout`.
     pub(crate) fn new(
         server: &DemoNamespace,
         client: &DemoNamespace,
@@ -179,7 +179,7 @@ impl Connection {
     /// time. One thread drives both ends, so that the result measures the network and not the scheduler.
     ///
     /// # Errors
-    /// When a byte does not arrive in time.
+    /// Fails if a byte does not arrive in time.
     pub(crate) fn round_trips(&self, time: Duration) -> io::Result<(u64, Duration)> {
         /// The number of round trips between two clock reads.
         const BATCH: u64 = 100;

@@ -20,7 +20,7 @@ impl DnsClient {
     /// Creates a client that waits at most `timeout` for each reply.
     ///
     /// # Errors
-    /// When there is no route to the server.
+    /// Fails if there is no route to the server.
     pub fn new(server: IpAddr, timeout: Duration) -> io::Result<Self> {
         let socket = UdpSocket::bind((Family::of(server).unspecified(), 0))?;
         socket.connect((server, PORT))?;

@@ -19,7 +19,7 @@ impl EventFd {
     /// Creates an eventfd that is not signalled.
     ///
     /// # Errors
-    /// When no file descriptors are left.
+    /// Fails if no file descriptors are left.
     pub fn new() -> io::Result<Self> {
         let flags = EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK;
         Ok(Self(Inner::from_value_and_flags(0, flags)?))

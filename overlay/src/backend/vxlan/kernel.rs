@@ -112,7 +112,7 @@ impl KernelVxlan {
     /// peers stay programmed until the first full sync, so forwarding continues.
     ///
     /// # Errors
-    /// When a netlink request fails, or the external interface's MTU is too small.
+    /// Fails if a netlink request fails, or the external interface's MTU is too small.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,
@@ -128,7 +128,7 @@ impl KernelVxlan {
     /// Loads the eBPF programs for [`Self::open_with`].
     ///
     /// # Errors
-    /// When this host cannot run the programs.
+    /// Fails if this host cannot run the programs.
     pub async fn load_programs(context: &BackendContext) -> anyhow::Result<TunnelCounters> {
         ensure!(context.netlink.has_vxlan().await?, NO_DEVICES);
         TunnelCounters::load().map_err(|error| match error.kind() {
@@ -142,7 +142,8 @@ impl KernelVxlan {
     /// Opens the device for `-datapath=rust`, with eBPF programs that are already loaded. See [`Self::open`].
     ///
     /// # Errors
-    /// When [`Self::open`] would fail, or the config enables an option that only `-datapath=kernel` supports.
+    /// Fails if [`Self::open`] would fail, or the config enables an option that only `-datapath=kernel`
+    /// supports.
     pub async fn open_with(
         programs: TunnelCounters,
         netlink: Netlink,

@@ -70,8 +70,8 @@ impl UserspaceVxlan {
     /// used.
     ///
     /// # Errors
-    /// When the config enables an option that only the kernel's device supports, the external interface's MTU
-    /// is too small, the UDP port is in use, there is no `/dev/net/tun`, or a system call fails.
+    /// Fails if the config enables an option that only the kernel's device supports, the external interface's
+    /// MTU is too small, the UDP port is in use, there is no `/dev/net/tun`, or a system call fails.
     pub async fn open(
         netlink: Netlink,
         config: &VxlanConfig,

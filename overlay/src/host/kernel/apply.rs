@@ -26,7 +26,7 @@ impl Netlink {
     /// [`Change::CreateLink`]). Removing an object that no longer exists succeeds.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn apply(&self, spec: &LinkSpec, index: u32, change: &Change) -> Result<(), NetlinkError> {
         let what = format!("{}: {change}", spec.name);
         let link = |message| self.handle.link().change(message).execute();
@@ -95,7 +95,7 @@ impl Netlink {
     /// options such as `external` match, which the devices of Cilium and Open vSwitch set.
     ///
     /// # Errors
-    /// When an incompatible device uses the port, or the netlink query fails.
+    /// Fails if an incompatible device uses the port, or the netlink query fails.
     pub async fn check_port(&self, spec: &LinkSpec) -> Result<(), NetlinkError> {
         let others = self.port_holders(spec, |state| state.external).await?;
         if let Some(other) = others.iter().find(|name| is_overlay_device(name)) {

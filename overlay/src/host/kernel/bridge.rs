@@ -35,7 +35,7 @@ impl Netlink {
     /// Lists all bridges with their addresses, except link-local ones.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn bridges(&self) -> Result<Vec<Bridge>, NetlinkError> {
         let links = self.links().await?;
         let mut bridges: Vec<Bridge> = links.iter().filter_map(bridge).collect();
@@ -55,7 +55,7 @@ impl Netlink {
     /// containers, for both address families.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn local_networks(&self) -> Result<Vec<Subnet>, NetlinkError> {
         let links = self.links().await?;
         let has_only_containers = |bridge: &u32| {
@@ -81,7 +81,7 @@ impl Netlink {
     /// is no such bridge.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn container_bridge(&self, name: &str) -> Result<Option<ContainerBridge>, NetlinkError> {
         let links = self.links().await?;
         let Some(bridge) = links.iter().map(interface).find(|link| link.name == name) else {
@@ -101,7 +101,7 @@ impl Netlink {
     /// containers, so it is recreated if it has other addresses.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn ensure_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
         let address = subnet.first_host();
         match self.bridges().await?.iter().find(|bridge| bridge.name == name) {
@@ -127,7 +127,7 @@ impl Netlink {
     /// updated bridge, because a bridge without an explicit MAC address inherits that of its first port.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn attach(&self, name: &str, mac: [u8; 6], bridge: Bridge) -> Result<Bridge, NetlinkError> {
         let gone = |name: &str| NetlinkError::Other {
             what: name.to_owned(),

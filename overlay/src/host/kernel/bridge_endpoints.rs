@@ -82,7 +82,7 @@ impl BridgeEndpoints {
     /// the one that had it in the snapshot `before` keeps it.
     ///
     /// # Errors
-    /// When a netlink request fails. Querying other namespaces requires Linux 4.20.
+    /// Fails if a netlink request fails. Querying other namespaces requires Linux 4.20.
     pub(crate) fn read(own: &[Subnet], before: &Self) -> io::Result<Self> {
         let socket = Socket::new(NETLINK_ROUTE)?;
         socket.set_netlink_get_strict_chk(true)?;
@@ -151,7 +151,7 @@ impl BridgeEndpoints {
     /// bridges. Requires the module `br_netfilter`.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub(crate) fn enable_bridge_netfilter(&self) -> io::Result<()> {
         self.unfiltered.iter().try_for_each(|(index, families)| {
             let on: Vec<Vec<u8>> =
@@ -225,7 +225,7 @@ pub(crate) fn has_bridge_filter() -> bool {
 /// machines. So the global setting is turned off, unless `filter_all_bridges` is set.
 ///
 /// # Errors
-/// When the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
+/// Fails if the kernel rejects a change. Use [`has_bridge_filter`] to check whether the module was loaded.
 pub(crate) fn load_bridge_filter(filter_all_bridges: bool) -> io::Result<()> {
     // `struct xt_physdev_info` with `XT_PHYSDEV_OP_BRIDGED`.
     let mut is_bridged = [0; 72];

@@ -31,7 +31,7 @@ impl Netlink {
     /// bridge's addresses are stale unless they include the gateway address of a current subnet.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn stale_address(
         &self,
         name: &str,
@@ -56,7 +56,7 @@ impl Netlink {
     /// containers. The plugin recreates it for the next container.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn remove_stale_bridge(
         &self,
         name: &str,

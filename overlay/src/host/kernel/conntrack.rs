@@ -61,7 +61,7 @@ pub(crate) fn load() {
 /// packets, but a new connection is evaluated against the firewall rules.
 ///
 /// # Errors
-/// When the requests cannot be sent. Missing entries are not detected.
+/// Fails if the requests cannot be sent. Missing entries are not detected.
 pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
     // The kernel finds an entry by the tuple of either direction.
     let closing = |[from, to]: &[SocketAddr; 2]| {
@@ -79,7 +79,7 @@ pub(crate) fn close(connections: &[[SocketAddr; 2]]) -> io::Result<()> {
 /// a device.
 ///
 /// # Errors
-/// When a netlink request fails.
+/// Fails if a netlink request fails.
 pub(super) fn keep_masqueraded(source: IpAddr) -> io::Result<()> {
     let family = family_code(Family::of(source));
     send(&query(&Socket::new(PROTOCOL)?, LIST, family, &[], |entry| replacement(entry, source))?)
@@ -104,7 +104,7 @@ pub(crate) struct Entry {
 /// Lists the entries that satisfy `is_wanted`. Protocols without ports are skipped.
 ///
 /// # Errors
-/// When a netlink request fails.
+/// Fails if a netlink request fails.
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
     query(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let field = |kind| responses::attribute(entry, 4, kind);
@@ -123,7 +123,7 @@ pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>>
 /// Deletes these entries.
 ///
 /// # Errors
-/// When the requests cannot be sent. Missing entries are not detected.
+/// Fails if the requests cannot be sent. Missing entries are not detected.
 pub(crate) fn delete(entries: Vec<Entry>) -> io::Result<()> {
     let deletion = |entry: Entry| message(DELETE, entry.client.ip(), &[nested(ORIGINAL, &[entry.original])]);
     send(&entries.into_iter().map(deletion).collect::<Vec<_>>())

@@ -25,7 +25,7 @@ impl Netlink {
     /// million.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn host_state(
         &self,
         can_reach: Option<IpAddr>,
@@ -104,7 +104,7 @@ impl Netlink {
     /// the subnets with their devices.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn withdraw_routes(
         &self,
         state: &HostInterfaces,
@@ -127,7 +127,7 @@ impl Netlink {
     /// Restores the route to a peer's subnet.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn restore_peer_route(&self, device: &Interface, subnet: Subnet) -> Result<(), NetlinkError> {
         let change = Change::SetRoute(Route::to_peer(subnet));
         self.apply_entries(&device.name, device.index, &[change]).await
@@ -137,7 +137,7 @@ impl Netlink {
     /// creates that route together with the address, but flannel replaces it if a peer has the same subnet.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn restore_connected_route(
         &self,
         state: &HostInterfaces,

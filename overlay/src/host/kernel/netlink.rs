@@ -107,7 +107,7 @@ impl Netlink {
     /// Opens the socket. Must be called within a tokio runtime, which then serves it.
     ///
     /// # Errors
-    /// When the socket cannot be opened.
+    /// Fails if the socket cannot be opened.
     pub fn open() -> Result<Self, NetlinkError> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         tokio::spawn(connection);
@@ -148,7 +148,7 @@ impl Netlink {
     /// Lists all interfaces with their addresses.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn interfaces(&self) -> Result<Vec<Interface>, NetlinkError> {
         let links = self.links().await?;
         let mut interfaces: Vec<Interface> = links.iter().map(interface).collect();
@@ -167,7 +167,7 @@ impl Netlink {
     /// or the route rejects packets.
     ///
     /// # Errors
-    /// When the netlink request fails.
+    /// Fails if the netlink request fails.
     pub async fn interface_towards(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
         Ok(self.lookup_route(address).await?.as_ref().and_then(output_interface))
     }
@@ -186,7 +186,7 @@ impl Netlink {
     /// Lists the resolved neighbours of the device `name`, with their MAC addresses.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn neighbours(&self, name: &str) -> Result<Vec<(VtepMac, IpAddr)>, NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(Vec::new()) };
         let neighbour = move |body: &[u8]| responses::any_neighbour(body, link.index);
@@ -196,7 +196,7 @@ impl Netlink {
     /// Reads the device `name` with its addresses, routes, neighbours, FDB entries and nexthop objects.
     ///
     /// # Errors
-    /// When a netlink request fails. A missing device is not an error.
+    /// Fails if a netlink request fails. A missing device is not an error.
     pub async fn observe(&self, name: &str) -> Result<Observed, NetlinkError> {
         let family = self.family;
         let has_next_hops = family == Family::V4 && sysctl::supports_next_hops();
@@ -237,7 +237,7 @@ impl Netlink {
     /// Whether an interface has this address.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn has_address(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         Ok(!list_addresses(self.handle.address().get().set_address_filter(address)).await?.is_empty())
     }
@@ -245,7 +245,7 @@ impl Netlink {
     /// Whether any table has a route to exactly this network.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn has_route(&self, to: Subnet) -> Result<bool, NetlinkError> {
         Ok(self.for_family(to.family()).routes().await?.iter().filter_map(route).any(|route| route.to == to))
     }
@@ -253,7 +253,7 @@ impl Netlink {
     /// Returns the device `name`, if it exists.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn link(&self, name: &str) -> Result<Option<LinkState>, NetlinkError> {
         Ok(self.find(name).await?.as_ref().map(link_state))
     }
@@ -261,7 +261,7 @@ impl Netlink {
     /// Returns the traffic counters of the device `name`, if it exists.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn counts(&self, name: &str) -> Result<Option<Stats64>, NetlinkError> {
         let link = self.find(name).await?;
         Ok(link.iter().flat_map(|link| &link.attributes).find_map(|attribute| match attribute {
@@ -282,7 +282,7 @@ impl Netlink {
     /// Whether there is a device of this index.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn has_link(&self, index: u32) -> Result<bool, NetlinkError> {
         let mut links = self.handle.link().get().match_index(index).execute();
         match links.try_next().await.map_err(failed(format!("look up interface {index}"))) {
@@ -295,7 +295,7 @@ impl Netlink {
     /// Deletes the device `name`, if it is there.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn delete_link(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
         match self.handle.link().del(link.index).execute().await.map_err(failed(format!("delete {name}"))) {
@@ -318,7 +318,7 @@ impl Netlink {
     /// Brings down the device `name`, if it exists, before it is replaced. This releases its UDP port.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn take_down(&self, name: &str) -> Result<(), NetlinkError> {
         let Some(link) = self.link(name).await? else { return Ok(()) };
         self.keep_masqueraded(link.index).await?;
@@ -329,7 +329,7 @@ impl Netlink {
     /// Whether the kernel has VXLAN devices. Loads the module if there is one.
     ///
     /// # Errors
-    /// When the netlink request fails, or this process lacks the permission to create devices.
+    /// Fails if the netlink request fails, or this process lacks the permission to create devices.
     pub async fn has_vxlan(&self) -> Result<bool, NetlinkError> {
         self.has_kind(self.vxlan.clone()).await
     }
@@ -364,7 +364,7 @@ impl Netlink {
     /// Returns the destinations of the routes through this interface.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn destinations(&self, interface: u32) -> Result<Vec<Subnet>, NetlinkError> {
         let read = move |body: &[u8]| {
             let is_wanted = responses::interface(body) == Some(interface);

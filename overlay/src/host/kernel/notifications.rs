@@ -73,7 +73,7 @@ pub(crate) struct TopologyChanges(TokioSocket);
 
 impl TopologyChanges {
     /// # Errors
-    /// When the socket cannot be opened.
+    /// Fails if the socket cannot be opened.
     pub(crate) fn open() -> io::Result<Self> {
         let groups =
             libc::RTMGRP_LINK | libc::RTMGRP_TC | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR;

@@ -128,7 +128,7 @@ impl Netlink {
     /// carrier only while a process has it open.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn receives_at(&self, address: IpAddr) -> Result<bool, NetlinkError> {
         let holders = list_addresses(self.handle.address().get().set_address_filter(address)).await?;
         if holders.is_empty() {
@@ -223,7 +223,7 @@ impl Netlink {
     /// Returns the output interface if `address` is on-link, that is, reachable without a gateway.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn onlink_interface(&self, address: IpAddr) -> Result<Option<u32>, NetlinkError> {
         let response = self.lookup_route(address).await?;
         Ok(response

@@ -71,7 +71,7 @@ pub(crate) fn supports_next_hops() -> bool {
 /// tunnel. Newer flannel releases do the same.
 ///
 /// # Errors
-/// When the parameter cannot be written; a kernel without IPv6 does not have it.
+/// Fails if the parameter cannot be written; a kernel without IPv6 does not have it.
 pub(crate) fn ignore_router_advertisements(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/accept_ra"), "0")
 }
@@ -87,7 +87,7 @@ pub(crate) fn is_ipv6_router(device: &str) -> Option<bool> {
 /// forwards IPv6. Returns whether the value was changed.
 ///
 /// # Errors
-/// When the parameter cannot be written.
+/// Fails if the parameter cannot be written.
 pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
     let path = format!("/proc/sys/net/ipv6/conf/{device}/accept_ra");
     let is_default = fs::read_to_string(&path).is_ok_and(|text| text.trim() == "1");
@@ -100,7 +100,7 @@ pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
 /// Disables IPv6 on `device`.
 ///
 /// # Errors
-/// When the parameter cannot be written. A kernel without IPv6 does not have it.
+/// Fails if the parameter cannot be written. A kernel without IPv6 does not have it.
 pub(crate) fn disable_ipv6(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6"), "1")
 }
@@ -108,7 +108,7 @@ pub(crate) fn disable_ipv6(device: &str) -> io::Result<()> {
 /// Makes `device` accept packets whose source is one of this host's addresses.
 ///
 /// # Errors
-/// When the parameter cannot be written.
+/// Fails if the parameter cannot be written.
 pub(crate) fn accept_local(device: &str) -> io::Result<()> {
     write(&format!("/proc/sys/net/ipv4/conf/{device}/accept_local"), "1")
 }
@@ -117,9 +117,9 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
 /// Returns the settings that were changed.
 ///
 /// # Errors
-/// When a parameter cannot be written. Parameters that an older kernel lacks are skipped. It is also an error
-/// if conntrack is not loaded, because a rule could load it later with the default values, which would break
-/// connections.
+/// Fails if a parameter cannot be written. Parameters that an older kernel lacks are skipped. It is also an
+/// error if conntrack is not loaded, because a rule could load it later with the default values, which would
+/// break connections.
 pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
     let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
     let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();

@@ -45,7 +45,7 @@ impl Netlink {
     /// Lists all devices with their addresses, qdiscs and tc filters.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn topology(&self) -> Result<Vec<LinkInfo>, NetlinkError> {
         let links = self.links().await?;
         let addresses = self.addresses().await?;
@@ -72,7 +72,7 @@ impl Netlink {
     /// the bridge learned it.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn bridge_neighbours(
         &self,
         bridges: &[u32],

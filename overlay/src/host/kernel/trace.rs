@@ -55,7 +55,7 @@ impl Tracing {
     /// Installs the tracing rules, and subscribes to trace events.
     ///
     /// # Errors
-    /// When the kernel has no nftables, or this process may not change it.
+    /// Fails if the kernel has no nftables, or this process may not change it.
     pub(crate) fn start(scope: &TraceScope<'_>) -> io::Result<Self> {
         let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
         let mut table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;

@@ -106,7 +106,7 @@ impl Netlink {
     /// an earlier run.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn attach_tunnel_programs(
         &self,
         device: u32,
@@ -127,7 +127,7 @@ impl Netlink {
     /// Returns whether our tunnel programs are attached to both hooks of the interface with this index.
     ///
     /// # Errors
-    /// When a netlink request fails.
+    /// Fails if a netlink request fails.
     pub async fn has_tunnel_programs(&self, index: u32) -> Result<bool, NetlinkError> {
         for hook in TcHook::BOTH {
             if !self.filters(index, hook).await?.contains(&Slot::TUNNEL) {
@@ -141,7 +141,7 @@ impl Netlink {
     /// missing.
     ///
     /// # Errors
-    /// When the kernel rejects the request.
+    /// Fails if the kernel rejects the request.
     pub async fn add_filter(
         &self,
         device: u32,
@@ -159,7 +159,7 @@ impl Netlink {
     /// Removes the filter in `slot`.
     ///
     /// # Errors
-    /// When there is no filter in this slot.
+    /// Fails if there is no filter in this slot.
     pub async fn remove_filter(&self, device: u32, hook: TcHook, slot: Slot) -> Result<(), NetlinkError> {
         self.send_tc_request(RouteNetlinkMessage::DelTrafficFilter(filter_message(device, hook, slot)), 0)
             .await

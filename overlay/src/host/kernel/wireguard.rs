@@ -85,7 +85,7 @@ pub(crate) struct DeviceState {
 /// Reads the device.
 ///
 /// # Errors
-/// When the device does not exist or is not a WireGuard device.
+/// Fails if the device does not exist or is not a WireGuard device.
 pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
     with_implementation(
         device,
@@ -97,7 +97,7 @@ pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
 /// Changes the device.
 ///
 /// # Errors
-/// When the device does not exist, is not a WireGuard device, or rejects the change.
+/// Fails if the device does not exist, is not a WireGuard device, or rejects the change.
 pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     with_implementation(
         device,

@@ -29,7 +29,7 @@ const FILE_MODE: Mode = Mode::from_bits_truncate(0o644);
 /// missing directories.
 ///
 /// # Errors
-/// When the path has no file name or contains another user's symlink, or a system call fails.
+/// Fails if the path has no file name or contains another user's symlink, or a system call fails.
 pub(crate) fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
     write(file, text, FILE_MODE)
 }
@@ -52,7 +52,7 @@ fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
 /// root or to our own user, and not be writable by anyone else.
 ///
 /// # Errors
-/// When the file fails these checks, or a system call fails.
+/// Fails if the file fails these checks, or a system call fails.
 pub(crate) fn read(file: &Path, require_trusted: bool) -> io::Result<String> {
     let (directory, name) = Directory::open_parent(file)?;
     // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
@@ -78,7 +78,7 @@ pub(crate) fn read(file: &Path, require_trusted: bool) -> io::Result<String> {
 /// Removes a file, if it exists.
 ///
 /// # Errors
-/// When a system call fails.
+/// Fails if a system call fails.
 pub(crate) fn remove(file: &Path) -> io::Result<()> {
     match Directory::open_parent(file) {
         Ok((directory, name)) => directory.remove(&name),
@@ -97,7 +97,7 @@ impl Directory {
     /// Opens the parent directory of `file`, and returns it with the file name.
     ///
     /// # Errors
-    /// When the directory does not exist, or its path contains another user's symlink.
+    /// Fails if the directory does not exist, or its path contains another user's symlink.
     pub(crate) fn open_parent(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, false)
     }
@@ -105,7 +105,7 @@ impl Directory {
     /// Works like [`Directory::open_parent`], but creates missing directories.
     ///
     /// # Errors
-    /// When a directory cannot be created, or the path contains another user's symlink.
+    /// Fails if a directory cannot be created, or the path contains another user's symlink.
     pub(crate) fn create_parent(file: &Path) -> io::Result<(Self, OsString)> {
         Self::open(file, true)
     }
@@ -147,7 +147,7 @@ impl Directory {
     /// Removes a file from the directory, if it exists.
     ///
     /// # Errors
-    /// When the system call fails.
+    /// Fails if the system call fails.
     pub(crate) fn remove(&self, name: &OsStr) -> io::Result<()> {
         match unlinkat(&self.file, name, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(Errno::ENOENT) => Ok(()),
@@ -159,7 +159,7 @@ impl Directory {
     /// file with the same name.
     ///
     /// # Errors
-    /// When the file does not exist.
+    /// Fails if the file does not exist.
     pub(crate) fn identity(&self, name: &OsStr) -> io::Result<(u64, u64)> {
         let stat = fstatat(&self.file, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         Ok((stat.st_dev, stat.st_ino))

@@ -24,7 +24,7 @@ pub(crate) fn is_present() -> bool {
 /// manager.
 ///
 /// # Errors
-/// When the manager's socket is unreachable, or its queue stays full.
+/// Fails if the manager's socket is unreachable, or its queue stays full.
 pub(crate) fn notify(states: &[NotifyState<'_>], files: &[BorrowedFd<'_>]) -> io::Result<()> {
     static IS_STALLED: AtomicBool = AtomicBool::new(false);
     let Some(path) = std::env::var_os("NOTIFY_SOCKET") else { return Ok(()) };

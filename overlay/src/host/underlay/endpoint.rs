@@ -93,7 +93,7 @@ pub struct Endpoint {
 /// Chooses the endpoint. An interface that is down is chosen only if no other fits.
 ///
 /// # Errors
-/// When no interface fits.
+/// Fails if no interface fits.
 pub fn choose(flags: &EndpointFlags, host: &HostInterfaces) -> Result<Endpoint, InterfaceError> {
     let up: Vec<Interface> = host.interfaces.iter().filter(|i| host.up.contains(&i.index)).cloned().collect();
     choose_among(&up, flags, host).or_else(|_| choose_among(&host.interfaces, flags, host))
@@ -166,7 +166,7 @@ fn select_uplink(
 /// in the interface's own network cannot.
 ///
 /// # Errors
-/// When `-public-ip` is in one of the host's networks, but is not the host's address.
+/// Fails if `-public-ip` is in one of the host's networks, but is not the host's address.
 pub(crate) fn check(
     flags: &EndpointFlags,
     endpoint: &Endpoint,

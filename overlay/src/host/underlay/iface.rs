@@ -92,7 +92,7 @@ pub enum InterfaceError {
 /// interface, and `reach` is the index of the interface that leads to the `-iface-can-reach` address.
 ///
 /// # Errors
-/// When no interface matches. The error lists each selector that failed.
+/// Fails if no interface matches. The error lists each selector that failed.
 pub fn select(
     choice: &InterfaceChoice,
     family: Family,
@@ -175,7 +175,7 @@ fn best_address(interface: &Interface, family: Family) -> Result<IpAddr, Mismatc
 /// Builds an [`External`] from `interface` and the source address `address`.
 ///
 /// # Errors
-/// When its MTU is too small.
+/// Fails if its MTU is too small.
 pub(crate) fn external(interface: &Interface, address: IpAddr) -> Result<External, InterfaceError> {
     // The loopback device has an MTU of 65536, but our packets never exceed 65535 bytes.
     let mtu = Mtu::try_from(u64::from(interface.mtu).min(65_535));

@@ -209,7 +209,7 @@ impl LeaseMachine {
     /// Handles the result of the request that [`LeaseMachine::poll_request`] returned last.
     ///
     /// # Errors
-    /// When there is no subnet for us. A lease that is lost after it was held is not an error here, see
+    /// Fails if there is no subnet for us. A lease that is lost after it was held is not an error here, see
     /// [`LeaseMachine::lost`].
     pub(crate) fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
         let Some(request) = self.in_flight.take() else { return Ok(()) };

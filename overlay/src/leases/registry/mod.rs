@@ -93,7 +93,7 @@ impl Registry {
     /// Reads and checks the network configuration; returns its text as well.
     ///
     /// # Errors
-    /// When it cannot be read or used.
+    /// Fails if it cannot be read or used.
     pub async fn network_config(&self) -> Result<(NetworkConfig, String), RegistryError> {
         let key = format!("{}/config", self.prefix);
         let node = match self.keys.get(&key).await {
@@ -118,7 +118,7 @@ impl Registry {
     /// Reads all leases. A missing directory gives an empty list.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the store does not answer.
     pub async fn list(&self) -> Result<Listing, ClientError> {
         events::listing_or_empty(measured(self.keys.list(&leases_dir(&self.prefix), false)).await)
     }
@@ -126,7 +126,7 @@ impl Registry {
     /// Like [`Self::list`], but also caches the result for the lease state machine's next `List` request.
     ///
     /// # Errors
-    /// When the store does not answer.
+    /// Fails if the store does not answer.
     pub async fn list_and_cache(&self) -> Result<Listing, ClientError> {
         let listing = self.list().await?;
         *self.cached() = CachedListing::ForLease(listing.clone());

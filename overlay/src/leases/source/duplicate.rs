@@ -127,7 +127,7 @@ impl Claim {
 /// in which case this host needs a new one. `conflict_file` remembers an address conflict across restarts.
 ///
 /// # Errors
-/// When another host advertises our public address, or another machine has it.
+/// Fails if another host advertises our public address, or another machine has it.
 pub(crate) async fn check_duplicates(
     registry: &Registry,
     netlink: &Netlink,

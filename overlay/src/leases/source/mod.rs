@@ -36,7 +36,7 @@ use crate::host::kernel::netlink::Netlink;
 /// Returns the source that the flags select. Does not connect yet.
 ///
 /// # Errors
-/// When the source's configuration or credential files cannot be used.
+/// Fails if the source's configuration or credential files cannot be used.
 pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError> {
     Ok(match &config.kube {
         Some(options) => Box::new(kube::Kubernetes::open(config, options)?),

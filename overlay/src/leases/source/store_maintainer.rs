@@ -36,7 +36,7 @@ impl StoreMaintainer {
     /// Retries until this host has a lease.
     ///
     /// # Errors
-    /// When no subnet can be leased.
+    /// Fails if no subnet can be leased.
     pub(super) async fn acquire(settings: LeaseSettings, registry: Registry) -> Result<Acquired, LeaseError> {
         let mut maintainer = Self::new(LeaseMachine::new(settings), registry);
         loop {
@@ -64,7 +64,7 @@ impl StoreMaintainer {
     /// Takes the next step: passes the store's reply to the state machine, or waits until something is due. Cancel safe.
     ///
     /// # Errors
-    /// When no subnet can be leased.
+    /// Fails if no subnet can be leased.
     async fn advance(&mut self) -> Result<(), LeaseError> {
         if self.in_flight.is_none()
             && let Some(request) = self.machine.poll_request()

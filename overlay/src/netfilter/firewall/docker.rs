@@ -14,7 +14,7 @@ impl Firewall {
     /// dockerd's table.
     ///
     /// # Errors
-    /// When `nft` cannot be run or fails.
+    /// Fails if `nft` cannot be run or fails.
     pub(super) async fn reconcile_docker_table(&mut self) -> Result<(), FirewallError> {
         let Some(program) = &self.nft else { return Ok(()) };
         let wanted = &self.wanted;

@@ -167,7 +167,7 @@ impl Firewall {
     /// previous check.
     ///
     /// # Errors
-    /// When the tool cannot be run or fails.
+    /// Fails if the tool cannot be run or fails.
     async fn check(&mut self, were_in_sync: bool) -> Result<Outcome, FirewallError> {
         if let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) {
             return Ok(match check_iptables(path, &self.wanted, self.previous, !were_in_sync).await? {

@@ -48,7 +48,7 @@ impl Client {
     /// Renews a lease once, which resets its TTL.
     ///
     /// # Errors
-    /// As [`KeepAlive::next`].
+    /// Returns the same errors as [`KeepAlive::next`].
     pub async fn lease_keep_alive_once(&self, id: i64) -> Result<LeaseKeepAliveResponse, ClientError> {
         self.renew_lease(id).await
     }

@@ -13,7 +13,7 @@ impl Client {
     /// Lists the store's members.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Returns the same errors as [`Client::range`].
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse, ClientError> {
         self.unary(Route::Read, "/etcdserverpb.Cluster/MemberList", &request).await
     }
@@ -21,7 +21,7 @@ impl Client {
     /// Adds a voting member or a learner. Start the new member afterwards.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn member_add(&self, request: MemberAddRequest) -> Result<MemberAddResponse, ClientError> {
         self.unary(Route::Write, "/etcdserverpb.Cluster/MemberAdd", &request).await
     }
@@ -29,7 +29,7 @@ impl Client {
     /// Removes a member. Its ID is never reused.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn member_remove(
         &self,
         request: MemberRemoveRequest,
@@ -40,7 +40,7 @@ impl Client {
     /// Changes a member's peer URLs.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn member_update(
         &self,
         request: MemberUpdateRequest,
@@ -51,7 +51,7 @@ impl Client {
     /// Promotes a learner that has caught up to a voting member.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn member_promote(
         &self,
         request: MemberPromoteRequest,

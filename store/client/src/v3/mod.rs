@@ -82,7 +82,7 @@ impl Client {
     /// Checks the configuration and reads the TLS files. Opens no connection.
     ///
     /// # Errors
-    /// As [`super::Client::new`].
+    /// Returns the same errors as [`super::Client::new`].
     pub fn new(config: Config) -> Result<Self, ClientError> {
         let Config { username, password, request_timeout, .. } = config.clone();
         let http = super::Client::new(config)?;
@@ -124,7 +124,7 @@ impl Client {
     /// Returns a client for other endpoints that shares this client's connections, credentials and timeouts.
     ///
     /// # Errors
-    /// As [`Client::new`].
+    /// Returns the same errors as [`Client::new`].
     pub fn with_endpoints(&self, endpoints: &[String]) -> Result<Self, ClientError> {
         Ok(Self { http: self.http.with_endpoints(endpoints)?, ..self.clone() })
     }
@@ -142,7 +142,7 @@ impl Client {
     /// Reads the keys of a range.
     ///
     /// # Errors
-    /// [`ClientError::Rpc`] with the store's error, or a transport error. This applies to every call.
+    /// Returns [`ClientError::Rpc`] with the store's error, or a transport error. This applies to every call.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
         self.unary(Route::Read, "/etcdserverpb.KV/Range", &request).await
     }
@@ -159,7 +159,7 @@ impl Client {
     /// Deletes the keys of a range.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -179,7 +179,7 @@ impl Client {
     /// Discards the history before a revision.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn compact(&self, request: CompactionRequest) -> Result<CompactionResponse, ClientError> {
         self.unary(Route::Write, "/etcdserverpb.KV/Compact", &request).await
     }
@@ -187,7 +187,7 @@ impl Client {
     /// Grants a lease, to which keys can be attached.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse, ClientError> {
         self.unary(Route::Write, "/etcdserverpb.Lease/LeaseGrant", &request).await
     }
@@ -195,7 +195,7 @@ impl Client {
     /// Revokes a lease and deletes its keys.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn lease_revoke(
         &self,
         request: LeaseRevokeRequest,
@@ -206,7 +206,7 @@ impl Client {
     /// Returns a lease's remaining TTL. An unknown lease yields a TTL of -1 instead of an error.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Returns the same errors as [`Client::range`].
     pub async fn lease_time_to_live(
         &self,
         request: LeaseTimeToLiveRequest,
@@ -217,7 +217,7 @@ impl Client {
     /// Lists all leases.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Returns the same errors as [`Client::range`].
     pub async fn lease_leases(
         &self,
         request: LeaseLeasesRequest,
@@ -238,7 +238,7 @@ impl Client {
     /// Returns the status of the member at `client_url`, without failover.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Returns the same errors as [`Client::range`].
     pub async fn status(&self, client_url: &str) -> Result<StatusResponse, ClientError> {
         self.unary(
             Route::At(client_url, self.request_timeout),
@@ -251,7 +251,7 @@ impl Client {
     /// Lists, raises or disarms alarms through the member at `client_url`, without failover.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn alarm(&self, client_url: &str, request: AlarmRequest) -> Result<AlarmResponse, ClientError> {
         self.unary(Route::At(client_url, self.request_timeout), "/etcdserverpb.Maintenance/Alarm", &request)
             .await
@@ -261,7 +261,7 @@ impl Client {
     /// request timeout does not apply. The connection's keepalive still detects a hung server.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn defragment(&self, client_url: &str) -> Result<DefragmentResponse, ClientError> {
         self.unary(Route::At(client_url, None), "/etcdserverpb.Maintenance/Defragment", &DefragmentRequest {})
             .await
@@ -270,7 +270,7 @@ impl Client {
     /// Transfers leadership away from the member at `client_url`, which must be the leader.
     ///
     /// # Errors
-    /// As [`Client::put`].
+    /// Returns the same errors as [`Client::put`].
     pub async fn move_leader(
         &self,
         client_url: &str,
@@ -287,7 +287,7 @@ impl Client {
     /// Returns the keyspace hash of the member at `client_url`, without failover.
     ///
     /// # Errors
-    /// As [`Client::range`].
+    /// Returns the same errors as [`Client::range`].
     pub async fn hash_kv(
         &self,
         client_url: &str,
@@ -306,7 +306,7 @@ impl Client {
     /// Returns a channel like [`Client::channel`] that uses only the server at `client_url`.
     ///
     /// # Errors
-    /// [`ClientError::Config`] if the URL is invalid.
+    /// Returns [`ClientError::Config`] if the URL is invalid.
     pub fn channel_to(&self, client_url: &str) -> Result<Channel, ClientError> {
         Ok(self.channel().only(self.http.endpoint(client_url)?))
     }

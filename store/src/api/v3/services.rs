@@ -17,7 +17,7 @@ use crate::wire::v3_request::parsed_bytes;
 /// Serves a streaming call.
 ///
 /// # Errors
-/// The call failed before its first response.
+/// Returns the call failed before its first response.
 pub(super) fn stream(
     caller: &Caller,
     rpc: &Rpc,
@@ -48,7 +48,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedRe
 /// request.
 ///
 /// # Errors
-/// [`GrpcStatus`].
+/// Returns [`GrpcStatus`].
 pub(super) async fn unary(
     caller: &Caller,
     rpc: &Rpc,

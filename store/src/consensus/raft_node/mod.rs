@@ -162,7 +162,7 @@ impl<L: LogStore> RaftNode<L> {
     /// it is empty for a member that is about to join, until it gets a snapshot.
     ///
     /// # Errors
-    /// [`RaftNodeError`] if the log and the applied state do not belong together.
+    /// Returns [`RaftNodeError`] if the log and the applied state do not belong together.
     pub fn new(
         config: &RaftNodeConfig,
         voters: impl Into<Voters>,
@@ -225,8 +225,8 @@ impl<L: LogStore> RaftNode<L> {
     /// Handles a message from another member.
     ///
     /// # Errors
-    /// [`InvalidMessage`] if no correct member sends it. The message is ignored; the caller should log it,
-    /// but not every time.
+    /// Returns [`InvalidMessage`] if no correct member sends it. The message is ignored; the caller should
+    /// log it, but not every time.
     pub fn step(&mut self, mut message: Message) -> Result<(), InvalidMessage> {
         self.validate(&message)?;
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.can_campaign() {
@@ -260,7 +260,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Checks that a correct member could have sent this message.
     ///
     /// # Errors
-    /// [`InvalidMessage`] with the reason why the message is invalid.
+    /// Returns [`InvalidMessage`] with the reason why the message is invalid.
     pub fn validate(&self, message: &Message) -> Result<(), InvalidMessage> {
         let raft = &self.raw.raft;
         let status = RaftStatus {
@@ -276,7 +276,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Proposes entries in one message. A follower forwards it to the leader.
     ///
     /// # Errors
-    /// [`ProposalDropped`]: none of the entries has been proposed.
+    /// Returns [`ProposalDropped`]: none of the entries has been proposed.
     pub fn propose(&mut self, entries: impl IntoIterator<Item = Entry>) -> Result<(), ProposalDropped> {
         if self.leadership().leader == 0 {
             return Err(ProposalDropped);
@@ -291,7 +291,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Proposes a membership change. It takes effect when it is applied.
     ///
     /// # Errors
-    /// [`ChangeRefused`]: the change has not been proposed.
+    /// Returns [`ChangeRefused`]: the change has not been proposed.
     pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
         if !self.leadership().is_leader {
             return Err(ChangeRefused::NotLeader);
@@ -462,7 +462,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
     ///
     /// # Errors
-    /// [`RaftNodeError`].
+    /// Returns [`RaftNodeError`].
     pub fn compact(&mut self, index: u64) -> Result<(), RaftNodeError> {
         Ok(self.raw.mut_store().compact(index)?)
     }
@@ -491,7 +491,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Passes raft's `Ready` to the log, and returns its effects. `None` if raft has nothing ready.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn process(&mut self) -> Result<Option<Effects>, RaftNodeError> {
         let mut effects = Effects::default();
         let mut made_progress = self.advance_persisted(&mut effects.messages)?;
@@ -507,7 +507,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Returns the messages whose entries have become durable, and whether there is more to process.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn poll_log(&mut self) -> Result<(Vec<Message>, bool), RaftNodeError> {
         let mut messages = Vec::new();
         self.advance_persisted(&mut messages)?;

@@ -69,7 +69,8 @@ pub enum LogMismatch {
 /// Checks whether `log` and a state applied up to `applied` belong together. Changes nothing.
 ///
 /// # Errors
-/// [`RaftNodeError::LogMismatch`] if they do not, or [`RaftNodeError::Log`] if the log cannot be read.
+/// Returns [`RaftNodeError::LogMismatch`] if they do not, or [`RaftNodeError::Log`] if the log cannot be
+/// read.
 pub fn check_log(log: &impl LogStore, applied: Position) -> Result<LogAlignment, RaftNodeError> {
     let truncated = log.truncated();
     let last = log.last_index();

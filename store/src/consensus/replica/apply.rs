@@ -102,7 +102,7 @@ impl EntryApplier {
     /// Applies the next committed entry. Returns `None` if it holds no command.
     ///
     /// # Errors
-    /// [`EntryError`]; the member must stop.
+    /// Returns [`EntryError`]; the member must stop.
     pub fn apply(&mut self, machine: &mut Machine, entry: &Entry) -> Result<Option<Applied>, EntryError> {
         let &Entry { index, term, .. } = entry;
         let position = Position { index, term };

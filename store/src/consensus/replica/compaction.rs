@@ -54,7 +54,7 @@ impl LogSizes {
     /// Measures the log up to `applied` by reading it.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     pub(super) fn measure(log: &impl LogStore, applied: u64) -> Result<LogSizes, LogError> {
         let mut sizes = LogSizes::empty_after(log.truncated().index);
         let end = applied.min(log.last_index()) + 1;

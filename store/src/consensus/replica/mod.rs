@@ -166,7 +166,7 @@ pub trait ReplicaContext {
     /// user may renew it.
     ///
     /// # Errors
-    /// [`StateBusy`] if the applied state is locked.
+    /// Returns [`StateBusy`] if the applied state is locked.
     fn renewable(&self, renewal: &Renewal) -> Result<Option<LeaseTimes>, StateBusy>;
 
     /// Whether a client of this member still waits for the request with this number.
@@ -187,14 +187,14 @@ pub trait ReplicaContext {
     /// [`ConsistencyChecks::next`](crate::state_machine::ConsistencyChecks::next).
     ///
     /// # Errors
-    /// [`StateBusy`] if the applied state is locked.
+    /// Returns [`StateBusy`] if the applied state is locked.
     fn next_consistency_check(&self) -> Result<Option<Command>, StateBusy>;
 
     /// The alarm that this member must raise or clear, if the applied state does not show it yet:
     /// [`ConsistencyChecks::pending_alarm`](crate::state_machine::ConsistencyChecks::pending_alarm).
     ///
     /// # Errors
-    /// [`StateBusy`] if the applied state is locked.
+    /// Returns [`StateBusy`] if the applied state is locked.
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy>;
 }
 
@@ -327,7 +327,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// [`Replica::voters`] shows it.
     ///
     /// # Errors
-    /// [`ChangeRefused`]: the change has not been proposed.
+    /// Returns [`ChangeRefused`]: the change has not been proposed.
     pub fn change_members(&mut self, change: &ConfigChange) -> Result<(), ChangeRefused> {
         self.node.change_members(change)
     }
@@ -531,7 +531,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Runs one round: proposes the queued entries, ticks, sends ReadIndex requests, and writes the log.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn round(&mut self, now: Now, context: &impl ReplicaContext) -> Result<RoundResult, RaftNodeError> {
         let mut messages = Vec::new();
         let mut refused = Vec::new();
@@ -594,7 +594,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Returns the messages whose entries have become durable, and whether a round is due at once.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn poll_log(&mut self, wall_ns: i64) -> Result<(Vec<Message>, bool), RaftNodeError> {
         let (mut messages, is_due) = self.node.poll_log()?;
         annotate_heartbeats(&mut messages, wall_ns);

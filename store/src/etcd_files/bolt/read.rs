@@ -93,7 +93,7 @@ impl Bolt {
     /// Opens a database.
     ///
     /// # Errors
-    /// [`BoltError`].
+    /// Returns [`BoltError`].
     pub fn open(file: File) -> Result<Bolt, BoltError> {
         let length = file.metadata()?.len();
         let read = |at: u64| {
@@ -127,7 +127,7 @@ impl Bolt {
     /// Returns the names of all buckets, in sorted order.
     ///
     /// # Errors
-    /// [`BoltError`].
+    /// Returns [`BoltError`].
     pub fn buckets(&self) -> Result<Vec<Vec<u8>>, BoltError> {
         let mut names = Vec::new();
         let mut budget = PageBudget(self.pages);
@@ -143,7 +143,7 @@ impl Bolt {
     /// Calls `visit` with the elements of a bucket, in order. Returns whether there is such a bucket.
     ///
     /// # Errors
-    /// [`BoltError`], or the first error of `visit`.
+    /// Returns [`BoltError`], or the first error of `visit`.
     pub fn for_each<E: From<BoltError>>(
         &self,
         bucket: &(impl AsRef<[u8]> + ?Sized),

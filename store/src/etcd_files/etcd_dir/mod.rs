@@ -117,7 +117,7 @@ fn snapshot(dir: &Path) -> Result<(Tree, u64), EtcdDirError> {
 /// Returns the files that a running etcd may lock: its database and, for etcd 2, its last WAL file.
 ///
 /// # Errors
-/// [`EtcdDirError::File`].
+/// Returns [`EtcdDirError::File`].
 pub fn locked_files(dir: &Path) -> Result<Vec<PathBuf>, EtcdDirError> {
     let member = member_dir(dir);
     let last = files(&member.join("wal"), "wal")?.pop();
@@ -177,7 +177,7 @@ pub fn restored_members(dir: &Path, wal_dir: &Path) -> Option<Vec<RestoredMember
 /// All entries of the log are applied, so that no write which etcd has acknowledged is missing.
 ///
 /// # Errors
-/// [`EtcdDirError`].
+/// Returns [`EtcdDirError`].
 pub fn read(dir: &Path) -> Result<Contents, EtcdDirError> {
     let member = member_dir(dir);
     let logs = files(&member.join("wal"), "wal")?;

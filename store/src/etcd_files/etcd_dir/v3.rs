@@ -103,7 +103,7 @@ impl Replay {
     /// Creates the replay state from the alarms and the auth revision in etcd's database.
     ///
     /// # Errors
-    /// [`BoltError`].
+    /// Returns [`BoltError`].
     pub fn from_database(database: &Bolt) -> Result<Replay, BoltError> {
         let mut alarms = BTreeSet::new();
         database.for_each("alarm", &mut |key, _| {
@@ -122,7 +122,7 @@ impl Replay {
     /// Applies a logged request to the keyspace as etcd did. A request that etcd rejected has no effect.
     ///
     /// # Errors
-    /// [`ArchiveError`].
+    /// Returns [`ArchiveError`].
     pub fn apply(&mut self, logged: EtcdV3Request, keyspace: &mut Keyspace) -> Result<(), ArchiveError> {
         if let EtcdV3Op::Alarm(request) = &logged.operation {
             self.change_alarm(request);

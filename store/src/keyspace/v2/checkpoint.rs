@@ -81,7 +81,7 @@ impl Tree {
     /// Rebuilds a tree. A directory must come before its children.
     ///
     /// # Errors
-    /// [`TreeCheckpointError`] if the nodes and events are not a valid tree.
+    /// Returns [`TreeCheckpointError`] if the nodes and events are not a valid tree.
     pub fn from_stored(
         index: u64,
         nodes: impl IntoIterator<Item = (String, StoredNode)>,

@@ -138,8 +138,8 @@ impl EventHistory {
     /// Returns the first event at or after index `since` that matches a watch on `path`.
     ///
     /// # Errors
-    /// [`TreeErrorCode::EventCleared`] if the event at `since` has been dropped. `index` is the tree's index, for the
-    /// error.
+    /// Returns [`TreeErrorCode::EventCleared`] if the event at `since` has been dropped. `index` is the
+    /// tree's index, for the error.
     pub fn scan(
         &self,
         path: &str,

@@ -79,7 +79,7 @@ impl FrozenTree {
     /// Calls `visit` for every node but the root, in order of their paths, directories before their children.
     ///
     /// # Errors
-    /// The first error that `visit` returns.
+    /// Returns the first error that `visit` returns.
     pub fn for_each<E>(&self, visit: &mut impl FnMut(&str, StoredRef<'_>) -> Result<(), E>) -> Result<(), E> {
         walk(&self.root, "/", visit)
     }

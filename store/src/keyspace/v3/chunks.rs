@@ -131,7 +131,7 @@ impl Keyspace {
     /// Finds the records of the next chunk.
     ///
     /// # Errors
-    /// [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
+    /// Returns [`V3Refusal::Compacted`]: the cursor's revision cannot be read any more.
     pub fn select_chunk(&self, cursor: RangeCursor, size: ChunkSize) -> Result<ChunkSelection, V3Refusal> {
         let at = if cursor.is_measured { cursor.revision } else { self.resolve_revision(cursor.revision)? };
         let keys = KeyRange::new(&cursor.key, &cursor.range_end);

@@ -15,7 +15,7 @@
 //! | [`lease`] | leases, their keys, and their expiry |
 //! | [`read`] | range reads at any revision |
 //! | [`chunks`] | chunked range reads at a single revision |
-//! | [`write`] | puts, deletes, transactions |
+//! | [`mod@write`] | puts, deletes, transactions |
 //! | [`check`] | validation of a request before it is replicated |
 //! | `authorize` | which permissions a request needs |
 //! | [`request`] | the replicated requests and their responses |
@@ -204,7 +204,7 @@ impl Keyspace {
     /// Applies a request.
     ///
     /// # Errors
-    /// [`ArchiveError`] if a record that the request needs cannot be read; the member must stop.
+    /// Returns [`ArchiveError`] if a record that the request needs cannot be read; the member must stop.
     pub fn apply(&mut self, request: V3Request) -> Result<V3Outcome, ArchiveError> {
         let mut changes = Vec::new();
         match self.execute(request, &mut changes) {
@@ -231,7 +231,7 @@ impl Keyspace {
     /// all members. Returns the hash and the revision that it covers.
     ///
     /// # Errors
-    /// [`V3Refusal`] if the revision cannot be read.
+    /// Returns [`V3Refusal`] if the revision cannot be read.
     pub fn hash_until(&self, revision: i64) -> Result<(u32, i64), V3Refusal> {
         let revision = self.resolve_revision(revision)?;
         let sum = self.index.hash_between(self.compacted, revision);
@@ -268,7 +268,7 @@ impl Keyspace {
     /// most `limit` changes, plus the rest of the last revision.
     ///
     /// # Errors
-    /// [`V3Error`]: the revision was compacted, or a record cannot be read.
+    /// Returns [`V3Error`]: the revision was compacted, or a record cannot be read.
     pub fn changes_since(&self, from: i64, limit: usize) -> Result<Vec<V3Change>, V3Error> {
         if from < self.compacted {
             return Err(V3Refusal::Compacted.into());

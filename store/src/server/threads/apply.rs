@@ -55,7 +55,7 @@ impl Applier {
     /// Runs until the raft thread has exited.
     ///
     /// # Errors
-    /// [`ApplyThreadError`]; the member must stop.
+    /// Returns [`ApplyThreadError`]; the member must stop.
     pub fn run(mut self) -> Result<(), ApplyThreadError> {
         while let Ok(task) = self.tasks.recv() {
             match task {

@@ -176,7 +176,7 @@ impl<L: LogStore> Driver<L> {
     /// Sends the messages whose entries have become durable.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn handle_log_progress(&mut self) -> Result<(), RaftNodeError> {
         let (messages, is_due) = self.replica.poll_log(now_ns())?;
         self.is_due = is_due;
@@ -196,7 +196,7 @@ impl<L: LogStore> Driver<L> {
     /// Waits for inputs until a round is due, and runs it. Returns `false` if the loop should exit.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub fn round(&mut self) -> Result<bool, RaftNodeError> {
         let wait = if std::mem::take(&mut self.is_due) {
             Duration::ZERO

@@ -57,7 +57,7 @@ impl RaftPair {
     /// The body of both threads. Returns when this member stops.
     ///
     /// # Errors
-    /// [`RaftNodeError`]; the member must stop.
+    /// Returns [`RaftNodeError`]; the member must stop.
     pub(in crate::server) fn run_thread(&self) -> Result<(), RaftNodeError> {
         let _end = StopBoth(self);
         while !self.is_stopped.load(Ordering::SeqCst) {

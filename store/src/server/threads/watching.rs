@@ -25,7 +25,7 @@ const MAX_HISTORY_BATCH: usize = 256;
 /// Runs the thread until the inbox is stopped.
 ///
 /// # Errors
-/// [`ArchiveError`]; the member must stop.
+/// Returns [`ArchiveError`]; the member must stop.
 pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> Result<(), ArchiveError> {
     let mut watches = Watches::new(rand::random(), host_memory::cap_budget(MAX_V3_WATCH_BYTES));
     let mut streams = 0usize;

@@ -43,7 +43,7 @@ impl ChangesFile {
     /// Creates the file for a new checkpoint.
     ///
     /// # Errors
-    /// [`StateError::File`].
+    /// Returns [`StateError::File`].
     pub(super) fn create(path: &Path) -> Result<(), StateError> {
         File::create(path).and_then(|file| file.sync_all()).map_err(file_error(path))
     }
@@ -51,7 +51,7 @@ impl ChangesFile {
     /// Opens the file without changing it.
     ///
     /// # Errors
-    /// [`StateError`].
+    /// Returns [`StateError`].
     pub(super) fn open(path: &Path) -> Result<ChangesFile, StateError> {
         let to_error = file_error(path);
         let mut file = match File::options().read(true).write(true).open(path) {
@@ -89,7 +89,7 @@ impl ChangesFile {
     /// Reads all complete records.
     ///
     /// # Errors
-    /// [`StateError::File`].
+    /// Returns [`StateError::File`].
     pub(super) fn read(&self) -> Result<Vec<ChangeRecord>, StateError> {
         let bytes = std::fs::read(&self.path).map_err(file_error(&self.path))?;
         Ok(decode_records(&bytes).0)
@@ -108,7 +108,7 @@ impl ChangesFile {
     /// Appends a record with a body of at most `budget` bytes. It is durable only after [`ChangesFile::sync`].
     ///
     /// # Errors
-    /// [`StateError::File`] if the write fails or the body exceeds `budget`. The file is unchanged if
+    /// Returns [`StateError::File`] if the write fails or the body exceeds `budget`. The file is unchanged if
     /// [`ChangesFile::is_appendable`] still returns `true`.
     pub(super) fn push(&mut self, delta: &Delta, budget: u64) -> Result<(), StateError> {
         if let Err(error) = self.discard_tail() {
@@ -150,7 +150,7 @@ impl ChangesFile {
     /// Makes all records durable.
     ///
     /// # Errors
-    /// [`StateError::File`].
+    /// Returns [`StateError::File`].
     pub(super) fn sync(&self) -> Result<(), StateError> {
         self.file.sync_all().map_err(file_error(&self.path))
     }

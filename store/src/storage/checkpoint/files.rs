@@ -41,7 +41,7 @@ impl SledDir {
     /// sled will rely on data that a killed process may not have synced.
     ///
     /// # Errors
-    /// [`StateError::File`].
+    /// Returns [`StateError::File`].
     pub(super) fn prepare(dir: &Path) -> Result<SledDir, StateError> {
         let files = SledDir { dir: dir.to_owned() };
         if dir.exists() {
@@ -59,7 +59,7 @@ impl SledDir {
     /// Syncs all files that sled has written.
     ///
     /// # Errors
-    /// [`StateError::File`].
+    /// Returns [`StateError::File`].
     pub(super) fn sync(&self) -> Result<(), StateError> {
         sync_tree(&self.dir)
     }
@@ -73,7 +73,7 @@ pub(super) fn checkpoint_dir(dir: &Path, number: u64) -> PathBuf {
 /// Returns the total size in bytes of all files in a database's directory.
 ///
 /// # Errors
-/// [`StateError::File`].
+/// Returns [`StateError::File`].
 pub(super) fn size(dir: &Path) -> Result<u64, StateError> {
     let mut bytes = 0;
     for path in entries(dir)? {
@@ -98,7 +98,8 @@ pub(super) fn changes_file(dir: &Path, number: u64) -> PathBuf {
 /// may reset the Raft log based on the result.
 ///
 /// # Errors
-/// [`StateError`] if the file is unreadable or damaged, or is missing although a checkpoint has been in use.
+/// Returns [`StateError`] if the file is unreadable or damaged, or is missing although a checkpoint has been
+/// in use.
 pub(super) fn current(dir: &Path) -> Result<Option<u64>, StateError> {
     sync_file(dir)?;
     let path = dir.join(CURRENT);
@@ -153,7 +154,7 @@ pub(super) fn missing(path: &Path, why: &str) -> StateError {
 /// Makes checkpoint `number` the current one, durably and atomically. The checkpoint itself must already be durable.
 ///
 /// # Errors
-/// [`SetCurrentError`].
+/// Returns [`SetCurrentError`].
 pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), SetCurrentError> {
     write_new_current(dir, number).map_err(SetCurrentError::Unchanged)?;
     let path = dir.join(CURRENT);
@@ -184,7 +185,7 @@ fn write_new_current(dir: &Path, number: u64) -> Result<(), StateError> {
 /// Returns a number for a new checkpoint that is higher than all numbers in `dir`.
 ///
 /// # Errors
-/// [`StateError::File`].
+/// Returns [`StateError::File`].
 pub(super) fn next_number(dir: &Path) -> Result<u64, StateError> {
     Ok(list_checkpoints(dir)?.into_iter().map(|(number, _)| number).max().unwrap_or(0) + 1)
 }
@@ -208,7 +209,7 @@ pub(super) fn remove_others(dir: &Path, current: u64) {
 /// detect a quota.
 ///
 /// # Errors
-/// [`StateError::File`].
+/// Returns [`StateError::File`].
 pub(super) fn check_space(dir: &Path, bytes: u64) -> Result<(), StateError> {
     let path = space_probe_path(dir);
     let allocated = OsDisk.create(&path).and_then(|file| OsDisk.allocate(&file, 0, bytes));

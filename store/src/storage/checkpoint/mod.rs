@@ -107,20 +107,20 @@ pub trait StateStore {
     /// Reads the member's identity and its state. Returns `None` if no checkpoint was ever written.
     ///
     /// # Errors
-    /// [`StateError`] if it cannot be read.
+    /// Returns [`StateError`] if it cannot be read.
     fn load(&self) -> Result<Option<(MemberIdentity, Machine)>, StateError>;
 
     /// Replaces the checkpoint with `state`, durably and atomically.
     ///
     /// # Errors
-    /// [`StateError`]; the previous checkpoint is unchanged.
+    /// Returns [`StateError`]; the previous checkpoint is unchanged.
     fn replace(&mut self, identity: MemberIdentity, state: &Snapshot) -> Result<(), StateError>;
 
     /// Writes a delta atomically. It is durable only after [`StateStore::sync`].
     ///
     /// # Errors
-    /// [`StateError`]; the previous state is unchanged. If [`StateStore::accepts_deltas`] still returns
-    /// `true`, the caller can retry the changes as part of a later delta.
+    /// Returns [`StateError`]; the previous state is unchanged. If [`StateStore::accepts_deltas`] still
+    /// returns `true`, the caller can retry the changes as part of a later delta.
     fn write(&mut self, delta: &Delta) -> Result<(), StateError>;
 
     /// Returns whether deltas can be written. If not, the checkpoint must be replaced first.
@@ -138,6 +138,6 @@ pub trait StateStore {
     /// Makes everything written so far durable.
     ///
     /// # Errors
-    /// [`StateError`].
+    /// Returns [`StateError`].
     fn sync(&mut self) -> Result<(), StateError>;
 }

@@ -95,7 +95,7 @@ impl SledState {
     /// or removed before [`SledState::accept`].
     ///
     /// # Errors
-    /// [`StateError`] if the checkpoint cannot be read or part of it is missing.
+    /// Returns [`StateError`] if the checkpoint cannot be read or part of it is missing.
     pub fn open(dir: &Path) -> Result<SledState, StateError> {
         std::fs::create_dir_all(dir).map_err(files::file_error(dir))?;
         let mut state =
@@ -151,7 +151,7 @@ impl SledState {
     /// initialized in this directory.
     ///
     /// # Errors
-    /// [`StateError`] if the directory cannot be written.
+    /// Returns [`StateError`] if the directory cannot be written.
     pub fn discard_initial(&self) -> Result<(), StateError> {
         files::unset_current(&self.dir)
     }

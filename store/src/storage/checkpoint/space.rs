@@ -102,7 +102,7 @@ pub fn free_bytes(dir: &Path) -> Option<u64> {
 /// Checks that `needed` bytes fit into the `free` bytes of `dir` and leave [`LOG_RESERVE_BYTES`].
 ///
 /// # Errors
-/// [`StateError::NoSpace`].
+/// Returns [`StateError::NoSpace`].
 pub(super) fn check(dir: &Path, free: u64, needed: u64) -> Result<(), StateError> {
     let needed = needed.saturating_add(LOG_RESERVE_BYTES);
     if free >= needed {

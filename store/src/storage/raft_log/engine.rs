@@ -160,7 +160,7 @@ impl EngineLog {
     /// removed; that write was never acknowledged.
     ///
     /// # Errors
-    /// [`LogError`] if it cannot be read or is damaged.
+    /// Returns [`LogError`] if it cannot be read or is damaged.
     pub fn open(dir: &Path) -> Result<EngineLog, LogError> {
         EngineLog::open_on(OsDisk, dir, Sizes::default())
     }
@@ -176,7 +176,7 @@ impl<D: Disk> EngineLog<D> {
     /// Like [`EngineLog::open`], with the given file system and sizes.
     ///
     /// # Errors
-    /// [`LogError`] if it cannot be read or is damaged.
+    /// Returns [`LogError`] if it cannot be read or is damaged.
     pub fn open_on(disk: D, dir: &Path, sizes: Sizes) -> Result<EngineLog<D>, LogError> {
         let name = dir.display().to_string();
         let files =

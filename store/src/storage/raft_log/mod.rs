@@ -94,7 +94,7 @@ pub trait LogStore {
     /// Returns the number of appends that are durable.
     ///
     /// # Errors
-    /// [`LogError`] if an append has failed; the member must stop.
+    /// Returns [`LogError`] if an append has failed; the member must stop.
     fn appends_synced(&mut self) -> Result<u64, LogError> {
         Ok(0)
     }
@@ -111,7 +111,7 @@ pub trait LogStore {
     /// Returns the term of an entry in the log or of the last dropped entry, and `None` for any other index.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn term(&self, index: u64) -> Result<Option<u64>, LogError> {
         let truncated = self.truncated();
         if index == truncated.index {
@@ -126,21 +126,21 @@ pub trait LogStore {
     /// Returns the term of an entry that is in the log.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn entry_term(&self, index: u64) -> Result<Option<u64>, LogError>;
 
     /// Returns as many of the entries `from..to` as fit into `max_bytes`, but at least one. The whole range
     /// must be in the log.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn entries(&self, from: u64, to: u64, max_bytes: u64) -> Result<Vec<Entry>, LogError>;
 
     /// Writes entries and the hard state. The entries replace all existing ones from the first new index on.
     /// The write is synced if there are entries or `sync` is set.
     ///
     /// # Errors
-    /// [`LogError`]; the member must stop, because it is not known what is on disk.
+    /// Returns [`LogError`]; the member must stop, because it is not known what is on disk.
     fn append(
         &mut self,
         entries: Vec<Entry>,
@@ -158,14 +158,14 @@ pub trait LogStore {
     /// reset, and nothing is lost. [`LogStore::reset`] clears the marker atomically with the reset.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn mark_install(&mut self, position: Option<Position>) -> Result<(), LogError>;
 
     /// Replaces the whole log with an empty one that begins after `position`, which is the position of the
     /// checkpoint. The reset counts as one append.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn reset(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError>;
 
     /// Resets the log like [`LogStore::reset`], for a snapshot from the leader that is still being written to
@@ -173,7 +173,7 @@ pub trait LogStore {
     /// itself once the snapshot is on disk.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn install(&mut self, position: Position, hard_state: Option<&HardState>) -> Result<(), LogError> {
         self.reset(position, hard_state)
     }
@@ -181,7 +181,7 @@ pub trait LogStore {
     /// Drops entries up to and including `index`. The applied state up to `index` must be durable.
     ///
     /// # Errors
-    /// [`LogError`].
+    /// Returns [`LogError`].
     fn compact(&mut self, index: u64) -> Result<(), LogError>;
 
     /// Frees reserved but unused disk space. It is called when the disk is nearly full.

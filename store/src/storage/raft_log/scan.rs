@@ -43,7 +43,7 @@ pub struct ScanReport {
 /// Checks all files of the log and removes torn tails.
 ///
 /// # Errors
-/// [`LogError::Damaged`] with the file and the position, or [`LogError::Io`].
+/// Returns [`LogError::Damaged`] with the file and the position, or [`LogError::Io`].
 pub(super) fn check<D: Disk>(files: &LogFiles<D>) -> Result<ScanReport, LogError> {
     let mut report = ScanReport::default();
     let rewritten = read_files(files, REWRITE_SUFFIX)?;

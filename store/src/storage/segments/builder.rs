@@ -28,7 +28,7 @@ impl ArchiveBuilder {
     /// Adds a record. Records must be added in revision order.
     ///
     /// # Errors
-    /// [`Error`]; the snapshot has to be read again.
+    /// Returns [`Error`]; the snapshot has to be read again.
     pub fn add(&mut self, at: Revision, record: KeyRecord) -> Result<(), Error> {
         self.bytes += record.kv.key.len() + record.kv.value.len();
         self.records.insert(at, Arc::new(record));
@@ -56,7 +56,7 @@ impl ArchiveBuilder {
     /// and reflects the Raft entries up to `index`.
     ///
     /// # Errors
-    /// [`Error`]; the snapshot has to be read again.
+    /// Returns [`Error`]; the snapshot has to be read again.
     pub fn finish(mut self, keyspace: &Keyspace, index: u64) -> Result<Arc<DiskArchive>, Error> {
         let leases = keyspace.leases().iter().map(|(id, lease)| (id, Some(lease.times()))).collect();
         self.write(&keyspace.summary(index), &leases)?;

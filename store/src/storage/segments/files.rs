@@ -69,7 +69,7 @@ impl KeyspaceDirs {
     /// Returns `None` if no keyspace was ever written.
     ///
     /// # Errors
-    /// [`Error`] if a keyspace was written but is now missing or unusable.
+    /// Returns [`Error`] if a keyspace was written but is now missing or unusable.
     pub fn open(&self, applied: u64) -> Result<Option<OpenedArchive<OsDisk>>, Error> {
         let mut first_error = None;
         for (index, dir) in self.all()?.into_iter().rev().filter(|(index, _)| *index <= applied) {
@@ -97,7 +97,7 @@ impl KeyspaceDirs {
     /// its directory, unless [`DiskArchive::keep`] was called.
     ///
     /// # Errors
-    /// [`Error::File`].
+    /// Returns [`Error::File`].
     pub fn archive_for_snapshot(&self, index: u64) -> Result<DiskArchive, Error> {
         let mut number = 0;
         while self.path_for(index, number).exists() {
@@ -113,7 +113,7 @@ impl KeyspaceDirs {
     /// Durably creates the directory of a keyspace.
     ///
     /// # Errors
-    /// [`Error::File`].
+    /// Returns [`Error::File`].
     pub fn prepare(&self, dir: &Path) -> Result<(), Error> {
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         created.map_err(file_error(dir))?;

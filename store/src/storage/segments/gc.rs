@@ -19,7 +19,7 @@ impl<D: Disk> DiskArchive<D> {
     /// segments. Returns whether there was such a range. This blocks writers, but not readers.
     ///
     /// # Errors
-    /// [`Error`]; no records are lost.
+    /// Returns [`Error`]; no records are lost.
     pub fn collect_garbage(&self) -> Result<bool, Error> {
         let mut writer = self.writer.lock();
         let sizes: Vec<(u64, u64)> =
@@ -38,7 +38,7 @@ impl<D: Disk> DiskArchive<D> {
     /// segment's rewrite.
     ///
     /// # Errors
-    /// [`Error`]; the space reclaimed before the error stays free.
+    /// Returns [`Error`]; the space reclaimed before the error stays free.
     pub fn defragment(&self) -> Result<(), Error> {
         let mut last_processed = 0;
         loop {

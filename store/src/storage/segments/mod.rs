@@ -219,7 +219,8 @@ impl<D: Disk> DiskArchive<D> {
     /// [`DiskArchive::sync`].
     ///
     /// # Errors
-    /// [`Error`]; the archive is unchanged, and the batch can be retried, possibly merged with later changes.
+    /// Returns [`Error`]; the archive is unchanged, and the batch can be retried, possibly merged with later
+    /// changes.
     pub fn write(&self, batch: &ArchiveBatch<'_>) -> Result<(), Error> {
         let mut writer = self.writer.lock();
         self.check_space(batch)?;
@@ -261,7 +262,7 @@ impl<D: Disk> DiskArchive<D> {
     /// Makes all written batches durable.
     ///
     /// # Errors
-    /// [`Error`]; the next call rewrites the last segment, whose unsynced data may have been lost.
+    /// Returns [`Error`]; the next call rewrites the last segment, whose unsynced data may have been lost.
     pub fn sync(&self) -> Result<(), Error> {
         self.sync_last(&mut self.writer.lock())
     }

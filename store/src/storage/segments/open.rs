@@ -58,7 +58,7 @@ impl<D: Disk> DiskArchive<D> {
     /// Opens the keyspace in `dir`. Returns `None` if no batch was ever committed there.
     ///
     /// # Errors
-    /// [`Error`] if a file is damaged or missing.
+    /// Returns [`Error`] if a file is damaged or missing.
     pub fn open(disk: D, dir: &Path) -> Result<Option<OpenedArchive<D>>, Error> {
         let mut archive = DiskArchive::new(disk, dir);
         let (mut files, mut leftovers) = list(dir)?;

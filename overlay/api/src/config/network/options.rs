@@ -33,7 +33,7 @@ fn advice(backend_type: &str) -> String {
 /// share one config.
 ///
 /// # Errors
-/// When the value is invalid.
+/// Fails if the value is invalid.
 pub(super) fn datapath(
     options: &Map<String, Value>,
     backend: &'static str,

@@ -102,7 +102,7 @@ impl ProbeRequest {
     /// Parses and checks a request.
     ///
     /// # Errors
-    /// When it is malformed or exceeds a limit.
+    /// Fails if it is malformed or exceeds a limit.
     pub fn parse(text: &str) -> Result<Self, RequestError> {
         let request: Self = serde_json::from_str(text).map_err(|e| RequestError::Json(e.to_string()))?;
         request.check()?;

@@ -174,8 +174,8 @@ impl<S: StateStore> CheckpointWriter<S> {
     /// Runs until the apply thread has ended, and then writes the remaining changes.
     ///
     /// # Errors
-    /// [`CheckpointError`] if a snapshot from the leader cannot be written for any reason other than a full
-    /// disk. The member must then stop.
+    /// Returns [`CheckpointError`] if a snapshot from the leader cannot be written for any reason other than
+    /// a full disk. The member must then stop.
     pub fn run(mut self) -> Result<(), CheckpointError> {
         let _release = ReleaseLog(Arc::clone(&self.shared.log));
         loop {
