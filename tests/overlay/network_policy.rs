@@ -169,8 +169,8 @@ fn send_probes(probes: &[Probe<'_>], first_tag: u32) -> Result<[Vec<String>; 2]>
     let mut arrived = BTreeSet::new();
     let mut buffer = [0; 128];
     let mut faults = [Vec::new(), Vec::new()];
-    // The caller retries this function. Listen for denied probes for only four iterations, because the test
-    // has dozens of such waits.
+    // The caller retries this function. Stop after four iterations if all allowed probes have passed, because
+    // the test has dozens of such waits.
     for turn in 0..20 {
         std::thread::sleep(Duration::from_millis(25));
         for (receiver, must_reply) in &receivers {
@@ -362,6 +362,7 @@ impl<'f> Cluster<'f> {
             let ipv6 = format!("fd00:244:0:{at}::/64");
             api.add_node(NODES[at], host.address, &[&ipv4, &ipv6])?;
             host.add_docker0(&format!("10.244.{at}.1/24"), 1430)?;
+            // The index is also the value of the sysctls: they are off on Node `a`, and on on Node `b`.
             host.ns.sh(&format!(
                 "ip link set docker0 address 02:00:00:00:00:0{at}; ip address add fd00:244:0:{at}::1/64 dev docker0
                  for family in ip ip6; do echo {at} >/proc/sys/net/bridge/bridge-nf-call-${{family}}tables; done"
@@ -1006,6 +1007,7 @@ impl<'f> Cluster<'f> {
             };
             let before = wait_for("the metric", SOON, count)?;
             self.stays("", refused)?;
+            // The probes use three protocols in two address families.
             wait_for("six more refusals", SOON, || {
                 (count()? >= before + 6).then_some(()).context(direction)
             })?;

@@ -35,7 +35,7 @@ const DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 /// The record of a demo that stays up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct KeptDemo {
-    /// The inner process.
+    /// The ID of the inner process, which owns the namespaces and runs the daemons.
     pid: u32,
     /// The inner process's start time in clock ticks since boot, which detects PID reuse.
     start_ticks: u64,

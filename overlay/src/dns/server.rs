@@ -50,6 +50,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const QUERY_BYTES: usize = 4096;
 /// How long the UDP thread waits for a datagram before it checks whether it should exit.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// The time that the result of a liveness check may take to reach the table.
+const CHECK_MARGIN: Duration = Duration::from_millis(100);
 /// The delay after a socket error, such as too many open files.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
 
@@ -197,7 +199,7 @@ impl Server {
 
     /// Requests liveness checks for the remote containers that the answer may contain. Returns whether their
     /// results are available.
-    fn is_checked(&self, query: &Query, client: IpAddr, table: &Table) -> bool {
+    fn request_checks(&self, query: &Query, client: IpAddr, table: &Table) -> bool {
         self.checker.mark_in_use(claims(query, client, table), table)
     }
 
@@ -207,7 +209,7 @@ impl Server {
             return table.is_other_host(client).then(|| answer_liveness_check(query, &table));
         }
         let table = self.table.borrow();
-        if should_wait_for_list(query, client, &table) || !self.is_checked(query, client, &table) {
+        if should_wait_for_list(query, client, &table) || !self.request_checks(query, client, &table) {
             return None;
         }
         drop(table);
@@ -224,8 +226,9 @@ impl Server {
             let is_listed =
                 async { table.wait_for(|table| !should_wait_for_list(query, client, table)).await.is_ok() };
             let _ = timeout(LIST_TIMEOUT, is_listed).await;
-            let is_checked = async { table.wait_for(|it| self.is_checked(query, client, it)).await.is_ok() };
-            let _ = timeout(RESPONSE_TIMEOUT + ERROR_DELAY, is_checked).await;
+            let is_checked =
+                async { table.wait_for(|it| self.request_checks(query, client, it)).await.is_ok() };
+            let _ = timeout(RESPONSE_TIMEOUT + CHECK_MARGIN, is_checked).await;
         }
         let fallback = match self.decide(query, client) {
             Decision::Reply(reply) => return reply,

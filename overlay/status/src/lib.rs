@@ -47,8 +47,8 @@ pub enum ClientError {
     Dead(PathBuf),
     #[error("{}: permission denied: only root may query overlayd", .0.display())]
     Denied(PathBuf),
-    #[error("{}: no answer within {} s: overlayd hangs or is stopped", .0.display(), TIMEOUT.as_secs())]
-    Slow(PathBuf),
+    #[error("{}: no answer within {} s: overlayd hangs or is stopped", .0.display(), .1.as_secs_f64())]
+    Slow(PathBuf, Duration),
     #[error("{}: {text}", path.display())]
     Refused { path: PathBuf, status: u16, text: String },
     #[error("{}: {}", path.display(), innermost(&**error))]
@@ -123,7 +123,9 @@ impl Client {
         &self,
         request: impl Future<Output = Result<T, ClientError>>,
     ) -> Result<T, ClientError> {
-        timeout(self.timeout, request).await.map_err(|_| ClientError::Slow(self.path.clone()))?
+        timeout(self.timeout, request)
+            .await
+            .map_err(|_| ClientError::Slow(self.path.clone(), self.timeout))?
     }
 
     /// Sends a request, and returns the response if its status is 200.

@@ -215,7 +215,7 @@ impl Authenticator {
     /// Issues a token for a user whose password has been verified.
     ///
     /// # Errors
-    /// Returns the user no longer exists, or this member can only verify tokens.
+    /// Fails if the user no longer exists, or this member can only verify tokens.
     pub(super) fn issue_token(&self, users: &Users, name: &str) -> Result<String, UserRefusal> {
         match &self.jwt {
             None => users.token(name, unix_s()),

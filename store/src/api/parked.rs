@@ -141,7 +141,7 @@ fn poll_next<S: AsyncRead + Unpin>(
 /// it disconnected.
 ///
 /// # Errors
-/// Returns the connection broke.
+/// Fails if the connection broke.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     response: Response<TrackedBody>,

@@ -1,4 +1,4 @@
-//! Replays entries from the local Raft log at startup, without contacting the other members.
+//! Replays entries from the local Raft log, without contacting the other members.
 
 use anyhow::Context;
 use pki::identity::Revocation;
@@ -28,7 +28,8 @@ pub(crate) fn for_each(
 }
 
 /// Applies all log entries after the applied index of `machine`. This includes entries that this member does
-/// not know to be committed, because other members may have acknowledged them.
+/// not know to be committed, because other members may have acknowledged them. That is safe only for
+/// `--force-new-cluster` and for the offline tools, and not for a normal start.
 pub(crate) fn apply_all(log: &impl LogStore, machine: &mut Machine) -> anyhow::Result<()> {
     for_each(log, machine.applied.index, log.last_index(), |entry| {
         let position = Position { index: entry.index, term: entry.term };

@@ -171,23 +171,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
              {MAX_CONFIRMATION_S} s without probes",
             to.name
         ),
-        PathFault::RepliesOnly { encapsulation } => {
-            let host = &to.name;
-            let port = encapsulation.port();
-            let despite_keepalives = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) {
-                format!(", in spite of keepalives (a new test takes {MAX_CONFIRMATION_S} s without traffic)")
-            } else {
-                String::new()
-            };
-            let fix = format!(
-                "; open it in the firewall in front of {host} (of the cloud, or a router), or have the NAT there forward it"
-            );
-            format!(
-                "UDP port {port} of {host} accepts only replies, so packets are lost unless {host} has just \
-                 sent some itself{despite_keepalives}{}",
-                if to.has_definite_fault() { "" } else { &fix }
-            )
-        }
+        PathFault::RepliesOnly { encapsulation } => replies_only(to, encapsulation.port()),
         PathFault::OtherLan => {
             format!("{} is not on the same LAN as {}, and the backend has no tunnel", to.name, from.name)
         }
@@ -249,6 +233,24 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
         }
         PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
+}
+
+/// Describes a stateful firewall that lets only replies reach the tunnel port of the host `to`.
+fn replies_only(to: &MeshHost, port: u16) -> String {
+    let host = &to.name;
+    let despite_keepalives = if to.host.as_ref().is_some_and(HostState::has_wireguard_keepalives) {
+        format!(", in spite of keepalives (a new test takes {MAX_CONFIRMATION_S} s without traffic)")
+    } else {
+        String::new()
+    };
+    let fix = format!(
+        "; open it in the firewall in front of {host} (of the cloud, or a router), or have the NAT there forward it"
+    );
+    format!(
+        "UDP port {port} of {host} accepts only replies, so packets are lost unless {host} has just \
+                 sent some itself{despite_keepalives}{}",
+        if to.has_definite_fault() { "" } else { &fix }
+    )
 }
 
 /// Returns the advice to print when the operator's routes do not deliver packets from `sender` to the subnet

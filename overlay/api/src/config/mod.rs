@@ -411,7 +411,7 @@ fn interface(parsed: &Parsed) -> Result<InterfaceChoice, UsageError> {
         names: parsed.values("iface").into_iter().map(str::to_owned).collect(),
         regexes: parsed.values("iface-regex").into_iter().map(regex).collect::<Result<_, _>>()?,
         can_reach: can_reach
-            .map(|s| s.parse().map_err(|_| invalid_value("iface-can-reach", s, "must be an IPv4 address")))
+            .map(|s| s.parse().map_err(|_| invalid_value("iface-can-reach", s, "must be an IP address")))
             .transpose()?,
     })
 }

@@ -12,7 +12,7 @@ use super::{Busy, Capture, CaptureReader, CapturedFrame};
 /// The maximum number of frames in one chunk of the file.
 const BATCH: usize = 64;
 
-/// The limits of a capture. It stops at the first limit that is reached.
+/// The limits of a capture. It stops at the first limit that is reached; `snaplen` only truncates frames.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     pub packets: u64,

@@ -172,6 +172,7 @@ impl Source for Status {
                 // WireGuard counts per peer, not per subnet, so report a peer with two subnets only once.
                 subnet: peer.allowed.iter().copied().min().filter(|subnet| subnet.family() == self.family)?,
                 underlay: peer.endpoint.map_or(Family::V4.unspecified(), |endpoint| endpoint.ip()),
+                // WireGuard identifies a peer by its public key instead of a MAC address.
                 mac: key.to_string(),
                 handshake_s: peer.handshake.map(|ago| ago.as_secs()),
                 counters: PeerSnapshot {

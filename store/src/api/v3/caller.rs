@@ -315,7 +315,7 @@ impl Caller {
     /// Replicates a request whose memory is already reserved.
     ///
     /// # Errors
-    /// Returns the keyspace rejected the request, or replication failed.
+    /// Fails if the keyspace rejected the request, or replication failed.
     pub(super) async fn propose_with(
         &self,
         op: V3Op,
@@ -327,7 +327,7 @@ impl Caller {
     /// Waits until this member has applied every write that was acknowledged before the call.
     ///
     /// # Errors
-    /// Returns a quorum did not respond in time.
+    /// Fails if a quorum did not respond in time.
     pub(super) async fn linearize(&self) -> Result<(), GrpcStatus> {
         self.check_not_stalled()?;
         Ok(self.api.handle.linearize(None).await?)

@@ -17,7 +17,7 @@ use crate::wire::v3_request::parsed_bytes;
 /// Serves a streaming call.
 ///
 /// # Errors
-/// Returns the call failed before its first response.
+/// Fails if the call failed before its first response.
 pub(super) fn stream(
     caller: &Caller,
     rpc: &Rpc,

@@ -102,7 +102,7 @@ impl Applier {
         };
         if is_compacted {
             // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
-            // checkpoint thread is awake anyway.
+            // checkpoint thread is awake anyway. This thread does not wait, so it drops the receiver.
             let _ = self.jobs.try_send(Job::Write(sync_channel(1).0));
         }
         self.shared.watches.wake();

@@ -143,6 +143,9 @@ pub(super) fn segment_containing<F>(segments: &[Segment<F>], at: Revision) -> Op
 /// at least as much as it writes, or if it has many small segments. The last segment is never selected,
 /// because it still receives appends.
 ///
+/// A single segment may exceed `max_bytes`. To qualify by the space that it frees, a range must be larger than
+/// `max_bytes / 64`.
+///
 /// `sizes` holds each segment's total and live bytes. `available` is the disk space that the merge may use.
 pub(super) fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64, available: u64) -> Option<Range<usize>> {
     let sealed_count = sizes.len().saturating_sub(1);
@@ -151,8 +154,9 @@ pub(super) fn select_for_merge(sizes: &[(u64, u64)], max_bytes: u64, available: 
         let mut used = 0;
         let mut found = None;
         for end in start + 1..=sealed_count {
-            size += sizes[end - 1].0;
-            used += sizes[end - 1].1;
+            let (total_bytes, live_bytes) = sizes[end - 1];
+            size += total_bytes;
+            used += live_bytes;
             if end > start + 1 && used > max_bytes || used > available {
                 break;
             }

@@ -91,7 +91,7 @@ impl Layout {
     /// Computes the layout. The ids of new hosts are derived from `seed`.
     ///
     /// # Errors
-    /// Returns a name on the command line matches no host, or several.
+    /// Fails if a name on the command line matches no host, or several.
     pub(crate) fn new(survey: Survey, desired: DesiredChange<'_>, seed: &[u8]) -> Result<Self> {
         let roster = survey.current_roster();
         let mut matches = survey.recognize(&roster);

@@ -24,7 +24,8 @@ pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_MET
 
 /// Returns the ports on this host that other hosts must be able to reach.
 pub(crate) fn required(host: &Host, machine: &InspectedHost) -> Vec<Port> {
-    [if host.is_store { &ALL[..2] } else { &[] }, &machine.tunnel_ports.ports].concat()
+    let store_ports = &ALL[..2];
+    [if host.is_store { store_ports } else { &[] }, &machine.tunnel_ports.ports].concat()
 }
 
 /// The result of one host's probe of another host's port.
