@@ -71,7 +71,7 @@ impl Table {
     }
 }
 
-/// What to do with a packet from the device.
+/// The action to take for a packet from the device.
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     /// Send the packet to the host with this underlay address.

@@ -1,3 +1,5 @@
+//! Tests how a client connection is served and closed, including its HTTP/2 flow control.
+
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 use tokio::net::{TcpListener, TcpStream};
 

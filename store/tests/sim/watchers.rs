@@ -57,7 +57,7 @@ pub(crate) struct SimWatcher {
     connection: Option<(u64, u64, Sink)>,
     since: u64,
     sequences: Vec<EventSequence>,
-    /// The same client's watch of the v3 keyspace, on the same member.
+    /// The client's watch of the v3 keyspace, on the member that serves its v2 watch.
     pub(crate) v3: V3Watcher,
 }
 
