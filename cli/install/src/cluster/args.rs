@@ -136,7 +136,7 @@ Examples:
   cli cluster restore web1:                                the newest daily backup of that host
   cli cluster restore web1:store-2026-12-19-031500.db      another one in /var/backups/weft, or any path there
 
-All members are stopped, and their data is moved aside, not deleted. The list of hosts and the revoked certificates stay as they are now, as \
+All members are stopped, and their data is moved aside, not deleted. The list of hosts, the revoked certificates and the network config stay as they are now, as \
 far as the remaining members and hosts know them. Lost hosts that ran a store member are removed from the cluster. If the restore is interrupted, run it again.
 
 Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
@@ -144,6 +144,9 @@ Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing 
         /// A backup on this machine, or HOST:FILE
         #[arg(value_name = "FILE")]
         file: PathBuf,
+        /// Also restore the network config, even if that ends encryption or isolation
+        #[arg(long)]
+        restore_network_config: bool,
         #[command(flatten)]
         change: ChangeArgs,
     },

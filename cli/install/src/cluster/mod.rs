@@ -86,7 +86,9 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             maintenance::renew(session, &args.maintenance.consent, args.new_ca).await
         }
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
-        ClusterCommand::Restore { file, change } => restore::run(session, change, file).await,
+        ClusterCommand::Restore { file, restore_network_config, change } => {
+            restore::run(session, change, file, *restore_network_config).await
+        }
         ClusterCommand::Pack(args) => pack::run(args).await,
     }
 }

@@ -75,6 +75,8 @@ pub(crate) struct BackupSummary {
     /// The list of hosts stored in the backup, if there is one and it can be parsed.
     pub(crate) roster: Option<Roster>,
     pub(crate) revoked: Vec<Revocation>,
+    /// The network config, if the backup has it as a v3 key.
+    pub(crate) network: Option<String>,
 }
 
 impl fmt::Display for BackupSummary {

@@ -1,7 +1,8 @@
-//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its current hosts and revocations.
+//! `cli cluster restore`: replaces the store's keys with those of a backup. The cluster keeps its current
+//! hosts, revocations and network config.
 //!
 //! 1. One host restores the file into a staging directory next to its data directory, and saves the
-//!    [`Journal`], which holds the current list of hosts (the roster) and the revocations.
+//!    [`Journal`], which holds the current list of hosts (the roster), the revocations and that config.
 //! 2. All members are stopped, and their data is moved aside.
 //! 3. That host starts a single-member store. It listens on loopback until the journal has been applied to
 //!    it.
@@ -29,6 +30,7 @@ use crate::cluster::{
         journal::{self, Journal},
         layout::{DesiredChange, Layout},
         recognize::{Machine, has_host_address},
+        restored_network,
         target::Target,
     },
     protocol::{files, store_wire::StoreChange, wire::Service},
@@ -51,9 +53,18 @@ struct Plan<'a> {
     /// The host that gets the first member.
     first: &'a Target,
     journal: Journal,
+    /// The network config before the restore, if it is known.
+    running_network: Option<String>,
+    /// Whether the backup is known to be from this cluster.
+    is_own_backup: bool,
 }
 
-pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, file: &Path) -> Result<Exit> {
+pub(crate) async fn run<R: Remote>(
+    session: &Session<'_, R>,
+    args: &ChangeArgs,
+    file: &Path,
+    restores_network: bool,
+) -> Result<Exit> {
     let on_host = file.to_str().filter(|_| !file.exists()).and_then(|text| text.split_once(':'));
     let (copy, location) = match on_host.filter(|(host, _)| !host.contains('/')) {
         Some((host, path)) => match Box::pin(copy_from(session, host, path)).await {
@@ -92,7 +103,14 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, args: &ChangeArgs, 
     else {
         return Ok(session.abort_on_problems());
     };
-    let plan = Plan { layout: &layout, file, location, backup, first, journal: Journal::new(&layout) };
+    let is_own_backup = journal::check_backup_origin(&layout, backup.roster.as_ref()).is_none();
+    let mut journal = Journal::new(&layout);
+    let running_network = journal.network.as_ref().map(|running| running.config.clone());
+    let kept_network = journal.network.take().filter(|_| !restores_network);
+    journal.network =
+        kept_network.map(|running| running.for_backup(backup.network.as_deref(), is_own_backup));
+    let plan =
+        Plan { layout: &layout, file, location, backup, first, journal, running_network, is_own_backup };
     if let Some(exit) = session.confirm(&args.consent, &plan.describe(), false)? {
         return Ok(exit);
     }
@@ -225,6 +243,9 @@ impl Plan<'_> {
             let _ = writeln!(text, "  {warning}");
         }
         text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
+        let in_backup = self.backup.network.as_deref();
+        let kept = self.journal.network.as_ref().map(|network| network.config.as_str());
+        text += &restored_network::describe(self.running_network.as_deref(), in_backup, kept.or(in_backup));
         if !self.journal.is_complete {
             let _ = writeln!(text, "  {INCOMPLETE}");
         }
@@ -269,7 +290,7 @@ impl Plan<'_> {
         Ok(is_verified)
     }
 
-    /// Runs the steps between writing the journal and deleting it. Returns whether the backup has a network configuration.
+    /// Runs the steps between writing the journal and deleting it. Returns whether the store has a network configuration.
     async fn replace_store<R: Remote>(&self, cluster: &mut Cluster<'_, R>, bump: i64) -> Result<bool> {
         let remote = cluster.remote;
         let name = &self.first.host.name;
@@ -295,6 +316,7 @@ impl Plan<'_> {
 
         cluster.endpoint_override = Some(loopback_url);
         cluster.wait_for_store().await?;
+        self.carry_over_network(cluster).await?;
         let revocations = self.carry_over(cluster).await?;
         first.write(remote, files::STORE_ENV, 0o640, &final_settings).await?;
         first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
@@ -317,6 +339,28 @@ impl Plan<'_> {
             target.apply(remote, Operation::Delete { path: files::JOURNAL }).await?;
         }
         Ok(store.network.is_some())
+    }
+
+    /// Writes the journal's network settings to the restored store, before any overlayd can reach it.
+    async fn carry_over_network<R: Remote>(&self, cluster: &Cluster<'_, R>) -> Result<()> {
+        let Some(network) = self.journal.network.clone() else { return Ok(()) };
+        let restored = cluster.read_store().await?.network;
+        // The plan could not consider a config that the backup has as a v2 key.
+        let network = network.for_backup(restored.as_deref(), self.is_own_backup);
+        let config = network.config.clone();
+        let change = match restored {
+            Some(from) => StoreChange::ReplaceNetwork { from, to: config },
+            None => StoreChange::Network { config },
+        };
+        cluster.change_store(change).await?;
+        // A rollback point from the backup could lead back to a config without protection.
+        cluster.change_store(StoreChange::NetworkBefore { json: None }).await?;
+        if network.rollback_point.is_some() {
+            cluster.change_store(StoreChange::NetworkBefore { json: network.rollback_point }).await?;
+        }
+        let stored = cluster.read_store().await?.network;
+        ensure!(stored == Some(network.config), "the store did not accept the network config");
+        Ok(())
     }
 
     /// Writes the current roster and revocations to the restored store. Returns the revocations.

@@ -283,6 +283,7 @@ impl Remote for SimulatedRemote {
             keys: 2,
             v2_keys: 0,
             revision: backup.revision,
+            network: backup.network,
             roster,
             revoked: backup.revoked.into_iter().collect(),
         })

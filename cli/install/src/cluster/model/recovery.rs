@@ -46,6 +46,46 @@ fn a_backup_is_private_and_overwrites_nothing() {
     assert!(!third.exists());
 }
 
+/// Returns a cluster that was encrypted and isolated after a backup, and the command that restores the backup.
+fn protected_since_backup() -> (Simulation, String) {
+    let mut sim = cluster("@1 @2 @3");
+    let file = sim.admins[0].path("store.db").display().to_string();
+    sim.expect(0, &format!("backup {file}"), Success, "");
+    sim.expect(0, "up --encrypt --isolate --mtu 1400", Success, "");
+    (sim, format!("restore {file}"))
+}
+
+#[test]
+fn restore_keeps_the_network_config_despite_interruptions_and_lost_quorum() {
+    for steps in 0.. {
+        let (mut sim, restore) = protected_since_backup();
+        let config = sim.world().store.network.clone();
+        // Stop no member, two members or all three.
+        for machine in &mut sim.world().machines[..[0, 2, 3][steps % 3]] {
+            machine.disk.store = None;
+        }
+        let has_ended = sim.interrupt_after(&restore, steps, |_| {});
+        sim.expect(0, &restore, Success, "keep these network changes since the backup");
+        assert_eq!(sim.world().store.network, config);
+        sim.assert_works();
+        if has_ended {
+            break;
+        }
+    }
+}
+
+#[test]
+fn restore_ends_protection_on_request_and_says_so() {
+    let (mut sim, restore) = protected_since_backup();
+    sim.world().restores_network = true;
+    let (exit, output) = sim.run(0, &format!("{restore} --restore-network-config"));
+    assert!(output.contains("no longer encrypted") && output.contains("no longer isolated"), "{output}");
+    assert_eq!(exit, Success);
+    assert!(
+        sim.world().machines.iter().all(|machine| !machine.file(files::CONFIG_IN_USE).contains("wireguard"))
+    );
+}
+
 fn assert_down(sim: &Simulation) {
     for machine in &sim.world().machines {
         let disk = &machine.disk;

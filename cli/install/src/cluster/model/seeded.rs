@@ -48,6 +48,9 @@ fn restored_cluster_survives_any_history() {
         sim.world().store.value = 1;
         sim.expect(0, &format!("backup {file}"), Exit::Success, "");
         sim.world().store.value = 2;
+        if seed % 2 == 1 {
+            sim.expect(0, "up --encrypt --isolate", Exit::Success, "");
+        }
         sim.restore = Some(format!("restore {file}"));
         sim.run_random_history();
         let is_restored = sim.log.iter().any(|line| line.contains("serves the keys of"));

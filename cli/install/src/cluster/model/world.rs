@@ -157,6 +157,11 @@ pub(super) struct World {
     pub(super) probe_overrides: VecDeque<Option<String>>,
     /// Whether the test is tearing down the cluster, which permits moving the data of live members aside.
     pub(super) is_tearing_down: bool,
+    /// Whether the test has asked a restore to use the backup's network config.
+    pub(super) restores_network: bool,
+    /// The words of the network config that enabled encryption or isolation before a restore. No overlayd may
+    /// start without them, until an admin changes the network.
+    required_protection: BTreeSet<&'static str>,
     /// Every issued certificate with the index of its machine, except those that have moved to `removals`.
     pub(super) issued: Vec<(usize, String)>,
     /// For each removed host, the certificates that its machine had been issued when the removal began.
@@ -189,6 +194,8 @@ impl World {
             has_faults: false,
             probe_overrides: VecDeque::new(),
             is_tearing_down: false,
+            restores_network: false,
+            required_protection: BTreeSet::new(),
             issued: Vec::new(),
             removals: BTreeMap::new(),
             signatures: BTreeMap::new(),
@@ -457,6 +464,12 @@ impl World {
             "all old members must be stopped before the backup is used"
         );
         assert_eq!(self.machines[index].disk.data, None, "the backup must not overwrite existing data");
+        let configs = [
+            self.store.network.as_deref().unwrap_or_default(),
+            self.machines[index].file(files::CONFIG_IN_USE),
+        ];
+        let is_enabled = |word: &&str| configs.iter().all(|config| config.contains(word));
+        self.required_protection.extend(["wireguard", "Isolate"].into_iter().filter(is_enabled));
         let backup = self.machines[index].disk.staged.take().unwrap();
         self.store = Store { members: Vec::new(), ..backup };
         self.add_member(&files::peer_url(self.machines[index].address), true);
@@ -523,6 +536,12 @@ impl World {
             .to_owned();
         self.connect(index, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
         ensure!(self.has_quorum() && self.store.network.is_some(), "overlayd does not start");
+        let config = self.store.network.as_deref().unwrap_or_default();
+        let is_protected = self.required_protection.iter().all(|word| config.contains(word));
+        assert!(
+            is_protected || self.restores_network,
+            "a restore has ended encryption or isolation: {config}"
+        );
         let machine = &mut self.machines[index];
         machine.record_active_settings(Service::Overlayd);
         machine.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
@@ -607,8 +626,12 @@ impl World {
             StoreChange::Roster { json, .. } => self.write_roster(json),
             StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
             StoreChange::ReplaceNetwork { from, to } => {
+                let is_restoring = !self.machines[through].file(files::JOURNAL).is_empty();
+                if self.store.network_before.is_some() {
+                    self.required_protection.clear();
+                }
                 assert!(
-                    self.store.network_before.is_some() || self.has_faults,
+                    self.store.network_before.is_some() || self.has_faults || is_restoring,
                     "no rollback point was saved"
                 );
                 let stored = self.store.network.as_mut().context("no config")?;

@@ -1,5 +1,5 @@
-//! The journal of `cli cluster restore`. It holds the current list of hosts (the roster) and the certificate
-//! revocations, which restoring an older backup must not undo.
+//! The journal of `cli cluster restore`. It holds the current list of hosts (the roster), the certificate
+//! revocations and the network settings, which restoring an older backup must not undo.
 //!
 //! The journal is written to a host before the first member is stopped, and deleted once it has been applied
 //! to the restored store. This module performs no I/O.
@@ -14,6 +14,7 @@ use super::{
     finding::Finding,
     layout::Layout,
     recognize::{Machine, Survey},
+    restored_network::NetworkSettings,
 };
 use crate::cluster::protocol::{files, store_wire::Enforcement};
 
@@ -28,6 +29,8 @@ pub(crate) struct Journal {
     pub(crate) revision: i64,
     /// Whether a quorum of the members has confirmed this journal's contents.
     pub(crate) is_complete: bool,
+    /// The settings of the running network, if they are known. Journals of release 0.3.0 lack them.
+    pub(crate) network: Option<NetworkSettings>,
 }
 
 /// Returns the unreachable hosts that have a member. They are removed from the cluster, because together they
@@ -145,7 +148,10 @@ impl Journal {
         let gone = roster.hosts.extract_if(.., |entry| lost.iter().any(|other| other.id == entry.id));
         roster.leaving.extend(gone.map(|entry| LeavingHost { entry, member: None }));
         forget_members(&mut roster);
-        Self { roster, ..journal }
+        // Until the journal is applied, a restored store has the backup's config, just as it has its roster.
+        let stored = NetworkSettings::from_store(layout).filter(|_| Self::roster(&layout.survey).is_none());
+        let network = stored.or_else(|| NetworkSettings::without_store(layout, journal.network.take()));
+        Self { roster, network, ..journal }
     }
 
     /// Whether the removal of this host was finished before the restore began.

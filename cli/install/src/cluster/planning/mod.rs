@@ -8,7 +8,7 @@
 //! | Task | Modules |
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
-//! | Computing the desired state of the cluster | [`layout`], [`address`], [`change`], [`network`], [`journal`] |
+//! | Computing the desired state of the cluster | [`layout`], [`address`], [`change`], [`network`], [`journal`], [`restored_network`] |
 //! | Preflight checks | [`checks`], [`cluster_checks`], [`ports`], [`dockerd`], [`finding`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`docker`], [`dns`], [`tunnel`], [`maintenance`] |
 
@@ -29,5 +29,6 @@ pub(super) mod network;
 pub(super) mod plan;
 pub mod ports;
 pub(super) mod recognize;
+pub(super) mod restored_network;
 pub(super) mod target;
 pub(super) mod tunnel;

@@ -37,6 +37,7 @@ use super::{
 use crate::cluster::{
     planning::{inspected::InspectedHost, ports::ProbeResult},
     protocol::{
+        files,
         store_wire::{StoreChange, StoreState},
         wire::{Diagnosis, Facts, OpenedBackup, OptionalLine, Port, ProbeTarget, Reachability, Request},
     },
@@ -114,13 +115,32 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     }
 }
 
-/// Parses the output of `store status`.
-fn parse_summary(status: &str) -> Option<BackupSummary> {
+/// Verifies a backup with `store status`, and returns its output, which includes the value of `key`.
+fn backup_status(file: &Path, key: &str) -> Result<String> {
+    let name = file.display();
+    let key = format!("--key={key}");
+    let output =
+        store_binary::run_store(&["status".into(), key.into(), "--".into(), file.into()], Stdio::piped())?;
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        // The rest of the message is advice about flags that this command does not have.
+        let why = stderr.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
+        bail!("{name} is damaged, or not a backup ({why})");
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the value of the requested key from the output of `store status`.
+fn parse_value(status: &str) -> Option<String> {
+    let encoded = status.lines().find_map(|line| line.strip_prefix("value"))?;
+    String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()
+}
+
+/// Parses the output of `store status` for the key of the roster.
+fn parse_summary(status: &str, network: Option<String>) -> Option<BackupSummary> {
     let line = status.lines().find_map(|line| line.strip_prefix("v3 API"))?;
     let (keys, revision) = line.trim().split_once(" keys at revision ")?;
-    let value =
-        status.lines().find_map(|line| BASE64_STANDARD.decode(line.strip_prefix("value")?.trim()).ok());
-    let roster = value.and_then(|json| Roster::parse(&String::from_utf8_lossy(&json)).ok());
+    let roster = parse_value(status).and_then(|json| Roster::parse(&json).ok());
     let v2 =
         status.lines().find_map(|line| line.strip_prefix("v2 API")?.split_whitespace().next()?.parse().ok());
     Some(BackupSummary {
@@ -128,6 +148,7 @@ fn parse_summary(status: &str) -> Option<BackupSummary> {
         v2_keys: v2.unwrap_or(0),
         revision: revision.parse().ok()?,
         roster,
+        network,
         revoked: status
             .lines()
             .filter_map(|line| line.strip_prefix("revoked")?.trim().parse().ok())
@@ -238,19 +259,8 @@ impl Remote for OverSsh<'_> {
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
-        let key = format!("--key={}", hosts::KEY);
-        let output = store_binary::run_store(
-            &["status".into(), key.into(), "--".into(), file.into()],
-            Stdio::piped(),
-        )?;
-        if !output.status.success() {
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            // The rest of the message is advice about flags that this command does not have.
-            let why =
-                stderr.trim().trim_start_matches("store status: ").split("; ").next().unwrap_or_default();
-            bail!("{name} is damaged, or not a backup ({why})");
-        }
-        parse_summary(&String::from_utf8_lossy(&output.stdout))
+        let network = parse_value(&backup_status(file, files::CONFIG_KEY)?);
+        parse_summary(&backup_status(file, hosts::KEY)?, network)
             .context("the `store` binary is from a different release than `cli`")
     }
 
