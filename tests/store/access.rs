@@ -157,8 +157,8 @@ fn all_requests(dir: &Path) -> Result<Vec<AccessRequest>> {
     // Any user may list alarms, but may not raise one.
     let alarm = RPCS
         .iter()
-        .find(|call| call.path.ends_with("the access table has no Alarm RPC"))
-        .context("alarms")?;
+        .find(|call| call.path.ends_with("/Alarm"))
+        .context("the access table has no Alarm RPC")?;
     let alarm = Rpc { level: AccessLevel::Operator, ..*alarm };
     add(&alarm, r#"{"action":"ACTIVATE","alarm":"NOSPACE"}"#, RPCS.len())?;
     Ok(requests)

@@ -317,8 +317,8 @@ mod tests {
         let all: Vec<HandshakeSlot> = (0..MAX_PER_ADDRESS).map(|n| host(n).0).collect();
         assert!(host(99).1.is_some() && is_evicted(&all[0]));
         assert!(
-            HandshakeSlot::acquire(&handshakes, at("another /64 must have its own slots")).1.is_none(),
-            "another network"
+            HandshakeSlot::acquire(&handshakes, at("2001:db8:0:1::1")).1.is_none(),
+            "another /64 must have its own slots"
         );
         assert!(
             HandshakeSlot::acquire(&handshakes, at("2001:db8::66")).1.is_none(),

@@ -121,8 +121,8 @@ fn space_is_reserved_and_filled_with_zeros() {
     assert!(len >= 1 << 20 && unwritten < len / 20, "{unwritten} of {len} bytes");
     log.append(entries(4..=1000, 2), None, true).unwrap();
     assert_eq!(
-        disk.unwritten("the record must fit into the reserved space"),
+        disk.unwritten("0000000000000001.raftlog"),
         (len, unwritten),
-        "one record fits"
+        "the record must fit into the reserved space"
     );
 }
