@@ -403,7 +403,8 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         return Ok(writeln!(out, "{summary}")?);
     }
     writeln!(out, "size      {} bytes", found.bytes)?;
-    writeln!(out, "checksum  {}", if is_checked { "valid" } else { "not checked" })?;
+    // Scripts that verify backups may match these released values.
+    writeln!(out, "checksum  {}", if is_checked { "right" } else { "not looked at" })?;
     writeln!(out, "v3 API    {} keys at revision {}", found.v3.0, found.v3.1)?;
     match found.v2 {
         Some((keys, index)) => writeln!(out, "v2 API    {keys} keys and directories at index {index}")?,

@@ -227,7 +227,7 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
             format!(
                 "the first packet of a flow arrives, but packets on the fast path are lost; to disable the \
                  fast path, restart overlayd on {} with -datapath-fast-path=false \
-                 (FLANNELD_DATAPATH_FAST_PATH=false)",
+                 (FLANNELD_DATAPATH_FAST_PATH=false; up to 0.3.0, FLANNELD_DATAPATH_SHORTCUT=false)",
                 hosts.join(" and ")
             )
         }

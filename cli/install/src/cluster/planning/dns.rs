@@ -177,7 +177,7 @@ fn dns_conflict(inspected: &InspectedHost, docker: &Docker) -> Option<String> {
     const CONSEQUENCE: &str = "so its containers cannot resolve containers on other hosts";
     if let Some(option) = docker.option("dns") {
         return Some(format!(
-            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_DNS_UPSTREAM in \
+            "Docker keeps its \"dns\" in {}, {CONSEQUENCE}: move these servers to FLANNELD_NAMES_UPSTREAM in \
              {}, and run `cli cluster up`",
             dockerd::option_source(option),
             files::OVERLAYD_ENV
