@@ -53,8 +53,6 @@ struct Plan<'a> {
     /// The host that gets the first member.
     first: &'a Target,
     journal: Journal,
-    /// The network config before the restore, if it is known.
-    running_network: Option<String>,
     /// Whether the backup is known to be from this cluster.
     is_own_backup: bool,
 }
@@ -105,12 +103,10 @@ pub(crate) async fn run<R: Remote>(
     };
     let is_own_backup = journal::check_backup_origin(&layout, backup.roster.as_ref()).is_none();
     let mut journal = Journal::new(&layout);
-    let running_network = journal.network.as_ref().map(|running| running.config.clone());
     let kept_network = journal.network.take().filter(|_| !restores_network);
     journal.network =
         kept_network.map(|running| running.for_backup(backup.network.as_deref(), is_own_backup));
-    let plan =
-        Plan { layout: &layout, file, location, backup, first, journal, running_network, is_own_backup };
+    let plan = Plan { layout: &layout, file, location, backup, first, journal, is_own_backup };
     if let Some(exit) = session.confirm(&args.consent, &plan.describe(), false)? {
         return Ok(exit);
     }
@@ -243,13 +239,30 @@ impl Plan<'_> {
             let _ = writeln!(text, "  {warning}");
         }
         text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
-        let in_backup = self.backup.network.as_deref();
-        let kept = self.journal.network.as_ref().map(|network| network.config.as_str());
-        text += &restored_network::describe(self.running_network.as_deref(), in_backup, kept.or(in_backup));
+        text += &self.describe_network();
         if !self.journal.is_complete {
             let _ = writeln!(text, "  {INCOMPLETE}");
         }
         text + "  restart overlayd on every host. Then plan the remaining work\n"
+    }
+
+    fn describe_network(&self) -> String {
+        let running =
+            restored_network::most_used_config(self.layout).or(self.layout.store.network.as_deref());
+        let in_backup = self.backup.network.as_deref();
+        let Some(kept) = &self.journal.network else {
+            return restored_network::describe(running, in_backup, in_backup);
+        };
+        let mut text = restored_network::describe(running, in_backup, Some(&kept.config));
+        if in_backup.is_none() && self.backup.v2_keys > 0 {
+            text += "  if the backup's v2 keys have the network config of another cluster or address range, use that \
+                     config, and keep only encryption and isolation\n";
+        }
+        if kept.rollback_point.is_some() {
+            text += "  apply the unfinished network change to all hosts. Afterwards, run `cli cluster up` to verify \
+                     it or roll it back\n";
+        }
+        text
     }
 
     /// Replaces the store with a single member restored from the backup. Returns whether that member was

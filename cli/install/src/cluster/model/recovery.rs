@@ -75,6 +75,16 @@ fn restore_keeps_the_network_config_despite_interruptions_and_lost_quorum() {
 }
 
 #[test]
+fn restore_keeps_the_protection_of_the_hosts_if_the_stored_config_was_overwritten() {
+    let (mut sim, restore) = protected_since_backup();
+    let unprotected = sim.world().backups[0].network.clone();
+    sim.world().store.network = unprotected;
+    sim.expect(0, &restore, Success, "");
+    let config = sim.world().store.network.clone().unwrap();
+    assert!(config.contains("wireguard") && config.contains("Isolate"), "{config}");
+}
+
+#[test]
 fn restore_ends_protection_on_request_and_says_so() {
     let (mut sim, restore) = protected_since_backup();
     sim.world().restores_network = true;

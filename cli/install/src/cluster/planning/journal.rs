@@ -150,7 +150,7 @@ impl Journal {
         forget_members(&mut roster);
         // Until the journal is applied, a restored store has the backup's config, just as it has its roster.
         let stored = NetworkSettings::from_store(layout).filter(|_| Self::roster(&layout.survey).is_none());
-        let network = stored.or_else(|| NetworkSettings::without_store(layout, journal.network.take()));
+        let network = NetworkSettings::running(layout, stored.or(journal.network.take()));
         Self { roster, network, ..journal }
     }
 

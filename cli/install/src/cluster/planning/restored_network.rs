@@ -3,11 +3,11 @@
 
 use std::fmt::Write as _;
 
-use cli_common::network_config;
+use cli_common::network_config::{self, Setting};
 use overlay_api::config::network::NetworkConfig;
 use serde::{Deserialize, Serialize};
 
-use super::{change::NetworkOptions, layout::Layout};
+use super::{change::NetworkOptions, layout::Layout, network};
 use crate::cluster::protocol::files;
 
 /// The network settings that replace those of a backup.
@@ -25,23 +25,24 @@ impl NetworkSettings {
         Some(Self { config, rollback_point: layout.store.network_before.clone() })
     }
 
-    /// Returns the settings that an interrupted restore has saved, or else the config that most hosts use. Any
-    /// of them may be outdated, so the result has every protection that one of them has.
-    pub(super) fn without_store(layout: &Layout, saved: Option<Self>) -> Option<Self> {
-        let on_hosts = layout.targets.iter().filter_map(|target| target.machine.file(files::CONFIG_IN_USE));
-        let on_hosts: Vec<&str> = on_hosts.filter(|config| NetworkConfig::parse(config).is_ok()).collect();
-        let most_used =
-            on_hosts.iter().max_by_key(|config| on_hosts.iter().filter(|other| other == config).count());
-        let mut settings = saved.or(most_used.map(|config| Self::new(config)))?;
-        for config in on_hosts {
-            settings = settings.with_protection_of(config).unwrap_or_else(|| Self::new(config));
+    /// Returns the settings of the running network: those that the store or an interrupted restore has
+    /// `recorded`, or else the config that most hosts use.
+    ///
+    /// The recorded config may be outdated or overwritten, so the result also has every protection that a host
+    /// has, unless the hosts differ because of an unfinished change.
+    pub(super) fn running(layout: &Layout, recorded: Option<Self>) -> Option<Self> {
+        let mut settings = recorded.or(most_used_config(layout).map(Self::new))?;
+        if settings.rollback_point.is_none() {
+            for config in configs_on_hosts(layout) {
+                settings = settings.with_protection_of(config).unwrap_or_else(|| Self::new(config));
+            }
         }
         Some(settings)
     }
 
     /// Returns the settings to use with a backup whose network config is `backup`.
     ///
-    /// The running settings stay if the backup is this cluster's and its subnet leases fit them. Otherwise the
+    /// The running settings stay if the backup is this cluster's and has their address range. Otherwise the
     /// cluster was probably created just to receive the backup, and contributes only its protection.
     pub(crate) fn for_backup(self, backup: Option<&str>, is_own_backup: bool) -> Self {
         let range = |config| NetworkConfig::parse(config).ok().map(|config| config.network);
@@ -53,9 +54,11 @@ impl NetworkSettings {
         Self { config: config.to_owned(), rollback_point: None }
     }
 
-    /// Enables encryption and isolation if the config `other` has them. Returns `None` if that does not result
-    /// in a valid config.
+    /// Adds encryption, a pre-shared key and isolation if the config `other` has them. Returns `None` if that
+    /// does not result in a valid config.
     fn with_protection_of(self, other: &str) -> Option<Self> {
+        const PSK: &str = "Backend.PSK";
+        let psk = network_config::value(other, PSK);
         let other = NetworkConfig::parse(other).ok()?;
         let protection = NetworkOptions {
             encrypt: other.backend.is_encrypted().then_some(true),
@@ -63,8 +66,30 @@ impl NetworkSettings {
             ..NetworkOptions::default()
         };
         let edited = protection.applied_to(&self.config).ok()?;
+        if psk.is_some() && other.backend.is_encrypted() && network_config::value(&edited.text, PSK).is_none()
+        {
+            let with_psk = network_config::edit(&edited.text, &[Setting(PSK.to_owned(), psk)]).ok()?;
+            return Some(Self::new(&with_psk.text));
+        }
         Some(if edited.changes.is_empty() { self } else { Self::new(&edited.text) })
     }
+}
+
+/// Returns the valid configs of the running overlayd processes, or the configs that they last used if none runs.
+fn configs_on_hosts(layout: &Layout) -> Vec<&str> {
+    let machines = || layout.targets.iter().map(|target| &target.machine);
+    let mut configs: Vec<&str> = machines().filter_map(network::in_use).collect();
+    if configs.is_empty() {
+        configs.extend(machines().filter_map(|machine| machine.file(files::CONFIG_IN_USE)));
+    }
+    configs.retain(|config| NetworkConfig::parse(config).is_ok());
+    configs
+}
+
+/// Returns the network config that most hosts use.
+pub(crate) fn most_used_config(layout: &Layout) -> Option<&str> {
+    let configs = configs_on_hosts(layout);
+    configs.iter().copied().max_by_key(|config| configs.iter().filter(|other| *other == config).count())
 }
 
 /// Returns the lines of the plan that compare the config after the restore (`chosen`) with the `running` one and
@@ -103,7 +128,7 @@ mod tests {
     use super::*;
 
     const ISOLATED: &str = r#"{"Network":"10.5.0.0/16","Isolate":true,"Backend":{"Type":"vxlan"}}"#;
-    const ENCRYPTED: &str = r#"{"Network":"10.5.0.0/16","Backend":{"Type":"wireguard"}}"#;
+    const ENCRYPTED: &str = r#"{"Network":"10.5.0.0/16","Backend":{"Type":"wireguard","PSK":"AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE="}}"#;
 
     #[test]
     fn running_config_replaces_an_own_missing_or_invalid_one() {
@@ -120,6 +145,7 @@ mod tests {
                 let chosen = NetworkSettings::new(running).for_backup(Some(&backup), is_own);
                 let config = NetworkConfig::parse(&chosen.config).unwrap();
                 assert!(config.is_isolated && config.backend.is_encrypted(), "{chosen:?}");
+                assert!(network_config::value(&chosen.config, "Backend.PSK").is_some(), "{chosen:?}");
                 assert_eq!(config.network.to_string(), range);
             }
         }
