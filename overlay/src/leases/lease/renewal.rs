@@ -12,7 +12,8 @@ use super::{
 };
 
 impl LeaseMachine {
-    /// Handles what the watch reports about our subnet. Events older than our own last write are ignored.
+    /// Handles what the watch reports about our subnet. Events older than our own last write matter only if
+    /// the store was restored from a backup.
     pub(crate) fn handle_own_event(&mut self, event: OwnLeaseEvent, now: Instant) {
         let Some(held) = self.held else { return };
         match event {
@@ -34,6 +35,15 @@ impl LeaseMachine {
             }
             OwnLeaseEvent::Put(lease) if lease.modified_index > held.modified_index => {
                 self.adopt_or_lose(lease, now);
+            }
+            // A restore has raised the revision, and brought back our lease from before a change of the backend.
+            // The peers ignore that lease, so overwrite it. If the event was merely late, the comparison fails.
+            OwnLeaseEvent::Put(Lease { modified_index, value, .. })
+                if self.pending.is_none()
+                    && value.public_ip == self.settings.value.public_ip
+                    && !self.has_our_id(&value) =>
+            {
+                self.pending = Some(update_request(&HeldLease { modified_index, ..held }));
             }
             OwnLeaseEvent::Removed { index } if index > held.modified_index => {
                 self.lose(LeaseLoss::Revoked { subnet: held.subnet });

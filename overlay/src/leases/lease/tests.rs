@@ -832,3 +832,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn restored_lease_of_an_earlier_backend_is_overwritten() {
+    let now = Instant::now();
+    let mut restored = lease(5, 1, 3);
+    restored.value.backend_type = "host-gw".into();
+    let mut machine = holding(now, Some(TTL_S));
+    machine.handle_own_event(OwnLeaseEvent::Listed { index: 1_000_000_000 }, now);
+    machine.handle_own_event(OwnLeaseEvent::Put(restored), now);
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 3, .. })));
+    machine.handle_reply(Reply::Written { modified_index: 1_000_000_001, ttl_s: Some(TTL_S) }, now).unwrap();
+    machine.handle_timeout(now + DAY);
+    assert!(matches!(machine.poll_request(), Some(LeaseRequest::Update { prev_index: 1_000_000_001, .. })));
+}
