@@ -311,7 +311,7 @@ fn missing_v2_api_causes_an_error_instead_of_a_wait() -> Result<()> {
                  -etcd-api 3, and write the network config with `cli kv put`";
     ensure!(out.code == Some(1) && out.stderr.contains(expected), "{out}");
     let out = cli(&fabric, "get /a")?;
-    ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: `cli kv get`"), "{out}");
+    ensure!(out.code != Some(0) && out.stderr.contains("use the v3 API: for example `cli kv get`"), "{out}");
     Ok(())
 }
 
