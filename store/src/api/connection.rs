@@ -127,11 +127,12 @@ impl ClientConnection {
         self.slot.state.activity.lock().end_handshake(now());
         let presented = stream.session().peer_certificates().and_then(<[_]>::first);
         let protocol = stream.session().alpn_protocol().unwrap_or(tls::HTTP1);
-        let unproxied = presented.filter(|_| !tls::is_proxied(protocol));
+        let user_certificate =
+            presented.filter(|_| server_tls.authenticates_users && !tls::is_proxied(protocol));
         let guard = server_tls.guard(stream.session(), None)?;
         self.certificate = guard.as_ref().map(|guard| {
             Arc::new(ClientCertificate {
-                name: unproxied.and_then(tls::common_name),
+                name: user_certificate.and_then(tls::common_name),
                 identity: guard.identity().clone(),
             })
         });

@@ -91,8 +91,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("host-whitelist", Kind::Value, "", Full, "Comma-separated list of additional host names that browsers \
         may use to reach http URLs on a loopback address; '*' for any."),
     ("cors", Kind::Value, "", Full, "Comma-separated list of allowed CORS origins, such as https://example.com; '*' for all."),
-    ("client-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER) for client certificates."),
-    ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. A client certificate must be valid for one of them."),
+    ("client-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER). Clients must present a certificate that it does not list."),
+    ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. Clients must present a certificate that is valid for one of them."),
     ("auto-tls", Kind::Bool, "false", Unless("cert-file"), "Generate a self-signed certificate for client connections, unless --cert-file is given."),
     ("cipher-suites", Kind::Value, "", Full, "Comma-separated list of allowed TLS 1.2 cipher suites."),
     ("tls-min-version", Kind::Value, "TLS1.2", Full, "Minimum TLS version: 'TLS1.2' or 'TLS1.3'."),

@@ -19,7 +19,7 @@ pub struct Tls {
     pub key: Option<PathBuf>,
     /// The CA that signs the other side's certificates, PEM.
     pub trusted_ca: Option<PathBuf>,
-    /// Whether clients must present a certificate.
+    /// Whether clients must present a certificate, whose common name is then their user name.
     pub cert_auth: bool,
     /// The certificate revocation list, in PEM or DER.
     pub crl_file: Option<PathBuf>,
@@ -37,6 +37,14 @@ pub struct Tls {
     pub disabled_versions: (bool, bool),
     /// The validity of the self-signed certificate that this member generates; `None` if the operator provides one.
     pub self_signed_validity: Option<Duration>,
+}
+
+impl Tls {
+    /// Returns whether clients must present a certificate. A CRL or an allowlist requires one too, because a
+    /// rejected client could otherwise connect without its certificate.
+    pub(crate) fn requires_client_cert(&self) -> bool {
+        self.cert_auth || self.crl_file.is_some() || !self.allowed_hostnames.is_empty()
+    }
 }
 
 /// Returns the client and the peer TLS settings. Self-signed certificates get paths below `data_dir`.
@@ -257,7 +265,7 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
             not verified without --peer-trusted-ca-file"
         )
     });
-    let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.cert_auth;
+    let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.requires_client_cert();
     let without_auth = is_cert_optional.then(|| {
         "--trusted-ca-file does not restrict clients without --client-cert-auth: they need no certificate"
             .to_owned()

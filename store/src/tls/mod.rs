@@ -67,6 +67,8 @@ pub struct TlsSide<C> {
     own: Option<Arc<OwnCertificate>>,
     /// A copy of [`Tls::skip_san_verification`].
     pub(crate) skip_san_verification: bool,
+    /// Whether the common name of a client's certificate is its user name: see [`Tls::cert_auth`].
+    pub(crate) authenticates_users: bool,
 }
 
 /// The TLS state of a listener.
@@ -83,7 +85,13 @@ impl<C> Clone for TlsSide<C> {
 impl<C> TlsSide<C> {
     fn new(config: C, trust: Option<Arc<Trust>>, own: Option<Arc<OwnCertificate>>) -> Self {
         let open = trust.map(|trust| OpenCertificates::new(trust, own.clone()));
-        TlsSide { config: Arc::new(config), open, own, skip_san_verification: false }
+        TlsSide {
+            config: Arc::new(config),
+            open,
+            own,
+            skip_san_verification: false,
+            authenticates_users: false,
+        }
     }
 
     /// Returns a number that changes when the local certificate is replaced. It reads no files. If the remote
@@ -225,7 +233,7 @@ fn versions(tls: &Tls) -> Vec<&'static SupportedProtocolVersion> {
 }
 
 /// Builds a listener's TLS state, or returns `None` without a certificate. With a CA file, it requires client
-/// certificates if `tls.cert_auth` or `mutual` is set. The peer listener sets `mutual`.
+/// certificates if the settings do, or if `mutual` is set. The peer listener sets `mutual`.
 ///
 /// # Errors
 /// Returns [`FileError`] with the file at fault.
@@ -239,7 +247,7 @@ pub fn server_config(
     let builder = ServerConfig::builder_with_provider(provider(tls))
         .with_protocol_versions(&versions(tls))
         .expect("validated settings leave a cipher suite for an enabled TLS version");
-    let requires_cert = tls.trusted_ca.is_some() && (mutual || tls.cert_auth);
+    let requires_cert = tls.trusted_ca.is_some() && (mutual || tls.requires_client_cert());
     let trust = match &tls.trusted_ca {
         Some(ca) if requires_cert => {
             let owner = match (mutual, tls.cert_auth) {
@@ -272,6 +280,7 @@ pub fn server_config(
     }
     Ok(Some(TlsSide {
         skip_san_verification: tls.skip_san_verification,
+        authenticates_users: tls.cert_auth,
         ..TlsSide::new(config, trust, Some(own))
     }))
 }

@@ -491,6 +491,30 @@ fn a_revoked_certificate_is_refused_as_soon_as_it_is_in_the_list() {
 }
 
 #[test]
+fn crl_and_allowed_hostnames_are_enforced_without_cert_auth() {
+    let (dir, ca) = authority(&[("both", BOTH), ("lost", BOTH)]);
+    let dir = dir.path();
+    write_crl(dir, &ca, &["lost"]);
+    let base = || tls(dir, "both", false);
+    let clients = [base(), tls(dir, "lost", false), Tls { cert: None, key: None, ..base() }]
+        .map(|client| client_config(&client).unwrap().unwrap());
+    for (settings, expected) in [
+        (Tls { crl_file: Some(dir.join("crl.pem")), ..base() }, [true, false, false]),
+        (Tls { allowed_hostnames: vec!["127.0.0.1".into()], ..base() }, [true, true, false]),
+        (Tls { allowed_hostnames: vec!["other".into()], ..base() }, [false; 3]),
+    ] {
+        for is_peer_port in [false, true] {
+            let server =
+                super::server_config(&settings, is_peer_port, &[], &Arc::default()).unwrap().unwrap();
+            let accepted =
+                clients.each_ref().map(|client| handshake(client, &server.config, "127.0.0.1").is_ok());
+            assert_eq!(accepted, expected, "peer port: {is_peer_port}, {settings:?}");
+            assert!(!server.authenticates_users);
+        }
+    }
+}
+
+#[test]
 fn revoked_certificate_is_refused_even_if_the_ca_file_contains_it() {
     let (dir, ca) = authority(&[("both", BOTH), ("lost", BOTH)]);
     let dir = dir.path();

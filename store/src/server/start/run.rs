@@ -360,7 +360,7 @@ fn requires_certificates(config: &Config) -> bool {
         |urls: &[Url], verifies: bool| urls.iter().all(|url| verifies && is_https(url) || is_local(url));
     let clients = &config.client_tls;
     let peers = &config.peer_tls;
-    is_protected(&config.listen_client, clients.cert_auth && clients.trusted_ca.is_some())
+    is_protected(&config.listen_client, clients.requires_client_cert() && clients.trusted_ca.is_some())
         && is_protected(&config.listen_peer, peers.trusted_ca.is_some())
 }
 
