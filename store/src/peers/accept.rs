@@ -72,11 +72,29 @@ impl Acceptor {
         }
     }
 
-    /// Checks that the certificate belongs to the member that the hello names as its sender.
-    fn check_certificate(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
+    /// Checks a hello and its sender's certificate, and only then records that the sender has a raft log. The
+    /// error contains the reply for the sender and the reason for the local log.
+    pub(super) fn admit(
+        &self,
+        hello: &Hello,
+        certificate: Option<&CertificateDer<'_>>,
+    ) -> Result<(), (HelloReply, LinkError)> {
         if hello.purpose == LinkPurpose::Join {
             return Ok(());
         }
+        self.check_hello(hello).map_err(|(reply, why)| (reply, LinkError::Refused(why)))?;
+        if let Some(certificate) = certificate {
+            self.check_certificate(certificate, hello)
+                .map_err(|error| (HelloReply::BadCertificateName, LinkError::Io(error.to_string())))?;
+        }
+        if hello.purpose != LinkPurpose::MayStart {
+            self.seen.lock().insert(hello.from);
+        }
+        Ok(())
+    }
+
+    /// Checks that the certificate belongs to the member that the hello names as its sender.
+    fn check_certificate(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
         let member_list = self.shared.members.borrow();
         let member = member_list.members.iter().find(|member| member.id == hello.from);
         let urls = member.map_or(&[][..], |member| &member.peer_urls);
@@ -84,12 +102,8 @@ impl Acceptor {
         tls::belongs_to(certificate, &urls)
     }
 
-    /// Checks whether a hello is acceptable. The error contains the reply for the sender and the reason for
-    /// the local log.
+    /// Checks that a hello is meant for this member, and comes from a member that may take part in the cluster.
     fn check_hello(&self, hello: &Hello) -> Result<(), (HelloReply, &'static str)> {
-        if hello.purpose == LinkPurpose::Join {
-            return Ok(());
-        }
         if hello.cluster != self.shared.cluster_id {
             return Err((HelloReply::OtherCluster, "the peer belongs to another cluster"));
         }
@@ -102,9 +116,7 @@ impl Acceptor {
             }
             return Err((HelloReply::UnknownMember, "the peer is not a member of this cluster"));
         }
-        if hello.purpose != LinkPurpose::MayStart {
-            self.seen.lock().insert(hello.from);
-        } else if self.was_bootstrapped(hello.from) {
+        if hello.purpose == LinkPurpose::MayStart && self.was_bootstrapped(hello.from) {
             return Err((
                 HelloReply::AlreadyBootstrapped,
                 "the peer has an empty data directory but has already been bootstrapped: it must not vote again under its old id",
@@ -325,19 +337,7 @@ async fn accept_hello(
         (Some(certificate_error), _) => Some((HelloReply::BadCertificateName, certificate_error)),
         (None, Err(error @ PeerError::Version(_))) => Some((HelloReply::OtherVersion, (*error).into())),
         (None, Err(error)) => return Err((*error).into()),
-        (None, Ok(hello)) => {
-            let checked =
-                acceptor.check_hello(hello).map_err(|(reply, why)| (reply, LinkError::Refused(why)));
-            let identified = checked.and_then(|()| match &certificate {
-                Some(certificate) => {
-                    acceptor.check_certificate(certificate, hello).map_err(|certificate_error| {
-                        (HelloReply::BadCertificateName, LinkError::Io(certificate_error.to_string()))
-                    })
-                }
-                None => Ok(()),
-            });
-            identified.err()
-        }
+        (None, Ok(hello)) => acceptor.admit(hello, certificate.as_ref()).err(),
     };
     if let Some((reply, error)) = refused {
         send_reply(&mut stream, reply).await?;

@@ -149,6 +149,23 @@ async fn a_member_that_came_with_a_log_cannot_come_back_without() {
 }
 
 #[tokio::test]
+async fn a_hello_with_the_wrong_certificate_does_not_keep_a_new_member_from_starting() {
+    let ListeningMember { shared, members, ids, .. } = setup(&["192.0.2.2:1", "192.0.2.3:1"]).await;
+    let cluster = shared.cluster_id;
+    let dir = tempfile::tempdir().unwrap();
+    let acceptor = Acceptor::new(shared, members, sync_channel(1).0, Spool::open(dir.path(), 0).unwrap());
+    let admit = |purpose, certified_host: &str| {
+        let certificate = rcgen::generate_simple_self_signed([certified_host.to_owned()]).unwrap().cert;
+        let hello = Hello { cluster, from: ids[1], to: ids[0], purpose };
+        acceptor.admit(&hello, Some(certificate.der())).map_err(|(reply, _)| reply)
+    };
+    assert_eq!(admit(LinkPurpose::Messages, "192.0.2.3"), Err(HelloReply::BadCertificateName));
+    assert_eq!(admit(LinkPurpose::MayStart, "192.0.2.2"), Ok(()));
+    assert_eq!(admit(LinkPurpose::Messages, "192.0.2.2"), Ok(()));
+    assert_eq!(admit(LinkPurpose::MayStart, "192.0.2.2"), Err(HelloReply::AlreadyBootstrapped));
+}
+
+#[tokio::test]
 async fn start_refusal_names_the_reason_and_the_refusing_member() {
     let fixture = setup(&["192.0.2.2:1"]).await;
     timeout(TIMEOUT, wait_for_start_permission(&[fixture.link()], &fixture.dialler(1)))
