@@ -120,12 +120,15 @@ impl DiskStatus {
         let over_quota = || self.is_over_quota.load(Ordering::Relaxed).then(|| OVER_QUOTA.into());
         let (raise, text) = match (self.alarm().or_else(over_quota), alarms.get(me, kind)) {
             (Some(text), None) => (true, text.to_string()),
+            // Only a client may clear a client's alarm. A full disk still rejects writes on this member, and
+            // is replicated once the client has disarmed its alarm.
+            (_, Some(replicated)) if is_raised_by_client(replicated) => return None,
             // The cause has changed between a full disk and the quota. Clear the alarm, so that the next call
             // raises it with the new cause.
             (Some(text), Some(replicated)) if is_quota_alarm(&text) != is_quota_alarm(replicated) => {
                 (false, String::new())
             }
-            (None, Some(replicated)) if !is_raised_by_client(replicated) => (false, String::new()),
+            (None, Some(_)) => (false, String::new()),
             _ => return None,
         };
         Some(Command::Alarm { member: me, kind, raise, text })
@@ -157,7 +160,7 @@ impl DiskStatus {
 mod tests {
     use super::*;
     use crate::state_machine::membership::{Member, Membership};
-    use crate::state_machine::{Machine, Position};
+    use crate::state_machine::{Machine, Position, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER};
     use crate::wire::command::{CommandWithId, RequestId};
 
     #[test]
@@ -203,6 +206,18 @@ mod tests {
         assert!(alarms.is_over_quota());
         status.set_over_quota(false);
         assert!(apply(status.pending_alarm(me, &alarms).unwrap()).is_empty());
+
+        // A client's alarm outlasts a full disk.
+        for text in [RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER] {
+            let by_client =
+                |raise| Command::Alarm { member: me, kind: AlarmKind::NoSpace, raise, text: text.to_owned() };
+            let alarms = apply(by_client(true));
+            for low in [None, Some("full".into())] {
+                status.set_low(low);
+                assert_eq!(status.pending_alarm(me, &alarms), None);
+            }
+            assert_eq!(status.pending_alarm(me, &apply(by_client(false))).as_ref(), Some(&raise));
+        }
     }
 
     #[test]
