@@ -111,6 +111,9 @@ impl Authority {
             if list.issuer().as_raw() != ca.subject().as_raw() {
                 return Err(bad("the CRL was issued by another CA"));
             }
+            if !x509::crl_signed_by(&list, &ca) {
+                return Err(bad("the CRL was altered, or was signed by another CA with the same name"));
+            }
             number = list.crl_number().and_then(|number| u64::try_from(number).ok()).unwrap_or_default();
             let known = list.iter_revoked_certificates();
             revoked.extend(known.map(|one| entry(one.raw_serial(), one.revocation_date.to_datetime())));

@@ -13,6 +13,7 @@ use x509_parser::der_parser::asn1_rs::Oid;
 use x509_parser::error::X509Error;
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::FromDer;
+use x509_parser::revocation_list::CertificateRevocationList;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
 use crate::host::Host;
@@ -65,6 +66,16 @@ pub(crate) fn signed_by(cert: &X509Certificate<'_>, issuer: &X509Certificate<'_>
             &cert.signature_value.data,
             issuer.public_key(),
         )
+}
+
+/// Returns whether the key of `issuer` verifies the CRL's signature.
+pub(crate) fn crl_signed_by(list: &CertificateRevocationList<'_>, issuer: &X509Certificate<'_>) -> bool {
+    is_valid(
+        &list.signature_algorithm.algorithm,
+        list.tbs_cert_list.as_ref(),
+        &list.signature_value.data,
+        issuer.public_key(),
+    )
 }
 
 /// Whether the request is signed by the key for which it requests a certificate.

@@ -6,5 +6,6 @@
 mod cfssl;
 mod openssl;
 mod parsers_corpus;
+mod revoke;
 mod rustls;
 mod support;
