@@ -38,10 +38,10 @@ pub(super) fn ahead_s(date: &str, now: OffsetDateTime) -> Option<i64> {
 pub(super) fn evaluate(compared: Vec<ClockOffset>) -> Option<Clocks> {
     let min_offset = compared.iter().map(|clock| clock.ahead_s).min()?;
     let max_offset = compared.iter().map(|clock| clock.ahead_s).max()?;
-    let is_skewed = |ahead_s: i64| ahead_s.abs() >= TOLERATED_S;
+    let is_skewed = |ahead_s: i64| ahead_s.saturating_abs() >= TOLERATED_S;
     let mut problems = Problems::default();
-    if compared.len() > 1 && is_skewed(min_offset) && max_offset - min_offset < TOLERATED_S {
-        let (amount, direction) = difference(-min_offset);
+    if compared.len() > 1 && is_skewed(min_offset) && max_offset.saturating_sub(min_offset) < TOLERATED_S {
+        let (amount, direction) = difference(min_offset.saturating_neg());
         let line = format!(
             "this machine's clock is {amount} {direction} all the others: run `timedatectl set-ntp true` on this machine"
         );
@@ -107,5 +107,13 @@ mod tests {
             ]
         );
         assert_eq!(problems(&[60, -60, 0]).len(), 2);
+    }
+
+    /// A host's report can contain any time.
+    #[test]
+    fn extreme_offsets_are_reported() {
+        assert!(problems(&[i64::MIN, 0])[0].starts_with("the clock of member m1"));
+        assert_eq!(problems(&[-60, i64::MAX]).len(), 2);
+        assert!(problems(&[i64::MIN, i64::MIN])[0].contains("ahead of all the others"));
     }
 }
