@@ -78,6 +78,17 @@ fn restored_cluster_has_all_keys_of_both_apis() -> Result<()> {
     cli(&["backup", "save", &first.display().to_string(), "--endpoints", &url])?;
     let status = cli(&["backup", "status", &first.display().to_string()])?;
     ensure!(status.contains(&format!("v3 API    {KEYS} keys at revision")), "{status}");
+    for (keys, ending) in [
+        (&["--key=k001"][..], "value     dg==\n"),
+        (
+            &["--key=k001", "--key=k007", "--key=k003"],
+            "key       k001 dg==\nkey       k007 -\nkey       k003 dnZ2\nvalue     dnZ2\n",
+        ),
+    ] {
+        let output =
+            command::run(Command::new(programs::ours("store")?).arg("status").args(keys).arg(&first))?;
+        ensure!(output.ok()? == format!("{status}{ending}"), "{output}");
+    }
     // Existing scripts that use etcdctl must keep working.
     etcdctl(Some(&old.members[0]), &["snapshot", "save", &second.display().to_string()])?;
     etcdctl(None, &["snapshot", "status", &second.display().to_string()])?;

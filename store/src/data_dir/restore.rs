@@ -182,25 +182,26 @@ pub struct BackupSummary {
     pub v3: (i64, i64),
     /// The number of v2 keys and directories, and the v2 index. This is `None` for an etcd snapshot.
     pub v2: Option<(usize, u64)>,
-    /// The value of the requested v3 key, if the key exists.
-    pub value: Option<Vec<u8>>,
+    /// The value of each requested v3 key, in order, or `None` if the key does not exist.
+    pub values: Vec<Option<Vec<u8>>>,
     /// The certificate revocations in the backup.
     pub revoked: Vec<pki::identity::Revocation>,
 }
 
-/// Reads a whole backup and summarizes its content. A non-empty `key` selects a v3 key whose value is
-/// returned too.
+/// Reads a whole backup and summarizes its content, including the values of the v3 keys in `keys`.
 ///
 /// # Errors
 /// Fails if the backup is unreadable or corrupt.
-pub fn status(file: &Path, verify: bool, key: &str) -> anyhow::Result<BackupSummary> {
+pub fn status(file: &Path, verify: bool, keys: &[&str]) -> anyhow::Result<BackupSummary> {
     let inspect = || -> anyhow::Result<BackupSummary> {
         let source = RestoreSource::open(file, verify)?;
         let bytes = source.bytes();
-        let mut value = None;
+        let mut values = vec![None; keys.len()];
         let Restored { tree, keyspace } = source.read(&mut |_, record| {
-            if !key.is_empty() && record.kv.key == key.as_bytes() {
-                value = (!record.is_delete).then(|| record.kv.value.to_vec());
+            for (key, value) in keys.iter().zip(&mut values) {
+                if record.kv.key == key.as_bytes() {
+                    *value = (!record.is_delete).then(|| record.kv.value.to_vec());
+                }
             }
             Ok(())
         })?;
@@ -218,7 +219,7 @@ pub fn status(file: &Path, verify: bool, key: &str) -> anyhow::Result<BackupSumm
             bytes,
             v3: (keyspace.range(&all)?.count, keyspace.revision()),
             v2,
-            value,
+            values,
             revoked,
         })
     };

@@ -83,9 +83,11 @@ const STATUS_FLAGS: &[Flag] = &[
     },
     Flag {
         name: "key",
-        kind: Kind::Value,
+        kind: Kind::List,
         default: "",
-        help: "Also print the value of this v3 key, in base64. `cli cluster restore` uses it to read the host list.",
+        help: "Also print the value of this v3 key, in base64. If the flag is repeated, each key gets a line \
+            'key NAME VALUE', with '-' for a missing key. `cli cluster restore` uses it to read the host list \
+            and the network config.",
     },
 ];
 
@@ -389,7 +391,8 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
         return Ok(writeln!(out, "{found}")?);
     }
     let progress = Progress::start("reading the backup");
-    let found = restore::status(file, is_checked, args.own.value("key").unwrap_or_default())?;
+    let keys = args.own.values("key");
+    let found = restore::status(file, is_checked, &keys)?;
     drop(progress);
     let is_checked = is_checked && !file.is_dir();
     if args.own.value("output") == Some("summary") {
@@ -413,7 +416,14 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     for revocation in found.revoked {
         writeln!(out, "revoked   {revocation}")?;
     }
-    if let Some(value) = found.value {
+    if keys.len() > 1 {
+        for (key, value) in keys.iter().zip(&found.values) {
+            let value = value.as_ref().map(|value| BASE64_STANDARD.encode(value));
+            writeln!(out, "key       {key} {}", value.as_deref().unwrap_or("-"))?;
+        }
+    }
+    // As in earlier releases, this line belongs to the last key.
+    if let Some(Some(value)) = found.values.last() {
         writeln!(out, "value     {}", BASE64_STANDARD.encode(value))?;
     }
     Ok(())

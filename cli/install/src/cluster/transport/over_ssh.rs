@@ -115,12 +115,13 @@ async fn download(from: &mut Connection, file: &Path) -> Result<()> {
     }
 }
 
-/// Verifies a backup with `store status`, and returns its output, which includes the value of `key`.
-fn backup_status(file: &Path, key: &str) -> Result<String> {
+/// Verifies a backup with `store status`, and returns its output, which includes the values of `keys`.
+fn backup_status(file: &Path, keys: &[&str]) -> Result<String> {
     let name = file.display();
-    let key = format!("--key={key}");
-    let output =
-        store_binary::run_store(&["status".into(), key.into(), "--".into(), file.into()], Stdio::piped())?;
+    let mut args = vec!["status".into()];
+    args.extend(keys.iter().map(|key| format!("--key={key}").into()));
+    args.extend(["--".into(), file.into()]);
+    let output = store_binary::run_store(&args, Stdio::piped())?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         // The rest of the message is advice about flags that this command does not have.
@@ -130,9 +131,25 @@ fn backup_status(file: &Path, key: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the value of the requested key from the output of `store status`.
+/// Summarizes a backup. `run_status` returns the output of `store status` for the given keys.
+fn summarize_backup(mut run_status: impl FnMut(&[&str]) -> Result<String>) -> Result<BackupSummary> {
+    let status = run_status(&[files::CONFIG_KEY, hosts::KEY])?;
+    let prefix = format!("key       {} ", files::CONFIG_KEY);
+    let network = match status.lines().find_map(|line| line.strip_prefix(&prefix)) {
+        Some(encoded) => decode_value(encoded),
+        // A `store` from PATH may be release 0.3.0, which reads only the last key.
+        None => parse_value(&run_status(&[files::CONFIG_KEY])?),
+    };
+    parse_summary(&status, network).context("the `store` binary is from a different release than `cli`")
+}
+
+/// Returns the value of the last requested key from the output of `store status`.
 fn parse_value(status: &str) -> Option<String> {
-    let encoded = status.lines().find_map(|line| line.strip_prefix("value"))?;
+    decode_value(status.lines().find_map(|line| line.strip_prefix("value"))?)
+}
+
+/// Decodes a value that `store status` has printed. Returns `None` for the `-` of a missing key.
+fn decode_value(encoded: &str) -> Option<String> {
     String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()
 }
 
@@ -259,9 +276,7 @@ impl Remote for OverSsh<'_> {
     fn check_backup(&self, file: &Path) -> Result<BackupSummary> {
         let name = file.display();
         ensure!(fs::metadata(file).with_context(|| name.to_string())?.is_file(), "{name} is not a file");
-        let network = parse_value(&backup_status(file, files::CONFIG_KEY)?);
-        parse_summary(&backup_status(file, hosts::KEY)?, network)
-            .context("the `store` binary is from a different release than `cli`")
+        summarize_backup(|keys| backup_status(file, keys))
     }
 
     async fn diagnose(
@@ -283,5 +298,27 @@ impl Remote for OverSsh<'_> {
 
     fn elapsed_s(&self) -> u64 {
         self.started.elapsed().as_secs()
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_is_read_twice_only_if_the_store_reads_one_key() {
+        let key_line = |value| format!("key       {} {value}", files::CONFIG_KEY);
+        for (outputs, network) in [
+            (vec![key_line("e30=")], Some("{}")),
+            (vec![key_line("-")], None),
+            (vec!["value     W10=".to_owned(), "value     e30=".to_owned()], Some("{}")),
+        ] {
+            let mut outputs = outputs.iter();
+            let summary = summarize_backup(|_| {
+                Ok(format!("v3 API    2 keys at revision 3\n{}\n", outputs.next().unwrap()))
+            });
+            assert_eq!(summary.unwrap().network.as_deref(), network);
+        }
     }
 }
