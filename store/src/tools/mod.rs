@@ -385,7 +385,11 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     }
     let file = args.file()?;
     let is_checked = args.requires_checksum();
-    if args.own.value("output") == Some("json") {
+    let output = args.own.value("output").unwrap_or("text");
+    if !["text", "summary", "json"].contains(&output) {
+        bail!("--output: {output:?} is not text, summary or json");
+    }
+    if output == "json" {
         let Fingerprint { hash, revision, keys, bytes } = restore::fingerprint(file)?;
         let found = json!({ "hash": hash, "revision": revision, "totalKey": keys, "totalSize": bytes });
         return Ok(writeln!(out, "{found}")?);
@@ -395,7 +399,7 @@ fn status(args: &[String], out: &mut impl Write) -> anyhow::Result<()> {
     let found = restore::status(file, is_checked, &keys)?;
     drop(progress);
     let is_checked = is_checked && !file.is_dir();
-    if args.own.value("output") == Some("summary") {
+    if output == "summary" {
         let summary = json!({
             "bytes": found.bytes,
             "checksum_compared": is_checked,
@@ -475,5 +479,11 @@ mod tests {
             let refused = read(line).revision_bump().unwrap_err().to_string();
             assert!(refused.starts_with(expected), "{line}: {refused}");
         }
+    }
+
+    #[test]
+    fn status_rejects_an_unknown_output_format() {
+        let error = status(&["--output=jsn", "e.db"].map(str::to_owned), &mut Vec::new()).unwrap_err();
+        assert_eq!(error.to_string(), "--output: \"jsn\" is not text, summary or json");
     }
 }
