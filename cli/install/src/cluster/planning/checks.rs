@@ -11,6 +11,8 @@ use crate::cluster::protocol::{files, wire::Facts};
 
 /// The free disk space that the store needs, in MiB.
 const MIN_FREE_MIB: u64 = 768;
+/// The free disk space below which the alert `WeftDiskLow` fires, in MiB.
+const LOW_FREE_MIB: u64 = 1024;
 /// The fsync latency above which a disk gets a warning, because it slows down every write to the store.
 const SLOW_DISK_US: u64 = 10_000;
 /// The clock skew that fails the check. Certificates are backdated by only five minutes, and hosts reject
@@ -79,11 +81,19 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        if host.is_store && facts.free >> 20 < MIN_FREE_MIB && !facts.weft.has_data {
-            let free = facts.free >> 20;
+        let free = facts.free >> 20;
+        let is_new_member = host.is_store && !facts.weft.has_data;
+        if is_new_member && free < MIN_FREE_MIB {
             problem("space", format!("{free} MiB are free in /var/lib, and the store needs {MIN_FREE_MIB}"));
         }
         let mut warn = |check, text: String| findings.push(Finding::warning(check, &host.name, text));
+        if is_new_member && (MIN_FREE_MIB..LOW_FREE_MIB).contains(&free) {
+            let text = format!(
+                "{free} MiB are free in /var/lib. The store can run, but the alert WeftDiskLow fires below \
+                 {LOW_FREE_MIB}: free up space, or enlarge the disk"
+            );
+            warn("space", text);
+        }
         // Newly installed binaries get the right label. Some policies start a binary with any label, so this
         // is only a warning.
         if !facts.mislabeled.is_empty() && !inspected.needs_binaries() {
@@ -394,6 +404,17 @@ mod tests {
         }
         assert_eq!(findings.iter().filter(|finding| finding.check == "taken").count(), 2);
         assert_eq!(findings.last().map(|finding| (finding.check, finding.is_problem)), Some(("clock", true)));
+    }
+
+    #[test]
+    fn disk_that_would_fire_the_alert_gets_a_warning() {
+        for (mib, is_problem) in [(767, Some(true)), (768, Some(false)), (1023, Some(false)), (1024, None)] {
+            let mut machine = inspected("web1", &[]);
+            machine.facts.free = mib << 20;
+            let findings = hosts(&[(&host("web1", 1), &machine)]);
+            let space = findings.iter().find(|finding| finding.check == "space");
+            assert_eq!(space.map(|finding| finding.is_problem), is_problem, "{mib} MiB");
+        }
     }
 
     #[test]
