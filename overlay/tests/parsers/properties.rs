@@ -54,10 +54,13 @@ fn text(data: &[u8]) -> Option<&str> {
     std::str::from_utf8(data).ok()
 }
 
-/// Checks that only the canonical form of a key parses as a subnet or a request ID.
+/// Checks that only the canonical form of a key parses as a lease name, a subnet or a request ID.
 fn lease_key(data: &[u8]) {
     let Some(key) = text(data) else { return };
-    if let Some(subnet) = lease::parse_subnet_key(key) {
+    if let Some(name) = lease::LeaseName::parse(key) {
+        assert_eq!(key.rsplit('/').next(), Some(name.to_string().as_str()));
+        assert_eq!(lease::parse_subnet_key(key), Some(name.subnet));
+    } else if let Some(subnet) = lease::parse_subnet_key(key) {
         assert_eq!(key.rsplit('/').next(), Some(lease::subnet_key(subnet).as_str()));
     }
     if let Some(id) = mesh::parse_id(key) {
@@ -78,19 +81,16 @@ fn lease_value(data: &[u8]) {
 /// Checks that an accepted config has a valid subnet range, and that every allocated subnet lies in it.
 fn network_config(data: &[u8]) {
     let Some(Ok(config)) = text(data).map(NetworkConfig::parse) else { return };
-    let range = config.range;
-    assert!(config.network.contains(range.min) && config.network.contains(range.max));
-    assert!(range.len > config.network.len() && range.len <= 30);
-    let mut taken: Vec<Subnet> = Vec::new();
-    for random in [0, 7, u64::MAX] {
-        let Some(subnet) = overlay::testing::leases::choose(&range, &taken, random) else { break };
-        assert!(
-            range.fits(subnet)
-                && config.network.contains(subnet.base())
-                && config.network.contains(subnet.last())
-        );
-        assert!(!taken.contains(&subnet));
-        taken.push(subnet);
+    for (network, range) in std::iter::once((config.network, config.range)).chain(config.ipv6) {
+        assert!(network.contains(range.min) && network.contains(range.max));
+        assert!(range.len > network.len() && range.len <= network.family().bits() - 2);
+        let mut taken: Vec<Subnet> = Vec::new();
+        for random in [0, 7, u64::MAX] {
+            let Some(subnet) = overlay::testing::leases::choose(&range, &taken, random) else { break };
+            assert!(range.fits(subnet) && network.contains(subnet.base()) && network.contains(subnet.last()));
+            assert!(!taken.contains(&subnet));
+            taken.push(subnet);
+        }
     }
 }
 
@@ -222,7 +222,12 @@ fn engine_response(data: &[u8]) {
 }
 
 fn assert_only_safe_text(container: &Container) {
-    let json = serde_json::to_string(container).expect("the value must serialize");
+    // Unlike the other fields, a label may contain any printable ASCII.
+    if let Some(label) = &container.allow {
+        assert!(label.as_str().bytes().all(|byte| matches!(byte, b' '..=b'~')), "{label:?}");
+    }
+    let without_label = Container { allow: None, ..container.clone() };
+    let json = serde_json::to_string(&without_label).expect("the value must serialize");
     assert!(
         json.bytes().all(|byte| byte.is_ascii_alphanumeric() || br#"{}[]":,-_.?"#.contains(&byte)),
         "{json}"
