@@ -44,9 +44,12 @@ pub enum JwtConfigError {
     /// The public key is invalid.
     #[error("pub-key is not a key for {0:?}: {1}")]
     Public(Algorithm, String),
-    /// The private key is invalid or missing.
+    /// The private key is invalid.
     #[error("priv-key is not a key for {0:?}: {1}")]
     Private(Algorithm, String),
+    /// There is no usable key. HMAC has only a secret, and ignores a public key.
+    #[error("sign-method={0:?} needs priv-key=FILE")]
+    NoKey(Algorithm),
 }
 
 /// The signing and verification keys that are derived from a private key.
@@ -106,7 +109,7 @@ impl Tokens {
                 (Some(private), configured_public.unwrap_or(derived_public))
             }
             (None, Some(configured_public)) => (None, configured_public),
-            (None, None) => return Err(JwtConfigError::Private(algorithm, "it is missing".to_owned())),
+            (None, None) => return Err(JwtConfigError::NoKey(algorithm)),
         };
         let mut validation = Validation::new(algorithm);
         validation.leeway = 0;
@@ -215,6 +218,6 @@ mod tests {
         assert!(error("RS256", None, Some(&private_pem)).contains("priv-key"));
         assert!(error("ES256", Some("x"), None).contains("pub-key"));
         assert!(error("ES256", Some(&other_public_pem), Some(&private_pem)).contains("another"));
-        assert!(error("HS256", Some(&other_public_pem), None).contains("missing"));
+        assert_eq!(error("HS256", Some(&other_public_pem), None), "sign-method=HS256 needs priv-key=FILE");
     }
 }
