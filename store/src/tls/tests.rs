@@ -553,3 +553,19 @@ fn bare_base64_crl_is_rejected_with_a_fix() {
     let why = server_config(&files, false, &[]).unwrap_err().to_string();
     assert!(why.contains("base64 -d"), "{why}");
 }
+
+#[test]
+fn version_1_verifier_distinguishes_not_yet_valid_from_expired() {
+    use rustls::CertificateError::{Expired, NotValidYet};
+
+    let (_dir, ca) = authority(&[]);
+    let mut params = CertificateParams::new(Vec::new()).unwrap();
+    params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+    params.not_after = rcgen::date_time_ymd(2022, 1, 1);
+    let certificate = params.signed_by(&KeyPair::generate().unwrap(), &ca).unwrap();
+    for (year, expected) in [(2019, Err(NotValidYet)), (2020, Ok(())), (2023, Err(Expired))] {
+        let since_epoch = rcgen::date_time_ymd(year, 1, 1) - rcgen::date_time_ymd(1970, 1, 1);
+        let now = rustls::pki_types::UnixTime::since_unix_epoch(since_epoch.unsigned_abs());
+        assert_eq!(version_1::verify(certificate.der(), std::slice::from_ref(ca.der()), &[], now), expected);
+    }
+}

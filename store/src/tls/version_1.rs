@@ -76,7 +76,9 @@ pub(super) fn verify(
         return Err(CertificateError::UnknownIssuer);
     }
     if !is_current(&parsed, now) {
-        return Err(CertificateError::Expired);
+        let is_early =
+            u64::try_from(parsed.validity().not_before.timestamp()).is_ok_and(|start| now.as_secs() < start);
+        return Err(if is_early { CertificateError::NotValidYet } else { CertificateError::Expired });
     }
     if is_revoked(&parsed, revoked) {
         return Err(CertificateError::Revoked);
