@@ -283,6 +283,13 @@ next-years-setting: {a: [b]}
     }
 
     #[test]
+    fn duration_that_etcd_does_not_have_needs_its_unit() {
+        assert_eq!(load_file(b"stalled-client-timeout: 30s").unwrap().stall_timeout.as_secs(), 30);
+        let error = load_file(b"stalled-client-timeout: 30").unwrap_err();
+        assert!(error.contains("a duration with its unit"), "{error}");
+    }
+
+    #[test]
     fn v3_discovery_is_read_from_its_groups() {
         let content = "\
 discovery-config:

@@ -213,7 +213,8 @@ const STABILIZED: [&str; 5] = [
     "watch-progress-notify-interval",
 ];
 
-/// Flags whose value is a duration.
+/// etcd's duration flags, for which a number in a config file means nanoseconds. Weft's own flags are not
+/// listed, because their users mean seconds, and are better told that the unit is missing.
 const DURATIONS: [&str; 6] = [
     "corrupt-check-time",
     "discovery-dial-timeout",
@@ -305,7 +306,7 @@ pub(super) fn is_known(name: &str) -> bool {
     FLAGS.iter().any(|(known, ..)| *known == name) || STABILIZED.contains(&name) || ignored(name).is_some()
 }
 
-/// Whether a flag takes a duration such as `1m`.
+/// Returns whether a flag is one of [`DURATIONS`].
 pub(super) fn is_duration(name: &str) -> bool {
     DURATIONS.contains(&stable_name(name))
 }
