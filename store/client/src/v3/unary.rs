@@ -119,3 +119,46 @@ impl Decoder for Method {
         (self.decode)(buffer).map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use etcd_proto::etcdserverpb::RangeRequest;
+    use http_body_util::Full;
+    use hyper::{server::conn::http2, service::service_fn};
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    use tokio::net::TcpListener;
+    use tonic::Code;
+    use weft_test_support::wait::TIMEOUT;
+
+    use super::*;
+    use crate::Config;
+
+    #[tokio::test]
+    async fn undecodable_response_is_an_internal_error() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let serve = async {
+            // The gRPC frame is complete, but its message ends within a field's tag.
+            let respond = service_fn(|_| async {
+                let body = Full::new(Bytes::from_static(b"\0\0\0\0\x01\xff"));
+                hyper::Response::builder().header("content-type", "application/grpc").body(body)
+            });
+            let (socket, _) = listener.accept().await.unwrap();
+            http2::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(socket), respond).await
+        };
+        let config = Config {
+            endpoints: vec![url],
+            dial_timeout: TIMEOUT,
+            request_timeout: Some(TIMEOUT),
+            ..Config::default()
+        };
+        let client = Client::new(config).unwrap();
+        let error = tokio::select! {
+            response = client.range(RangeRequest::default()) => response.unwrap_err(),
+            ended = serve => panic!("the connection ended: {ended:?}"),
+        };
+        assert!(matches!(error, ClientError::Rpc { code: Code::Internal, .. }), "{error:?}");
+        assert!(error.to_string().contains("failed to decode"), "{error}");
+    }
+}
