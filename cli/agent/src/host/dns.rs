@@ -42,13 +42,15 @@ fn server() -> Option<Ipv4Addr> {
 }
 
 async fn is_dns_enabled() -> bool {
-    for name in DNS_VARIABLES {
-        let value = system::service_env_var("overlayd", name).await;
-        if let Some(is_enabled) = value.as_deref().and_then(flags::parse_bool) {
-            return is_enabled;
-        }
-    }
-    false
+    system::service_environ("overlayd").await.is_some_and(|environ| enables_dns(&environ))
+}
+
+/// Returns whether overlayd serves DNS when it runs with this environment.
+fn enables_dns(environ: &[u8]) -> bool {
+    DNS_VARIABLES
+        .iter()
+        .find_map(|name| flags::parse_bool(&system::environ_value(environ, name)?))
+        .unwrap_or(false)
 }
 
 pub(super) async fn inspect() -> DnsFacts {
@@ -160,4 +162,23 @@ pub(super) async fn release(spare: Option<Subnet>) -> Result<()> {
     try_stdout(&["systemctl", "stop", "weft-drain"]).await;
     network::remove(spare).await?;
     system::remove(settings::FILE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dns_variable_takes_precedence_over_its_old_spelling() {
+        for (environ, expected) in [
+            ("FLANNELD_DNS_ONLY=false\0FLANNELD_DNS=true\0", true),
+            ("FLANNELD_NAMES=1\0", true),
+            ("FLANNELD_NAMES=true\0FLANNELD_DNS=false\0", false),
+            ("FLANNELD_NAMES=false\0FLANNELD_DNS=true\0", true),
+            ("FLANNELD_DNS=\0FLANNELD_NAMES=true\0", true),
+            ("", false),
+        ] {
+            assert_eq!(enables_dns(environ.as_bytes()), expected, "{environ:?}");
+        }
+    }
 }

@@ -75,9 +75,9 @@ fn socket_at<'a>(table: &'a str, addresses: &[Ipv4Addr], port: u16, listening: &
     })
 }
 
-/// Returns an environment variable of a running service.
-pub(super) async fn service_env_var(service: &str, name: &str) -> Option<String> {
-    environ_value(&fs::read(proc_dir(service).await?.join("environ")).ok()?, name)
+/// Returns the environment of a running service, in the format that [`environ_value`] reads.
+pub(super) async fn service_environ(service: &str) -> Option<Vec<u8>> {
+    fs::read(proc_dir(service).await?.join("environ")).ok()
 }
 
 /// Returns the last line that a service itself has logged. systemd's messages about the service are excluded,
