@@ -16,8 +16,8 @@ use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
 use super::netlink::is_ipv6_link_local;
 use super::nftables::batch::{self, attribute, nested, text};
 use super::nftables::expression::Expression;
-use super::nftables::table::{NetlinkTable, TableChange};
-use super::nftables::{self, PROBE_TABLE_PREFIX};
+use super::nftables::table::try_rule;
+use super::nftables::{self, IPV4};
 use super::responses::{self, address, read_u32};
 use super::sysctl;
 
@@ -35,6 +35,8 @@ pub(crate) struct BridgeEndpoint {
     pub id: u32,
     /// The names of the endpoint's ports on the overlay's bridges.
     pub ports: Vec<String>,
+    /// The interface indexes of those ports.
+    pub port_indexes: Vec<u32>,
     /// The endpoint's ports on all bridges, each with the MAC address on the container's side. Its packets
     /// may leave through any of them. A later endpoint may reuse a port name (podman) or a MAC address
     /// (Docker), but not both.
@@ -110,6 +112,7 @@ impl BridgeEndpoints {
                 endpoint.id = index;
             }
             endpoint.ports.extend(is_ours.then(|| name.clone()));
+            endpoint.port_indexes.extend(is_ours.then_some(index));
             all_ports.extend(namespace.zip(peer).map(|end| (end, name)));
         }
         for (namespace, mut endpoint) in endpoints.into_iter().filter(|(_, it)| !it.ports.is_empty()) {
@@ -232,11 +235,6 @@ pub(crate) fn load_bridge_filter(filter_all_bridges: bool) -> io::Result<()> {
     is_bridged[65] = 4;
     let physdev =
         batch::expression("match", &[text(1, "physdev"), batch::number(2, 0), attribute(3, &is_bridged)]);
-    NetlinkTable::open(Family::V4, format!("{PROBE_TABLE_PREFIX}bridges"))?.change(&[
-        TableChange::Create,
-        TableChange::Chain { name: "load", hook: None },
-        TableChange::Rule { chain: "load", expressions: vec![Expression::Encoded(&physdev)], comment: "" },
-        TableChange::Delete,
-    ])?;
+    try_rule(IPV4, vec![Expression::Encoded(&physdev)])?;
     if filter_all_bridges { Ok(()) } else { sysctl::disable_global_bridge_netfilter() }
 }

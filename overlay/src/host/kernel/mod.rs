@@ -9,6 +9,7 @@
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
+//! | [`bridge_endpoints`], [`packet_queue`] | support for network isolation |
 
 mod advertisements;
 mod apply;
@@ -26,6 +27,7 @@ pub(crate) mod nftables;
 pub(crate) mod notifications;
 pub(crate) mod offloads;
 pub(crate) mod own_routes;
+pub(crate) mod packet_queue;
 mod probe_table;
 mod requests;
 mod responses;

@@ -81,6 +81,12 @@ pub(crate) enum Expression<'a> {
     GotoBy(Field, &'a str),
     /// A packet counter with this initial value.
     Count(u64),
+    /// Matches up to this many packets per second, which may all arrive at once.
+    Limit(u32),
+    /// Passes the packet to this [queue](crate::host::kernel::packet_queue).
+    Queue(u16),
+    /// Does the same with the `NFQUEUE` target of iptables, for kernels without `nft_queue`.
+    XtablesQueue(u16),
     Accept,
     Drop,
     /// Rejects the packet with a TCP reset.
@@ -197,6 +203,16 @@ impl Expression<'_> {
             Self::GotoBy(field, map) => {
                 [load(&[*field]), expression("lookup", &[text(1, map), number(2, REGISTER), number(3, 0)])]
                     .concat()
+            }
+            Self::Limit(packets) => {
+                let rate = attribute(1, &u64::from(*packets).to_be_bytes());
+                expression("limit", &[rate, attribute(2, &1_u64.to_be_bytes()), number(3, *packets)])
+            }
+            Self::Queue(queue) => expression("queue", &[attribute(1, &queue.to_be_bytes())]),
+            Self::XtablesQueue(queue) => {
+                // This is `struct xt_NFQ_info_v3`: the first queue, the number of queues, flags and padding.
+                let info = [*queue, 1, 0, 0].map(u16::to_ne_bytes).concat();
+                expression("target", &[text(1, "NFQUEUE"), number(2, 3), attribute(3, &info)])
             }
             Self::Accept => set_verdict(1, None),
             Self::Drop => set_verdict(0, None),

@@ -149,11 +149,25 @@ pub(crate) struct ManagedTable {
     table: NetlinkTable,
     /// The layout that was last written. `None` before the first write and after a failure.
     written: Option<Layout>,
+    is_owned: bool,
 }
 
 impl ManagedTable {
     pub(crate) fn open(family: u8, name: String) -> io::Result<Self> {
-        Ok(Self { table: NetlinkTable::open_in_family(family, name)?, written: None })
+        Ok(Self { table: NetlinkTable::open_in_family(family, name)?, written: None, is_owned: false })
+    }
+
+    /// Sets whether this process [owns](TableChange::CreateOwned) the table. An orphaned table is adopted at
+    /// once. Any other change takes effect with the next write, which replaces the table.
+    pub(crate) fn set_owned(&mut self, is_owned: bool) {
+        if std::mem::replace(&mut self.is_owned, is_owned) == is_owned {
+            return;
+        }
+        self.written = None;
+        if is_owned && matches!(self.table.is_active(), Ok(Some(true))) {
+            // This fails for a table that has never had an owner.
+            self.table.change(&[TableChange::CreateOwned]).ok();
+        }
     }
 
     /// Returns whether the table exists or could not be queried.
@@ -179,8 +193,9 @@ impl ManagedTable {
         });
         if changed.is_none() {
             let nothing = Layout::default();
+            let create = if self.is_owned { TableChange::CreateOwned } else { TableChange::Create };
             // The first `Create` keeps `Delete` from failing if the table does not exist.
-            let mut changes = vec![TableChange::Create, TableChange::Delete, TableChange::Create];
+            let mut changes = vec![TableChange::Create, TableChange::Delete, create];
             changes.extend(wanted.changes_since(&nothing));
             self.table.change(&changes)?;
         }

@@ -15,7 +15,9 @@ use super::batch::{
     NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
 use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
-use super::{GET_RULE, IPV4, IPV6, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, query};
+use super::{
+    GET_RULE, INET, IPV4, IPV6, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, query,
+};
 use crate::host::kernel::responses::{self, attributes};
 
 const GET_TABLE: u16 = 0xa01;
@@ -67,6 +69,9 @@ pub(crate) struct Element {
 pub(crate) enum TableChange<'a> {
     /// Creates the table, unless it already exists.
     Create,
+    /// Creates the table or adopts an orphaned one. While the socket is open, other processes can neither
+    /// change nor flush the table. Afterwards it remains as an orphan. This requires Linux 6.9.
+    CreateOwned,
     Delete,
     /// Creates a chain. With a hook and a priority, it is a base chain.
     Chain {
@@ -130,6 +135,30 @@ pub(crate) fn means_no_nftables(error: &io::Error) -> bool {
     )
 }
 
+/// Returns whether the kernel supports [`TableChange::CreateOwned`].
+pub(crate) fn supports_ownership() -> bool {
+    scratch_table(INET)
+        .and_then(|table| table.change(&[TableChange::CreateOwned, TableChange::Delete]))
+        .is_ok()
+}
+
+/// Adds a rule to a table that the same transaction deletes. This makes the kernel load the rule's modules.
+///
+/// # Errors
+/// Fails if the kernel does not support the rule.
+pub(crate) fn try_rule(family: u8, expressions: Vec<Expression<'_>>) -> io::Result<()> {
+    scratch_table(family)?.change(&[
+        TableChange::Create,
+        TableChange::Chain { name: "trial", hook: None },
+        TableChange::Rule { chain: "trial", expressions, comment: "" },
+        TableChange::Delete,
+    ])
+}
+
+fn scratch_table(family: u8) -> io::Result<NetlinkTable> {
+    NetlinkTable::open_in_family(family, format!("{PROBE_TABLE_PREFIX}trial"))
+}
+
 impl NetlinkTable {
     pub(crate) fn open(family: Family, name: String) -> io::Result<Self> {
         Self::open_in_family(if family == Family::V4 { IPV4 } else { IPV6 }, name)
@@ -174,6 +203,8 @@ impl NetlinkTable {
         };
         vec![match change {
             TableChange::Create => encode(NEW_TABLE, &[]),
+            // The flags are `NFT_TABLE_F_OWNER` and `NFT_TABLE_F_PERSIST`.
+            TableChange::CreateOwned => encode(NEW_TABLE, &[number(2, 2 | 4)]),
             TableChange::Delete => encode(DELETE_TABLE, &[]),
             TableChange::Chain { name, hook: None } => encode(NEW_CHAIN, &[text(3, name)]),
             TableChange::Chain { name, hook: Some((hook, priority)) } => {

@@ -1,0 +1,124 @@
+//! Receives packets from a netfilter queue (`NFQUEUE`), where they wait for a verdict. The message and
+//! attribute numbers are from `linux/netfilter/nfnetlink_queue.h`.
+//!
+//! The queue fails closed: the kernel drops packets while it is full or has no reader.
+
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
+
+use netlink_sys::{Socket, SocketAddr};
+use nix::libc::MSG_PEEK;
+use nix::sys::socket::{setsockopt, sockopt};
+
+use super::bulk::request;
+use super::nftables::PROTOCOL;
+use super::nftables::batch::{attribute, number};
+use super::responses::{self, ERROR, messages};
+
+/// `NFNL_SUBSYS_QUEUE` with `NFQNL_MSG_PACKET`, `NFQNL_MSG_VERDICT` and `NFQNL_MSG_CONFIG`.
+const PACKET: u16 = 0x300;
+const VERDICT: u16 = 0x301;
+const CONFIG: u16 = 0x302;
+/// How many bytes of each packet are copied to user space. This covers the IP and transport headers.
+const HEADER_BYTES: u32 = 256;
+/// The maximum number of packets in the queue.
+const CAPACITY: u32 = 2048;
+/// The size of a receive buffer that holds the messages of a full queue.
+const BUFFER_BYTES: usize = 2 << 20;
+
+/// A packet that waits in the kernel.
+#[derive(Debug)]
+pub(crate) struct QueuedPacket {
+    pub id: u32,
+    /// The index of the bridge port on which the packet arrived. It is known only with `br_netfilter`.
+    pub bridge_port: Option<u32>,
+    /// The start of the IP packet.
+    pub headers: Vec<u8>,
+}
+
+/// What happens to a queued packet. There is no verdict that accepts it, so only the rules can do that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// `NF_DROP`.
+    Drop = 0,
+    /// `NF_REPEAT`, which passes the packet through the same base chain again.
+    Repeat = 4,
+}
+
+/// A non-blocking socket for a queue. Dropping it drops the queued packets.
+pub(crate) struct QueueSocket(Socket);
+
+impl AsRawFd for QueueSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.0.as_raw_fd()
+    }
+}
+
+impl QueueSocket {
+    pub(crate) fn open() -> io::Result<Self> {
+        let mut socket = Socket::new(PROTOCOL)?;
+        socket.bind_auto()?;
+        socket.set_non_blocking(true)?;
+        socket.set_no_enobufs(true)?;
+        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER_BYTES))?;
+        Ok(Self(socket))
+    }
+
+    /// Becomes the reader of a queue.
+    ///
+    /// # Errors
+    /// Fails with `EPERM` if the queue has another reader, and with `EINVAL` if the kernel has no queues.
+    pub(crate) fn bind(&self, queue: u16) -> io::Result<()> {
+        /// `NFQA_CFG_F_GSO`, without which the kernel would split large packets.
+        const KEEP_GSO: u32 = 4;
+        // These are `NFQNL_CFG_CMD_BIND` and `NFQNL_COPY_PACKET`.
+        let bind = attribute(1, &[1, 0, 0, 0]);
+        let copy = attribute(2, &[&HEADER_BYTES.to_be_bytes()[..], &[2]].concat());
+        let settings = [bind, copy, number(3, CAPACITY), number(4, KEEP_GSO), number(5, KEEP_GSO)];
+        self.send(CONFIG, queue, &settings.concat())?;
+        // The kernel responds only to a failure. After a success, the next message may already be a packet.
+        let next = self.next_datagram(MSG_PEEK).unwrap_or_default();
+        let Some(failure) = messages(&next).find(|message| message.kind == ERROR) else { return Ok(()) };
+        self.next_datagram(0);
+        Err(io::Error::from_raw_os_error(failure.error()))
+    }
+
+    /// Returns the packets that have arrived since the last call.
+    pub(crate) fn receive(&self) -> Vec<QueuedPacket> {
+        let mut packets = Vec::new();
+        while let Some(datagram) = self.next_datagram(0) {
+            // The other messages reject verdicts on packets that the kernel has dropped with their device.
+            packets
+                .extend(messages(&datagram).filter(|it| it.kind == PACKET).filter_map(|it| parse(it.body)));
+        }
+        packets
+    }
+
+    pub(crate) fn set_verdict(&self, queue: u16, id: u32, verdict: Verdict) -> io::Result<()> {
+        self.send(VERDICT, queue, &attribute(2, &[verdict as u32, id].map(u32::to_be_bytes).concat()))
+    }
+
+    fn next_datagram(&self, flags: i32) -> Option<Vec<u8>> {
+        let mut datagram = Vec::with_capacity(2048);
+        self.0.recv(&mut datagram, flags).ok().map(|_| datagram)
+    }
+
+    fn send(&self, kind: u16, queue: u16, attributes: &[u8]) -> io::Result<()> {
+        // The flag is `NLM_F_REQUEST`, and the queue is the resource ID in `struct nfgenmsg`.
+        let mut message = request([kind, 1], 0, attributes);
+        message[18..20].copy_from_slice(&queue.to_be_bytes());
+        self.0.send_to(&message, &SocketAddr::new(0, 0), 0).map(drop)
+    }
+}
+
+/// Parses `NFQA_PACKET_HDR` (1), `NFQA_IFINDEX_PHYSINDEV` (7) and `NFQA_PAYLOAD` (10).
+fn parse(body: &[u8]) -> Option<QueuedPacket> {
+    let field = |kind| responses::attribute(body, 4, kind);
+    let integer = |kind| field(kind)?.first_chunk().copied().map(u32::from_be_bytes);
+    Some(QueuedPacket {
+        id: integer(1)?,
+        bridge_port: integer(7),
+        headers: field(10).unwrap_or_default().to_vec(),
+    })
+}
