@@ -245,6 +245,9 @@ pub trait Source: Send + Sync {
     /// must now start copying them.
     fn on_capture_started(&self) {}
 
+    /// Empties the fast path's flow cache, so that the host's rules decide on every flow again.
+    fn invalidate_flows(&self) {}
+
     /// Sends all packets through the slow path for the given time, which replaces any earlier pause. Returns
     /// whether there is a fast path to pause.
     fn pause_fast_path(&self, _time: Duration) -> bool {

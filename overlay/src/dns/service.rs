@@ -6,8 +6,6 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
@@ -28,7 +26,7 @@ use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
 use store_client::v3::Client;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::info;
@@ -41,6 +39,7 @@ use super::server::Server;
 use super::store::{Publisher, follow, reconcile_services};
 use super::table::Table;
 use crate::host::system::file;
+use crate::host::system::file_watch::FileWatch;
 use crate::problem::Problems;
 
 /// How often the files are checked, with one system call each.
@@ -67,6 +66,7 @@ pub(crate) enum LocalList {
 pub(crate) struct DnsService {
     server: Arc<Server>,
     list: watch::Receiver<LocalList>,
+    poll_trigger: Arc<Notify>,
     tasks: JoinSet<()>,
 }
 
@@ -116,8 +116,9 @@ impl DnsService {
             listeners,
             server: Arc::clone(&server),
         };
-        tasks.spawn(host.follow().boxed());
-        Some(Self { server, list, tasks })
+        let poll_trigger = Arc::default();
+        tasks.spawn(host.follow(Arc::clone(&poll_trigger)).boxed());
+        Some(Self { server, list, poll_trigger, tasks })
     }
 
     /// Returns a future that publishes this host's containers and watches those of its peers. Run it for as
@@ -169,6 +170,11 @@ impl DnsService {
     /// Subscribes to this host's container list, and to the table of all hosts' containers.
     pub(crate) fn subscribe(&self) -> (watch::Receiver<LocalList>, watch::Receiver<Table>) {
         (self.list.clone(), self.server.table.subscribe())
+    }
+
+    /// Returns a trigger that makes the service check the container list at once.
+    pub(crate) fn poll_trigger(&self) -> Arc<Notify> {
+        Arc::clone(&self.poll_trigger)
     }
 
     /// Stops the tasks and saves the table. For the next start, the records stay in the store and systemd
@@ -229,7 +235,7 @@ struct HostFiles {
 }
 
 impl HostFiles {
-    async fn follow(mut self) {
+    async fn follow(mut self, trigger: Arc<Notify>) {
         loop {
             let subnets_changed = self.subnet_env.has_changed();
             if subnets_changed {
@@ -253,7 +259,10 @@ impl HostFiles {
                     None => listener.close(),
                 }
             }
-            sleep(POLL_INTERVAL).await;
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                () = trigger.notified() => {}
+            }
         }
     }
 
@@ -331,27 +340,6 @@ impl HostFiles {
         if self.server.resolvers.send_replace(resolvers.clone()).servers != resolvers.servers {
             info!("forwarding other DNS queries to {:?}", resolvers.servers);
         }
-    }
-}
-
-/// Detects that a file was written, replaced or removed. It follows symbolic links.
-struct FileWatch {
-    path: PathBuf,
-    /// The file's inode, size and ctime (seconds and nanoseconds). They are zero if the file is missing, and
-    /// `None` before the first check.
-    stamp: Option<(u64, u64, i64, i64)>,
-}
-
-impl FileWatch {
-    fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), stamp: None }
-    }
-
-    fn has_changed(&mut self) -> bool {
-        let stamp = fs::metadata(&self.path)
-            .map(|it| (it.ino(), it.len(), it.ctime(), it.ctime_nsec()))
-            .unwrap_or_default();
-        self.stamp.replace(stamp) != Some(stamp)
     }
 }
 

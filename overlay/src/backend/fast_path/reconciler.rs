@@ -12,7 +12,7 @@ use overlay_bpf::fast_path::{Prefix, Prefixes, Settings};
 use overlay_bpf::vxlan::{SourcePorts, Vtep};
 use overlay_datapath::kernel::fast_path::{Program, Programs, count_tcx_programs};
 use overlay_datapath::kernel::shared_files::close_later;
-use overlay_datapath::status::FastPathReport;
+use overlay_datapath::status::{FastPathReport, Source as _};
 use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};

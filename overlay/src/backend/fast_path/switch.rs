@@ -84,11 +84,6 @@ impl Switch {
         self.write_settings(&mut state, false);
     }
 
-    /// Invalidates the flow cache, so that every flow is sampled again.
-    pub(super) fn invalidate_flows(&self) {
-        self.write_settings(&mut lock(&self.state), true);
-    }
-
     fn count_unattached_ports(&self, state: &mut State) {
         state.unattached_ports.count(&state.findings.unattached_ports, self.mtu, device_counts::read);
     }
@@ -155,6 +150,10 @@ impl Source for Switch {
     fn on_capture_started(&self) {
         self.invalidate_flows();
         self.inner.on_capture_started();
+    }
+
+    fn invalidate_flows(&self) {
+        self.write_settings(&mut lock(&self.state), true);
     }
 
     fn pause_fast_path(&self, time: Duration) -> bool {

@@ -3,6 +3,7 @@
 
 pub(crate) mod cpu_time;
 pub(crate) mod file;
+pub(crate) mod file_watch;
 pub(crate) mod http;
 pub(crate) mod lookup;
 pub(crate) mod mutex;
