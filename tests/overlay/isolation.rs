@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use overlay_api::containers::List;
 use overlay_api::containers::file::Writer;
 use serde_json::json;
@@ -16,6 +16,7 @@ use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
 use weft_tests::fast_path::{in_a_second, received_by, sent_by, wait_taken};
 use weft_tests::flows::Path;
 use weft_tests::flows::connection::Connection;
+use weft_tests::flows::first_packets::FirstPackets;
 use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
@@ -64,14 +65,18 @@ fn reaches(from: &Namespace, to: &Container, port: u16, is_expected: bool) -> Re
 fn arrives(from: &Namespace, source: IpAddr, to: &Namespace, target: &str) -> Result<bool> {
     let receiver = to.enter(|| UdpSocket::bind("[::]:7000"))??;
     receiver.set_read_timeout(Some(SILENCE))?;
+    send_spoofed(from, source, target)?;
+    Ok(receiver.recv(&mut [0; 8]).is_ok())
+}
+
+fn send_spoofed(from: &Namespace, source: IpAddr, target: &str) -> Result<()> {
     let script = "import socket, sys
 target = socket.getaddrinfo(sys.argv[2], 7000, type=socket.SOCK_DGRAM)[0]
 sender = socket.socket(target[0], socket.SOCK_DGRAM)
 sender.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
 sender.bind((sys.argv[1], 0))
 sender.sendto(b'x', target[4])";
-    command::run(from.command("python3")?.args(["-c", script, &source.to_string(), target]))?.ok()?;
-    Ok(receiver.recv(&mut [0; 8]).is_ok())
+    command::run(from.command("python3")?.args(["-c", script, &source.to_string(), target]))?.ok().map(drop)
 }
 
 impl<'f> Fixture<'f> {
@@ -279,10 +284,10 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
             && !metrics.stdout.contains("\"ingress\"} 0")
     );
 
-    // The rules can be saved and loaded elsewhere, and are restored after a flush.
+    // The rules can be saved and loaded elsewhere, and are in force after a flush.
     let saved = host.run("nft", &format!("list table {TABLE}"))?.ok()?.to_owned()
         + host.run("nft", "list ruleset bridge")?.ok()?;
-    Namespace::new("saved")?.nft(&saved)?;
+    Namespace::new("saved")?.load_saved_rules(&saved)?;
     host.nft("flush ruleset")?;
     fixture.check_only_shop_reaches_db()?;
 
@@ -318,6 +323,72 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     fixture.write_list(A, None)?;
     reaches(&fixture.clients(B)[1].ns, fixture.db(), 5432, true)?;
     check_misspelt_label_is_reported(&mut fixture)
+}
+
+#[test]
+fn first_packets_of_a_new_client_arrive_only_if_it_is_allowed() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()?;
+    for host in [A, B] {
+        // As on a Docker host, NAT is active, and sees each waiting datagram as a new connection.
+        fabric.hosts[host]
+            .ns
+            .nft("add table inet d; add chain inet d out { type nat hook postrouting priority 100; }")?;
+        fixture.add_container(host)?;
+        fixture.add_container(host)?;
+        let [.., old_shop, old_blog, shop, blog] = &fixture.containers[host][..] else {
+            bail!("too few containers")
+        };
+        let to = &fixture.db().ns;
+        let send = |from: &Container| -> Result<Vec<_>> {
+            addresses(fixture.db())
+                .map(|address| FirstPackets::send(Path { from: &from.ns, to, address }))
+                .collect()
+        };
+        reaches(&old_shop.ns, fixture.db(), 1, true)?;
+        // A neighbour uses the allowed client's address before it is bound to a port.
+        let forged = to.enter(|| UdpSocket::bind("0.0.0.0:7000"))??;
+        send_spoofed(&old_blog.ns, shop.address.into(), &fixture.db().address.to_string())?;
+        let denied = send(blog)?;
+        let allowed = send(shop)?;
+        let _replaced: Vec<_> = fixture.containers[host].drain(1 - host..3 - host).collect();
+        fixture.write_list(host, (host == A).then_some("shop"))?;
+        allowed.iter().try_for_each(FirstPackets::check_answered)?;
+        forged.set_read_timeout(Some(SILENCE))?;
+        ensure!(forged.recv(&mut [0; 8]).is_err(), "the spoofed datagram was released");
+        denied.iter().try_for_each(FirstPackets::check_not_received)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn flush_spares_owned_tables_or_ends_the_flows_that_got_in() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN)?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()?;
+    let host = &fabric.hosts[A].ns;
+    let release = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
+    let version: Vec<u32> = release.split('.').take(2).map(str::parse).collect::<Result<_, _>>()?;
+    // The tables have an owner even while a restarted overlayd keeps its predecessor's rules.
+    fixture.overlay.store.members[0].kill9()?;
+    fixture.nodes[A].kill9()?;
+    fixture.nodes[A].spawn()?;
+    wait_for("the tables to have an owner on Linux 6.9 and later", TIMEOUT, || {
+        let rules = host.run("nft", "list ruleset")?;
+        let tables = rules.ok()?.split("\ntable ").filter(|it| it.contains("overlayd-separation-1"));
+        let owned = tables.filter(|it| it.contains("flags owner")).count();
+        ensure!(owned == if version[..] >= [6, 9][..] { 2 } else { 0 }, "{rules}");
+        Ok(())
+    })?;
+    fixture.overlay.store.start()?;
+    let flow = StampedFlow::start(path(fixture.clients(A)[1], fixture.db()))?;
+    let flushed = Instant::now();
+    host.nft("flush ruleset")?;
+    fixture.check_only_shop_reaches_db()?;
+    flow.check_blocked_after(if version[..] >= [6, 9][..] { flushed } else { Instant::now() })
 }
 
 fn check_misspelt_label_is_reported(fixture: &mut Fixture<'_>) -> Result<()> {
@@ -405,7 +476,7 @@ fn isolate_previews_blocked_connections_and_blocks_unknown_containers() -> Resul
         reaches(&client.ns, fixture.clients(A)[usize::from(!is_admitted)], 80, true)?;
         reaches(&client.ns, fixture.db(), 5432, is_admitted)?;
     }
-    Namespace::new("saved")?.nft(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
+    Namespace::new("saved")?.load_saved_rules(host.run("nft", &format!("list table {TABLE}"))?.ok()?)?;
 
     // This container starts while overlayd is stopped, and never appears in a container list.
     fixture.nodes[B].stop()?;

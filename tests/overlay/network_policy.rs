@@ -18,7 +18,7 @@ use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Fabric, HOSTS};
-use weft_tests::flows::{Path, stamped::StampedFlow, udp::SocketPair};
+use weft_tests::flows::{Path, first_packets::FirstPackets, stamped::StampedFlow, udp::SocketPair};
 use weft_tests::kube::{ApiServer, Pod};
 use weft_tests::nodes::datapath_status;
 use weft_tests::ns::Namespace;
@@ -31,6 +31,8 @@ use weft_tests::{command, prepared, programs};
 const NET_CONF: &str = r#"{"Network": "10.244.0.0/16", "EnableIPv6": true, "IPv6Network": "fd00:244::/48", "Backend": {"Type": "vxlan"}}"#;
 const NODES: [&str; 2] = ["a", "b"];
 const ENFORCE: &[&str] = &["--network-policy"];
+/// With these flags, other programs can change the tables, as on kernels before Linux 6.9.
+const WITHOUT_OWNER: &[&str] = &["--network-policy", "--isolation-table-owner=false"];
 const NAMESPACES: [&str; 3] = ["shop", "edge", "lab"];
 /// Each pod's name (also its `app` label), namespace and Node.
 const PODS: [(&str, &str, usize); 8] = [
@@ -54,7 +56,7 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let namespaces = (0..PODS.len() + 4).map(|_| Namespace::new("pod")).collect::<Result<Vec<_>>>()?;
     let mut cluster = Cluster::new(&fabric, &namespaces)?;
-    let cases: [fn(&mut _) -> Result<()>; 12] = [
+    let cases: [fn(&mut _) -> Result<()>; 14] = [
         Cluster::health_reports_nodes_that_do_not_enforce,
         Cluster::random_policies_match_the_oracle,
         Cluster::cases_where_the_oracle_differs,
@@ -63,6 +65,8 @@ fn pods_reach_what_the_policies_allow() -> Result<()> {
         Cluster::a_revoked_flow_stops,
         Cluster::pod_cannot_spoof_addresses,
         Cluster::a_reused_address_inherits_nothing,
+        Cluster::first_packets_of_a_new_pod_arrive,
+        Cluster::reused_address_is_reachable_at_its_new_mac_address,
         Cluster::vm_in_a_pod_is_treated_as_the_pod,
         Cluster::rules_survive_restarts_and_a_flush,
         Cluster::refusals_are_explained,
@@ -815,6 +819,7 @@ impl<'f> Cluster<'f> {
             let old = self.add_pod("lab", &format!("old{last}"), &json!({"app": "trusted"}), &spec)?;
             self.attach("new", &self.spare[0], A, last)?;
             self.stays("tool job", "new tool, tool new, new job, job new, new outside1, new db")?;
+            self.stays("", "new job UDP 8473, new tool TCP 8473, job new UDP 8473, tool new UDP 50000 8473")?;
             self.nodes[A].announce(&old, &self.endpoints["new"].addresses)?;
             // Pause overlayd, to prove that it installed the rules before it responded.
             self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;
@@ -872,6 +877,44 @@ impl<'f> Cluster<'f> {
         Ok(())
     }
 
+    /// The pod sends before any Node knows it, and its kubelet never publishes its addresses.
+    fn first_packets_of_a_new_pod_arrive(&mut self) -> Result<()> {
+        self.apply(&[shop_policy("Ingress", &json!([{"from": [app("trusted")]}]))])?;
+        self.becomes("tool job", "tool db, job api")?;
+        let spec = json!({"nodeName": "a", "containers": [{"name": "main", "image": "none"}]});
+        let pod = self.add_pod("shop", "early", &json!({"app": "trusted"}), &spec)?;
+        self.attach("new", &self.spare[0], A, 50)?;
+        let paths = [self.paths("new", "db"), self.paths("new", "api")].concat();
+        let flows = paths.into_iter().map(FirstPackets::send).collect::<Result<Vec<_>>>()?;
+        self.nodes[A].announce(&pod, &self.endpoints["new"].addresses)?;
+        flows.iter().try_for_each(FirstPackets::check_answered)?;
+        self.restart(A, ENFORCE)?;
+        self.wait_cli_prints("reach lab/tool shop/db:80", Some(1), "shop/ingress")?;
+        self.stays("new db, new api", "tool new")
+    }
+
+    /// The new pod announces its MAC address before overlayd has noticed that the old pod is gone.
+    fn reused_address_is_reachable_at_its_new_mac_address(&mut self) -> Result<()> {
+        const MAC: &str = "02:00:00:00:bb:01";
+        self.daemons[A].signal(nix::sys::signal::SIGSTOP)?;
+        self.attach("new", &self.spare[1], A, 50)?;
+        self.spare[1].sysctl("net/ipv4/conf/eth0/arp_notify", "1")?;
+        self.spare[1].sysctl("net/ipv6/conf/eth0/ndisc_notify", "1")?;
+        wait_for("the neighbours to learn the new MAC address", SOON, || {
+            self.spare[1].ip("link set eth0 address 02:00:00:00:bb:00")?;
+            self.spare[1].ip(&format!("link set eth0 address {MAC}"))?;
+            for ns in [&self.fabric.hosts[A].ns, self.endpoints["db"].ns] {
+                for address in &self.endpoints["new"].addresses {
+                    let entry = ns.ip(&format!("neighbour show {address}"))?;
+                    ensure!(entry.contains(MAC), "{entry}");
+                }
+            }
+            Ok(())
+        })?;
+        self.stays("", "new db, new api")?;
+        self.daemons[A].signal(nix::sys::signal::SIGCONT)
+    }
+
     /// The blocks overlap, and include the first and the last address of both families.
     fn many_ip_blocks_share_one_rule(&mut self) -> Result<()> {
         let edges = [
@@ -891,7 +934,7 @@ impl<'f> Cluster<'f> {
         let listing = self.fabric.hosts[A].ns.run("nft", "list table inet overlayd-separation-1")?;
         // There is one rule for each family and packet direction.
         ensure!(listing.ok()?.matches("shop/egress").count() == 4, "{listing}");
-        Namespace::new("saved")?.nft(listing.ok()?)?;
+        Namespace::new("saved")?.load_saved_rules(listing.ok()?)?;
 
         // A change of another table makes overlayd read its own back, which must not look like damage.
         self.fabric.hosts[A].ns.nft("add table ip other; delete table ip other")?;
@@ -935,7 +978,9 @@ impl<'f> Cluster<'f> {
     }
 
     /// Lets another process own the isolation table on Node `a` until `cli health` reports the problem.
-    fn lock_table_until_reported(&self) -> Result<()> {
+    fn lock_table_until_reported(&mut self) -> Result<()> {
+        self.restart(A, WITHOUT_OWNER)?;
+        self.wait_cli_prints("reach lab/tool shop/db:80", Some(1), "shop/ingress")?;
         // Only the process that created a table with the `owner` flag may change it.
         let script =
             "mkfifo $0; exec <>$0; echo \"delete table $1; add table $1 { flags owner; }\" >$0; exec nft -i";
@@ -971,6 +1016,7 @@ impl<'f> Cluster<'f> {
         flows.into_iter().try_for_each(|flow| flow.check_lossless_since(start))?;
 
         for (node, host) in self.fabric.hosts.iter().enumerate() {
+            self.restart(node, WITHOUT_OWNER)?;
             host.ns.nft("flush ruleset")?;
             self.wait_for_tables(node, 2)?;
         }
@@ -985,7 +1031,7 @@ impl<'f> Cluster<'f> {
                     (!saved.contains("overlayd-probes")).then_some(saved).context("they still exist")
                 },
             )?;
-            host.ns.nft(&format!("flush ruleset\n{saved}"))?;
+            host.ns.load_saved_rules(&saved)?;
         }
         self.becomes(ALLOWED, REFUSED)
     }

@@ -129,6 +129,7 @@ impl Startup<'_> {
 
     /// Installs the network isolation rules, before any container can start.
     pub(super) async fn start_isolation(&self, host: &ConfiguredHost, tasks: &mut JoinSet<()>) {
+        self.isolation.set_datapath(Arc::clone(&host.source)).await;
         self.isolation.configure(&self.network, &host.env.render()).await;
         for context in &host.probe_contexts {
             tasks.spawn(

@@ -32,7 +32,7 @@ use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
 use crate::host::{HostError, cni, saved_subnet};
 use crate::isolation::{self, Isolation};
-use crate::leases::source::{self, Connected, LeaseSource, Leases, SourceError};
+use crate::leases::source::{self, Connected, LeaseSource, Leases, OnNode, SourceError};
 use crate::netfilter::{TunnelFilter, after_reboot, source_check};
 
 /// How long to wait for the store after a reboot before containers may start without it.
@@ -107,8 +107,15 @@ pub(super) async fn start(
         tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
-    let (leases, network) =
-        wait_for_store(config, &netlink, &*source, mailbox.clone(), &host_watch, saved.as_ref()).await?;
+    let (leases, network) = wait_for_store(
+        config,
+        &netlink,
+        &*source,
+        node_observer(&mailbox, &isolation),
+        &host_watch,
+        saved.as_ref(),
+    )
+    .await?;
     let backend = backend::select(&network.backend);
     let exchange = match leases.keys() {
         Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
@@ -137,6 +144,7 @@ pub(super) async fn start(
 
     let configured = startup.set_up(leased, tasks).await?;
     drop(startup_tasks);
+    startup.start_isolation(&configured, tasks).await;
     // If the network's VNI has changed, remove the old VNI's rules. If the claim fails, another overlayd now
     // uses that VNI.
     if let Some(vni) = last_vni.filter(|saved_config| *saved_config != startup.network.backend.vni())
@@ -149,7 +157,6 @@ pub(super) async fn start(
             warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
         });
     }
-    startup.start_isolation(&configured, tasks).await;
     let bridge = startup.publish_subnet(&configured, tasks)?;
     // Dropping this removes the socket.
     let _status = status
@@ -160,6 +167,14 @@ pub(super) async fn start(
     }
     let main_loop = startup.serve(configured, &bridge, ready, ready_rx, tasks)?;
     Err(main_loop.run().await)
+}
+
+fn node_observer(mailbox: &Mailbox, isolation: &Isolation) -> OnNode {
+    let (mailbox, isolation) = (mailbox.clone(), isolation.clone());
+    Box::new(move |node, is_own| {
+        mailbox.handle_annotations(&node.annotations);
+        isolation.observe_node(node, is_own);
+    })
 }
 
 /// Chooses the external interface and address. The network config is not known yet, so this tries the family of the previous
@@ -213,12 +228,11 @@ async fn wait_for_store(
     config: &Config,
     netlink: &Netlink,
     source: &dyn LeaseSource,
-    mailbox: Mailbox,
+    on_node: OnNode,
     host_watch: &HostWatch,
     saved: Option<&SavedSubnet>,
 ) -> Result<Connected, SourceError> {
-    let mut connecting =
-        source.connect(config, Box::new(move |annotations| mailbox.handle_annotations(annotations)));
+    let mut connecting = source.connect(config, on_node);
     if let Ok(connected) = timeout(STORE_TIMEOUT, &mut connecting).await {
         return connected;
     }

@@ -6,24 +6,29 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::wire::cni::NewPod;
 use overlay_api::wire::mesh::node_report::IsolationStatus;
 use overlay_api::wire::mesh::probe_address;
 use overlay_api::wire::mesh::reach::{Flow, ReachQuery, Reply};
 use overlay_api::wire::problem::Code;
+use overlay_datapath::status::Source as Datapath;
 use overlay_types::{Encapsulation, Subnet, Vni};
 use tokio::sync::MutexGuard;
 use tracing::{debug, info};
 
+use super::announcements::Outbox;
 use super::containers::Containers;
+use super::installed::{Ownership, Tables};
+use super::pending::Knowledge;
+use super::pods::Pods;
 use super::policies::Cluster;
+use super::queue::Queue;
 use super::rules::{Kind, Rules};
 use super::stale_flows::{StaleFlows, flow_of};
-use super::tables;
-use super::watching::ClusterWatcher;
+use super::{port_table, tables};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
 use crate::host::kernel::conntrack;
-use crate::host::kernel::nftables::layout::ManagedTable;
-use crate::host::kernel::nftables::{BRIDGE, INET, ISOLATION};
+use crate::host::kernel::nftables::ISOLATION;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
 use crate::problem::Problems;
 
@@ -32,7 +37,7 @@ pub(super) enum Source {
     /// Neither `-dns` nor `-network-policy` is given.
     Disabled,
     Containers(Box<Containers>),
-    Pods(Arc<ClusterWatcher>),
+    Pods(Pods),
 }
 
 /// This host's part of a network.
@@ -47,41 +52,15 @@ pub(super) struct Scope {
     pub is_isolated: bool,
 }
 
-/// The two nftables tables of one network. `ports` binds addresses to bridge ports, and `connections` filters
-/// flows.
-pub(super) struct Tables {
-    ports: ManagedTable,
-    connections: ManagedTable,
-    /// The nftables generation in which the tables were last known to be correct.
-    verified: Option<u32>,
-}
-
-impl Tables {
-    pub(super) fn open(vni: Vni) -> io::Result<Self> {
-        let open = |family| ManagedTable::open(family, format!("{ISOLATION}{vni}"));
-        Ok(Self { ports: open(BRIDGE)?, connections: open(INET)?, verified: None })
-    }
-
-    pub(super) fn remove(&mut self) -> io::Result<()> {
-        self.connections.remove().and(self.ports.remove())
-    }
-
-    /// Returns whether the tables are still as written. Reads them back only if the nftables generation has
-    /// changed.
-    fn verify(&mut self) -> bool {
-        let generation = self.connections.generation();
-        let is_intact = generation.is_some() && self.verified == generation
-            || self.ports.verify() & self.connections.verify();
-        self.verified = generation.filter(|_| is_intact);
-        is_intact
-    }
-}
-
 /// Owns the isolation tables of one network, and the state from which they are built.
 pub(super) struct Enforcer {
     pub(super) source: Source,
     scope: Option<Scope>,
     tables: Option<Tables>,
+    ownership: Ownership,
+    pub(super) queue: Option<Queue>,
+    /// The data path, whose flow cache bypasses the rules.
+    pub(super) datapath: Option<Arc<dyn Datapath>>,
     /// The rules in the kernel, if this process has written them.
     pub(super) rules: Option<Rules>,
     /// The containers attached to this host's bridges, as the kernel reports them.
@@ -104,11 +83,19 @@ pub(super) struct Enforcer {
 }
 
 impl Enforcer {
-    pub(super) fn new(source: Source, stale_flows: StaleFlows) -> Self {
+    pub(super) fn new(
+        source: Source,
+        stale_flows: StaleFlows,
+        ownership: Ownership,
+        queue: Option<Queue>,
+    ) -> Self {
         Self {
             source,
             scope: None,
             tables: None,
+            ownership,
+            queue,
+            datapath: None,
             rules: None,
             endpoints: BridgeEndpoints::default(),
             links_changed: true,
@@ -142,6 +129,35 @@ impl Enforcer {
         matches!(&self.source, Source::Containers(it) if it.inventory.has_pending_timeout())
     }
 
+    /// Sets the rules of a new pod. Returns whether it has them, or needs none.
+    pub(super) fn admit(&mut self, pod: NewPod) -> bool {
+        let (Source::Pods(pods), Some(scope)) = (&self.source, &self.scope) else { return true };
+        match BridgeEndpoints::read(&scope.own, &self.endpoints) {
+            Ok(endpoints) => {
+                self.endpoints = endpoints;
+                pods.announce(pod, &self.endpoints);
+            }
+            // The check reports the error. The old snapshot could show the address's previous owner.
+            Err(_) => pods.announce(pod, &BridgeEndpoints::default()),
+        }
+        self.check();
+        self.rules.is_some() || self.caveat.is_none()
+    }
+
+    /// Releases or drops the queued packets on which the current rules can decide.
+    pub(super) fn review_queue(&mut self) {
+        let Self { queue: Some(queue), scope: Some(scope), endpoints, stale_flows, .. } = self else {
+            return;
+        };
+        let known = self.rules.as_ref().map(|rules| Knowledge {
+            rules,
+            networks: &scope.networks,
+            endpoints,
+            stale_flows,
+        });
+        queue.review(known.as_ref());
+    }
+
     /// Runs one reconciliation: compares the kernel's tables with the desired rules, and repairs them.
     pub(super) fn check(&mut self) {
         let Some(scope) = self.scope.clone() else { return };
@@ -156,6 +172,10 @@ impl Enforcer {
             self.caveat = Some(why.to_string());
             self.rules = None;
         }
+        if let (Ok(Outcome::Repaired), Some(datapath)) = (&result, &self.datapath) {
+            // A flow that started while the rules were missing must not stay on the fast path.
+            datapath.invalidate_flows();
+        }
         let what = "the network isolation rules";
         self.reporter.report(
             result,
@@ -165,7 +185,8 @@ impl Enforcer {
     }
 
     fn ensure(&mut self, scope: &Scope) -> io::Result<Outcome> {
-        let watcher = if let Source::Pods(watcher) = &self.source { Some(Arc::clone(watcher)) } else { None };
+        let watcher =
+            if let Source::Pods(pods) = &self.source { Some(Arc::clone(&pods.watcher)) } else { None };
         // Hold the lock until the rules are compiled. Deleting the last policy clears the pods, and rules
         // compiled without pods would block all traffic.
         let cluster = watcher.as_ref().map(|watcher| watcher.cluster.blocking_lock());
@@ -182,7 +203,11 @@ impl Enforcer {
             Err(_) if !is_wanted => return Ok(Outcome::Unchanged),
             tables => tables?,
         };
-        let outcome = if !is_complete && !self.is_provisional && tables.connections.may_exist() {
+        let keeps_rules = !is_complete && !self.is_provisional && tables.connections.may_exist();
+        if keeps_rules || is_wanted {
+            tables.set_owned(self.ownership.is_wanted());
+        }
+        let outcome = if keeps_rules {
             self.caveat =
                 Some("overlayd keeps its previous rules until it has loaded all of their inputs".to_owned());
             Ok(Outcome::Unchanged)
@@ -201,8 +226,10 @@ impl Enforcer {
         self.links_changed = true;
         self.gaps.set(None);
         self.stale_flows.clear();
-        if let Source::Containers(containers) = &mut self.source {
-            containers.clear();
+        match &mut self.source {
+            Source::Containers(containers) => containers.clear(),
+            Source::Pods(pods) => pods.watcher.annotation.set_outbox(Outbox::default()),
+            Source::Disabled => {}
         }
     }
 
@@ -232,10 +259,15 @@ impl Enforcer {
             self.stale_flows.track_owners(&rules);
         }
 
+        let queue = self.queue.as_mut().and_then(|queue| queue.action(scope.vni));
         // Write the port table first, so that no address is allowed before it is bound to its bridge port.
-        let ports = tables.ports.write(tables::ports(&rules, &scope.networks, &self.endpoints));
-        let has_written =
-            tables.connections.write(tables::connections(&rules, &scope.networks, &scope.tunnels))?;
+        let ports = tables.ports.write(port_table::ports(&rules, &scope.networks, &self.endpoints));
+        let has_written = tables.connections.write(tables::connections(
+            &rules,
+            &scope.networks,
+            &scope.tunnels,
+            queue.as_ref(),
+        ))?;
         let own_changes = u32::from(has_written) + u32::from(*ports.as_ref().unwrap_or(&false));
         tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
         let spoofing_problem = scanned.and(ports.map(drop)).err().map(|error| {
@@ -276,10 +308,10 @@ impl Enforcer {
             probe_addresses: probes.collect(),
             ..Rules::default()
         };
-        let mut scan = |is_due: bool| {
+        let mut scan = |endpoints: &mut BridgeEndpoints, is_due: bool| {
             if is_due || self.links_changed {
                 self.links_changed = true;
-                self.endpoints = BridgeEndpoints::read(&scope.own, &self.endpoints)?;
+                *endpoints = BridgeEndpoints::read(&scope.own, endpoints)?;
                 self.links_changed = false;
             }
             Ok(())
@@ -290,7 +322,7 @@ impl Enforcer {
                 // The kernel sends no notification when a container gets its address. That happens before the
                 // container is listed, so scan again after each new list.
                 let (is_new, list) = containers.take_list();
-                let scanned = scan(is_new);
+                let scanned = scan(&mut self.endpoints, is_new);
                 containers.update(&scope.own, list, &self.endpoints);
                 let mut rules = containers.compile(rules);
                 let endpoints = rules
@@ -302,21 +334,25 @@ impl Enforcer {
                     pairs.filter(|(other, address)| other.is_ipv4() == address.is_ipv4()).collect();
                 (rules, scanned)
             }
-            Source::Pods(_) => {
+            Source::Pods(pods) => {
                 let rules = Rules { kind: Kind::Pods, denies_unknown: true, ..rules };
-                let rules = if let Some(cluster) = cluster { cluster.compile(rules) } else { rules };
+                let scanned = scan(&mut self.endpoints, false);
+                let Some(mut cluster) = cluster else { return (rules, scanned) };
+                let rules = pods.compile(&mut cluster, &self.endpoints, rules);
+                drop(cluster);
                 let holders =
                     |rules: &Rules| rules.local().map(|it| (it, rules.holders[&it])).collect::<Vec<_>>();
-                let scanned = scan(self.rules.as_ref().map(holders) != Some(holders(&rules)));
+                let scanned =
+                    scan(&mut self.endpoints, self.rules.as_ref().map(holders) != Some(holders(&rules)));
                 (rules, scanned)
             }
         }
     }
 
-    /// Ensures that packets between containers on the same bridge pass through netfilter. Returns a problem
-    /// message if they do not.
+    /// Ensures that packets between containers on the same bridge pass through netfilter, which also tells the
+    /// queue their bridge port. Returns a problem message if a local container is unprotected without that.
     fn filter_bridges(&mut self, rules: &Rules) -> Option<String> {
-        if !rules.denies_unknown && !rules.guards.keys().any(|it| rules.is_own(it.1)) {
+        if !rules.denies_unknown && rules.guards.is_empty() {
             return None;
         }
         if !has_bridge_filter() && !std::mem::replace(&mut self.has_tried_module, true) {
@@ -328,13 +364,17 @@ impl Enforcer {
             Ok(()) => "the kernel lacks br_netfilter: run `modprobe br_netfilter`".to_owned(),
             Err(error) => format!("nf_call_iptables cannot be set on their bridge: {error}"),
         };
-        Some(format!("containers on one bridge are not isolated from each other, because {why}"))
+        (rules.denies_unknown || rules.guards.keys().any(|it| rules.is_own(it.1)))
+            .then(|| format!("containers on one bridge are not isolated from each other, because {why}"))
     }
 
     /// Returns the numbers of packets that the ingress rules and the egress rules have rejected.
     pub(super) fn refused(&self) -> [u64; 2] {
         let tables = self.tables.as_ref().filter(|tables| tables.connections.is_written());
-        tables.map(|tables| tables.connections.packet_counts(["ingress", "egress"])).unwrap_or_default()
+        let by_rules =
+            tables.map(|tables| tables.connections.packet_counts(["ingress", "egress"])).unwrap_or_default();
+        let by_queue = self.queue.as_ref().map(|queue| queue.pending.dropped).unwrap_or_default();
+        [0, 1].map(|side| by_rules[side] + by_queue[side])
     }
 
     pub(super) fn answer(&mut self, query: ReachQuery) -> Reply {

@@ -62,6 +62,7 @@ pub(super) fn compile(mut rules: Rules, inventory: &Inventory, hosts: &BTreeSet<
         rules.holders.extend(container.addresses().map(|address| (address, id(&container.id))));
         // An unlisted remote address may belong to a new container by now, so leave the decision to its host.
         let is_certain = *is_listed || container.addresses().any(|address| rules.is_own(address));
+        rules.unlisted.extend(container.addresses().filter(|_| !is_certain));
         if guards.is_empty() || !is_certain {
             continue;
         }

@@ -6,19 +6,33 @@
 //! | `rules` | models which connections are allowed | yes |
 //! | `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
 //! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
-//! | `tables`, `intervals` | translates the rules into nftables tables; merges address ranges | yes |
-//! | `containers`, `watching` | watches the container lists; watches the API server | |
-//! | `enforcer` | writes the tables, and reads them back | |
+//! | `announcements` | tracks the addresses that the CNI plugin has assigned to pods | yes |
+//! | `tables`, `port_table`, `intervals` | translates the rules into nftables tables | yes |
+//! | `pending` | decides on the packets of containers that are not identified yet | yes |
+//! | `containers` | watches the container lists | |
+//! | `pods`, `watching`, `node_annotation` | watches the API server, and exchanges announcements | |
+//! | `enforcer`, `installed` | writes the tables, and reads them back | |
+//! | `queue` | reads queued packets, and sets their verdicts | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
 //! | this module | starts the tasks and schedules the updates | |
 
+mod announcements;
 mod containers;
 mod enforcer;
+mod installed;
 mod intervals;
 mod inventory;
 mod labels;
+mod node_annotation;
 mod objects;
+mod pending;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod pod_model;
+mod pods;
 mod policies;
+mod port_table;
+mod queue;
 mod rules;
 mod stale_flows;
 mod tables;
@@ -40,7 +54,8 @@ use overlay_api::wire::env::Previous;
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::mesh::node_report::IsolationStatus;
 use overlay_api::wire::mesh::reach::{ReachQuery, Reply};
-use overlay_kube::Client;
+use overlay_datapath::status::Source as Datapath;
+use overlay_kube::{Client, Node};
 use overlay_types::{Family, Vni};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
@@ -48,7 +63,10 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
 
 use self::containers::Containers;
-use self::enforcer::{Enforcer, Scope, Source, Tables};
+use self::enforcer::{Enforcer, Scope, Source};
+use self::installed::{Ownership, Tables};
+use self::pods::Pods;
+use self::queue::Queue;
 use self::stale_flows::StaleFlows;
 use self::watching::ClusterWatcher;
 use crate::dns::DnsService;
@@ -61,6 +79,8 @@ use crate::netfilter::reconciler::{self, Reconcile};
 const POD_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between checks while a pending timeout may change the rules.
 const TICK: Duration = Duration::from_millis(inventory::GRACE_PERIOD_MS / 4);
+/// The minimum interval between two reads of the packet queue.
+const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a retry when the conntrack table could not be read.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
@@ -84,6 +104,8 @@ struct Shared {
     wake: Notify,
     /// Triggers a search for the conntrack entries of released addresses.
     sweep: Notify,
+    /// Signals that packets wait in the queue.
+    packets_wait: Notify,
     /// The status as of the last check.
     summary: watch::Sender<Option<IsolationStatus>>,
 }
@@ -98,9 +120,10 @@ impl Isolation {
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
-        let watcher = api.as_ref().map(|_| Arc::new(ClusterWatcher::default()));
-        let source = match (&watcher, dns.zip(config.dns.as_ref())) {
-            (Some(watcher), _) => Source::Pods(Arc::clone(watcher)),
+        let pods = api.as_ref().map(|_| Pods::new(config.runtime_file("pods.json")));
+        let watcher = pods.as_ref().map(|pods| Arc::clone(&pods.watcher));
+        let source = match (pods, dns.zip(config.dns.as_ref())) {
+            (Some(pods), _) => Source::Pods(pods),
             (None, Some((dns, options))) => {
                 let list = options.containers_file.clone();
                 let saved = config.runtime_file("separation.json");
@@ -108,11 +131,22 @@ impl Isolation {
             }
             (None, None) => Source::Disabled,
         };
-        let enforcer = Enforcer::new(source, StaleFlows::new(config.runtime_file("holders.json")));
+        let enforcer = Enforcer::new(
+            source,
+            StaleFlows::new(config.runtime_file("holders.json")),
+            Ownership::new(config.owns_isolation_tables),
+            Queue::open().inspect_err(|error| debug!("cannot open a packet queue: {error}")).ok(),
+        );
         let enforcer = Arc::new(Mutex::new(enforcer));
         let summary = watch::Sender::new(None);
-        let this =
-            Self(Arc::new(Shared { enforcer, watcher, wake: Notify::new(), sweep: Notify::new(), summary }));
+        let this = Self(Arc::new(Shared {
+            enforcer,
+            watcher,
+            wake: Notify::new(),
+            sweep: Notify::new(),
+            packets_wait: Notify::new(),
+            summary,
+        }));
         if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
             tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
             tasks.spawn(async move { watcher.follow(&api).await });
@@ -137,6 +171,7 @@ impl Isolation {
         };
         tasks.spawn(reconciler::run_loop(checks, config.iptables_resync).boxed());
         tasks.spawn(this.clone().sweep().boxed());
+        tasks.spawn(this.clone().serve_queue(dns.map(DnsService::poll_trigger)).boxed());
         this
     }
 
@@ -188,18 +223,22 @@ impl Isolation {
     /// Sets the rules of a pod whose addresses the kubelet has not published yet.
     pub(crate) async fn admit(&self, pod: NewPod) -> Result<(), NotAdmitted> {
         let Some(watcher) = &self.0.watcher else { return Ok(()) };
-        let mut uid = None;
-        let is_decided = watcher.wait_until(|cluster| {
-            uid = cluster.announce(&pod);
-            uid.is_some() || cluster.has_policies() == Some(false)
-        });
-        timeout(POD_TIMEOUT, is_decided).await.map_err(|_| NotAdmitted::Unknown)?;
-        let has_rules = self.with_enforcer(move |enforcer| {
-            enforcer.links_changed = true;
-            enforcer.check();
-            uid.is_none() || enforcer.rules.is_some()
-        });
-        has_rules.await.then_some(()).ok_or(NotAdmitted::NoRules)
+        let known = timeout(POD_TIMEOUT, watcher.wait_until(|cluster| cluster.can_admit(&pod))).await;
+        let has_rules = self.with_enforcer(|enforcer| enforcer.admit(pod)).await;
+        known.map_err(|_| NotAdmitted::Unknown)?;
+        has_rules.then_some(()).ok_or(NotAdmitted::NoRules)
+    }
+
+    /// Learns the addresses of a Node's new pods.
+    pub(crate) fn observe_node(&self, node: &Node, is_own: bool) {
+        if let Some(watcher) = &self.0.watcher {
+            watcher.annotation.read(node, is_own);
+        }
+    }
+
+    /// Sets the data path whose flow cache is invalidated after a repair of the rules.
+    pub(crate) async fn set_datapath(&self, datapath: Arc<dyn Datapath>) {
+        self.0.enforcer.lock().await.datapath = Some(datapath);
     }
 
     pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {
@@ -216,7 +255,7 @@ impl Isolation {
         *self.0.summary.borrow()
     }
 
-    /// Runs `work` with the enforcer on a thread that may block.
+    /// Runs `work` with the enforcer on a thread that may block, and then reviews the queued packets.
     async fn with_enforcer<T: Default + Send + 'static>(
         &self,
         work: impl FnOnce(&mut Enforcer) -> T + Send + 'static,
@@ -225,6 +264,10 @@ impl Isolation {
         let shared = Arc::clone(&self.0);
         let working = spawn_blocking(move || {
             let outcome = work(&mut enforcer);
+            enforcer.review_queue();
+            if enforcer.queue.as_ref().is_some_and(|queue| !queue.pending.is_empty()) {
+                shared.packets_wait.notify_one();
+            }
             shared.summary.send_replace(enforcer.summary());
             if enforcer.stale_flows.is_search_due() {
                 shared.sweep.notify_one();
@@ -237,6 +280,34 @@ impl Isolation {
     async fn wake_on_change<T>(self, mut changes: watch::Receiver<T>) {
         while changes.changed().await.is_ok() {
             self.0.wake.notify_one();
+        }
+    }
+
+    /// Reviews the packet queue when packets arrive, and for as long as any wait. `poll_list` makes overlayd
+    /// read the local container list ahead of schedule.
+    async fn serve_queue(self, poll_list: Option<Arc<Notify>>) {
+        let socket = self.0.enforcer.lock().await.queue.as_ref().map(|queue| Arc::clone(&queue.socket));
+        let Some(socket) = socket else { return };
+        let mut awaits_list = false;
+        loop {
+            let is_due = async {
+                self.0.packets_wait.notified().await;
+                sleep(if awaits_list { Duration::ZERO } else { TICK }).await;
+            };
+            tokio::select! {
+                Ok(mut ready) = socket.readable() => ready.clear_ready(),
+                () = is_due => {}
+            }
+            let begin = Instant::now();
+            let review = |enforcer: &mut Enforcer| {
+                enforcer.review_queue();
+                enforcer.queue.as_ref().is_some_and(|queue| queue.pending.awaits_local_client())
+            };
+            awaits_list = self.with_enforcer(review).await;
+            if awaits_list && let Some(poll_list) = &poll_list {
+                poll_list.notify_one();
+            }
+            sleep((begin.elapsed() * 3).clamp(QUEUE_INTERVAL, 10 * QUEUE_INTERVAL)).await;
         }
     }
 
@@ -283,6 +354,8 @@ struct Checks {
 
 impl Reconcile for Checks {
     const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(10);
+    // `not_before` limits the cost. A longer interval would leave containers open after a flush.
+    const MIN_NOTIFIED_INTERVAL: Duration = Self::MIN_UPDATE_INTERVAL;
 
     async fn changed(&mut self) {
         let link_change = async {

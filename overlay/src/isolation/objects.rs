@@ -148,6 +148,7 @@ pub(super) struct ApiPod {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {
+    node_name: String,
     host_network: bool,
     containers: Option<Vec<PodContainer>>,
     init_containers: Vec<PodContainer>,
@@ -183,11 +184,20 @@ pub(super) struct Pod {
     pub uid: String,
     /// For a mirror pod, the UID of its static pod. The container runtime knows only that UID.
     pub static_uid: Option<String>,
+    /// The name of the node that runs the pod.
+    pub node: String,
     /// The creation time in RFC 3339 and UTC, so that string order is chronological order.
     pub created: Option<String>,
     pub labels: Labels,
     pub addresses: Vec<IpAddr>,
     pub named_ports: Vec<(String, Port)>,
+}
+
+impl Pod {
+    /// Returns the UID by which the container runtime knows the pod.
+    pub(super) fn runtime_uid(&self) -> &str {
+        self.static_uid.as_ref().unwrap_or(&self.uid)
+    }
 }
 
 macro_rules! watched {
@@ -245,6 +255,7 @@ impl CachedKind for ApiPod {
         let pod = Pod {
             uid,
             static_uid: annotations.and_then(|annotations| annotations.static_uid),
+            node: spec.node_name,
             created: creation_timestamp,
             labels,
             addresses: status.addresses.iter().filter_map(|it| it.get("ip")?.parse().ok()).collect(),

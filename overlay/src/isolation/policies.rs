@@ -9,6 +9,7 @@ use overlay_api::wire::cni::NewPod;
 use overlay_api::wire::mesh::reach::Side;
 use overlay_types::{Subnet, number};
 
+use super::announcements::{self, Announcements, Local, Outbox};
 use super::objects::{Block, Key, Labels, NumberOrName, Peer, Pod, PolicyPort, PolicySpec, Rule};
 use super::rules::{Peers, Policy, Rules, id};
 
@@ -21,9 +22,7 @@ pub(super) struct Cluster {
     pub policies: Listed<PolicySpec>,
     pub pods: Listed<Pod>,
     pub namespaces: Listed<Labels>,
-    /// The UIDs and addresses that the CNI plugin has reported for local pods. They take precedence over the
-    /// addresses from the API server.
-    announced: BTreeMap<Key, (String, Vec<IpAddr>)>,
+    pub announcements: Announcements,
 }
 
 /// The pods and their addresses, grouped by namespace.
@@ -39,42 +38,33 @@ impl Cluster {
         self.policies.is_some() && self.pods.is_some() && self.namespaces.is_some()
     }
 
-    /// Records the addresses that the CNI plugin reports for a new pod, and returns the pod's UID. Returns
-    /// `None` while the pod or its namespace is unknown.
-    pub(super) fn announce(&mut self, new: &NewPod) -> Option<String> {
-        let key = (new.namespace.clone(), new.name.clone());
-        self.namespaces.as_ref()?.get(&(new.namespace.clone(), String::new()))?;
-        let pods = self.pods.as_ref()?;
-        let has_uid = |pod: &Pod| pod.uid == new.uid || pod.static_uid.as_ref() == Some(&new.uid);
-        let pod = pods.get(&key).filter(|pod| new.uid.is_empty() || has_uid(pod))?;
-        self.announced.retain(|key, (uid, addresses)| {
-            pods.get(key).is_some_and(|pod| pod.uid == *uid)
-                && !addresses.iter().any(|it| new.addresses.contains(it))
-        });
-        self.announced.insert(key, (pod.uid.clone(), new.addresses.clone()));
-        Some(pod.uid.clone())
+    /// Returns whether enough is known to compile the rules of a new pod.
+    pub(super) fn can_admit(&self, new: &NewPod) -> bool {
+        let namespace = (new.namespace.clone(), String::new());
+        let is_known = self.namespaces.as_ref().is_some_and(|all| all.contains_key(&namespace))
+            && self.pods.as_ref().is_some_and(|pods| announcements::find(pods, new).is_some());
+        self.has_policies() == Some(false) || self.is_complete() && (is_known || !self.may_select(new))
     }
 
-    /// Assigns each address to one pod. If several pods claim it, the one reported by the CNI plugin wins, or
-    /// else the newest.
+    /// Returns whether a policy may select a pod whose labels are unknown.
+    fn may_select(&self, new: &NewPod) -> bool {
+        // In a namespace that is not known either, a policy may have been missed as well.
+        let start = (new.namespace.clone(), String::new());
+        !self.namespaces.as_ref().is_some_and(|all| all.contains_key(&start))
+            || self
+                .policies
+                .iter()
+                .any(|all| all.range(&start..).next().is_some_and(|(key, _)| key.0 == start.0))
+    }
+
+    pub(super) fn outbox(&self) -> Outbox {
+        self.pods.as_ref().map(|pods| self.announcements.outbox(pods)).unwrap_or_default()
+    }
+
     fn pods_by_namespace(&self) -> PodsByNamespace<'_> {
-        // Each value is `(whether the CNI plugin reported the address, namespace, pod)`.
-        let mut holders: BTreeMap<IpAddr, (bool, &str, &Pod)> = BTreeMap::new();
-        for (key, pod) in self.pods.iter().flatten() {
-            let announced = self.announced.get(key).filter(|(uid, _)| *uid == pod.uid).map(|it| &it.1);
-            for address in announced.unwrap_or(&pod.addresses) {
-                let rank = (announced.is_some(), &pod.created);
-                if holders
-                    .get(address)
-                    .is_none_or(|(is_announced, _, other)| (*is_announced, &other.created) < rank)
-                {
-                    holders.insert(*address, (rank.0, &key.0, pod));
-                }
-            }
-        }
         let mut addressed = PodsByNamespace::new();
-        for (address, (_, namespace, pod)) in holders {
-            addressed.entry(namespace).or_default().push((address, pod));
+        for (address, (key, pod)) in self.pods.iter().flat_map(|pods| self.announcements.owners(pods)) {
+            addressed.entry(&key.0).or_default().push((address, pod));
         }
         addressed
     }
@@ -82,7 +72,15 @@ impl Cluster {
     /// Adds the policies to `rules`, which must already hold this host's subnets.
     pub(super) fn compile(&self, mut rules: Rules) -> Rules {
         let all = self.pods_by_namespace();
-        rules.holders = all.values().flatten().map(|(address, pod)| (*address, id(&pod.uid))).collect();
+        rules.holders =
+            all.values().flatten().map(|(address, pod)| (*address, id(&pod.runtime_uid()))).collect();
+        // The API server may report a pod late or never, for example a static pod while it is unreachable.
+        for Local { pod, .. } in self.announcements.local.iter().filter(|local| !self.may_select(&local.pod))
+        {
+            for address in &pod.addresses {
+                rules.holders.entry(*address).or_insert_with(|| id(&pod.uid));
+            }
+        }
         let mut local = all.clone();
         for pods in local.values_mut() {
             pods.retain(|(address, _)| rules.is_own(*address));

@@ -59,6 +59,8 @@ pub(super) struct Rules {
     pub own: Vec<Subnet>,
     /// The addresses of the containers on all hosts, each with its owner's ID.
     pub holders: BTreeMap<IpAddr, Id>,
+    /// The remote addresses in `holders` that their host no longer lists. They may have a new owner.
+    pub unlisted: BTreeSet<IpAddr>,
     /// Maps a local container's addresses in other networks to its overlay address.
     pub aliases: BTreeMap<IpAddr, IpAddr>,
     /// Whether addresses in this host's subnets are blocked if they belong to no known container.
@@ -66,7 +68,7 @@ pub(super) struct Rules {
     /// The addresses that are exempt from `denies_unknown`.
     pub exempt: BTreeSet<IpAddr>,
     /// The addresses that the probe endpoints of `cli ping-mesh` may use. Runtimes assign them to containers
-    /// too, so only their traffic on the probe port is exempt from `denies_unknown`.
+    /// too, so only the endpoints themselves are exempt from `denies_unknown`.
     pub probe_addresses: BTreeSet<IpAddr>,
     /// The addresses that are always blocked, because their owner may have changed.
     pub quarantined: BTreeSet<IpAddr>,
@@ -88,6 +90,10 @@ impl Rules {
         self.own.iter().flat_map(|own| self.holders.range(own.base()..=own.last())).map(|it| *it.0)
     }
 
+    pub(super) fn certain_owner(&self, address: IpAddr) -> Option<Id> {
+        self.holders.get(&address).copied().filter(|_| !self.unlisted.contains(&address))
+    }
+
     /// Returns the entries of `before` whose owner no longer has the address.
     pub(super) fn released_since(&self, before: &BTreeMap<IpAddr, Id>) -> impl Iterator<Item = (IpAddr, Id)> {
         before.iter().map(|(address, id)| (*address, *id)).filter(|it| self.holders.get(&it.0) != Some(&it.1))
@@ -95,15 +101,32 @@ impl Rules {
 
     /// Returns this host's decisions for a forwarded connection. [`super::tables`] implements the same logic
     /// in nftables.
-    pub(super) fn evaluate(&self, flow: Flow) -> Vec<Decision> {
-        self.kind.sides().iter().filter_map(|side| self.evaluate_side(*side, flow)).collect()
+    pub(super) fn evaluate(&self, Flow { client, server, port }: Flow) -> Vec<Decision> {
+        self.kind
+            .sides()
+            .iter()
+            .filter_map(|side| self.evaluate_side(*side, client, server, Some(port)))
+            .collect()
     }
 
     pub(super) fn allows(&self, flow: Flow) -> bool {
-        self.evaluate(flow).iter().all(|decision| decision.is_allowed)
+        self.denying_side(flow.client, flow.server, Some(flow.port)).is_none()
     }
 
-    fn evaluate_side(&self, side: Side, Flow { client, server, port }: Flow) -> Option<Decision> {
+    /// Returns the first side whose rules deny a connection. `port` is `None` for a protocol such as ICMP.
+    pub(super) fn denying_side(&self, client: IpAddr, server: IpAddr, port: Option<Port>) -> Option<Side> {
+        let denies =
+            |side: &Side| self.evaluate_side(*side, client, server, port).is_some_and(|it| !it.is_allowed);
+        self.kind.sides().iter().copied().find(denies)
+    }
+
+    fn evaluate_side(
+        &self,
+        side: Side,
+        client: IpAddr,
+        server: IpAddr,
+        port: Option<Port>,
+    ) -> Option<Decision> {
         let (subject, peer) = if side == Side::Ingress { (server, client) } else { (client, server) };
         let Some(guard) = self.guards.get(&(side, subject)) else {
             let is_known = self.holders.contains_key(&subject) || self.exempt.contains(&subject);
@@ -120,12 +143,13 @@ impl Rules {
                 Peers::Group(id) => self.groups[&id].contains(&peer),
                 Peers::Block(first, last) => (first..=last).contains(&peer),
             };
-            let has_port = match *ports {
-                Ports::All => true,
-                Ports::Range(protocol, first, last) => {
+            let has_port = match (*ports, port) {
+                (Ports::All, _) => true,
+                (_, None) => false,
+                (Ports::Range(protocol, first, last), Some(port)) => {
                     protocol == port.protocol && (first..=last).contains(&port.number)
                 }
-                Ports::Named(id) => self.named_ports[&id].contains(&(server, port)),
+                (Ports::Named(id), Some(port)) => self.named_ports[&id].contains(&(server, port)),
             };
             has_peer && has_port
         };

@@ -95,6 +95,11 @@ impl StaleFlows {
         !self.state.given_up.is_empty()
     }
 
+    /// Returns whether the entries of the address's previous owner have yet to be cleaned up.
+    pub(super) fn awaits_search(&self, address: IpAddr) -> bool {
+        self.state.given_up.contains_key(&address) && !self.search_problems.is_active()
+    }
+
     /// Returns a job that searches the conntrack table, if a search is due. The job deletes the entries of
     /// former servers and returns those of former clients. It reads the entire table, so run it without the
     /// enforcer's lock.

@@ -1,5 +1,4 @@
-//! Translates the isolation [`Rules`] into two nftables tables. The `inet` table filters connections by
-//! address. The `bridge` table prevents spoofing, by binding each address to its bridge port. This module
+//! Translates the isolation [`Rules`] into the `inet` table, which filters connections by address. This module
 //! performs no I/O.
 //!
 //! Every packet is evaluated, and replies are evaluated with their addresses swapped. A rule change therefore
@@ -15,9 +14,8 @@ use overlay_types::{Encapsulation, Family, Octets, Subnet};
 
 use super::intervals;
 use super::rules::{Kind, Peers, Policy, Rules, id};
-use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::nftables::expression::Expression::{
-    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, NotIn, Outside, Reset,
+    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, NotIn, Outside, Reset,
     Return, SourceNat,
 };
 use crate::host::kernel::nftables::expression::Field;
@@ -32,21 +30,20 @@ const PRIORITY: i32 = 20;
 const INPUT_PRIORITY: i32 = 120;
 /// The NAT chain runs before the container runtimes' masquerading.
 const NAT_PRIORITY: i32 = 90;
-/// The bridge chains run before `br_netfilter`.
-const BRIDGE_PRIORITY: i32 = -200;
 
+/// The maximum rate at which denied packets are queued. It bounds the work that a flood causes in overlayd.
+const QUEUED_PACKETS_PER_S: u32 = 1000;
+
+/// The `new` bit of `ct state`.
+const IS_NEW: u32 = 8;
 /// The `related` bit of `ct state`.
 const IS_RELATED: u32 = 4;
 /// The `IPS_EXPECTED` bit of `ct status`.
 const IS_EXPECTED: u32 = 1;
 /// The `IPS_DST_NAT` bit of `ct status`.
 const HAS_DESTINATION_NAT: u32 = 0x20;
-/// The `EtherType` of ARP.
-const ARP: [u8; 2] = [8, 6];
 /// The ICMPv6 types of neighbour solicitations and advertisements.
-const NDP_TYPES: [u8; 2] = [135, 136];
-/// The ICMPv6 types of multicast listener reports.
-const MLD_REPORT_TYPES: [u8; 2] = [131, 143];
+pub(super) const NDP_TYPES: [u8; 2] = [135, 136];
 
 /// Selects the ingress or egress rules, applied to either original or reply packets.
 #[derive(Clone, Copy)]
@@ -77,16 +74,16 @@ impl View {
     }
 }
 
-fn bytes(address: IpAddr) -> Vec<u8> {
+pub(super) fn bytes(address: IpAddr) -> Vec<u8> {
     Octets::of(address).to_vec()
 }
 
-fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Vec<u8>> {
+pub(super) fn keys(family: Family, addresses: impl Iterator<Item = IpAddr>) -> impl Iterator<Item = Vec<u8>> {
     addresses.filter(move |address| Family::of(*address) == family).map(bytes)
 }
 
 /// Appends the address family to the name of a set or chain.
-fn named(name: &str, family: Family) -> String {
+pub(super) fn named(name: &str, family: Family) -> String {
     format!("{name}_{}", if family == Family::V4 { "v4" } else { "v6" })
 }
 
@@ -95,11 +92,11 @@ fn is_family(family: Family) -> Expression<'static> {
     Is(Field::Family, vec![if family == Family::V4 { 2 } else { 10 }])
 }
 
-fn is_in(field: Field, subnet: Subnet) -> Expression<'static> {
+pub(super) fn is_in(field: Field, subnet: Subnet) -> Expression<'static> {
     Between(field, bytes(subnet.base()), bytes(subnet.last()))
 }
 
-fn is_outside(field: Field, subnet: Subnet) -> Expression<'static> {
+pub(super) fn is_outside(field: Field, subnet: Subnet) -> Expression<'static> {
     Outside(field, bytes(subnet.base()), bytes(subnet.last()))
 }
 
@@ -108,7 +105,7 @@ fn has(field: Field, bits: u32) -> Expression<'static> {
 }
 
 /// Adds rules that accept these message types of ICMPv6 (IP protocol 58).
-fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
+pub(super) fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
     for kind in types {
         chain.rule([is_ipv6.clone(), Is(Field::Protocol, vec![58]), Is(Field::IcmpType, vec![kind]), Accept]);
     }
@@ -117,8 +114,14 @@ fn accept_icmpv6(chain: &mut Chain, is_ipv6: &Expression<'_>, types: [u8; 2]) {
 /// Builds the `inet` table, which filters connections. Its counters have the comment `ingress` or `egress`.
 ///
 /// `networks` lists the overlay networks, one for each of this host's subnets. `tunnels` lists the
-/// encapsulations that do not authenticate the sender.
-pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsulation]) -> Layout {
+/// encapsulations that do not authenticate the sender. `queue` is the action that passes a packet to
+/// [`super::pending`].
+pub(super) fn connections(
+    rules: &Rules,
+    networks: &[Subnet],
+    tunnels: &[Encapsulation],
+    queue: Option<&Expression<'_>>,
+) -> Layout {
     let mut layout = Layout::default();
     close_tunnels(&mut layout, rules, networks, tunnels);
     for family in rules.own.iter().map(|own| own.family()) {
@@ -135,6 +138,7 @@ pub(super) fn connections(rules: &Rules, networks: &[Subnet], tunnels: &[Encapsu
     }
     for &side in rules.kind.sides() {
         add_refusals(&mut layout, rules, side);
+        add_drops(&mut layout, networks, side, queue);
         for is_reply in [true, false] {
             let view = View { side, is_reply };
             add_guards(&mut layout, rules, view);
@@ -267,16 +271,34 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
         }
     }
     let refuse = layout.chain(&format!("refuse_{side}")).rule([Jump(exempt)]);
-    // Send a TCP reset only to known local clients. Another client may just be too new to be known here, and
-    // TCP retries after a silent drop.
+    // Send a TCP reset only to known local clients. Another client may just be too new to be known here.
     for family in rules.own.iter().map(|own| own.family()).filter(|_| rules.kind == Kind::Containers) {
         let known = named("known", family);
         let is_known = [is_family(family), In(vec![Field::Source(family)], &known)];
         let is_syn = [Is(Field::Protocol, vec![Protocol::Tcp as u8]), Has(Field::TcpFlags, vec![2])];
         refuse.rule(is_known.into_iter().chain(is_syn).chain([Count(0), Reset])).comment(&name);
     }
-    refuse.rule([Count(0), Drop]).comment(&name);
-    layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Count(0), Drop]).comment(&name);
+    let drop = format!("drop_{side}");
+    refuse.rule([Goto(&drop)]);
+    layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Goto(&drop)]);
+}
+
+/// Adds the chain that drops denied packets. It queues those that open a connection from the overlay, because
+/// they may turn out to be allowed once a new container is identified.
+fn add_drops(layout: &mut Layout, networks: &[Subnet], side: Side, queue: Option<&Expression<'_>>) {
+    let chain = layout.chain(&format!("drop_{side}"));
+    if let Some(queue) = queue {
+        for network in networks {
+            chain.rule([
+                is_family(network.family()),
+                is_in(Field::Source(network.family()), *network),
+                has(Field::State, IS_NEW),
+                Limit(QUEUED_PACKETS_PER_S),
+                queue.clone(),
+            ]);
+        }
+    }
+    chain.rule([Count(0), Drop]).comment(&side.to_string());
 }
 
 /// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A
@@ -325,7 +347,8 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
 }
 
 /// Adds the chain for local addresses that belong to no known container. It allows only the traffic that
-/// `cli ping-mesh` exchanges with the rest of the overlay.
+/// `cli ping-mesh` exchanges with the rest of the overlay. [`super::port_table`] keeps containers from using that
+/// exemption.
 fn add_unknown_addresses(layout: &mut Layout, rules: &Rules, networks: &[Subnet], view: View) {
     let chain = format!("unknown_{}", view.name());
     let is_probe_port = |field| Is(field, PROBE_PORT.to_be_bytes().to_vec());
@@ -425,127 +448,4 @@ fn add_peer_sets(
 
 fn set_name(kind: &str, contents: &impl std::hash::Hash, family: Family) -> String {
     named(&format!("{kind}_{:x}", id(contents)), family)
-}
-
-/// Returns an interface name as a set key, padded with zeros to `IFNAMSIZ` bytes.
-fn port_key(name: impl AsRef<str>) -> Vec<u8> {
-    name.as_ref().bytes().chain(std::iter::repeat(0)).take(16).collect()
-}
-
-/// Builds the `bridge` table, which binds each container's addresses to its bridge ports.
-pub(super) fn ports(rules: &Rules, networks: &[Subnet], endpoints: &BridgeEndpoints) -> Layout {
-    let mut layout = Layout::default();
-    let all = || {
-        rules
-            .local()
-            .map(|address| (address, address))
-            .chain(rules.aliases.iter().map(|(other, own)| (*other, *own)))
-    };
-    let bound = || all().filter_map(|(address, own)| Some((address, endpoints.by_address.get(&own)?)));
-    layout.set("ports", &[Field::InputInterface], endpoints.ports.iter().map(port_key));
-    let is_guarded = |side, address| rules.guards.contains_key(&(side, address));
-    for (name, side, port) in [
-        ("guarded", Side::Ingress, Field::OutputInterface),
-        ("confined", Side::Egress, Field::InputInterface),
-    ] {
-        let with_guard = bound().filter(|(address, _)| is_guarded(side, *address));
-        layout.set(name, &[Field::InputInterface], with_guard.flat_map(|it| &it.1.ports).map(port_key));
-        // Accept only traffic that the `inet` table evaluates, which excludes link-local addresses,
-        // broadcasts and VLAN tags.
-        let chain = layout.chain(name);
-        for own in &rules.own {
-            let family = own.family();
-            let address =
-                if side == Side::Ingress { Field::Destination(family) } else { Field::Source(family) };
-            chain.rule([
-                Is(Field::FrameType, ether_type(family)),
-                is_in(address, *own),
-                In(binding_key(rules.kind, port, address), &named("bound", family)),
-                Accept,
-            ]);
-        }
-        chain.rule([Is(Field::FrameType, ARP.to_vec()), Accept]);
-        let is_ipv6 = Is(Field::FrameType, ether_type(Family::V6));
-        accept_icmpv6(chain, &is_ipv6, NDP_TYPES);
-        if side == Side::Egress {
-            accept_icmpv6(chain, &is_ipv6, MLD_REPORT_TYPES);
-        }
-        chain.rule([Drop]);
-    }
-    for (own, network) in rules.own.iter().zip(networks) {
-        let family = own.family();
-        let from = Field::Source(family);
-        let claimed = named("claimed", family);
-        let bound_set = named("bound", family);
-        layout.set(&claimed, &[from], keys(family, bound().map(|it| it.0)));
-        let pairs = bound().filter(|it| Family::of(it.0) == family).flat_map(|(address, endpoint)| {
-            endpoint.attachments.iter().map(move |(port, mac)| match rules.kind {
-                Kind::Containers => [&port_key(port)[..], mac, &[0; 2], &bytes(address)].concat(),
-                Kind::Pods => [port_key(port), bytes(address)].concat(),
-            })
-        });
-        layout.set(&bound_set, &binding_key(rules.kind, Field::InputInterface, from), pairs);
-        let is_ip = Is(Field::PacketType, ether_type(family));
-        let drop_spoofed = |port, address| {
-            [In(vec![address], &claimed), NotIn(binding_key(rules.kind, port, address), &bound_set), Drop]
-        };
-        // Nearly all packets match their container's binding. One set lookup accepts them, and skips the
-        // rules below.
-        let accept_bound = |port, address| {
-            [
-                Is(Field::FrameType, ether_type(family)),
-                is_in(address, *own),
-                In(binding_key(rules.kind, port, address), &bound_set),
-                Accept,
-            ]
-        };
-        let postrouting = layout.base_chain("postrouting", Hook::Postrouting, BRIDGE_PRIORITY);
-        postrouting.rule(accept_bound(Field::OutputInterface, Field::Destination(family)));
-        postrouting.rule(
-            [is_ip.clone()]
-                .into_iter()
-                .chain(drop_spoofed(Field::OutputInterface, Field::Destination(family))),
-        );
-        let prerouting = layout.base_chain("prerouting", Hook::Prerouting, BRIDGE_PRIORITY);
-        prerouting.rule(accept_bound(Field::InputInterface, from));
-        prerouting
-            .rule([is_ip.clone()].into_iter().chain(drop_spoofed(Field::InputInterface, from)))
-            .comment("a neighbour's address");
-        if family == Family::V4 {
-            prerouting.rule(
-                [Is(Field::PacketType, ARP.to_vec())]
-                    .into_iter()
-                    .chain(drop_spoofed(Field::InputInterface, Field::ArpSender)),
-            );
-        }
-        let is_foreign = [is_in(from, *network), is_outside(from, *own)];
-        let from_port = [is_ip, In(vec![Field::InputInterface], "ports")];
-        prerouting
-            .rule(from_port.into_iter().chain(is_foreign).chain([Drop]))
-            .comment("another host's address");
-    }
-    layout.chain("prerouting").rule([In(vec![Field::InputInterface], "confined"), Goto("confined")]);
-    let forward = layout.base_chain("forward", Hook::Forward, BRIDGE_PRIORITY);
-    forward.rule([In(vec![Field::OutputInterface], "guarded"), Goto("guarded")]);
-    if rules.denies_unknown {
-        let is_new = [In(vec![Field::InputInterface], "ports"), NotIn(vec![Field::OutputInterface], "ports")];
-        forward.rule(is_new.into_iter().chain([Goto("guarded")])).comment("a new port");
-    }
-    layout
-}
-
-/// Returns the set key that binds an IP address to a packet's ingress or egress port.
-///
-/// For containers it includes the MAC address, because podman reuses the names of ports. CNI does not, and a
-/// pod may bridge its port to a virtual machine that has another MAC address.
-fn binding_key(kind: Kind, port: Field, address: Field) -> Vec<Field> {
-    let mac = if port == Field::InputInterface { Field::SourceMac } else { Field::DestinationMac };
-    match kind {
-        Kind::Containers => vec![port, mac, address],
-        Kind::Pods => vec![port, address],
-    }
-}
-
-fn ether_type(family: Family) -> Vec<u8> {
-    if family == Family::V4 { vec![8, 0] } else { vec![0x86, 0xdd] }
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::inventory::{Inventory, Moment};
 use super::labels;
+use super::node_annotation::NodeAnnotation;
 use super::objects::{ApiPod, CachedKind, Key, Namespace, NetworkPolicy};
 use super::policies::Cluster;
 use super::rules::{Kind, Rules};
@@ -24,7 +25,7 @@ fn ip(short: &str) -> IpAddr {
     short.parse().or_else(|_| format!("10.0.{short}").parse()).unwrap()
 }
 
-fn subnet(host: u8) -> Subnet {
+pub(super) fn subnet(host: u8) -> Subnet {
     format!("10.0.{host}.0/24").parse().unwrap()
 }
 
@@ -259,7 +260,7 @@ fn truncated_list_of_blocked_flows_names_each_server_and_counts_the_rest() {
     assert!(reply.doubt.unwrap().starts_with("501 more connections"));
 }
 
-fn listed<T: CachedKind>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {
+pub(super) fn listed<T: CachedKind>(objects: impl IntoIterator<Item = Value>) -> BTreeMap<Key, T::Value> {
     let split = objects.into_iter().map(|object| serde_json::from_value::<T>(object).unwrap().split());
     split.filter_map(|(key, value)| Some((key, value?))).collect()
 }
@@ -280,15 +281,14 @@ fn cluster(spec: &Value) -> Cluster {
     let mut finished = pod("shop/job", "2.4");
     finished["status"]["phase"] = "Succeeded".into();
     let pods = [pod("shop/db", "1.2"), pod("shop/web", "2.2"), pod("blog/web", "2.3"), finished];
-    let mut cluster = Cluster::default();
-    cluster.pods = Some(listed::<ApiPod>(pods));
-    cluster.namespaces = Some(listed::<Namespace>(
-        ["shop", "blog"].map(|it| json!({"metadata": {"name": it, "labels": {it: ""}}})),
-    ));
-    cluster.policies = Some(listed::<NetworkPolicy>([
-        json!({"metadata": {"namespace": "shop", "name": "one"}, "spec": spec}),
-    ]));
-    cluster
+    let namespaces = ["shop", "blog"].map(|it| json!({"metadata": {"name": it, "labels": {it: ""}}}));
+    let policy = json!({"metadata": {"namespace": "shop", "name": "one"}, "spec": spec});
+    Cluster {
+        pods: Some(listed::<ApiPod>(pods)),
+        namespaces: Some(listed::<Namespace>(namespaces)),
+        policies: Some(listed::<NetworkPolicy>([policy])),
+        ..Cluster::default()
+    }
 }
 
 fn rules_from_policies(cluster: &Cluster) -> Rules {
@@ -349,8 +349,13 @@ fn unknown_pod_is_blocked_and_cni_addresses_override_the_api() {
         uid: String::new(),
         addresses: vec![ip("1.2")],
     };
-    assert_eq!(cluster.announce(&NewPod { uid: "its successor".into(), ..new.clone() }), None);
-    assert!(cluster.announce(&NewPod::parse(new.request().split_once('?').unwrap().1).unwrap()).is_some());
+    assert!(!cluster.can_admit(&NewPod {
+        namespace: "shop".into(),
+        uid: "its successor".into(),
+        ..new.clone()
+    }));
+    assert!(cluster.can_admit(&NewPod { name: "in a namespace without policies".into(), ..new.clone() }));
+    cluster.announcements.add(NewPod::parse(new.request().split_once('?').unwrap().1).unwrap(), None);
     let after = rules_from_policies(&cluster);
     assert!(passes(&after, "2.2", "1.2", "80"));
     assert_eq!(
@@ -362,19 +367,49 @@ fn unknown_pod_is_blocked_and_cni_addresses_override_the_api() {
 #[test]
 fn static_pod_is_recognized_by_the_annotation_of_its_mirror_pod() {
     let mut cluster = cluster(&json!({"policyTypes": ["Ingress"]}));
-    let mut mirror = pod("blog/agent", "1.9");
+    let mut mirror = pod("shop/agent", "1.9");
     mirror["status"] = json!({});
     mirror["metadata"]["annotations"] = json!({"kubernetes.io/config.mirror": "hash", "other": "value"});
     cluster.pods = Some(listed::<ApiPod>([mirror]));
     for (uid, is_known) in [("hash of another manifest", false), ("hash", true)] {
         let new = NewPod {
-            namespace: "blog".into(),
+            namespace: "shop".into(),
             name: "agent".into(),
             uid: uid.into(),
             addresses: vec![ip("1.9")],
         };
-        assert_eq!(cluster.announce(&new).is_some(), is_known, "{uid}");
+        assert_eq!(cluster.can_admit(&new), is_known, "{uid}");
+        cluster.announcements.add(new, None);
         assert_eq!(passes(&rules_from_policies(&cluster), "1.9", "2.2", "80"), is_known, "{uid}");
+    }
+}
+
+#[test]
+fn node_annotation_counts_only_for_the_nodes_own_pods_and_until_a_newer_status() {
+    for (node, announced, status, is_allowed) in [
+        ("b", "2.9", "2.2", true),
+        ("c", "2.9", "2.2", false),
+        ("b", "3.9", "2.2", false),
+        ("b", "2.9", "2.7", false),
+    ] {
+        let mut cluster =
+            cluster(&json!({"policyTypes": ["Ingress"], "ingress": [{"from": [{"podSelector": {}}]}]}));
+        let mut web = pod("shop/web", status);
+        web["spec"]["nodeName"] = "b".into();
+        cluster.pods = Some(listed::<ApiPod>([pod("shop/db", "1.2"), web]));
+        let value = json!([{
+            "namespace": "shop", "name": "web", "uid": "shop/web", "addresses": [ip(announced)], "replaces": [ip("2.2")],
+        }]);
+        let metadata = json!({"name": node, "annotations": {"weft/pod-addresses": value.to_string()}});
+        let object = json!({"metadata": metadata, "spec": {"podCIDR": "10.0.2.0/24"}});
+        let annotation = NodeAnnotation::default();
+        annotation.read(&serde_json::from_value(object).unwrap(), false);
+        cluster.announcements.remote = annotation.inbox.borrow().clone();
+        assert_eq!(
+            passes(&rules_from_policies(&cluster), announced, "1.2", "80"),
+            is_allowed,
+            "{node} {announced} {status}"
+        );
     }
 }
 

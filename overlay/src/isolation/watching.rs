@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use overlay_kube::{ApiError, Client, WatchEvent};
 use tokio::sync::{Mutex, watch};
 
+use super::node_annotation::NodeAnnotation;
 use super::objects::{ApiPod, CachedKind, Namespace, NetworkPolicy};
 use super::policies::{Cluster, Listed};
 use crate::leases::source::kube::reflector::{self, Cache};
@@ -15,6 +16,7 @@ use crate::leases::source::kube::retry::Retry;
 pub(super) struct ClusterWatcher {
     pub cluster: Mutex<Cluster>,
     pub changes: watch::Sender<()>,
+    pub annotation: NodeAnnotation,
 }
 
 /// Selects the field of [`Cluster`] that caches one kind of object.
@@ -35,12 +37,27 @@ impl ClusterWatcher {
                 cluster.namespaces = None;
             }
         };
-        tokio::join!(self.follow_kind::<NetworkPolicy>(client, |it| &mut it.policies), pods_and_namespaces);
+        tokio::join!(
+            self.follow_kind::<NetworkPolicy>(client, |it| &mut it.policies),
+            pods_and_namespaces,
+            self.follow_announcements(),
+            self.annotation.publish(client)
+        );
     }
 
-    pub(super) async fn wait_until(&self, mut predicate: impl FnMut(&mut Cluster) -> bool) {
+    async fn follow_announcements(&self) {
+        let mut inbox = self.annotation.inbox.subscribe();
+        inbox.mark_changed();
+        while inbox.changed().await.is_ok() {
+            let mut cluster = self.cluster.lock().await;
+            cluster.announcements.remote.clone_from(&inbox.borrow_and_update());
+            self.changes.send_replace(());
+        }
+    }
+
+    pub(super) async fn wait_until(&self, predicate: impl Fn(&Cluster) -> bool) {
         let mut changes = self.changes.subscribe();
-        while !predicate(&mut *self.cluster.lock().await) {
+        while !predicate(&*self.cluster.lock().await) {
             let _ = changes.changed().await;
         }
     }

@@ -10,6 +10,7 @@
 //! determined by its offset, so loss, duplication, reordering and corruption are all detected.
 
 pub mod connection;
+pub mod first_packets;
 pub mod numbered;
 pub mod payload_filter;
 pub mod pulse;

@@ -97,6 +97,12 @@ pub(crate) const FLAGS: &[Flag] = &[
     flag("public-ip", Kind::Value, "", "IPv4 address to advertise to other hosts"),
     flag("public-ipv6", Kind::Value, "", "IPv6 address to advertise to other hosts"),
     flag("ip-masq", Kind::Bool, "false", "masquerade traffic that leaves the overlay"),
+    flag(
+        "isolation-table-owner",
+        Kind::Bool,
+        "true",
+        "protect the isolation rules from other programs, such as nft flush ruleset (Linux 6.9)",
+    ),
     flag("iptables-resync", Kind::Value, "5", "seconds between checks of the firewall rules"),
     flag(
         "cloud-resync",

@@ -94,6 +94,8 @@ pub struct Config {
     pub docker_forward_rules: bool,
     /// The interval between checks of the firewall rules.
     pub iptables_resync: Duration,
+    /// Whether to keep other processes from changing the isolation tables.
+    pub owns_isolation_tables: bool,
     /// Time between checks of the cloud's routes.
     pub cloud_resync: Duration,
     /// The path of `subnet.env`.
@@ -292,6 +294,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         ip_masq: parsed.bool("ip-masq"),
         forward_rules: parsed.bool("iptables-forward-rules"),
         docker_forward_rules: parsed.bool("iptables-forward-rules") && parsed.bool("docker-forward-rules"),
+        owns_isolation_tables: parsed.bool("isolation-table-owner"),
         iptables_resync: interval("iptables-resync")?,
         cloud_resync: interval("cloud-resync")?,
         subnet_file: PathBuf::from(text(parsed, "subnet-file")),

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use overlay_types::{Family, Mtu, Subnet, Vni, number};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::env::{Previous, SubnetFile};
@@ -41,7 +42,7 @@ pub fn root_owned_list(file: &Path, own: &Path) -> Value {
 
 /// The notification that the CNI plugin sends to overlayd before a pod's containers start. The kubelet
 /// publishes the pod's addresses only later.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPod {
     pub namespace: String,
     pub name: String,

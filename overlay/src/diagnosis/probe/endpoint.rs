@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use overlay_api::runtimes::slices::{DOCKER_BRIDGE, is_named_bridge, last_gateway};
-use overlay_api::wire::mesh::{ContainerPath, Echo, Unprobed};
+use overlay_api::wire::mesh::{ContainerPath, Echo, PROBE_DEVICE_PREFIX, Unprobed};
 use overlay_datapath::kernel::tap::{self, TapError};
 use overlay_datapath::rate_limit::RateLimit;
 use overlay_types::{Family, Subnet};
@@ -147,10 +147,10 @@ impl Attachment {
     /// Returns the name of the TAP device for this bridge, network and address family.
     pub(super) fn device(self, me: &Identity) -> String {
         match (self, me.subnet.family()) {
-            (Self::Main, Family::V4) => format!("mesh.{}", me.vni),
-            (Self::Main, Family::V6) => format!("mesh.6.{}", me.vni),
-            (Self::Docker0, Family::V4) => format!("mesh.a{}", me.vni),
-            (Self::Docker0, Family::V6) => format!("mesh.b{}", me.vni),
+            (Self::Main, Family::V4) => format!("{PROBE_DEVICE_PREFIX}{}", me.vni),
+            (Self::Main, Family::V6) => format!("{PROBE_DEVICE_PREFIX}6.{}", me.vni),
+            (Self::Docker0, Family::V4) => format!("{PROBE_DEVICE_PREFIX}a{}", me.vni),
+            (Self::Docker0, Family::V6) => format!("{PROBE_DEVICE_PREFIX}b{}", me.vni),
         }
     }
 }

@@ -12,7 +12,6 @@ mod network_config;
 mod store;
 mod store_maintainer;
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::pin::pin;
 
@@ -44,8 +43,9 @@ pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError>
     })
 }
 
-/// Called with the annotations of each Node that Kubernetes lists or changes. The store has no Nodes.
-pub(crate) type OnAnnotations = Box<dyn Fn(&BTreeMap<String, String>) + Send + Sync>;
+/// Called with each Node that Kubernetes lists or changes, and with whether it is this host's. The store has
+/// no Nodes.
+pub(crate) type OnNode = Box<dyn Fn(&overlay_kube::Node, bool) + Send + Sync>;
 /// The leases of a network, and its config.
 pub(crate) type Connected = (Box<dyn Leases>, NetworkConfig);
 /// The name of this host's lease, and the maintainer that renews it.
@@ -76,7 +76,7 @@ pub(crate) trait LeaseSource: Send + Sync {
     fn connect<'a>(
         &'a self,
         config: &'a Config,
-        on_annotations: OnAnnotations,
+        on_node: OnNode,
     ) -> BoxFuture<'a, Result<Connected, SourceError>>;
 }
 

@@ -14,7 +14,7 @@ use tracing::info;
 use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, compare_config, wait_for_config};
 use super::store_maintainer::StoreMaintainer;
-use super::{Acquired, Connected, LeaseSource, Leases, OnAnnotations, SourceError};
+use super::{Acquired, Connected, LeaseSource, Leases, OnNode, SourceError};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
 use crate::leases::lease::LeaseSettings;
@@ -40,11 +40,7 @@ impl LeaseSource for Store {
         Some(self.client.clone())
     }
 
-    fn connect<'a>(
-        &'a self,
-        config: &'a Config,
-        _: OnAnnotations,
-    ) -> BoxFuture<'a, Result<Connected, SourceError>> {
+    fn connect<'a>(&'a self, config: &'a Config, _: OnNode) -> BoxFuture<'a, Result<Connected, SourceError>> {
         Box::pin(async move {
             info!("reading {}/config from {}", config.prefix, config.endpoints.join(","));
             let (registry, network) = wait_for_config(&self.client, config).await?;

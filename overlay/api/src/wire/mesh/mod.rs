@@ -247,6 +247,9 @@ pub fn ip_header_bytes(family: Family) -> u16 {
     }
 }
 
+/// The name prefix of the bridge ports from which `cli ping-mesh` probes as a container.
+pub const PROBE_DEVICE_PREFIX: &str = "mesh.";
+
 /// The address from which `cli ping-mesh` probes as a container: the last host address, which runtimes assign last. `None` if the subnet has
 /// fewer than eight addresses.
 pub fn probe_address(subnet: Subnet) -> Option<IpAddr> {

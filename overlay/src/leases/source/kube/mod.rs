@@ -41,7 +41,7 @@ use self::own::{NodeMaintainer, Status};
 use self::peers::NodeSnapshot;
 use self::retry::Retry;
 use super::duplicate::Claim;
-use super::{Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnAnnotations, SourceError};
+use super::{Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnNode, SourceError};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
@@ -178,7 +178,7 @@ impl LeaseSource for Kubernetes {
     fn connect<'a>(
         &'a self,
         config: &'a Config,
-        on_annotations: OnAnnotations,
+        on_node: OnNode,
     ) -> BoxFuture<'a, Result<Connected, SourceError>> {
         Box::pin(async move {
             info!("taking subnets from the Nodes of Kubernetes at {}", self.client.server());
@@ -200,7 +200,7 @@ impl LeaseSource for Kubernetes {
                 sets_condition: self.options.sets_condition,
                 node: watch::Sender::new(None),
                 status: watch::Sender::new(Status::default()),
-                on_annotations,
+                on_node,
                 address: OnceLock::new(),
                 has_address_conflict: AtomicBool::new(false),
             };
@@ -255,8 +255,8 @@ struct Cluster {
     /// This host's Node, as the watch reports it.
     node: watch::Sender<Option<Node>>,
     status: watch::Sender<Status>,
-    /// Receives the requests of `cli`, which may be written on any Node.
-    on_annotations: OnAnnotations,
+    /// Receives the Nodes, which carry the requests of `cli` and the addresses of new pods.
+    on_node: OnNode,
     /// This host's public address.
     address: OnceLock<IpAddr>,
     /// Whether another Node has been seen with this host's public address.

@@ -79,9 +79,9 @@ impl Cluster {
         }
     }
 
-    /// Checks a Node for requests from `cli`, and for a conflict with this host's address.
+    /// Passes a Node to its observers, and checks it for a conflict with this host's address.
     fn inspect_node(&self, node: &Node) {
-        (self.on_annotations)(&node.annotations);
+        (self.on_node)(node, node.name == self.own.name);
         let shares_address =
             self.address.get().is_some_and(|address| self.own.shares_address(node, *address));
         if shares_address && !self.has_address_conflict.swap(true, Ordering::Relaxed) {
