@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use nix::sys::signal::{SIGCONT, SIGSTOP};
 use overlay_api::containers::List;
 use overlay_api::containers::file::Writer;
 use serde_json::json;
@@ -81,6 +82,10 @@ sender.sendto(b'x', target[4])";
 
 impl<'f> Fixture<'f> {
     fn new(fabric: &'f Fabric, backend: &str) -> Result<Self> {
+        Self::with_flags(fabric, backend, &[])
+    }
+
+    fn with_flags(fabric: &'f Fabric, backend: &str, flags: &[&str]) -> Result<Self> {
         fabric.add_ipv6()?;
         let overlay = Overlay::new(fabric, &DUAL_STACK.replace(VXLAN, backend))?;
         let mut fixture =
@@ -98,9 +103,10 @@ impl<'f> Fixture<'f> {
                 fixture.overlay.file(&format!("saved-{host}.env")).display()
             );
             let list = format!("-containers-file={}", file.display());
-            let node = fixture
-                .overlay
-                .node(host, &["-dns", "-datapath=rust", "-healthz-port=8081", &list, &saved])?;
+            let node = fixture.overlay.node(
+                host,
+                &[&["-dns", "-datapath=rust", "-healthz-port=8081", &list, &saved], flags].concat(),
+            )?;
             fixture.containers[host].push(node.container("first")?);
             fixture.nodes.push(node);
             (0..2 - host).try_for_each(|_| fixture.add_container(host))?;
@@ -352,6 +358,9 @@ fn first_packets_of_a_new_client_arrive_only_if_it_is_allowed() -> Result<()> {
         let forged = to.enter(|| UdpSocket::bind("0.0.0.0:7000"))??;
         send_spoofed(&old_blog.ns, shop.address.into(), &fixture.db().address.to_string())?;
         let denied = send(blog)?;
+        // A flood of denied packets must not keep those of another client out of the queue.
+        let flood = old_blog.ns.enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        (0..3000).try_for_each(|_| flood.send_to(b"x", (fixture.db().address, 9)).map(drop))?;
         let allowed = send(shop)?;
         let _replaced: Vec<_> = fixture.containers[host].drain(1 - host..3 - host).collect();
         fixture.write_list(host, (host == A).then_some("shop"))?;
@@ -364,7 +373,7 @@ fn first_packets_of_a_new_client_arrive_only_if_it_is_allowed() -> Result<()> {
 }
 
 #[test]
-fn flush_spares_owned_tables_or_ends_the_flows_that_got_in() -> Result<()> {
+fn flush_spares_the_tables_on_kernels_with_table_owners() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut fixture = Fixture::new(&fabric, VXLAN)?;
     fixture.write_list(A, Some("shop"))?;
@@ -388,7 +397,30 @@ fn flush_spares_owned_tables_or_ends_the_flows_that_got_in() -> Result<()> {
     let flushed = Instant::now();
     host.nft("flush ruleset")?;
     fixture.check_only_shop_reaches_db()?;
-    flow.check_blocked_after(if version[..] >= [6, 9][..] { flushed } else { Instant::now() })
+    flow.check_blocked_after(if version[..] >= [6, 9][..] { flushed } else { Instant::now() })?;
+    fixture.wait_cli_prints("reach blog-web-1 db.shop:1", 1, "weft.allow")?;
+    fixture.nodes[A].stop()?;
+    Namespace::new("saved")?.load_saved_rules(host.run("nft", &format!("list table {TABLE}"))?.ok()?)
+}
+
+#[test]
+fn repair_after_a_flush_ends_the_flows_that_got_in() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::with_flags(&fabric, VXLAN, &["-isolation-table-owner=false"])?;
+    fixture.write_list(A, Some("shop"))?;
+    fixture.check_only_shop_reaches_db()?;
+    let flow = [StampedFlow::start(path(fixture.clients(A)[1], fixture.db()))?];
+    // The fast path keeps caching flows for two seconds without overlayd.
+    let daemon = fixture.nodes[A].process()?;
+    daemon.signal(SIGSTOP)?;
+    fabric.hosts[A].ns.nft("flush ruleset")?;
+    wait_for_arrivals(&flow)?;
+    daemon.signal(SIGCONT)?;
+    wait_for("the repair", TIMEOUT, || {
+        ensure!(daemon.log_tail().contains("isolation rules were removed or changed"));
+        Ok(())
+    })?;
+    flow[0].check_blocked_after(Instant::now())
 }
 
 fn check_misspelt_label_is_reported(fixture: &mut Fixture<'_>) -> Result<()> {

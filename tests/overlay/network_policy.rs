@@ -1017,6 +1017,7 @@ impl<'f> Cluster<'f> {
 
         for (node, host) in self.fabric.hosts.iter().enumerate() {
             self.restart(node, WITHOUT_OWNER)?;
+            self.wait_cli_prints("reach shop/web shop/api:80", Some(1), "shop/ingress")?;
             host.ns.nft("flush ruleset")?;
             self.wait_for_tables(node, 2)?;
         }

@@ -118,7 +118,7 @@ impl Namespace {
     pub fn load_saved_rules(&self, listing: &str) -> Result<()> {
         // On a kernel without `nft_queue`, overlayd uses a target of iptables, which `nft` cannot load.
         let has_queue = self.nft("add table ip q { chain c { queue; }; }; delete table ip q").is_ok();
-        let is_loadable = |line: &&str| has_queue || !line.to_lowercase().contains("queue");
+        let is_loadable = |line: &&str| has_queue || !line.contains("update @queued");
         self.nft(&format!(
             "flush ruleset\n{}\n",
             listing.lines().filter(is_loadable).collect::<Vec<_>>().join("\n")

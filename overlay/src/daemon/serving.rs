@@ -182,6 +182,7 @@ impl Startup<'_> {
                 identity.clone(),
                 context,
                 Arc::clone(&source),
+                self.isolation.clone(),
                 probers.first().map(Arc::as_ref),
             ));
             tasks.spawn(probe::respond(Arc::clone(&prober)).boxed());

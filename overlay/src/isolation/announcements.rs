@@ -64,9 +64,12 @@ fn are_same(one: &[IpAddr], other: &[IpAddr]) -> bool {
 }
 
 impl Announcements {
-    /// Adds an announcement, which supersedes earlier ones for the same addresses.
+    /// Adds an announcement, which supersedes earlier ones for the same pod or addresses.
     pub(super) fn add(&mut self, pod: NewPod, endpoint: Option<u32>) {
-        self.local.retain(|old| !old.pod.addresses.iter().any(|address| pod.addresses.contains(address)));
+        self.local.retain(|Local { pod: old, .. }| {
+            (&old.namespace, &old.name, &old.uid) != (&pod.namespace, &pod.name, &pod.uid)
+                && !old.addresses.iter().any(|address| pod.addresses.contains(address))
+        });
         if self.local.len() >= MAX_LOCAL {
             self.local.remove(0);
         }

@@ -132,14 +132,10 @@ impl Enforcer {
     /// Sets the rules of a new pod. Returns whether it has them, or needs none.
     pub(super) fn admit(&mut self, pod: NewPod) -> bool {
         let (Source::Pods(pods), Some(scope)) = (&self.source, &self.scope) else { return true };
-        match BridgeEndpoints::read(&scope.own, &self.endpoints) {
-            Ok(endpoints) => {
-                self.endpoints = endpoints;
-                pods.announce(pod, &self.endpoints);
-            }
-            // The check reports the error. The old snapshot could show the address's previous owner.
-            Err(_) => pods.announce(pod, &BridgeEndpoints::default()),
-        }
+        let scanned = BridgeEndpoints::read(&scope.own, &self.endpoints).map(|it| self.endpoints = it);
+        pods.announce(pod, scanned.is_ok().then_some(&self.endpoints));
+        // After a failure, the check scans again, and reports the error.
+        self.links_changed = scanned.is_err();
         self.check();
         self.rules.is_some() || self.caveat.is_none()
     }
@@ -268,6 +264,9 @@ impl Enforcer {
             &scope.tunnels,
             queue.as_ref(),
         ))?;
+        if has_written && let Some(queue) = &mut self.queue {
+            queue.record_rule_change();
+        }
         let own_changes = u32::from(has_written) + u32::from(*ports.as_ref().unwrap_or(&false));
         tables.verified = tables.verified.map(|generation| generation.wrapping_add(own_changes));
         let spoofing_problem = scanned.and(ports.map(drop)).err().map(|error| {
@@ -338,7 +337,7 @@ impl Enforcer {
                 let rules = Rules { kind: Kind::Pods, denies_unknown: true, ..rules };
                 let scanned = scan(&mut self.endpoints, false);
                 let Some(mut cluster) = cluster else { return (rules, scanned) };
-                let rules = pods.compile(&mut cluster, &self.endpoints, rules);
+                let rules = pods.compile(&mut cluster, scanned.is_ok().then_some(&self.endpoints), rules);
                 drop(cluster);
                 let holders =
                     |rules: &Rules| rules.local().map(|it| (it, rules.holders[&it])).collect::<Vec<_>>();

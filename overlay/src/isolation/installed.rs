@@ -1,6 +1,8 @@
 //! The two isolation tables in the kernel, and their protection against `nft flush ruleset`.
 
-use std::io;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use overlay_types::Vni;
 use tracing::info;
@@ -10,11 +12,13 @@ use crate::host::kernel::nftables::table::supports_ownership;
 use crate::host::kernel::nftables::{BRIDGE, INET, ISOLATION};
 use crate::host::system::file_watch::FileWatch;
 
-/// The files from which distributions load the firewall.
-const RULESET_FILES: [&str; 4] = [
+/// The files and directories from which distributions load the firewall.
+const RULESET_PATHS: [&str; 6] = [
     "/etc/nftables.conf",
     "/etc/sysconfig/nftables.conf",
     "/etc/nftables.nft",
+    "/etc/nftables",
+    "/etc/nftables.d",
     "/var/lib/nftables/rules-save",
 ];
 
@@ -62,27 +66,35 @@ pub(super) struct Ownership {
     /// Whether the kernel supports ownership, once it has been asked.
     is_supported: Option<bool>,
     /// The ruleset files, each with whether it contains the tables.
-    files: [(FileWatch, bool); 4],
+    files: BTreeMap<PathBuf, (FileWatch, bool)>,
 }
 
 impl Ownership {
     pub(super) fn new(is_enabled: bool) -> Self {
-        let files = RULESET_FILES.map(|path| (FileWatch::new(path.as_ref()), false));
-        Self { is_enabled, is_supported: None, files }
+        Self { is_enabled, is_supported: None, files: BTreeMap::new() }
     }
 
     pub(super) fn is_wanted(&mut self) -> bool {
         self.is_enabled
             && *self.is_supported.get_or_insert_with(supports_ownership)
-            && !self.are_tables_saved()
+            && !self.are_tables_saved(&RULESET_PATHS.map(Path::new))
     }
 
-    fn are_tables_saved(&mut self) -> bool {
-        for (file, has_tables) in &mut self.files {
+    fn are_tables_saved(&mut self, places: &[&Path]) -> bool {
+        let files_at = |place: &&Path| match fs::read_dir(place) {
+            Ok(entries) => entries.flatten().map(|entry| entry.path()).collect(),
+            Err(_) => vec![place.to_path_buf()],
+        };
+        let paths: Vec<PathBuf> = places.iter().flat_map(files_at).filter(|path| path.is_file()).collect();
+        self.files.retain(|path, _| paths.contains(path));
+        for path in paths {
+            let (file, has_tables) =
+                self.files.entry(path).or_insert_with_key(|path| (FileWatch::new(path), false));
             if !file.has_changed() {
                 continue;
             }
-            *has_tables = std::fs::read_to_string(&file.path).is_ok_and(|text| text.contains(ISOLATION));
+            *has_tables =
+                fs::read(&file.path).is_ok_and(|text| String::from_utf8_lossy(&text).contains(ISOLATION));
             if *has_tables {
                 info!(
                     "a firewall reload interrupts network isolation, because {} contains the tables \
@@ -91,6 +103,27 @@ impl Ownership {
                 );
             }
         }
-        self.files.iter().any(|(_, has_tables)| *has_tables)
+        self.files.values().any(|(_, has_tables)| *has_tables)
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn saved_tables_are_noticed_in_a_file_or_a_directory() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("rules");
+        for place in [directory.path(), &file] {
+            let mut ownership = Ownership::new(true);
+            for (table, is_saved) in [("filter", false), ("overlayd-separation-1", true)] {
+                fs::write(&file, format!("table inet {table} {{}}")).unwrap();
+                assert_eq!(ownership.are_tables_saved(&[place]), is_saved);
+            }
+            fs::remove_file(&file).unwrap();
+            assert!(!ownership.are_tables_saved(&[place]));
+        }
     }
 }

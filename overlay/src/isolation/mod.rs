@@ -81,6 +81,8 @@ const POD_TIMEOUT: Duration = Duration::from_secs(3);
 const TICK: Duration = Duration::from_millis(inventory::GRACE_PERIOD_MS / 4);
 /// The minimum interval between two reads of the packet queue.
 const QUEUE_INTERVAL: Duration = Duration::from_millis(10);
+/// The time within which a new container is normally identified, even on a busy host.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before a retry when the conntrack table could not be read.
 const SEARCH_RETRY: Duration = Duration::from_secs(5);
 
@@ -104,8 +106,8 @@ struct Shared {
     wake: Notify,
     /// Triggers a search for the conntrack entries of released addresses.
     sweep: Notify,
-    /// Signals that packets wait in the queue.
-    packets_wait: Notify,
+    /// Whether packets wait in the queue.
+    packets_wait: watch::Sender<bool>,
     /// The status as of the last check.
     summary: watch::Sender<Option<IsolationStatus>>,
 }
@@ -144,7 +146,7 @@ impl Isolation {
             watcher,
             wake: Notify::new(),
             sweep: Notify::new(),
-            packets_wait: Notify::new(),
+            packets_wait: watch::Sender::new(false),
             summary,
         }));
         if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
@@ -241,6 +243,13 @@ impl Isolation {
         self.0.enforcer.lock().await.datapath = Some(datapath);
     }
 
+    /// Waits until no packet of a new container is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before
+    /// deleting a base chain, because the kernel then drops all queued packets.
+    pub(crate) async fn drain_queue(&self) {
+        let mut packets_wait = self.0.packets_wait.subscribe();
+        drop(timeout(DRAIN_TIMEOUT, packets_wait.wait_for(|packets_wait| !packets_wait)).await);
+    }
+
     pub(crate) async fn answer(&self, query: ReachQuery) -> Reply {
         self.with_enforcer(|enforcer| enforcer.answer(query)).await
     }
@@ -265,9 +274,9 @@ impl Isolation {
         let working = spawn_blocking(move || {
             let outcome = work(&mut enforcer);
             enforcer.review_queue();
-            if enforcer.queue.as_ref().is_some_and(|queue| !queue.pending.is_empty()) {
-                shared.packets_wait.notify_one();
-            }
+            shared
+                .packets_wait
+                .send_replace(enforcer.queue.as_ref().is_some_and(|it| !it.pending.is_empty()));
             shared.summary.send_replace(enforcer.summary());
             if enforcer.stale_flows.is_search_due() {
                 shared.sweep.notify_one();
@@ -291,7 +300,7 @@ impl Isolation {
         let mut awaits_list = false;
         loop {
             let is_due = async {
-                self.0.packets_wait.notified().await;
+                drop(self.0.packets_wait.subscribe().wait_for(|packets_wait| *packets_wait).await);
                 sleep(if awaits_list { Duration::ZERO } else { TICK }).await;
             };
             tokio::select! {

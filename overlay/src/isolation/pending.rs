@@ -16,7 +16,9 @@ use crate::host::kernel::packet_queue::{QueuedPacket, Verdict};
 
 /// How long a packet waits at most.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The maximum number of waiting packets.
+/// How long after a change of the rules a packet can arrive that the previous rules have denied.
+const MAX_ARRIVAL_DELAY: Duration = Duration::from_secs(1);
+/// The maximum number of waiting packets. Half of the places are reserved for unidentified clients.
 const MAX_PACKETS: usize = 1024;
 /// The maximum number of waiting packets from one client, so that it cannot crowd out the others.
 const MAX_PACKETS_PER_CLIENT: usize = 128;
@@ -28,6 +30,17 @@ pub(super) struct Knowledge<'a> {
     pub networks: &'a [Subnet],
     pub endpoints: &'a BridgeEndpoints,
     pub stale_flows: &'a StaleFlows,
+}
+
+impl Knowledge<'_> {
+    /// Returns whether a container can have the address. The first two of each subnet belong to its host.
+    fn is_assignable(&self, address: IpAddr) -> bool {
+        self.networks.iter().zip(&self.rules.own).filter(|(network, _)| network.contains(address)).any(
+            |(_, own)| {
+                Subnet::containing(address, own.len()).is_some_and(|subnet| address > subnet.first_host())
+            },
+        )
+    }
 }
 
 #[derive(Debug)]
@@ -71,7 +84,7 @@ impl Packet {
     }
 
     /// Returns the verdict, or `None` if the packet has to wait.
-    fn decide(&mut self, known: &Knowledge<'_>) -> Option<Verdict> {
+    fn decide(&mut self, known: &Knowledge<'_>, are_rules_new: bool) -> Option<Verdict> {
         let ends = [self.client, self.server];
         let mut is_identified = true;
         for (address, first_owner) in ends.into_iter().zip(&mut self.owners) {
@@ -81,9 +94,13 @@ impl Packet {
                 return Some(Verdict::Drop);
             }
             *first_owner = owner;
-            is_identified &= owner.is_some() || !known.networks.iter().any(|it| it.contains(address));
+            is_identified &= owner.is_some() || !known.is_assignable(address);
         }
         if self.denying_side(known.rules).is_none() {
+            // The kernel has denied the packet with these same rules, so repeating it would cause a loop.
+            if self.deadline.is_none() && !are_rules_new {
+                return Some(Verdict::Drop);
+            }
             // The clean-up after an address's previous owner would delete the new flow's conntrack entry too.
             let is_tcp = self.port.is_some_and(|port| port.protocol == Protocol::Tcp);
             if !is_tcp && ends.into_iter().any(|address| known.stale_flows.awaits_search(address)) {
@@ -110,6 +127,7 @@ impl Packet {
 #[derive(Debug, Default)]
 pub(super) struct PendingPackets {
     waiting: Vec<Packet>,
+    pub rules_changed_at: Option<Instant>,
     /// The numbers of dropped packets that the ingress rules and the egress rules have denied.
     pub dropped: [u64; 2],
 }
@@ -140,9 +158,12 @@ impl PendingPackets {
                 None => verdicts.push((queued.id, Verdict::Drop)),
             }
         }
+        let are_rules_new = self.rules_changed_at.is_some_and(|at| now < at + MAX_ARRIVAL_DELAY);
         for mut packet in packets {
             let verdict = match known {
-                Some(known) if packet.deadline.is_none_or(|deadline| now < deadline) => packet.decide(known),
+                Some(known) if packet.deadline.is_none_or(|deadline| now < deadline) => {
+                    packet.decide(known, are_rules_new)
+                }
                 _ => Some(Verdict::Drop),
             };
             if verdict.is_none() && (packet.deadline.is_some() || self.has_room_for(&packet)) {
@@ -163,7 +184,8 @@ impl PendingPackets {
     fn has_room_for(&self, new: &Packet) -> bool {
         // A local client is recognized by its port, because it can choose any unassigned address.
         let sender = |packet: &Packet| packet.bridge_port.ok_or(packet.client);
-        self.waiting.len() < MAX_PACKETS
+        let capacity = if new.owners[0].is_some() { MAX_PACKETS / 2 } else { MAX_PACKETS };
+        self.waiting.len() < capacity
             && self.waiting.iter().filter(|it| sender(it) == sender(new)).count() < MAX_PACKETS_PER_CLIENT
     }
 }
@@ -237,13 +259,24 @@ mod tests {
     #[test]
     fn only_packets_of_unidentified_containers_wait() {
         let mut host = Host::new();
+        assert_eq!(host.send([10, 0, 2, 0], None), [Verdict::Drop]);
         assert_eq!(host.send([192, 0, 2, 1], None), [Verdict::Drop]);
         assert_eq!(host.send(REMOTE, None), []);
         assert_eq!(host.identify(REMOTE, 2, false), [Verdict::Repeat]);
         assert_eq!(host.send(REMOTE, None), [Verdict::Drop]);
         host.rules.unlisted.insert(REMOTE.into());
         assert_eq!(host.send(REMOTE, None), []);
-        assert_eq!(host.pending.dropped, [2, 0]);
+        assert_eq!(host.pending.dropped, [3, 0]);
+    }
+
+    #[test]
+    fn allowed_packet_is_repeated_only_if_older_rules_may_have_denied_it() {
+        let mut host = Host::new();
+        host.identify(REMOTE, 2, true);
+        host.pending.rules_changed_at = Some(host.now);
+        assert_eq!(host.send(REMOTE, None), [Verdict::Repeat]);
+        host.now += MAX_ARRIVAL_DELAY;
+        assert_eq!(host.send(REMOTE, None), [Verdict::Drop]);
     }
 
     #[test]
@@ -271,7 +304,7 @@ mod tests {
             host.send([10, 0, 1, last], Some(PORT));
         }
         assert_eq!(host.pending.waiting.len(), MAX_PACKETS_PER_CLIENT);
-        for last in (0..=250).cycle().take(MAX_PACKETS) {
+        for last in (2..=250).cycle().take(MAX_PACKETS) {
             host.send([10, 0, 2, last], None);
         }
         host.now += MAX_WAIT;

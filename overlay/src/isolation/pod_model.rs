@@ -84,7 +84,9 @@ impl World {
                     uid: pod.uid.to_string(),
                     addresses: vec![address],
                 };
-                self.nodes[usize::from(pod.node)].announcements.add(new, Some(serial));
+                // The end of a sandbox that is not on a bridge cannot be observed.
+                let endpoint = (PODS[name].1 == "static" || rng.random_bool(0.8)).then_some(serial);
+                self.nodes[usize::from(pod.node)].announcements.add(new, endpoint);
             }
             _ if pod.statuses.len() > 1 => drop(pod.statuses.pop_front()),
             _ => {}

@@ -30,10 +30,13 @@ impl Pods {
     }
 
     /// Records a new pod. This is needed even without policies, because the first one may come at any time.
-    pub(super) fn announce(&self, pod: NewPod, endpoints: &BridgeEndpoints) {
+    /// `endpoints` is `None` if they could not be read.
+    pub(super) fn announce(&self, pod: NewPod, endpoints: Option<&BridgeEndpoints>) {
         let announcements = &mut self.watcher.cluster.blocking_lock().announcements;
-        let endpoint = pod.addresses.iter().find_map(|address| endpoints.holder(*address));
-        announcements.retain_attached(|address| endpoints.holder(address));
+        let endpoint = pod.addresses.iter().find_map(|address| endpoints?.holder(*address));
+        if let Some(endpoints) = endpoints {
+            announcements.retain_attached(|address| endpoints.holder(address));
+        }
         announcements.add(pod, endpoint);
         // Without an endpoint, the next process could not tell whether the pod still has its addresses.
         let verifiable: Vec<&Local> = announcements.local.iter().filter(|it| it.endpoint.is_some()).collect();
@@ -42,8 +45,15 @@ impl Pods {
     }
 
     /// Adds the policies to `rules`, and publishes the announcements that other nodes need.
-    pub(super) fn compile(&self, cluster: &mut Cluster, endpoints: &BridgeEndpoints, rules: Rules) -> Rules {
-        cluster.announcements.retain_attached(|address| endpoints.holder(address));
+    pub(super) fn compile(
+        &self,
+        cluster: &mut Cluster,
+        endpoints: Option<&BridgeEndpoints>,
+        rules: Rules,
+    ) -> Rules {
+        if let Some(endpoints) = endpoints {
+            cluster.announcements.retain_attached(|address| endpoints.holder(address));
+        }
         self.watcher.annotation.set_outbox(cluster.outbox());
         cluster.compile(rules)
     }

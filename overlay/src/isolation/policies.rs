@@ -75,8 +75,8 @@ impl Cluster {
         rules.holders =
             all.values().flatten().map(|(address, pod)| (*address, id(&pod.runtime_uid()))).collect();
         // The API server may report a pod late or never, for example a static pod while it is unreachable.
-        for Local { pod, .. } in self.announcements.local.iter().filter(|local| !self.may_select(&local.pod))
-        {
+        let attached = self.announcements.local.iter().filter(|local| local.endpoint.is_some());
+        for Local { pod, .. } in attached.filter(|local| !self.may_select(&local.pod)) {
             for address in &pod.addresses {
                 rules.holders.entry(*address).or_insert_with(|| id(&pod.uid));
             }

@@ -11,7 +11,7 @@ use tracing::{debug, warn};
 
 use super::pending::{Knowledge, PendingPackets};
 use crate::host::kernel::nftables::INET;
-use crate::host::kernel::nftables::expression::Expression;
+use crate::host::kernel::nftables::expression::{Expression, Rate};
 use crate::host::kernel::nftables::table::try_rule;
 use crate::host::kernel::packet_queue::QueueSocket;
 
@@ -53,12 +53,17 @@ impl Queue {
     fn bind(&self, vni: Vni) -> io::Result<(u16, Expression<'static>)> {
         let number = FIRST_NUMBER + u16::try_from(vni.get() % NUMBERS).unwrap_or(0);
         let supported = |action: Expression<'static>| {
-            try_rule(INET, vec![Expression::Limit(1), action.clone()]).map(|()| action)
+            try_rule(INET, vec![Expression::Limit(Rate { per_second: 1, burst: 1 }), action.clone()])
+                .map(|()| action)
         };
         let action =
             supported(Expression::Queue(number)).or_else(|_| supported(Expression::XtablesQueue(number)))?;
         self.socket.get_ref().bind(number)?;
         Ok((number, action))
+    }
+
+    pub(super) fn record_rule_change(&mut self) {
+        self.pending.rules_changed_at = Some(Instant::now().into_std());
     }
 
     /// Reads the new packets, and releases or drops all packets whose fate is decided.

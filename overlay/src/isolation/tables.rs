@@ -15,10 +15,10 @@ use overlay_types::{Encapsulation, Family, Octets, Subnet};
 use super::intervals;
 use super::rules::{Kind, Peers, Policy, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
-    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, NotIn, Outside, Reset,
-    Return, SourceNat,
+    self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy, NotIn,
+    Outside, Reset, Return, SourceNat,
 };
-use crate::host::kernel::nftables::expression::Field;
+use crate::host::kernel::nftables::expression::{Field, Rate};
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
 
@@ -32,10 +32,10 @@ const INPUT_PRIORITY: i32 = 120;
 const NAT_PRIORITY: i32 = 90;
 
 /// The maximum rate at which denied packets are queued. It bounds the work that a flood causes in overlayd.
-const QUEUED_PACKETS_PER_S: u32 = 1000;
+const QUEUE_RATE: Rate = Rate { per_second: 1000, burst: 1000 };
+/// The share of one client, so that a denied client that keeps sending does not use up [`QUEUE_RATE`].
+const QUEUE_RATE_PER_CLIENT: Rate = Rate { per_second: 32, burst: 128 };
 
-/// The `new` bit of `ct state`.
-const IS_NEW: u32 = 8;
 /// The `related` bit of `ct state`.
 const IS_RELATED: u32 = 4;
 /// The `IPS_EXPECTED` bit of `ct status`.
@@ -283,22 +283,27 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
     layout.chain(&format!("closed_{side}")).rule([Jump(exempt)]).rule([Goto(&drop)]);
 }
 
-/// Adds the chain that drops denied packets. It queues those that open a connection from the overlay, because
+/// Adds the chain that drops denied packets. It queues those of clients in the overlay, because
 /// they may turn out to be allowed once a new container is identified.
 fn add_drops(layout: &mut Layout, networks: &[Subnet], side: Side, queue: Option<&Expression<'_>>) {
-    let chain = layout.chain(&format!("drop_{side}"));
+    let chain = format!("drop_{side}");
     if let Some(queue) = queue {
         for network in networks {
-            chain.rule([
+            let client = Field::Source(network.family());
+            let meter = named("queued", network.family());
+            layout.meter(&meter, client);
+            layout.chain(&chain).rule([
                 is_family(network.family()),
-                is_in(Field::Source(network.family()), *network),
-                has(Field::State, IS_NEW),
-                Limit(QUEUED_PACKETS_PER_S),
+                is_in(client, *network),
+                // A first packet need not be `new`: it can match a flow of its address's previous owner.
+                Is(Field::Direction, vec![0]),
+                LimitBy(client, &meter, QUEUE_RATE_PER_CLIENT),
+                Limit(QUEUE_RATE),
                 queue.clone(),
             ]);
         }
     }
-    chain.rule([Count(0), Drop]).comment(&side.to_string());
+    layout.chain(&chain).rule([Count(0), Drop]).comment(&side.to_string());
 }
 
 /// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A

@@ -105,8 +105,15 @@ impl Prober {
                 self.wait_for_the_peers(peers).await;
             }
         };
-        let probes =
-            async { tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0 };
+        let probes = async {
+            let lost =
+                tokio::join!(self.send_probes(peers, endpoint.as_deref(), MAX_CONTAINERS), peer_wait).0;
+            // The end of the trace deletes its chains. After lost probes, there is no time to wait.
+            if !were_lost {
+                self.isolation.drain_queue().await;
+            }
+            lost
+        };
         let (lost, events) = self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)).await;
         let host = ProbingHost {
             network: self.me.network,

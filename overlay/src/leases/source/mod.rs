@@ -43,8 +43,8 @@ pub(crate) fn open(config: &Config) -> Result<Box<dyn LeaseSource>, SourceError>
     })
 }
 
-/// Called with each Node that Kubernetes lists or changes, and with whether it is this host's. The store has
-/// no Nodes.
+/// Called with each Node that Kubernetes lists or changes, and with whether it is this host's. A deleted
+/// Node has only its name. The store has no Nodes.
 pub(crate) type OnNode = Box<dyn Fn(&overlay_kube::Node, bool) + Send + Sync>;
 /// The leases of a network, and its config.
 pub(crate) type Connected = (Box<dyn Leases>, NetworkConfig);

@@ -60,6 +60,22 @@ enum Location {
     Fib,
 }
 
+/// The parameters of a token bucket, in packets.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Rate {
+    pub per_second: u64,
+    pub burst: u32,
+}
+
+impl Rate {
+    /// Encodes a `limit` expression as an attribute of the type `kind`.
+    fn encode(self, kind: u16) -> Vec<u8> {
+        let [packets, seconds] = [self.per_second, 1].map(u64::to_be_bytes);
+        let settings = [attribute(1, &packets), attribute(2, &seconds), number(3, self.burst)];
+        nested(kind, &[text(1, "limit"), nested(2, &settings)])
+    }
+}
+
 /// One match or action of a rule.
 #[derive(Debug, Clone)]
 pub(crate) enum Expression<'a> {
@@ -81,8 +97,10 @@ pub(crate) enum Expression<'a> {
     GotoBy(Field, &'a str),
     /// A packet counter with this initial value.
     Count(u64),
-    /// Matches up to this many packets per second, which may all arrive at once.
-    Limit(u32),
+    /// Matches packets up to this rate.
+    Limit(Rate),
+    /// Matches packets up to this rate for each value of the field. The named meter holds the buckets.
+    LimitBy(Field, &'a str, Rate),
     /// Passes the packet to this [queue](crate::host::kernel::packet_queue).
     Queue(u16),
     /// Does the same with the `NFQUEUE` target of iptables, for kernels without `nft_queue`.
@@ -204,9 +222,18 @@ impl Expression<'_> {
                 [load(&[*field]), expression("lookup", &[text(1, map), number(2, REGISTER), number(3, 0)])]
                     .concat()
             }
-            Self::Limit(packets) => {
-                let rate = attribute(1, &u64::from(*packets).to_be_bytes());
-                expression("limit", &[rate, attribute(2, &1_u64.to_be_bytes()), number(3, *packets)])
+            Self::Limit(rate) => rate.encode(1),
+            Self::LimitBy(field, meter, rate) => {
+                // Operation 1 is `NFT_DYNSET_OP_UPDATE`. An idle bucket expires when it would be full again.
+                let timeout_ms = (u64::from(rate.burst) * 1000).div_ceil(rate.per_second).to_be_bytes();
+                let update = [
+                    text(1, meter),
+                    number(3, 1),
+                    number(4, REGISTER),
+                    attribute(6, &timeout_ms),
+                    rate.encode(7),
+                ];
+                [load(&[*field]), expression("dynset", &update)].concat()
             }
             Self::Queue(queue) => expression("queue", &[attribute(1, &queue.to_be_bytes())]),
             Self::XtablesQueue(queue) => {

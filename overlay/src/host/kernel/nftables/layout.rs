@@ -86,6 +86,11 @@ impl Layout {
         });
     }
 
+    pub(crate) fn meter(&mut self, name: &str, key: Field) {
+        self.sets
+            .insert(name.to_owned(), Set { key: vec![key], kind: SetKind::Meter, elements: Elements::new() });
+    }
+
     /// Adds a verdict map. `chains` pairs each key with its target chain.
     pub(crate) fn map(&mut self, name: &str, key: Field, chains: Vec<(Vec<u8>, String)>) {
         let elements = chains.into_iter().map(|(key, chain)| (key, Some(chain))).collect();
@@ -222,7 +227,7 @@ impl ManagedTable {
             layout.chains.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, &rule.1)));
         let mut is_equal = self.table.is_active()? == Some(true)
             && listed.iter().map(|rule| (&rule.chain, &rule.comment)).eq(wanted);
-        for (name, set) in &layout.sets {
+        for (name, set) in layout.sets.iter().filter(|(_, set)| set.kind != SetKind::Meter) {
             is_equal = is_equal && self.table.chains_in(name)? == set.elements;
         }
         Ok(is_equal)
@@ -238,6 +243,17 @@ impl ManagedTable {
     pub(crate) fn remove(&mut self) -> io::Result<()> {
         self.written = None;
         self.table.remove()
+    }
+}
+
+impl Drop for ManagedTable {
+    /// Replaces an owned table with an ordinary one, because `nft` before 1.1 cannot load its own listing of an
+    /// orphaned table. If that fails, the orphan remains in force.
+    fn drop(&mut self) {
+        if let Some(layout) = self.written.take().filter(|_| self.is_owned) {
+            self.is_owned = false;
+            self.write(layout).ok();
+        }
     }
 }
 

@@ -44,6 +44,8 @@ pub(crate) enum SetKind {
     Plain,
     WithCounters,
     WithTimeouts,
+    /// A set that rules fill, for [`Expression::LimitBy`].
+    Meter,
     /// A verdict map whose values are chains.
     WithChains,
     /// A set of ranges. Each is stored as its first key, and the key after its last.
@@ -218,6 +220,8 @@ impl NetlinkTable {
                     SetKind::Plain => Vec::new(),
                     SetKind::WithCounters => counter(17, 0),
                     SetKind::WithTimeouts => number(3, 0x10),
+                    // `NFT_SET_TIMEOUT` and `NFT_SET_EVAL`.
+                    SetKind::Meter => number(3, 0x10 | 0x20),
                     // `NFT_SET_INTERVAL`.
                     SetKind::Intervals => number(3, 4),
                     // `NFT_SET_MAP` to `NFT_DATA_VERDICT`.

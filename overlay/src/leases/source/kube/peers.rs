@@ -66,7 +66,9 @@ impl Cluster {
         stats::record_contact();
         let (changes, node, exists) = match event {
             WatchEvent::Put(node) => (table.put(&node), node, true),
-            WatchEvent::Deleted(node) => (table.remove(&node.name), node, false),
+            WatchEvent::Deleted(node) => {
+                (table.remove(&node.name), Node { name: node.name, ..Node::default() }, false)
+            }
             WatchEvent::Bookmark => return,
         };
         self.inspect_node(&node);
