@@ -98,6 +98,7 @@ pub(crate) struct OverlayCommandArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum OverlayCommand {
     Config(crate::network_config::ConfigArgs),
+    Acknowledge(crate::acknowledge::AcknowledgeArgs),
     Datapath(datapath::DatapathArgs),
 }
 
@@ -112,6 +113,9 @@ impl Command {
             Command::Reach(args) => Some(&mut args.store),
             Command::Drain(args) => Some(&mut args.store),
             Command::Overlay(OverlayCommandArgs { command: OverlayCommand::Config(args), .. }) => {
+                Some(&mut args.store)
+            }
+            Command::Overlay(OverlayCommandArgs { command: OverlayCommand::Acknowledge(args), .. }) => {
                 Some(&mut args.store)
             }
             Command::Key(command) => Some(command.store_mut()),

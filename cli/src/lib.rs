@@ -9,6 +9,7 @@
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
 //! | [`cli_common`] | none: it contains the code that the others share |
 
+mod acknowledge;
 mod args;
 mod complete;
 mod demo;
@@ -186,6 +187,9 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::Overlay(OverlayCommandArgs { command, output }) => match command {
             OverlayCommand::Config(args) => {
                 with_runtime(args.store.debug, network_config::run(&args, &mut out))??
+            }
+            OverlayCommand::Acknowledge(args) => {
+                with_runtime(args.store.debug, acknowledge::run(&args, &mut out))??
             }
             OverlayCommand::Datapath(args) => datapath::run(&args, output.into(), &mut out)?,
         },

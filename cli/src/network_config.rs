@@ -13,8 +13,12 @@ use cli_common::{
     network::Network,
     network_config::{Edited, Setting},
     output::{OutputFormat, print_json},
+    protection,
 };
-use overlay_api::keys::Condition;
+use overlay_api::{
+    keys::Condition,
+    protection::{Protection, Protections},
+};
 use serde_json::json;
 use store_client::Printable;
 
@@ -96,6 +100,14 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
             written => drop(written.with_context(|| format!("cannot write {key}"))?),
         }
     }
+    if !args.dry_run {
+        let ended = &named_protections(args, &settings) - &Protection::in_text(&edited.text);
+        let acknowledged =
+            network.with_timeout(protection::acknowledge(&network.store, &network.prefix, &ended)).await;
+        let unfinished =
+            "the config is written, but hosts will report protection-ended until you run this command again";
+        acknowledged.context(unfinished)?.context(unfinished)?;
+    }
     let Edited { changes, to_open, restarts_containers, .. } = &edited;
     if is_json {
         let config = cli_common::network_config::redacted(&edited.text)?;
@@ -119,4 +131,11 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         writeln!(out, "  restart overlayd{then}")?;
     }
     Ok(Exit::Success)
+}
+
+/// Returns the protections that the command line names.
+fn named_protections(args: &ConfigArgs, settings: &[Setting]) -> Protections {
+    let names_isolation = settings.iter().any(|Setting(key, _)| key.eq_ignore_ascii_case("Isolate"));
+    let encryption = args.end_encryption.then_some(Protection::Encryption);
+    encryption.into_iter().chain(names_isolation.then_some(Protection::Isolation)).collect()
 }

@@ -61,8 +61,15 @@ groups:
         annotations:
           summary: DNS for containers is failing at {{ $labels.instance }} ({{ $labels.code }}).
           description: Run `cli health`, which suggests a fix.
+      - alert: WeftProtectionEnded
+        expr: overlayd_problems{code="protection-ended"} > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Encryption or network isolation has ended at {{ $labels.instance }}, and nobody requested that.
+          description: Run `cli health`, which shows how to restore the protection or acknowledge its end.
       - alert: WeftProblem
-        expr: overlayd_problems{severity="error", code!~"names-.*"} > 0
+        expr: overlayd_problems{severity="error", code!~"names-.*|protection-ended"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -237,6 +237,8 @@ fn the_network_changes_while_the_application_runs() -> Result<()> {
         );
         Ok(())
     })?;
+    let health = app.run("cli health")?;
+    ensure!(!health.ok()?.contains("protection-ended"), "{health}");
     survives(app, "another data path", |app| {
         app.run("cli cluster up --datapath kernel --yes")?.ok().map(drop)
     })?;

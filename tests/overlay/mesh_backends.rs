@@ -273,7 +273,8 @@ fn a_running_network_changes_its_backend_on_the_same_port() -> Result<()> {
     change("Backend.Type=udp", true)?;
     change("Backend.Type=wireguard", false)?;
     change("Backend.Type=vxlan", true)?;
-    pair.wait_health_contains("no longer encrypted")?;
+    let health = pair.health(&[])?;
+    ensure!(!health.stdout.contains("no longer encrypted"), "{health}");
     for args in [["overlay", "config", "-o", "json"], ["overlay", "-o", "json", "config"]] {
         let out = pair.cli(&args)?;
         let backend = serde_json::from_str::<Value>(out.ok()?)?["Backend"].take();

@@ -62,15 +62,22 @@ impl<'f> Prometheus<'f> {
         serde_json::from_str(output.ok()?).with_context(|| output.to_string())
     }
 
+    fn firing(&self, alert: &str) -> Result<Vec<Value>> {
+        self.query(&format!("ALERTS{{alertname='{alert}', alertstate='firing'}}"))
+    }
+
+    fn wait_until_inactive(&self, alert: &str) -> Result<()> {
+        wait_for(&format!("{alert} to be inactive"), TIMEOUT, || {
+            ensure!(self.firing(alert)?.is_empty());
+            Ok(())
+        })
+    }
+
     /// Checks that `alert` is inactive before `fault` runs, and fires afterwards.
     fn fires(&mut self, alert: &'static str, fault: impl FnOnce() -> Result<()>) -> Result<()> {
-        let firing = || self.query(&format!("ALERTS{{alertname='{alert}', alertstate='firing'}}"));
-        wait_for(&format!("{alert} to be inactive"), TIMEOUT, || {
-            ensure!(firing()?.is_empty());
-            Ok(())
-        })?;
+        self.wait_until_inactive(alert)?;
         fault()?;
-        wait_for(alert, TIMEOUT, || firing()?.pop().context("it is not firing"))?;
+        wait_for(alert, TIMEOUT, || self.firing(alert)?.pop().context("it is not firing"))?;
         self.fired.insert(alert);
         Ok(())
     }
@@ -138,6 +145,16 @@ fn each_alert_fires_only_for_its_fault_and_each_panel_has_data() -> Result<()> {
     prometheus.fires("WeftProblem", || cli(&["overlay", "config", "Backend.Port=4789"]))?;
     // The alert must resolve without a restart.
     cli(&["kv", "put", CONFIG_KEY, CONFIG])?;
+    prometheus.fires("WeftProtectionEnded", || {
+        for config in [&CONFIG.replacen('{', r#"{"Isolate": true, "#, 1), CONFIG] {
+            cli(&["kv", "put", CONFIG_KEY, config])?;
+            nodes[0].stop()?;
+            nodes[0].start()?;
+        }
+        Ok(())
+    })?;
+    cli(&["overlay", "acknowledge", "isolation"])?;
+    prometheus.wait_until_inactive("WeftProtectionEnded")?;
     prometheus.fires("WeftProblem", || fabric.hosts[1].ns.sysctl("net/ipv4/ip_forward", "0"))?;
     prometheus.fires("WeftNamesFail", || {
         drop(list);

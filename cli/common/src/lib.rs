@@ -7,7 +7,7 @@
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
 //! | [`hosts`] | the inventory of a cluster's hosts |
-//! | [`network`], [`network_config`] | find a network in the store, and edit its config |
+//! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
 //! | [`backup`] | download and rotate backups |
 
 #![forbid(unsafe_code)]
@@ -24,6 +24,7 @@ pub mod member;
 pub mod network;
 pub mod network_config;
 pub mod output;
+pub mod protection;
 pub mod replace;
 pub mod run;
 pub mod runtime;

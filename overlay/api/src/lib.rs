@@ -6,6 +6,7 @@
 //! | [`leases`] | parses and validates subnet leases |
 //! | [`dns`] | the DNS records in the store |
 //! | [`config`] | overlayd's flags, and the network config |
+//! | [`protection`] | the rule that encryption and isolation end only on request |
 //! | [`containers`] | the list of a host's containers, and the parser that builds it from Docker API responses |
 //! | [`host_networks`] | the host's own networks, which the overlay must not shadow |
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
@@ -22,5 +23,6 @@ pub mod host_networks;
 pub mod http_client;
 pub mod keys;
 pub mod leases;
+pub mod protection;
 pub mod runtimes;
 pub mod wire;

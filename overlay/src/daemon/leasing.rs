@@ -19,7 +19,6 @@ use crate::host::underlay::endpoint::Endpoint;
 use crate::host::watch::HostWatch;
 use crate::leases::source::LeaseMaintainer;
 use crate::leases::{Claim, LeaseSettings};
-use crate::problem::log_warn;
 
 /// The result of inspecting this host, before anything on it is changed.
 pub(super) struct InspectedHost {
@@ -138,9 +137,7 @@ impl Startup<'_> {
         let networks: Vec<_> = self.network.networks().chain(self.previous().network).collect();
         let removed = remove_devices(&self.netlink, backend.vni(), &networks, should_keep).await?;
         if removed.iter().any(|name| is_wireguard(name)) {
-            log_warn(
-                "containers' packets are no longer encrypted: the network config now selects a different backend",
-            );
+            info!("removed the WireGuard device, because the network config now selects a different backend");
         }
         Ok(())
     }

@@ -32,7 +32,7 @@ use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
 use crate::host::{HostError, cni, saved_subnet};
 use crate::isolation::{self, Isolation};
-use crate::leases::source::{self, Connected, LeaseSource, Leases, OnNode, SourceError};
+use crate::leases::source::{self, Connected, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError};
 use crate::netfilter::{TunnelFilter, after_reboot, source_check};
 
 /// How long to wait for the store after a reboot before containers may start without it.
@@ -77,6 +77,7 @@ pub(super) async fn start(
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
     let saved_config = read_config(&config.persistent_file("config.json"));
+    let protection = ProtectionMonitor::load(config, saved_config.as_ref());
     let last_vni = saved_config.as_ref().map(|saved_config| saved_config.backend.vni());
     // Keep the previous run's source check from expiring until the new one is installed.
     let mut startup_tasks = JoinSet::new();
@@ -138,6 +139,7 @@ pub(super) async fn start(
 
     let host = startup.inspect_host(host_watch, endpoint, resumed, *mac).await?;
     let (status, mut claim) = startup.claim_files_and_vni().await?;
+    tasks.spawn(startup.leases.monitor_protection(protection));
     startup.filter.configure(&startup.network, config.kube.is_some()).await;
     let leased = Box::pin(startup.lease(host, mac)).await?;
     claim.advertise_subnet(leased.name.subnet);

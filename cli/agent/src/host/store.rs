@@ -16,6 +16,7 @@ use cli_common::{
     backup::{backup_file, rotation},
     hosts,
     member::{MEMBER_REQUEST_TIMEOUT, first_responder, range, roster_at},
+    protection,
     run::{self, Output},
 };
 use cli_install::cluster::protocol::{
@@ -34,6 +35,7 @@ use overlay_api::{
     config::EtcdApi,
     dns::published,
     keys::{Condition, Keys, search},
+    protection::{Acknowledgements, acknowledged_key},
     wire::{
         lease::{Lease, LeaseName, LeaseValue, TTL_S, lease_key, leases_dir},
         mesh::node_report::{NodeReport, reports_dir},
@@ -112,6 +114,8 @@ pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
         state.network = node_if_found(network.keys.get(files::CONFIG_KEY).await)?.and_then(|node| node.value);
         state.network_before =
             store.range(range(files::ROLLBACK_KEY, false)).await?.kvs.first().map(|found| text(&found.value));
+        let (acknowledged, _) = network.keys.value(&acknowledged_key(&network.prefix)).await?;
+        state.acknowledged = Acknowledgements::parse(&acknowledged.unwrap_or_default());
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
     }
     Ok(state)
@@ -192,15 +196,19 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
     match change {
         StoreChange::Roster { json, revision } => return put_if(&store, hosts::KEY, json, revision).await,
         StoreChange::Network { config } => return put_if(&store, files::CONFIG_KEY, config, 0).await,
-        StoreChange::ReplaceNetwork { from, to } => {
+        StoreChange::ReplaceNetwork { from, to, ends } => {
             let keys = search::find(&store, hosts::NETWORK_PREFIX, EtcdApi::Auto).await?.keys;
             let stored = keys.get(files::CONFIG_KEY).await?.node.unwrap_or_default();
-            if stored.value != Some(from) {
-                return Ok(stored.value == Some(to));
-            }
             if stored.value.as_ref() != Some(&to) {
+                if stored.value != Some(from) {
+                    return Ok(false);
+                }
                 keys.put(files::CONFIG_KEY, to, None, Condition::Unchanged(stored.modified_index)).await?;
             }
+            protection::acknowledge(&store, hosts::NETWORK_PREFIX, &ends).await?;
+        }
+        StoreChange::KeepAcknowledgements { acknowledged } => {
+            protection::update(&store, hosts::NETWORK_PREFIX, |stored| stored.merge(&acknowledged)).await?;
         }
         StoreChange::NetworkBefore { json: Some(json) } => {
             return put_if(&store, files::ROLLBACK_KEY, json, 0).await;

@@ -7,6 +7,7 @@ use weft_common::flags::Parsed;
 use weft_common::url::HostPort;
 
 use super::{FLAGS, UsageError, invalid_value, text};
+use crate::protection::{ACKNOWLEDGED_VARIABLE, Acknowledgements};
 
 /// The flags that apply only with `-kube-subnet-mgr`.
 const KUBE_ONLY_FLAGS: [&str; 5] =
@@ -25,6 +26,8 @@ pub struct KubeOptions {
     /// Whether the Node's condition `NetworkUnavailable` is set to `False`.
     pub sets_condition: bool,
     pub enforces_policies: bool,
+    /// The acknowledgements in the pod template.
+    pub acknowledged: Acknowledgements,
     pub node: NodeName,
 }
 
@@ -79,6 +82,7 @@ pub(super) fn options(
         prefix,
         sets_condition: parsed.bool("set-node-network-unavailable"),
         enforces_policies: parsed.bool("network-policy"),
+        acknowledged: Acknowledgements::parse(&env(ACKNOWLEDGED_VARIABLE).unwrap_or_default()),
         node,
     }))
 }

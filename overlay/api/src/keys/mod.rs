@@ -61,6 +61,15 @@ impl Keys {
         })
     }
 
+    /// Returns the value of a key, if it exists, and the index from which to watch it.
+    pub async fn value(&self, key: &str) -> Result<(Option<String>, u64), ClientError> {
+        match self.get(key).await {
+            Ok(response) => Ok((response.node.and_then(|node| node.value), response.etcd_index)),
+            Err(ClientError::Api { code: 100, index, .. }) => Ok((None, index)),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Performs a recursive quorum read of a directory, sorted by key.
     ///
     /// The v3 API does not return TTLs with the keys, so an expiring key is reported with the full TTL of a

@@ -64,6 +64,7 @@ codes! {
     ConfigInvalid Error "The network config is missing or invalid." => "Write a valid network config. Until then, hosts keep using the last valid one.",
     ConfigUnknownKey Error "The network config contains a key that overlayd ignores, such as a misspelt or misplaced one." => "Correct or remove the key.",
     ConfigDiffers Error "A host is running with a network config that differs from the one in the store." => "Restart overlayd on that host, or revert the change to the network config.",
+    ProtectionEnded Error "A host no longer uses encryption, `Isolate` or NetworkPolicies, and no command has turned that protection off by name." => "Enable the protection again and restart overlayd, or run the `acknowledge` command in the message.",
     BackendDiffers Error "Some hosts use a backend other than the one in the network config." => "Restart overlayd on those hosts.",
     LeaseIgnored Error "Hosts ignore an invalid or conflicting subnet lease, so they cannot reach the containers in that subnet." => "Restart overlayd on the host that holds the lease. If no host uses the lease, delete it.",
     LeaseNotRenewed Error "A subnet lease has not been renewed and is about to expire." => "Check `journalctl -u overlayd` on the host that holds the lease.",

@@ -404,7 +404,7 @@ fn known_problem(is_guess: bool) -> Option<Fault> {
 fn likeliest_cause<T>(oldest_first: impl IntoIterator<Item = (Code, T)>) -> Option<(Code, T)> {
     let dns_codes = [Code::NamesNoList, Code::NamesList, Code::NamesStore, Code::NamesServer];
     // The probes themselves reveal whether a config mismatch matters, and isolation never rejects them.
-    let harmless = [Code::ConfigDiffers, Code::Isolation, Code::LabelUnreadable];
+    let harmless = [Code::ConfigDiffers, Code::ProtectionEnded, Code::Isolation, Code::LabelUnreadable];
     let is_suspect = |(code, _): &(Code, T)| !dns_codes.contains(code) && !harmless.contains(code);
     oldest_first.into_iter().filter(is_suspect).min_by_key(|(code, _)| *code != Code::HostAddress)
 }

@@ -9,6 +9,7 @@ pub(super) mod duplicate;
 mod error;
 pub(crate) mod kube;
 mod network_config;
+mod protection;
 mod store;
 mod store_maintainer;
 
@@ -27,6 +28,7 @@ use tokio::sync::mpsc;
 
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
+pub(crate) use self::protection::ProtectionMonitor;
 pub(crate) use self::store::StoredNetwork;
 use super::lease::{HeldLease, LeaseSettings};
 use super::registry::Update;
@@ -127,6 +129,9 @@ pub(crate) trait Leases: Send + Sync {
         config: &'a Config,
         settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>>;
+
+    /// Runs the `monitor` with this network's config and acknowledgements.
+    fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()>;
 
     /// Sends a listing of all leases, then their changes, and a new listing after missed events. Start it once containers
     /// can start.

@@ -7,6 +7,7 @@ use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::keys::search::{self, FoundNetwork};
 use overlay_api::keys::{Keys, is_gap};
+use overlay_api::protection::Protection;
 use overlay_api::wire::problem::Code;
 use rand::seq::SliceRandom;
 use store_client::ClientError;
@@ -22,10 +23,10 @@ use crate::problem::{Problems, log_only};
 const CONFIG_RETRY: Duration = Duration::from_secs(1);
 /// How long [`compare_config`] waits after an error. The comparison is not urgent, so a recovering store can
 /// serve the lease requests first.
-const COMPARE_RETRY: Duration = Duration::from_secs(10);
+pub(super) const COMPARE_RETRY: Duration = Duration::from_secs(10);
 /// How long [`compare_config`] relies on an idle watch before reading the key again, because the member may
 /// hang.
-const COMPARE_INTERVAL: Duration = Duration::from_secs(300);
+pub(super) const COMPARE_INTERVAL: Duration = Duration::from_secs(300);
 
 pub(crate) fn client(config: &Config) -> Result<Client, SourceError> {
     let mut endpoints = config.endpoints.clone();
@@ -103,15 +104,10 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
     let key = format!("{}/config", registry.prefix());
     let mut differs = Problems::new(Code::ConfigDiffers);
     loop {
-        let (text, index) = match keys.get(&key).await {
-            Ok(response) => (response.node.and_then(|node| node.value), response.etcd_index),
-            // Error 100 is "Key not found".
-            Err(ClientError::Api { code: 100, index, .. }) => (None, index),
+        let Ok((text, index)) = keys.value(&key).await else {
             // The lease watch already reports an unreachable store.
-            Err(_) => {
-                tokio::time::sleep(COMPARE_RETRY).await;
-                continue;
-            }
+            tokio::time::sleep(COMPARE_RETRY).await;
+            continue;
         };
         differs.set(text.and_then(|text| difference(&in_use, &text)).map(str::to_owned));
         let changed = tokio::time::timeout(COMPARE_INTERVAL, keys.watch(&key, index).next()).await;
@@ -129,6 +125,12 @@ fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
             "overlayd runs with the last valid network config: correct the one in the store with `cli overlay config`",
         );
     };
+    if !Protection::in_config(in_use).is_subset(&Protection::in_config(&stored)) {
+        return Some(
+            "overlayd runs with a different network config from the one in the store, which turns off encryption or \
+             isolation: revert the change, or restart overlayd if that is intended",
+        );
+    }
     (NetworkConfig { is_backend_missing: in_use.is_backend_missing, ..stored } != *in_use).then_some(
         "overlayd runs with a different network config from the one in the store: restart overlayd, or revert the change",
     )

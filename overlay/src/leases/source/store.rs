@@ -14,7 +14,7 @@ use tracing::info;
 use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, compare_config, wait_for_config};
 use super::store_maintainer::StoreMaintainer;
-use super::{Acquired, Connected, LeaseSource, Leases, OnNode, SourceError};
+use super::{Acquired, Connected, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
 use crate::leases::lease::LeaseSettings;
@@ -100,6 +100,10 @@ impl Leases for StoredNetwork {
         settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move { Ok(StoreMaintainer::acquire(settings, self.registry.clone()).await?) })
+    }
+
+    fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()> {
+        Box::pin(monitor.follow_store(self.registry.clone(), self.in_use.clone()))
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {

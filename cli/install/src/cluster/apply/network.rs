@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::{last_line, to_line, with_causes};
 use futures_util::future::join_all;
+use overlay_api::protection::{Protection, Protections};
 
 use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
@@ -37,12 +38,13 @@ impl<R: Remote> Cluster<'_, R> {
             before.clone()
         } else {
             let faulty = self.mesh().await?.faulty().take(MAX_FAULTY_PATHS).collect();
-            let before = RollbackPoint { config: change.working.clone(), faulty };
+            let before =
+                RollbackPoint { config: change.working.clone(), faulty, enables: change.enables.clone() };
             self.change_store(StoreChange::NetworkBefore { json: Some(serde_json::to_string(&before)?) })
                 .await?;
             before
         };
-        self.replace_config(&change.stored, &change.wanted).await?;
+        self.replace_config(&change.stored, &change.wanted, change.ends.clone()).await?;
         let needs_restart = |it: &&Target| {
             it.work.restarts_overlayd() || network::in_use(&it.machine) != Some(&change.wanted)
         };
@@ -97,7 +99,8 @@ impl<R: Remote> Cluster<'_, R> {
         before: &RollbackPoint,
         restarted: &[Target],
     ) -> Result<()> {
-        self.replace_config(&change.wanted, &before.config).await?;
+        let ends = &(&change.enables | &before.enables) - &Protection::in_text(&before.config);
+        self.replace_config(&change.wanted, &before.config, ends).await?;
         let mut failures = self.restart_overlayd(&self.targets).await;
         for target in restarted.iter().filter(|_| failures.is_empty()) {
             if let Err(error) = target.apply(self.remote, Operation::Docker(&target.work.docker)).await {
@@ -134,9 +137,9 @@ impl<R: Remote> Cluster<'_, R> {
         vec![format!("cannot determine which open connections isolation would block: {why}")]
     }
 
-    async fn replace_config(&self, from: &str, to: &str) -> Result<()> {
+    async fn replace_config(&self, from: &str, to: &str, ends: Protections) -> Result<()> {
         let is_done = self
-            .change_store(StoreChange::ReplaceNetwork { from: from.to_owned(), to: to.to_owned() })
+            .change_store(StoreChange::ReplaceNetwork { from: from.to_owned(), to: to.to_owned(), ends })
             .await?;
         ensure!(
             is_done,

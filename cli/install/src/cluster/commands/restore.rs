@@ -17,6 +17,7 @@ use cli_common::{
     output::with_causes,
 };
 use futures_util::future::join_all;
+use overlay_api::protection::{Acknowledgements, Protection, Protections};
 use pki::identity::{HostId, Revocation};
 use tempfile::NamedTempFile;
 
@@ -55,6 +56,8 @@ struct Plan<'a> {
     journal: Journal,
     /// Whether the backup is known to be from this cluster.
     is_own_backup: bool,
+    /// Whether the operator has asked for the backup's network config.
+    restores_network: bool,
 }
 
 pub(crate) async fn run<R: Remote>(
@@ -106,7 +109,8 @@ pub(crate) async fn run<R: Remote>(
     let kept_network = journal.network.take().filter(|_| !restores_network);
     journal.network =
         kept_network.map(|running| running.for_backup(backup.network.as_deref(), is_own_backup));
-    let plan = Plan { layout: &layout, file, location, backup, first, journal, is_own_backup };
+    let plan =
+        Plan { layout: &layout, file, location, backup, first, journal, is_own_backup, restores_network };
     if let Some(exit) = session.confirm(&args.consent, &plan.describe(), false)? {
         return Ok(exit);
     }
@@ -330,6 +334,7 @@ impl Plan<'_> {
         cluster.endpoint_override = Some(loopback_url);
         cluster.wait_for_store().await?;
         self.carry_over_network(cluster).await?;
+        self.acknowledge_downgrades(cluster).await?;
         let revocations = self.carry_over(cluster).await?;
         first.write(remote, files::STORE_ENV, 0o640, &final_settings).await?;
         first.apply(remote, Operation::Restart(Service::Store)).await.with_context(|| name.clone())?;
@@ -362,7 +367,7 @@ impl Plan<'_> {
         let network = network.for_backup(restored.as_deref(), self.is_own_backup);
         let config = network.config.clone();
         let change = match restored {
-            Some(from) => StoreChange::ReplaceNetwork { from, to: config },
+            Some(from) => StoreChange::ReplaceNetwork { from, to: config, ends: Protections::new() },
             None => StoreChange::Network { config },
         };
         cluster.change_store(change).await?;
@@ -373,6 +378,24 @@ impl Plan<'_> {
         }
         let stored = cluster.read_store().await?.network;
         ensure!(stored == Some(network.config), "the store did not accept the network config");
+        Ok(())
+    }
+
+    /// Writes the journal's acknowledgements to the restored store, and those for `--restore-network-config`.
+    async fn acknowledge_downgrades<R: Remote>(&self, cluster: &Cluster<'_, R>) -> Result<()> {
+        let acknowledged = self.journal.acknowledged.clone();
+        if acknowledged != Acknowledgements::default() {
+            cluster.change_store(StoreChange::KeepAcknowledgements { acknowledged }).await?;
+        }
+        if self.restores_network
+            && let Some(config) = cluster.read_store().await?.network
+        {
+            let ends = &Protections::from([Protection::Encryption, Protection::Isolation])
+                - &Protection::in_text(&config);
+            cluster
+                .change_store(StoreChange::ReplaceNetwork { from: config.clone(), to: config, ends })
+                .await?;
+        }
         Ok(())
     }
 

@@ -281,9 +281,9 @@ impl Remote for SimulatedRemote {
         let roster = backup.roster.map(|json| hosts::Roster::parse(&json).unwrap());
         Ok(BackupSummary {
             keys: 2,
-            v2_keys: 0,
+            v2_keys: backup.is_network_v2.into(),
             revision: backup.revision,
-            network: backup.network,
+            network: backup.network.filter(|_| !backup.is_network_v2),
             roster,
             revoked: backup.revoked.into_iter().collect(),
         })

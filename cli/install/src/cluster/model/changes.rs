@@ -91,14 +91,21 @@ fn omitted_flags_keep_the_current_settings() {
     sim.expect(0, "up --no-encrypt", Unchanged, "no IPv6 address");
     sim.expect(0, "up --ipv6-network fd00:18::/48", Unchanged, "cannot move");
 
-    // Somebody overwrites the config.
-    sim.world().store.network =
-        Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
+    sim.world().overwrite_network();
     sim.expect(0, "up", Success, "web1: its overlayd runs with a different network config");
     sim.expect(0, "up --mtu 1400", Unchanged, "add --encrypt or --no-encrypt");
     sim.expect(0, "up --no-encrypt --no-metrics", Success, "no longer encrypted");
     sim.expect(0, "up --no-encrypt --no-metrics", Success, "nothing to do");
     sim.assert_works();
+}
+
+#[test]
+fn isolation_ends_only_by_name_and_the_plan_says_so() {
+    let mut sim = cluster("@1 @2 @3 @4 --isolate");
+    sim.expect(0, "remove web4", Success, "web4: stop isolating its containers");
+    sim.world().overwrite_network();
+    sim.expect(0, "up --mtu 1400", Unchanged, "add --isolate or --no-isolate");
+    sim.expect(0, "up --no-isolate", Success, "no longer isolated");
 }
 
 #[test]

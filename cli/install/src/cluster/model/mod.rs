@@ -3,6 +3,7 @@
 //! | Invariant | Checked in |
 //! |---|---|
 //! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`] |
+//! | A restore ends no protection, only a protection that a command line names is acknowledged, and hosts report exactly the other downgrades | [`world`] |
 //! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
 //! | Once fault injection stops, `up` produces a working cluster | [`Simulation::assert_works`] |
 //!
@@ -27,6 +28,7 @@ use cli_common::{
     exit::Exit,
     hosts::{self, Entry, Host},
 };
+use overlay_api::protection::Protection;
 
 use self::{
     admin::{Admin, Command},
@@ -79,6 +81,12 @@ impl Simulation {
     fn start(&mut self, admin: usize, command_line: &str) -> Command {
         self.admins[admin].copy_keys_of(&self.admins[1 - admin]);
         self.command_count += 1;
+        for (flag, protection) in [("-encrypt", Protection::Encryption), ("-isolate", Protection::Isolation)]
+        {
+            if command_line.contains(flag) || command_line.contains("--restore-network-config") {
+                self.world().named.insert(protection);
+            }
+        }
         self.log.push(format!("{admin}$ {command_line}"));
         self.admins[admin].start(
             &self.world,

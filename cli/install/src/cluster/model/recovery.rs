@@ -96,6 +96,43 @@ fn restore_ends_protection_on_request_and_says_so() {
     );
 }
 
+#[test]
+fn restore_explains_that_it_cannot_compare_a_v2_config() {
+    let (mut sim, restore) = protected_since_backup();
+    let config = sim.world().store.network.clone();
+    sim.world().backups.last_mut().unwrap().is_network_v2 = true;
+    let (_, output) = sim.run(0, &restore);
+    assert!(output.contains("if the backup's v2 keys have") && !output.contains("since the backup ("));
+    assert_eq!(sim.world().store.network, config);
+    sim.world().restores_network = true;
+    let (_, output) = sim.run(0, &format!("{restore} --restore-network-config"));
+    assert!(output.contains("may have neither encryption nor isolation"));
+}
+
+#[test]
+fn restore_keeps_an_unfinished_network_change() {
+    let (mut sim, restore) = protected_since_backup();
+    let mut command = sim.start(0, "up --mtu 1300");
+    while !sim.world().store.network.as_ref().unwrap().contains("1300") {
+        assert_eq!(sim.step(0, &mut command), None);
+    }
+    drop(command);
+    sim.expect(0, &restore, Success, "apply the unfinished network change to all hosts");
+    sim.expect(0, "up", Success, "finish the interrupted network change");
+    assert!(sim.world().machines[0].file(files::CONFIG_IN_USE).contains("1300"));
+    sim.assert_works();
+}
+
+#[test]
+fn restored_store_stays_on_loopback_if_it_rejects_the_network_config() {
+    let (mut sim, restore) = protected_since_backup();
+    sim.world().backups.last_mut().unwrap().rejects_network = true;
+    sim.expect(0, &restore, Failure, "the store did not accept the network config");
+    assert!(!sim.world().machines[0].is_public());
+    sim.world().backups.last_mut().unwrap().rejects_network = false;
+    sim.expect(0, &restore, Success, "keep these network changes since the backup");
+}
+
 fn assert_down(sim: &Simulation) {
     for machine in &sim.world().machines {
         let disk = &machine.disk;

@@ -58,6 +58,51 @@ fn restored_cluster_survives_any_history() {
     }
 }
 
+/// The invariants are in `World::check_protection` and `World::acknowledge`.
+#[test]
+fn hosts_report_exactly_the_downgrades_that_nobody_requested() {
+    let mut reports = 0;
+    for seed in seeds() {
+        let mut sim = Simulation::new(seed, 4);
+        let file = sim.admins[0].path("store.db").display().to_string();
+        for command_line in ["up @1 @2 @3 @4", &format!("backup {file}"), "up --encrypt --isolate"] {
+            sim.expect(0, command_line, Exit::Success, "");
+        }
+        sim.world().restores_network = true;
+        let commands = [
+            "up --encrypt --isolate",
+            "up --encrypt",
+            "up --no-encrypt",
+            "up --no-isolate",
+            "up --mtu 1400",
+            &format!("restore {file}"),
+            &format!("restore {file} --restore-network-config"),
+        ];
+        for _ in 0..COMMANDS {
+            if sim.random_below(4) == 0 && sim.world().store.network_before.is_none() {
+                sim.log.push("# the config is overwritten".to_owned());
+                sim.world().overwrite_network();
+            }
+            let rebooted = sim.random_below(4);
+            let is_worker_on = rebooted == 3 || sim.random_below(2) == 0;
+            let drops_encrypted = sim.random_below(4) == 0;
+            sim.log.push(format!(
+                "# @{} reboots; @4 is on: {is_worker_on}; WireGuard fails: {drops_encrypted}",
+                rebooted + 1
+            ));
+            let mut world = sim.world();
+            world.machines[3].is_on = is_worker_on;
+            world.machines[2].drops_encrypted = drops_encrypted;
+            world.start_overlayd(rebooted).unwrap();
+            reports += world.machines[rebooted].disk.reported.len();
+            drop(world);
+            let command_line = commands[sim.random_below(commands.len())];
+            sim.run(0, &format!("{command_line} --ignore login"));
+        }
+    }
+    assert!(reports > 0 || seeds().count() < 10, "no history had an unrequested downgrade");
+}
+
 impl Simulation {
     fn random_below(&self, end: usize) -> usize {
         self.world().rng.random_range(0..end)
@@ -267,7 +312,7 @@ impl Simulation {
         }
         if self.restore.is_some() && self.run(admin, "check").1.contains("a different network config") {
             // A host that was off during the restore reads its config at its next start.
-            self.expect(admin, "up --encrypt", Exit::Success, "");
+            self.expect(admin, "up --encrypt --isolate", Exit::Success, "");
         }
         self.expect(admin, "up", Exit::Success, "nothing to do");
         self.expect(admin, "check", Exit::Success, "");

@@ -6,10 +6,12 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::Ipv4Addr,
     path::Path,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::hosts::{self, Roster};
+use overlay_api::protection::{Acknowledgements, Protection, Protections, Record};
 use overlay_types::Subnet;
 use pki::{
     identity::{CertificateIdentity, HostId, Revocation},
@@ -21,7 +23,7 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 use serde_json::{Value, json};
 
 use crate::cluster::{
-    planning::{credentials::certificates, dns, dockerd, plan::VERSION},
+    planning::{credentials::certificates, dns, dockerd, journal::Journal, plan::VERSION},
     protocol::{
         files, settings,
         store_wire::{Enforcement, Member, StoreChange, StoreState},
@@ -55,6 +57,12 @@ pub(super) struct Disk {
     pub(super) store: Option<Release>,
     /// The endpoints and the certificate with which overlayd runs.
     pub(super) overlayd: Option<(String, String)>,
+    /// overlayd's record of its protections.
+    protection: Record,
+    /// The protections for which overlayd reports `protection-ended`.
+    pub(super) reported: Protections,
+    /// The protections that were overwritten while overlayd used them, and whose end it must report.
+    overwritten: Protections,
     /// The state of the DNS services.
     pub(super) dns: DnsFacts,
     /// The values of `files::WATCHED` with which the services were started.
@@ -136,6 +144,11 @@ pub(super) struct Store {
     bump: i64,
     pub(super) network: Option<String>,
     pub(super) network_before: Option<String>,
+    /// Whether the network config is a v2 key.
+    pub(super) is_network_v2: bool,
+    /// Whether the comparison fails whenever the network config is replaced.
+    pub(super) rejects_network: bool,
+    acknowledged: Acknowledgements,
     pub(super) revoked: BTreeSet<Revocation>,
     /// The addresses of the hosts that hold a subnet lease.
     pub(super) leases: BTreeSet<Ipv4Addr>,
@@ -162,6 +175,11 @@ pub(super) struct World {
     /// The words of the network config that enabled encryption or isolation before a restore. No overlayd may
     /// start without them, until an admin changes the network.
     required_protection: BTreeSet<&'static str>,
+    /// The protections that command lines have named since the config was last overwritten.
+    pub(super) named: Protections,
+    /// The protections that hosts may report, because the config was overwritten or an acknowledgement was lost.
+    may_be_reported: Protections,
+    now: SystemTime,
     /// Every issued certificate with the index of its machine, except those that have moved to `removals`.
     pub(super) issued: Vec<(usize, String)>,
     /// For each removed host, the certificates that its machine had been issued when the removal began.
@@ -196,6 +214,9 @@ impl World {
             is_tearing_down: false,
             restores_network: false,
             required_protection: BTreeSet::new(),
+            named: Protections::new(),
+            may_be_reported: Protections::new(),
+            now: SystemTime::UNIX_EPOCH,
             issued: Vec::new(),
             removals: BTreeMap::new(),
             signatures: BTreeMap::new(),
@@ -470,6 +491,11 @@ impl World {
         ];
         let is_enabled = |word: &&str| configs.iter().all(|config| config.contains(word));
         self.required_protection.extend(["wireguard", "Isolate"].into_iter().filter(is_enabled));
+        let journal: Journal = serde_json::from_str(self.machines[index].file(files::JOURNAL)).unwrap();
+        if !journal.is_complete {
+            // Without a quorum, the restore learns neither the acknowledgements nor the config of hosts that are down.
+            self.may_be_reported.extend(Protection::ALL);
+        }
         let backup = self.machines[index].disk.staged.take().unwrap();
         self.store = Store { members: Vec::new(), ..backup };
         self.add_member(&files::peer_url(self.machines[index].address), true);
@@ -549,7 +575,61 @@ impl World {
         machine.disk.dns.is_served =
             files::variable(machine.file(files::OVERLAYD_ENV), dns::DNS_VARIABLE).is_some();
         self.store.leases.insert(machine.address);
+        self.check_protection(index);
         Ok(())
+    }
+
+    /// Runs overlayd's check for ended protections, and asserts that it reports exactly the unrequested downgrades.
+    fn check_protection(&mut self, index: usize) {
+        let configured = Protection::in_text(self.store.network.as_deref().unwrap_or_default());
+        let in_use = Protection::in_text(self.machines[index].file(files::CONFIG_IN_USE));
+        let SimulatedMachine { name, disk, .. } = &mut self.machines[index];
+        disk.reported = disk.protection.update(&in_use, &configured, &self.store.acknowledged, self.now);
+        assert!(
+            disk.reported.is_subset(&self.may_be_reported),
+            "{name} reports a requested downgrade: {:?}",
+            disk.reported
+        );
+        assert!(
+            (&disk.overwritten - &in_use).is_subset(&disk.reported),
+            "{name} conceals a downgrade: {:?}",
+            disk.overwritten
+        );
+    }
+
+    /// Runs [`Self::check_protection`] on the hosts that watch the store, and returns their indices.
+    fn notify_hosts(&mut self) -> Vec<usize> {
+        let is_watching =
+            |index: &usize| self.machines[*index].is_on && self.machines[*index].disk.overlayd.is_some();
+        let watching: Vec<usize> = (0..self.machines.len()).filter(is_watching).collect();
+        for &index in &watching {
+            self.check_protection(index);
+        }
+        watching
+    }
+
+    /// Writes a config without any protection directly to the store, as users of flannel do.
+    pub(super) fn overwrite_network(&mut self) {
+        let lost = Protection::in_text(self.store.network.as_deref().unwrap_or_default());
+        for index in self.notify_hosts() {
+            let machine = &mut self.machines[index];
+            let in_use = Protection::in_text(machine.file(files::CONFIG_IN_USE));
+            machine.disk.overwritten.extend(&lost & &in_use);
+        }
+        self.may_be_reported.extend(lost);
+        self.named.clear();
+        self.required_protection.clear();
+        self.store.network = Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
+    }
+
+    fn acknowledge(&mut self, ends: &Protections) {
+        assert!(ends.is_subset(&self.named), "nobody has asked to end {ends:?}");
+        self.now += Duration::from_secs(1);
+        self.store.acknowledged.issue(ends, self.now);
+        self.may_be_reported = &self.may_be_reported - ends;
+        for machine in &mut self.machines {
+            machine.disk.overwritten = &machine.disk.overwritten - ends;
+        }
     }
 
     /// Returns the paths between the hosts with a subnet lease, as `cli ping-mesh` prints them.
@@ -609,7 +689,12 @@ impl World {
             members: self.store.members.iter().map(member).collect(),
             network: self.store.network.clone().filter(|_| has_quorum),
             network_before: self.store.network_before.clone().filter(|_| has_quorum),
-            is_network_v2: false,
+            acknowledged: if has_quorum {
+                self.store.acknowledged.clone()
+            } else {
+                Acknowledgements::default()
+            },
+            is_network_v2: self.store.is_network_v2,
         })
     }
 
@@ -625,7 +710,9 @@ impl World {
             StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
             StoreChange::Roster { json, .. } => self.write_roster(json),
             StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
-            StoreChange::ReplaceNetwork { from, to } => {
+            StoreChange::KeepAcknowledgements { acknowledged } => self.store.acknowledged.merge(acknowledged),
+            StoreChange::ReplaceNetwork { .. } if self.store.rejects_network => return Ok(false),
+            StoreChange::ReplaceNetwork { from, to, ends } => {
                 let is_restoring = !self.machines[through].file(files::JOURNAL).is_empty();
                 if self.store.network_before.is_some() {
                     self.required_protection.clear();
@@ -638,7 +725,10 @@ impl World {
                 if stored == from {
                     stored.clone_from(to);
                 }
-                return Ok(stored == to);
+                if stored != to {
+                    return Ok(false);
+                }
+                self.acknowledge(ends);
             }
             StoreChange::NetworkBefore { json: None } => self.store.network_before = None,
             StoreChange::NetworkBefore { json: Some(json) } => {

@@ -5,7 +5,10 @@ use std::{collections::BTreeSet, fmt::Write as _, net::IpAddr};
 
 use anyhow::{Context as _, Result, ensure};
 use cli_common::network_config::{self, Edited, Setting};
-use overlay_api::config::network::NetworkConfig;
+use overlay_api::{
+    config::network::NetworkConfig,
+    protection::{Protection, Protections},
+};
 use overlay_types::{Encapsulation, Subnet};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,6 +38,9 @@ pub(crate) struct RollbackPoint {
     pub(crate) config: String,
     /// The paths that were already failing before the change.
     pub(crate) faulty: BTreeSet<Path>,
+    /// [`Change::enables`] of the command that began the change.
+    #[serde(default)]
+    pub(crate) enables: Protections,
 }
 
 /// A planned change of the network config.
@@ -48,21 +54,32 @@ pub(crate) struct Change {
     pub(crate) working: String,
     /// The rollback point that an interrupted command left in the store.
     pub(crate) before: Option<RollbackPoint>,
-    /// One line of description for each config key that changes.
-    pub(super) lines: Vec<String>,
     /// Whether all hosts must restart overlayd at once, because hosts with the new config cannot reach those
     /// with the old one.
     pub(crate) restarts_all_at_once: bool,
     /// Whether the change affects the MTU or the addresses of containers.
     pub(crate) affects_containers: bool,
     pub(crate) added_ipv6: Option<Subnet>,
-    pub(super) ends_encryption: bool,
+    /// The protections that the command line turns off.
+    pub(crate) ends: Protections,
+    /// The protections that the command line turns on, and that a rollback may therefore end.
+    pub(crate) enables: Protections,
     /// If the change enables `Isolate`, the lines that describe its effect on open connections. They are
     /// filled in later by querying the hosts.
     pub(crate) isolation: Option<Vec<String>>,
 }
 
 impl NetworkOptions {
+    /// Returns the protections that these options turn on, or off.
+    pub(super) fn turned(&self, is_on: bool) -> Protections {
+        let options = [(Protection::Encryption, self.encrypt), (Protection::Isolation, self.isolate)];
+        options
+            .into_iter()
+            .filter(|(_, value)| *value == Some(is_on))
+            .map(|(protection, _)| protection)
+            .collect()
+    }
+
     /// Applies these options to the config `text`, and keeps all other settings.
     pub(crate) fn applied_to(&self, text: &str) -> Result<Edited> {
         let current = NetworkConfig::parse(text)
@@ -120,14 +137,9 @@ impl Change {
         if self.before.is_some() {
             text += "  finish the interrupted network change\n";
         }
-        for line in &self.lines {
-            let _ = writeln!(text, "  network config: {line}");
-        }
+        text += &describe_differences(&self.working, &self.wanted);
         for line in self.isolation.iter().flatten() {
             let _ = writeln!(text, "  {line}");
-        }
-        if self.ends_encryption {
-            text += "  containers' packets are no longer encrypted\n";
         }
         text += if self.restarts_all_at_once {
             "  restart overlayd on all hosts at once, which pauses container traffic for a few seconds\n"
@@ -136,6 +148,18 @@ impl Change {
         };
         text + "  roll back to the current network config if hosts lose connectivity\n"
     }
+}
+
+/// Returns the lines of a plan that list the keys that differ between two configs, and the protections that end.
+pub(super) fn describe_differences(old: &str, new: &str) -> String {
+    let mut text = String::new();
+    for change in network_config::between(old, new).into_iter().flat_map(|edited| edited.changes) {
+        let _ = writeln!(text, "  network config: {change}");
+    }
+    for ended in &Protection::in_text(old) - &Protection::in_text(new) {
+        let _ = writeln!(text, "  {}", ended.loss());
+    }
+    text
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use cli_common::hosts::{self, Entry, LeavingHost, Roster};
+use overlay_api::protection::Acknowledgements;
 use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +32,9 @@ pub(crate) struct Journal {
     pub(crate) is_complete: bool,
     /// The settings of the running network, if they are known. Journals of release 0.3.0 lack them.
     pub(crate) network: Option<NetworkSettings>,
+    /// The acknowledgements of requested downgrades, which a host that is down has yet to read.
+    #[serde(default)]
+    pub(crate) acknowledged: Acknowledgements,
 }
 
 /// Returns the unreachable hosts that have a member. They are removed from the cluster, because together they
@@ -131,6 +135,7 @@ impl Journal {
         let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
         let mut journal = Self::find(&layout.survey).unwrap_or(new);
         journal.revision = journal.revision.max(layout.store.revision);
+        journal.acknowledged.merge(&layout.store.acknowledged);
         for member in members {
             if let Enforcement::Revocations(all) = &member.enforces {
                 journal.revocations.extend(all);

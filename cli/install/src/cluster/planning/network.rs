@@ -3,9 +3,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail};
 use cli_common::{network_config, output::with_causes};
-use overlay_api::config::network::NetworkConfig;
+use overlay_api::{
+    config::network::NetworkConfig,
+    protection::{Protection, Protections},
+};
 use overlay_types::{Encapsulation, Family};
 use serde::Deserialize;
 
@@ -90,11 +93,15 @@ fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result
     let working =
         before.as_ref().map(|it| it.config.as_str()).or(differing_configs.first().copied()).unwrap_or(stored);
     let old = NetworkConfig::parse(working).context("the hosts' network config cannot be read")?;
-    let ends_encryption = old.backend.is_encrypted() && !new.backend.is_encrypted();
-    ensure!(
-        !ends_encryption || options.encrypt.is_some() || before.is_some(),
-        "the hosts encrypt their traffic, but the config in the store no longer enables encryption: add --encrypt or --no-encrypt"
-    );
+    let ends = options.turned(false);
+    let used: Protections = differing_configs.iter().copied().flat_map(Protection::in_text).collect();
+    let lost = &used - &Protection::in_config(&new);
+    if let Some(protection) = lost.difference(&ends).next().filter(|_| before.is_none()) {
+        let flag = if *protection == Protection::Encryption { "encrypt" } else { "isolate" };
+        bail!(
+            "hosts use {protection}, but the config in the store no longer enables it: add --{flag} or --no-{flag}"
+        );
+    }
     let tunnel = |config: &NetworkConfig| {
         (config.backend.lease_type(), config.encapsulations().first().copied(), config.backend.vni())
     };
@@ -107,9 +114,9 @@ fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result
             NetworkConfig::parse(running).is_ok_and(|running| tunnel(&running) != tunnel(&new))
         }),
         affects_containers: differences.restarts_containers,
-        lines: differences.changes,
         added_ipv6: new.ipv6.map(|(network, _)| network).filter(|_| old.ipv6.is_none()),
-        ends_encryption,
+        ends,
+        enables: options.turned(true),
         isolation: (new.is_isolated && !old.is_isolated).then(Vec::new),
         before: before.clone(),
     };

@@ -7,7 +7,11 @@ use cli_common::network_config::{self, Setting};
 use overlay_api::config::network::NetworkConfig;
 use serde::{Deserialize, Serialize};
 
-use super::{change::NetworkOptions, layout::Layout, network};
+use super::{
+    change::{NetworkOptions, describe_differences},
+    layout::Layout,
+    network,
+};
 use crate::cluster::protocol::files;
 
 /// The network settings that replace those of a backup.
@@ -99,21 +103,9 @@ pub(crate) fn describe(running: Option<&str>, backup: Option<&str>, chosen: Opti
         return "  use the backup's network config, which may have neither encryption nor isolation\n"
             .to_owned();
     };
-    let mut text = String::new();
-    let changes_from = |config: Option<&str>| network_config::between(config?, chosen).ok();
-    if let Some(edited) = changes_from(running) {
-        for change in edited.changes {
-            let _ = writeln!(text, "  network config: {change}");
-        }
-        if edited.ends_encryption {
-            text += "  containers' packets are no longer encrypted\n";
-        }
-    }
-    let is_isolated = |config| NetworkConfig::parse(config).is_ok_and(|config| config.is_isolated);
-    if running.is_some_and(is_isolated) && !is_isolated(chosen) {
-        text += "  containers without a weft.allow label are no longer isolated\n";
-    }
-    if let Some(edited) = changes_from(backup).filter(|edited| !edited.changes.is_empty()) {
+    let mut text = running.map(|running| describe_differences(running, chosen)).unwrap_or_default();
+    let since_backup = backup.and_then(|backup| network_config::between(backup, chosen).ok());
+    if let Some(edited) = since_backup.filter(|edited| !edited.changes.is_empty()) {
         text += "  keep these network changes since the backup (--restore-network-config would undo them):\n";
         for change in edited.changes {
             let _ = writeln!(text, "    {change}");

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use overlay_api::protection::{Acknowledgements, Protections};
 use pki::identity::Revocation;
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +22,9 @@ pub struct StoreState {
     pub network: Option<String>,
     /// The rollback point of an unfinished network change, as JSON.
     pub network_before: Option<String>,
+    /// The acknowledgements of requested downgrades.
+    #[serde(default)]
+    pub acknowledged: Acknowledgements,
     /// Whether the network config is a v2 key. Worker hosts with restricted certificates can use only the v3
     /// API.
     pub is_network_v2: bool,
@@ -71,6 +75,13 @@ pub enum StoreChange {
     ReplaceNetwork {
         from: String,
         to: String,
+        /// The protections whose end was requested. They are acknowledged once the config is `to`.
+        #[serde(default)]
+        ends: Protections,
+    },
+    /// Adds the acknowledgements from before a restore.
+    KeepAcknowledgements {
+        acknowledged: Acknowledgements,
     },
     /// Saves the rollback point of a network change, unless one exists. `None` deletes it.
     NetworkBefore {

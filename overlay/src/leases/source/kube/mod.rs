@@ -41,7 +41,9 @@ use self::own::{NodeMaintainer, Status};
 use self::peers::NodeSnapshot;
 use self::retry::Retry;
 use super::duplicate::Claim;
-use super::{Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnNode, SourceError};
+use super::{
+    Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError,
+};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
@@ -424,6 +426,11 @@ impl Leases for Nodes {
             let maintainer = NodeMaintainer::new(name.subnet, self.cluster.status.subscribe());
             Ok((name, Box::new(maintainer) as Box<dyn LeaseMaintainer>))
         })
+    }
+
+    fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()> {
+        let Cluster { client, node, .. } = &*self.cluster;
+        Box::pin(monitor.follow_node(client.clone(), node.subscribe(), self.network.clone()))
     }
 
     fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
