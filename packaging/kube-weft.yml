@@ -3,6 +3,9 @@
 # This manifest is for a cluster without a pod network. Set Network to the pod CIDR first. To replace flannel or to upgrade, use `cli
 # kube install`, which keeps the settings. That command and the chart in packaging/chart take their objects from this file.
 #
+# The uid lines make Kubernetes refuse to overwrite a running network, which could end encryption or NetworkPolicies. Delete them if
+# your copy of this file has all of the network's settings, and you want to apply it repeatedly or with --server-side.
+#
 # To enforce NetworkPolicies, uncomment the three lines that begin with the word policies, and remove that word.
 apiVersion: v1
 kind: Namespace
@@ -12,7 +15,10 @@ metadata:
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: kube-flannel-cfg, namespace: kube-flannel}
+metadata:
+  name: kube-flannel-cfg
+  namespace: kube-flannel
+  uid: a-pod-network-exists--use-cli-kube-install
 data:
   net-conf.json: |
     {"Network": "10.244.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust"}}
@@ -34,7 +40,9 @@ metadata: {name: flannel, namespace: kube-flannel}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 # The name differs from that of flannel's role, which may have permissions that flanneld or a policy controller still needs.
-metadata: {name: weft}
+metadata:
+  name: weft
+  uid: a-pod-network-exists--use-cli-kube-install
 rules:
 - {apiGroups: [""], resources: [nodes], verbs: [get, list, watch]}
 - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
@@ -43,14 +51,19 @@ rules:
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
-metadata: {name: weft}
+metadata:
+  name: weft
+  uid: a-pod-network-exists--use-cli-kube-install
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: weft}
 subjects:
 - {kind: ServiceAccount, name: flannel, namespace: kube-flannel}
 ---
 apiVersion: apps/v1
 kind: DaemonSet
-metadata: {name: kube-flannel-ds, namespace: kube-flannel}
+metadata:
+  name: kube-flannel-ds
+  namespace: kube-flannel
+  uid: a-pod-network-exists--use-cli-kube-install
 spec:
   selector:
     matchLabels: {app: flannel}

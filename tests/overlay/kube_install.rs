@@ -31,7 +31,7 @@ enum FlannelInstall {
     Chart,
 }
 
-fn daemon_set(namespace: &str) -> String {
+pub(crate) fn daemon_set(namespace: &str) -> String {
     format!("/apis/apps/v1/namespaces/{namespace}/daemonsets/kube-flannel-ds")
 }
 
@@ -74,7 +74,7 @@ fn add_flannel(api: &ApiServer<'_>, namespace: &str, method: FlannelInstall, con
     api.request("POST", &format!("/apis/apps/v1/namespaces/{namespace}/daemonsets"), &set)
 }
 
-fn cli(fabric: &Fabric, api: &ApiServer<'_>, args: &str) -> Result<Command> {
+pub(crate) fn cli(fabric: &Fabric, api: &ApiServer<'_>, args: &str) -> Result<Command> {
     let mut cli = fabric.outside.command(programs::ours("cli")?)?;
     cli.args(args.split(' ')).env("KUBECONFIG", api.admin_kubeconfig()?);
     Ok(cli)
@@ -141,7 +141,9 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
         )?;
         run("kube install --image weft:3 --network-policy --no-wait --yes", 3, &["cannot change together"])?;
         run(&format!("{policies} --yes"), 0, &["FLANNELD_NETWORK_POLICY=true"])?;
-        ensure!(get(&format!("{RBAC}/clusterroles/weft"))?.to_string().contains("networkpolicies"));
+        ensure!(
+            get(&format!("{RBAC}/clusterroles/weft-network-policy"))?.to_string().contains("networkpolicies")
+        );
         run("kube uninstall --no-wait --yes", 3, &["--no-network-policy"])?;
         run("kube install --image weft:2 --no-network-policy --no-wait --yes", 0, &[])?;
         run("kube uninstall --no-wait --yes", 0, &[])?;
@@ -171,13 +173,18 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     every_kubeconfig_works(&fabric, &api)?;
     // No controller runs that would finish the deletion.
     api.request("PATCH", &daemon_set("kube-flannel"), &json!({"metadata": {"finalizers": null}}))?;
+    in_source(
+        &fabric,
+        &api,
+        "kubectl delete -n kube-flannel configmap/kube-flannel-cfg clusterrole/weft clusterrolebinding/weft",
+    )?;
     in_source(&fabric, &api, &manifest)?;
     ensure!(get(&daemon_set("kube-flannel"))?["spec"].to_string().contains("localhost/weft:"));
     Ok(())
 }
 
 /// Runs a command of `kubectl` or `helm` in the source directory.
-fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
+pub(crate) fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
     let (program, args) = line.split_once(' ').context("a command")?;
     let mut tool = fabric.outside.command(prepared::directory("kubernetes")?.join("bin").join(program))?;
     tool.args(args.split(' '))
@@ -258,7 +265,7 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     for (mut cluster, user, code, expected) in [
         (ca.clone(), json!({"client-certificate": "old.pem", "client-key": "old.key"}), 3, works),
         (ca.clone(), exec("echo"), 3, works),
-        (ca.clone(), exec("no-such-login"), 2, "get it"),
+        (ca.clone(), exec("no-such-login"), 3, "get it"),
         (ca.clone(), json!({"token": ADMIN_TOKEN, "as": "nobody"}), 3, "\"nobody\" cannot list"),
         (json!({"certificate-authority": "ssl/server.pem"}), token.clone(), 3, works),
         (json!({"certificate-authority": "ssl/admin.pem"}), token.clone(), 3, "UnknownIssuer"),
@@ -414,6 +421,8 @@ fn cli_kube_checks_each_node_and_rolls_back_on_failure() -> Result<()> {
     let started = run(install, "", Some(0), &["a: the daemon runs, and a new pod reaches others (2 of 2)"])?;
     ensure!(started == "a weft:1" && patch(json!({}))?["spec"]["revisionHistoryLimit"] == 5, "{started}");
     patch(json!({"revisionHistoryLimit": flannel["spec"]["revisionHistoryLimit"]}))?;
+    run("install --image weft:1 --network-policy", "", Some(1), &["as it was before"])?;
+    ensure!(api.request("GET", "/api/v1/nodes/a", &Value::Null)?.to_string().contains("weft/acknowledged"));
     let started = run("uninstall", "", Some(0), &["flannel runs"])?;
     ensure!(started == "a flannel:1, b flannel:1", "{started}");
     check_flannel_restored()?;

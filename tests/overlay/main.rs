@@ -39,6 +39,7 @@ mod networks;
 mod node_certificates;
 mod operating_the_fast_path;
 mod overlapping_lans;
+mod protection;
 mod real_etcd;
 mod tutorial;
 mod v3;

@@ -8,6 +8,8 @@
 //! - `crashes`: the daemon exits on the last Node.
 //! - `evicted`: the probe pods are killed on the last Node.
 //! - `cuts`: a Node with this image drops all forwarded packets.
+//!
+//! With any image, the daemon also exits on the last Node if NetworkPolicies are enabled.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -94,10 +96,11 @@ impl<'a, 'f> Kubelets<'a, 'f> {
         let is_last = self.nodes.keys().last().is_some_and(|it| it == node);
         let terminated =
             |code| json!({"terminated": {"exitCode": code, "startedAt": null, "finishedAt": null}});
+        let has_policies = container["env"].to_string().contains("FLANNELD_NETWORK_POLICY");
         let mut addresses = Vec::new();
         let state = if image.ends_with(":missing") && is_last {
             json!({"waiting": {"reason": "ImagePullBackOff"}})
-        } else if image.ends_with(":crashes") && is_last && is_daemon {
+        } else if (image.ends_with(":crashes") || has_policies) && is_last && is_daemon {
             terminated(Some(1))
         } else if image.ends_with(":evicted") && is_last && !is_daemon {
             // 137 is the exit code after SIGKILL.

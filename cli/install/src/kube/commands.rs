@@ -13,7 +13,10 @@ use cli_common::{
     section::{count, english_list},
 };
 use hyper::Method;
-use overlay_api::config::{Config, network::NetworkConfig};
+use overlay_api::{
+    config::{Config, network::NetworkConfig},
+    protection::{ACKNOWLEDGED_VARIABLE, Protection, Protections},
+};
 use overlay_kube::network_config;
 use overlay_types::DatapathChoice;
 use serde_json::{Value, json};
@@ -24,6 +27,7 @@ use super::{
     edit::{DATAPATH, NETWORK_POLICY, State},
     manifest, name, path,
     probe::{Outcome, Probes},
+    protection,
     rollout::{Baseline, MAX_CONCURRENCY, Rollout},
 };
 use crate::cluster::screen::Screen;
@@ -32,7 +36,7 @@ use crate::cluster::screen::Screen;
 /// needs a few seconds.
 const POD_CIDR_TIMEOUT_S: u64 = 30;
 
-/// The context of one run of `install` or `uninstall`.
+/// The context of one run of `install`, `uninstall` or `acknowledge`.
 pub(super) struct Session<'a> {
     pub(super) api: &'a Api,
     pub(super) screen: &'a Screen,
@@ -51,6 +55,19 @@ struct Installed {
 }
 
 impl Installed {
+    fn read(daemon_set: &Value) -> Option<Self> {
+        let daemon_index = detect::daemon_index(&daemon_set["spec"]["template"])?;
+        let mut daemon_set = daemon_set.clone();
+        daemon_set["apiVersion"] = "apps/v1".into();
+        daemon_set["kind"] = "DaemonSet".into();
+        Some(Self {
+            current: State::from_daemon_set(&daemon_set),
+            manager: Manager::detect(&daemon_set),
+            daemon_set,
+            daemon_index,
+        })
+    }
+
     fn container(&self) -> &Value {
         &containers(&self.current.template)[self.daemon_index]
     }
@@ -63,9 +80,9 @@ impl Installed {
         self.current.template["spec"]["serviceAccountName"].as_str().unwrap_or("default")
     }
 
-    /// Returns the `ClusterRole` and its binding that the daemon needs in `state`.
+    /// Returns the roles and bindings that the daemon needs in `state`.
     fn role(&self, state: &State) -> Vec<Value> {
-        manifest::role(self.namespace(), self.account(), self.enforces_policies(state))
+        manifest::roles(self.namespace(), self.account(), self.enforces_policies(state))
     }
 
     fn enforces_policies(&self, state: &State) -> bool {
@@ -108,24 +125,13 @@ impl Session<'_> {
     /// Runs `install` with the given arguments, or `uninstall` if there are none.
     pub(super) async fn run(&self, install: Option<&InstallArgs>) -> Result<()> {
         let nodes = self.nodes().await?;
-        let sets =
-            self.api.list("/apis/apps/v1/daemonsets", &[], |daemon_set| Some(daemon_set.clone())).await?;
+        let sets = self.daemon_sets().await?;
         self.print(&format!("Kubernetes at {}: {}", self.api.client.server(), count(nodes.len(), "Node")));
-        let found = detect::daemon_set(&sets, &nodes, self.args.daemonset.as_deref())?;
-        let Some((daemon_set, daemon_index)) = found.and_then(|daemon_set| {
-            Some((daemon_set, detect::daemon_index(&daemon_set["spec"]["template"])?))
-        }) else {
+        let found = detect::daemon_set(&sets, &nodes, self.args.cluster.daemonset.as_deref())?;
+        let Some(installed) = found.and_then(Installed::read) else {
             return self.install_fresh(install.context("no DaemonSet runs Weft or flannel")?, &nodes).await;
         };
-        let mut daemon_set = daemon_set.clone();
-        daemon_set["apiVersion"] = "apps/v1".into();
-        daemon_set["kind"] = "DaemonSet".into();
-        let installed = Installed {
-            current: State::from_daemon_set(&daemon_set),
-            manager: Manager::detect(&daemon_set),
-            daemon_set,
-            daemon_index,
-        };
+        let daemon_index = installed.daemon_index;
         self.print(&installed.describe());
         let settings = detect::settings(installed.container())
             .with_context(|| format!("the DaemonSet {}", full_name(&installed.daemon_set)));
@@ -148,6 +154,36 @@ impl Session<'_> {
         }
         let rollout = self.rollout(installed.daemon_set.clone(), daemon_index, sets_condition);
         Box::pin(self.change(&installed, &wanted, &rollout, &nodes, install.is_some())).await
+    }
+
+    /// Runs `acknowledge`. It refuses a protection that is enabled, because that would cover a later downgrade.
+    pub(super) async fn acknowledge(&self, ended: &Protections) -> Result<()> {
+        let sets = self.daemon_sets().await?;
+        let runs_in_pods = sets.iter().any(|set| Installed::read(set).is_some());
+        if runs_in_pods
+            && let Some(installed) = detect::daemon_set(&sets, &[], self.args.cluster.daemonset.as_deref())?
+                .and_then(Installed::read)
+        {
+            self.print(&installed.describe());
+            let network = self.network(&installed, &*detect::settings(installed.container())?).await?;
+            let mut enabled = network.as_ref().map(Protection::in_config).unwrap_or_default();
+            enabled
+                .extend(installed.enforces_policies(&installed.current).then_some(Protection::NetworkPolicy));
+            if let Some(protection) = enabled.intersection(ended).next() {
+                bail!("{protection} is enabled: restart the pods that run without it, or turn it off first");
+            }
+        }
+        self.acknowledge_on_nodes(ended).await?;
+        for protection in ended {
+            self.print(&format!("acknowledged: {}", protection.loss()));
+        }
+        Ok(())
+    }
+
+    async fn acknowledge_on_nodes(&self, ended: &Protections) -> Result<()> {
+        let nodes = self.nodes().await?;
+        self.has_changed.set(true);
+        protection::acknowledge(self.api, &nodes, ended).await
     }
 
     /// Prints a message. With `--dry-run` it goes to stderr, so that stdout contains only the objects.
@@ -224,6 +260,14 @@ impl Session<'_> {
                 "the DaemonSet's own -network-policy flag overrides this option: remove that flag"
             );
         }
+        if was_on && !is_on {
+            // In the pod template, the acknowledgement reaches each Node together with the downgrade.
+            let existing =
+                detect::settings(installed.container())?.kube.map(|it| it.acknowledged).unwrap_or_default();
+            let acknowledged =
+                protection::issue(existing, &self.nodes().await?, &[Protection::NetworkPolicy].into());
+            wanted.set_variable(installed.daemon_index, ACKNOWLEDGED_VARIABLE, &acknowledged);
+        }
         self.print_policies(is_on).await;
         Ok(())
     }
@@ -282,7 +326,7 @@ impl Session<'_> {
             &format!("system:serviceaccounts:{namespace}"),
         ];
         let role = installed.role(wanted);
-        let rules = items(&role[0]["rules"]).iter();
+        let rules = role.iter().flat_map(|object| items(&object["rules"]));
         for (rule, resource) in
             rules.flat_map(|rule| items(&rule["resources"]).iter().map(move |it| (rule, text(it))))
         {
@@ -371,7 +415,8 @@ impl Session<'_> {
     ) -> Result<()> {
         let Installed { daemon_set, current, manager, .. } = installed;
         let interrupted = State::interrupted(daemon_set);
-        if wanted == current && interrupted.is_none() {
+        let needs_permissions = wanted.record.has_role && self.lacks_permissions(installed, wanted).await?;
+        if wanted == current && interrupted.is_none() && !needs_permissions {
             self.print("nothing to do");
             return Ok(());
         }
@@ -396,10 +441,11 @@ impl Session<'_> {
             (true, false) if !self.args.no_wait => Some("delete the ClusterRole weft".to_owned()),
             _ => None,
         });
-        if !role.is_empty() && installed.enforces_policies(wanted) && !installed.enforces_policies(current) {
-            plan.push(
-                "let the ClusterRole weft list and watch pods, namespaces and NetworkPolicies".to_owned(),
-            );
+        if !role.is_empty() && installed.enforces_policies(wanted) && needs_permissions {
+            plan.push(format!(
+                "let the ClusterRole {} list and watch pods, namespaces and NetworkPolicies",
+                manifest::POLICY_ROLE
+            ));
         }
         plan.extend(interrupted.is_some().then(|| "resume the interrupted rollout".to_owned()));
         plan.push(match (order.is_empty(), is_install) {
@@ -440,22 +486,36 @@ impl Session<'_> {
             probes.remove().await;
         }
         let is_done = is_done?;
-        let reached = if is_done { wanted } else { &before };
-        // Keep the role if there was no rollout, because the pods that Kubernetes has yet to replace still
-        // need it.
-        if (wanted.record.has_role || current.record.has_role)
-            && !reached.record.has_role
-            && !order.is_empty()
-        {
-            for object in installed.role(wanted) {
-                let _ = self.api.send(Method::DELETE, &path(&object), None).await;
-            }
+        // Keep the roles if there was no rollout, because the pods that Kubernetes has yet to replace still
+        // need them.
+        if !order.is_empty() {
+            self.clean_up(installed, wanted, if is_done { wanted } else { &before }).await?;
         }
         ensure!(
             is_done,
             "the DaemonSet is as it was before. Run the same command again when the fault above is fixed"
         );
         self.print_result(installed, wanted, !order.is_empty(), &values);
+        Ok(())
+    }
+
+    /// Cleans up after a rollout to `wanted` that has ended in the state `reached`.
+    async fn clean_up(&self, installed: &Installed, wanted: &State, reached: &State) -> Result<()> {
+        if (wanted.record.has_role || installed.current.record.has_role) && !reached.record.has_role {
+            let is_needed = |object: &Value| match name(object) {
+                manifest::POLICY_ROLE => installed.enforces_policies(reached),
+                // Weft's own manifest and chart depend on the role `weft`.
+                _ => reached.runs_weft(installed.daemon_index) && reached.record.images.is_empty(),
+            };
+            for object in manifest::roles(installed.namespace(), installed.account(), true) {
+                if !is_needed(&object) {
+                    let _ = self.api.send(Method::DELETE, &path(&object), None).await;
+                }
+            }
+        }
+        if installed.enforces_policies(wanted) && !installed.enforces_policies(reached) {
+            self.acknowledge_on_nodes(&[Protection::NetworkPolicy].into()).await?;
+        }
         Ok(())
     }
 
@@ -552,6 +612,10 @@ impl Session<'_> {
         manifest::check_pod_cidrs(&[], &nodes).map(|()| nodes)
     }
 
+    async fn daemon_sets(&self) -> Result<Vec<Value>> {
+        Ok(self.api.list("/apis/apps/v1/daemonsets", &[], |daemon_set| Some(daemon_set.clone())).await?)
+    }
+
     async fn nodes(&self) -> Result<Vec<KubeNode>> {
         Ok(self.api.list("/api/v1/nodes", &[], |node| Some(KubeNode::read(node))).await?)
     }
@@ -572,22 +636,35 @@ impl Session<'_> {
             (args.network.clone(), "--network")
         };
         manifest::check_pod_cidrs(&networks, nodes)?;
-        let objects = manifest::objects(
-            &args.image,
-            &networks,
-            args.datapath.as_deref().unwrap_or("rust"),
-            args.network_policy,
-        )?;
+        let had_policies = nodes.iter().any(|it| it.protection.expected.contains(&Protection::NetworkPolicy));
+        let enforces_policies = args.network_policy || had_policies && !args.no_network_policy;
+        let datapath = args.datapath.as_deref();
+        let mut objects =
+            manifest::objects(&args.image, &networks, datapath.unwrap_or("rust"), enforces_policies)?;
         let ranges: Vec<String> = networks.iter().map(ToString::to_string).collect();
         self.print(&format!(
             "no pod network\n  the pod CIDR is {}, according to {source}",
             ranges.join(" and ")
         ));
-        self.print_policies(args.network_policy).await;
-        let plan: Vec<String> =
-            objects.iter().map(|it| format!("create the {} {}", text(&it["kind"]), name(it))).collect();
+        self.print_policies(enforces_policies).await;
+        let mut plan = Vec::new();
+        for object in &mut objects {
+            if object["kind"] == "ConfigMap"
+                && let Some(existing) = self.api.find(&path(object)).await?
+                && let Some(config) =
+                    manifest::kept_config(text(&existing["data"]["net-conf.json"]), &networks, datapath)?
+            {
+                object["data"]["net-conf.json"] = config.into();
+                plan.push(format!("keep the network config in the ConfigMap {}", name(object)));
+            } else {
+                plan.push(format!("create the {} {}", text(&object["kind"]), name(object)));
+            }
+        }
         if !self.confirm(&plan, objects.clone())? {
             return Ok(());
+        }
+        if had_policies && !enforces_policies {
+            self.acknowledge_on_nodes(&[Protection::NetworkPolicy].into()).await?;
         }
         let mut set = Value::Null;
         for object in &objects {

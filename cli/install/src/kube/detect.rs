@@ -7,6 +7,7 @@ use cli_common::{
     section::english_list,
 };
 use overlay_api::config::{self, Command, Config};
+use overlay_api::protection::{ACKNOWLEDGED_ANNOTATION, Acknowledgements, RECORD_ANNOTATION, Record};
 use serde_json::Value;
 
 use super::name;
@@ -51,12 +52,17 @@ pub(super) struct KubeNode {
     pub(super) is_announced: bool,
     /// The arguments of k3s, if the Node runs it.
     pub(super) k3s: Option<Vec<String>>,
+    /// overlayd's record of the protections that it has used on the Node.
+    pub(super) protection: Record,
+    pub(super) acknowledged: Acknowledgements,
 }
 
 impl KubeNode {
     pub(super) fn read(node: &Value) -> Self {
         let labels = &node["metadata"]["labels"];
         let annotations = &node["metadata"]["annotations"];
+        let record =
+            annotations.as_object().into_iter().flatten().find(|(key, _)| key.ends_with(RECORD_ANNOTATION));
         Self {
             name: name(node).to_owned(),
             is_up: ["True", "False"].contains(&text(&condition(node, "Ready")["status"])),
@@ -65,6 +71,10 @@ impl KubeNode {
             pod_cidrs: string_list(&node["spec"]["podCIDRs"]),
             is_announced: annotations["flannel.alpha.coreos.com/kube-subnet-manager"] == "true",
             k3s: serde_json::from_str(text(&annotations["k3s.io/node-args"])).ok(),
+            protection: record
+                .and_then(|(_, json)| serde_json::from_str(text(json)).ok())
+                .unwrap_or_default(),
+            acknowledged: Acknowledgements::parse(text(&annotations[ACKNOWLEDGED_ANNOTATION])),
         }
     }
 }

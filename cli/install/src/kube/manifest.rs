@@ -3,7 +3,8 @@
 
 use anyhow::{Result, anyhow, bail, ensure};
 use cli_common::{
-    kube::{items, text},
+    kube::{CONFIG_MAP, items, text},
+    network_config::{Setting, edit},
     section::english_list,
 };
 use overlay_kube::{Node, documents, network_config};
@@ -17,19 +18,57 @@ const MANIFEST: &str = include_str!("../../../../packaging/kube-weft.yml");
 /// The comment prefix of the manifest lines that are enabled to enforce NetworkPolicies.
 const POLICY_LINE_PREFIX: &str = "#policies ";
 
-fn manifest(enforces_policies: bool) -> Vec<Value> {
-    documents(&MANIFEST.replace(POLICY_LINE_PREFIX, if enforces_policies { "" } else { "#" }))
-        .unwrap_or_default()
-}
+/// The role with the permissions for NetworkPolicies that is added to a running network. It is separate because
+/// Helm or `kubectl apply` may reset the role `weft`, and leave enforcement on.
+pub(super) const POLICY_ROLE: &str = "weft-network-policy";
 
-/// Returns the role that overlayd needs, and its binding to a service account.
-pub(super) fn role(namespace: &str, account: &str, enforces_policies: bool) -> Vec<Value> {
-    let mut objects = manifest(enforces_policies);
-    objects.retain(|object| text(&object["kind"]).starts_with("ClusterRole"));
-    for subjects in objects.iter_mut().filter_map(|object| object.get_mut("subjects")) {
-        *subjects = json!([{"kind": "ServiceAccount", "name": account, "namespace": namespace}]);
+fn manifest(enforces_policies: bool) -> Vec<Value> {
+    let text = MANIFEST.replace(POLICY_LINE_PREFIX, if enforces_policies { "" } else { "#" });
+    let mut objects = documents(&text).unwrap_or_default();
+    for metadata in objects.iter_mut().filter_map(|object| object["metadata"].as_object_mut()) {
+        // The manifest has this field only to keep kubectl from overwriting objects.
+        metadata.remove("uid");
     }
     objects
+}
+
+/// Returns the roles that overlayd needs, and their bindings to a service account.
+pub(super) fn roles(namespace: &str, account: &str, enforces_policies: bool) -> Vec<Value> {
+    let role = |name: &str, enforces_policies| {
+        let mut objects = manifest(enforces_policies);
+        objects.retain(|object| text(&object["kind"]).starts_with("ClusterRole"));
+        for object in &mut objects {
+            object["metadata"]["name"] = name.into();
+            if object["kind"] == "ClusterRoleBinding" {
+                object["roleRef"]["name"] = name.into();
+                object["subjects"] =
+                    json!([{"kind": "ServiceAccount", "name": account, "namespace": namespace}]);
+            }
+        }
+        objects
+    };
+    [role("weft", false), if enforces_policies { role(POLICY_ROLE, true) } else { Vec::new() }].concat()
+}
+
+/// Returns the `existing` config of a network whose DaemonSet was deleted, if a new DaemonSet should keep it.
+///
+/// # Errors
+/// Fails if the config does not fit `networks`, and replacing it would end encryption.
+pub(super) fn kept_config(
+    existing: &str,
+    networks: &[Subnet],
+    datapath: Option<&str>,
+) -> Result<Option<String>> {
+    let Ok((config, normalized)) = network_config(existing) else { return Ok(None) };
+    if !networks.iter().all(|network| config.networks().any(|it| it == *network)) {
+        ensure!(
+            !config.backend.is_encrypted(),
+            "the ConfigMap {CONFIG_MAP} has an encrypted network with a different pod CIDR: correct or delete it"
+        );
+        return Ok(None);
+    }
+    let Some(datapath) = datapath else { return Ok(Some(existing.to_owned())) };
+    Ok(Some(edit(&normalized, &[Setting("Backend.Datapath".to_owned(), Some(datapath.into()))])?.text))
 }
 
 /// Returns all objects to create, with the DaemonSet last.

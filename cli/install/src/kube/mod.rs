@@ -9,6 +9,7 @@
 //! | [`edit`] | changes flannel's pod template, and reverts the changes |
 //! | [`manifest`] | builds the objects for a cluster without a network |
 //! | [`rollout`] | replaces the DaemonSet's pods, and rolls back on failure |
+//! | [`protection`] | acknowledges that a protection has ended |
 //! | [`probe`] | runs pods that test pod-to-pod connectivity |
 //!
 //! `detect`, `edit` and `manifest` perform no I/O.
@@ -18,6 +19,7 @@ mod detect;
 mod edit;
 mod manifest;
 mod probe;
+mod protection;
 mod rollout;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -33,6 +35,7 @@ use cli_common::{
     output::{OutputFormat, print_stderr, with_causes},
     runtime::with_runtime,
 };
+use overlay_api::protection::Protection;
 use overlay_types::Subnet;
 use serde_json::Value;
 
@@ -71,6 +74,22 @@ to resume after an interruption. See `cli help kubernetes`.
     /// Restore flannel as it was before `install`
     #[command(after_help = EXIT_CODES)]
     Uninstall(CommonArgs),
+    /// Accept that encryption or the enforcement of NetworkPolicies has ended
+    #[command(after_help = format!("\
+Examples:
+  cli kube acknowledge encryption
+
+Nodes report the error protection-ended if they lose a protection that no command turned off by name. This command \
+resolves the error on all Nodes. It does not cover a later loss. See `cli help security`.
+
+{EXIT_CODES}"))]
+    Acknowledge {
+        /// The protections that have ended
+        #[arg(required = true, value_name = "PROTECTION", value_parser = cli_common::protection::name_parser())]
+        ended: Vec<Protection>,
+        #[command(flatten)]
+        cluster: ClusterArgs,
+    },
     /// Run the connectivity test inside a probe pod of `install`
     #[command(hide = true)]
     Probe {
@@ -107,7 +126,7 @@ struct InstallArgs {
     common: CommonArgs,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 struct CommonArgs {
     /// Do not ask for confirmation
     #[arg(long, short)]
@@ -121,12 +140,18 @@ struct CommonArgs {
     /// Node to switch first [default: a Node outside the control plane]
     #[arg(long, value_name = "NAME")]
     node: Option<String>,
-    /// flannel's DaemonSet, if there are several
-    #[arg(long, value_name = "NAMESPACE/NAME")]
-    daemonset: Option<String>,
     /// Seconds that a pod may take to start, including the image pull
     #[arg(long, value_name = "SECONDS", default_value_t = 180, value_parser = clap::value_parser!(u64).range(1..=3600))]
     timeout: u64,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
+#[derive(Debug, Clone, Default, Args)]
+struct ClusterArgs {
+    /// flannel's DaemonSet, if there are several
+    #[arg(long, value_name = "NAMESPACE/NAME")]
+    daemonset: Option<String>,
     /// Path of the kubeconfig file [default: KUBECONFIG, or ~/.kube/config]
     #[arg(long, value_name = "FILE", value_hint = clap::ValueHint::FilePath)]
     kubeconfig: Option<PathBuf>,
@@ -155,39 +180,42 @@ pub fn run(args: &KubeCommandArgs) -> Result<u8> {
 }
 
 async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
-    let (common, install) = match &args.command {
+    let defaults;
+    let common = match &args.command {
         KubeCommand::Probe { addresses, .. } if addresses.is_empty() => {
             match probe::run_echo_server().await? {}
         }
         KubeCommand::Probe { timeout, addresses } => {
             return Ok(probe::run_client(addresses, Duration::from_secs(*timeout)).await);
         }
-        KubeCommand::Install(install) => (&install.common, Some(install)),
-        KubeCommand::Uninstall(common) => (common, None),
+        KubeCommand::Install(install) => &install.common,
+        KubeCommand::Uninstall(common) => common,
+        KubeCommand::Acknowledge { cluster, .. } => {
+            defaults = CommonArgs { cluster: cluster.clone(), ..CommonArgs::default() };
+            &defaults
+        }
     };
-    let api = match Api::open(
-        common.kubeconfig.as_deref(),
-        common.context.as_deref(),
-        REQUEST_TIMEOUT,
-        TIMEOUT_HINT,
-    )
-    .await
+    let unchanged = |why: String| {
+        print_stderr(format_args!("Nothing was changed: {why}"));
+        Exit::Unchanged.code()
+    };
+    let ClusterArgs { kubeconfig, context, .. } = &common.cluster;
+    let api = match Api::open(kubeconfig.as_deref(), context.as_deref(), REQUEST_TIMEOUT, TIMEOUT_HINT).await
     {
         Ok(api) => api,
-        Err(error) => {
-            print_stderr(format_args!("Error:  {error}"));
-            return Ok(error.exit().code());
-        }
+        Err(error) => return Ok(unchanged(error.to_string())),
     };
     let screen = Screen::new(OutputFormat::Simple);
     let session = Session { api: &api, screen: &screen, args: common, has_changed: false.into() };
-    match Box::pin(session.run(install)).await {
+    let outcome = match &args.command {
+        KubeCommand::Acknowledge { ended, .. } => session.acknowledge(&ended.iter().copied().collect()).await,
+        KubeCommand::Install(install) => Box::pin(session.run(Some(install))).await,
+        _ => Box::pin(session.run(None)).await,
+    };
+    match outcome {
         Ok(()) => Ok(Exit::Success.code()),
         Err(error) if session.has_changed.get() => Err(error),
-        Err(error) => {
-            print_stderr(format_args!("Nothing was changed: {}", with_causes(&error)));
-            Ok(Exit::Unchanged.code())
-        }
+        Err(error) => Ok(unchanged(with_causes(&error))),
     }
 }
 
