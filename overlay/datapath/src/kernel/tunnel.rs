@@ -33,6 +33,8 @@ impl PeerMap {
 pub struct TunnelCounters {
     map: Arc<Map<PeerKey, PeerTraffic>>,
     peers: BTreeMap<Subnet, TrackedPeer>,
+    /// The traffic of the map entries that have been removed or reset, as `[sent, received]`.
+    past: [TrafficSnapshot; 2],
     egress: OwnedFd,
     ingress: OwnedFd,
 }
@@ -66,7 +68,7 @@ impl TunnelCounters {
         let load = |name| programs::load(ProgramType::SCHED_CLS, name, &[("PEERS", map.as_fd())]);
         let egress = load("count_egress")?;
         let ingress = load("count_ingress")?;
-        Ok(Self { map, peers: BTreeMap::new(), egress, ingress })
+        Ok(Self { map, peers: BTreeMap::new(), past: Default::default(), egress, ingress })
     }
 
     /// Returns the map, so that the fast path can count the packets that bypass the device.
@@ -98,6 +100,7 @@ impl TunnelCounters {
         }
         // A host can briefly have two leases, which share one MAC address.
         let mut present: BTreeSet<VtepMac> = self.peers.values().map(|tracked| tracked.peer.mac).collect();
+        self.past = self.total_with(removed.difference(&present));
         let mut outcome = Ok(());
         for (subnet, peer) in peers {
             if self.peers.contains_key(subnet) {
@@ -164,10 +167,16 @@ impl TunnelCounters {
         self.peers.iter().map(report).collect()
     }
 
-    /// Returns the total traffic of the current peers as `[sent, received]`.
+    /// Returns the total traffic as `[sent, received]`, including that of former peers.
     pub fn traffic(&self) -> [TrafficSnapshot; 2] {
-        let mut sum = [TrafficSnapshot::default(); 2];
-        for mac in self.peers.values().map(|tracked| tracked.peer.mac).collect::<BTreeSet<_>>() {
+        let macs: BTreeSet<VtepMac> = self.peers.values().map(|tracked| tracked.peer.mac).collect();
+        self.total_with(macs.iter())
+    }
+
+    /// Returns the past traffic plus the counters of these MAC addresses.
+    fn total_with<'a>(&self, macs: impl Iterator<Item = &'a VtepMac>) -> [TrafficSnapshot; 2] {
+        let mut sum = self.past;
+        for mac in macs {
             let traffic = self.read_counters(mac.octets());
             for (sum, Traffic { frames, bytes, super_frames }) in
                 sum.iter_mut().zip([traffic.sent, traffic.received])
@@ -231,5 +240,11 @@ mod tests {
         let counted: Vec<_> = tunnel.report().iter().map(counts).collect();
         assert_eq!(counted, [(2, 0, 0), (0, 1, 74), (0, 0, 0)]);
         assert_eq!(tunnel.dropped().unknown_destination, 1);
+        // The totals also survive a new IP address, and the removal of all peers.
+        let renumbered = (peer(8).0, VxlanPeer { public_ip: [192, 0, 2, 80].into(), ..peer(8).1 });
+        for peers in [[moved, renumbered].into(), BTreeMap::new()] {
+            tunnel.update(&peers).unwrap();
+            assert_eq!(tunnel.traffic().map(|total| total.frames), [2, 1]);
+        }
     }
 }
