@@ -349,6 +349,7 @@ fn wait_wakes_on_frame_datagram_eventfd_and_device_deletion() {
         drain();
         let message = Message {
             to: SocketAddr::new(LOOPBACK, PORT),
+            from: None,
             parts: &[IoSlice::new(b"x")],
             segment: None,
             ecn: 0,
@@ -386,7 +387,13 @@ fn exchange(
     let messages: Vec<Message<'_>> = slices
         .iter()
         .zip(kinds)
-        .map(|(parts, (segment, ecn))| Message { to, parts: &parts[..parts.len().min(1024)], segment, ecn })
+        .map(|(parts, (segment, ecn))| Message {
+            to,
+            from: None,
+            parts: &parts[..parts.len().min(1024)],
+            segment,
+            ecn,
+        })
         .collect();
     let expected: Vec<(Vec<u8>, u8)> = messages
         .iter()
@@ -474,7 +481,8 @@ fn a_flow_stays_on_one_of_several_receiving_sockets() {
     in_own_namespace(|| {
         let mut opened = sockets(LOOPBACK, 4);
         let parts = [IoSlice::new(b"frame")];
-        let message = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
+        let message =
+            Message { to: SocketAddr::new(LOOPBACK, PORT), from: None, parts: &parts, segment: None, ecn: 0 };
         for _ in 0..5 {
             for transmit in opened.iter_mut().flat_map(|(_, transmit)| transmit) {
                 assert!(matches!(transmit.send(&[message]), (1, None)));
@@ -509,8 +517,9 @@ fn batch_rejected_by_gso_is_sent_individually_and_fragmented() {
             let payload = pattern(1400 * 4 + 1, 9);
             let to = SocketAddr::new(peer, PORT);
             let small = [0; 50];
-            let fits = Message { to, parts: &[IoSlice::new(&small)], segment: None, ecn: 0 };
-            let message = Message { to, parts: &[IoSlice::new(&payload)], segment: Some(1400), ecn: 1 };
+            let fits = Message { to, from: None, parts: &[IoSlice::new(&small)], segment: None, ecn: 0 };
+            let message =
+                Message { to, from: None, parts: &[IoSlice::new(&payload)], segment: Some(1400), ecn: 1 };
             let (taken, error) = transmit.send(&[fits, fits, message, fits]);
             let error = error.unwrap();
             assert_eq!(
@@ -533,8 +542,13 @@ fn unroutable_and_oversized_messages_are_unsendable() {
     in_own_namespace(|| {
         let mut transmit = first_queue(sockets(LOOPBACK, 1)).1.remove(0);
         let parts = [IoSlice::new(b"x")];
-        let unroutable =
-            Message { to: "192.0.2.1:8472".parse().unwrap(), parts: &parts, segment: None, ecn: 0 };
+        let unroutable = Message {
+            to: "192.0.2.1:8472".parse().unwrap(),
+            from: None,
+            parts: &parts,
+            segment: None,
+            ecn: 0,
+        };
         let (taken, error) = transmit.send(&[unroutable]);
         assert_eq!(
             (taken, SendFailure::classify(&error.unwrap(), &unroutable)),
@@ -542,7 +556,8 @@ fn unroutable_and_oversized_messages_are_unsendable() {
         );
         let huge = pattern(65_508, 0);
         let parts = [IoSlice::new(&huge)];
-        let huge = Message { to: SocketAddr::new(LOOPBACK, PORT), parts: &parts, segment: None, ecn: 0 };
+        let huge =
+            Message { to: SocketAddr::new(LOOPBACK, PORT), from: None, parts: &parts, segment: None, ecn: 0 };
         let (taken, error) = transmit.send(&[huge]);
         assert_eq!((taken, SendFailure::classify(&error.unwrap(), &huge)), (0, SendFailure::Unsendable));
         assert!(matches!(transmit.send(&[]), (0, None)));
@@ -559,7 +574,7 @@ fn full_send_queue_is_distinguished_from_other_errors() {
         let payload = pattern(60_000, 0);
         let parts = [IoSlice::new(&payload)];
         let to = "10.99.0.3:8472".parse().unwrap();
-        let message = Message { to, parts: &parts, segment: Some(1400), ecn: 0 };
+        let message = Message { to, from: None, parts: &parts, segment: Some(1400), ecn: 0 };
         let error =
             (0..1000).find_map(|_| transmit.send(&[message]).1).expect("the send queue never filled up");
         assert_eq!(SendFailure::classify(&error, &message), SendFailure::Full, "{error}");

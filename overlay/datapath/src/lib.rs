@@ -1,6 +1,7 @@
 //! overlayd's data path for `-datapath=rust`. Normally the kernel forwards the packets, accelerated by the
 //! eBPF programs that [`kernel`] loads. A host without BPF or VXLAN support uses the user-space data path
-//! instead, in which worker threads move packets between a TAP device and UDP sockets.
+//! instead, in which worker threads move packets between a TAP device and UDP sockets. The `udp` backend and the
+//! built-in WireGuard run on the same workers.
 //!
 //! | module | contents |
 //! |---|---|

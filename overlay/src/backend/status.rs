@@ -48,6 +48,10 @@ impl DeviceStatus {
         }))
     }
 
+    pub(super) fn set_device(&self, device: &str) {
+        device.clone_into(&mut lock(&self.0).device);
+    }
+
     pub(super) fn set_subnet(&self, subnet: Subnet) {
         lock(&self.0).subnet = subnet;
     }

@@ -1,27 +1,27 @@
 //! The `udp` backend, flannel's oldest, for kernels that support no other tunnel. overlayd reads IP packets
 //! from a TUN device and sends each as the payload of a UDP datagram, so traffic stops while overlayd is
-//! down.
+//! down. A worker of the user-space data path moves the packets, and handles the offloads.
 //!
 //! Unlike flannel, this backend accepts packets only from known peers.
 
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read as _, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, IpNumber, Ipv4HeaderSlice, PacketBuilder};
 use futures_util::future::BoxFuture;
-use overlay_datapath::kernel::tap;
+use overlay_datapath::engine::Engine;
+use overlay_datapath::engine::ip_tunnel::Codec;
+use overlay_datapath::kernel::socket::open_duplex;
+use overlay_datapath::kernel::tun::Tun;
 use overlay_datapath::packet::checksum::Sum;
+use overlay_datapath::packet::datagrams::{Datagrams, Endpoint};
+use overlay_datapath::packet::ip::IpPacket;
 use overlay_datapath::status::Source;
 use overlay_types::{Mtu, Peer, Subnet, Vni, ipv4};
 use serde_json::Value;
-use tokio::io::Interest;
-use tokio::io::unix::AsyncFd;
-use tokio::net::UdpSocket;
-use tokio::task::JoinSet;
 use tracing::{debug, info};
 
 use super::device::inner_mtu;
@@ -61,6 +61,8 @@ impl Backend for Udp {
 struct Table {
     own: Option<Subnet>,
     peers: BTreeMap<Subnet, Ipv4Addr>,
+    /// The addresses in `peers`, from which packets are accepted.
+    hosts: BTreeSet<IpAddr>,
 }
 
 impl Table {
@@ -118,22 +120,49 @@ fn unreachable(packet: &[u8], header: &Ipv4HeaderSlice<'_>, own: Subnet) -> Opti
     Some(bytes)
 }
 
-/// The TUN device, and the tasks that read it and the socket.
+/// flannel's wire format: each datagram is one IP packet.
+struct Unencrypted {
+    port: u16,
+    table: Arc<RwLock<Table>>,
+}
+
+impl Codec for Unencrypted {
+    fn encapsulate(&mut self, mut packet: IpPacket<'_>, out: &mut Datagrams) -> Option<Vec<u8>> {
+        match decide(packet.bytes_mut(), &self.table.read().unwrap_or_else(PoisonError::into_inner)) {
+            Action::Send(host) => {
+                let to = Endpoint { remote: (host, self.port).into(), local: None };
+                packet.for_each_segment(|parts| out.push(to, parts));
+                None
+            }
+            Action::Reply(reply) => Some(reply),
+            Action::Drop => None,
+        }
+    }
+
+    fn decapsulate(&mut self, from: Endpoint, datagram: &mut [u8], _: &mut Datagrams) -> Option<usize> {
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        table.hosts.contains(&from.remote.ip()).then_some(datagram.len())
+    }
+}
+
+/// The TUN device, and the worker that reads it and the socket.
 struct UdpDataPath {
     context: BackendContext,
     port: u16,
     mtu: Mtu,
     tunnel: Tunnel,
     table: Arc<RwLock<Table>>,
-    tasks: JoinSet<()>,
+    /// `None` after a failed attempt to recreate the device.
+    engine: Option<Engine>,
 }
 
 impl UdpDataPath {
     async fn open(context: &BackendContext, port: u16) -> Result<Self, DeviceError> {
         let mtu = inner_mtu(None, &context.external, ("UDP", OVERHEAD_BYTES))?;
         let table = Arc::default();
-        let (tunnel, tasks) = start(context, port, mtu, &table).await?;
-        Ok(Self { context: context.clone(), port, mtu, tunnel, table, tasks })
+        let (name, engine) = start(context, port, &table).await?;
+        let tunnel = Tunnel::open(context, "udp", (&name, KindSpec::Tun), mtu, port).await?;
+        Ok(Self { context: context.clone(), port, mtu, tunnel, table, engine: Some(engine) })
     }
 
     fn update_table(&self, change: impl FnOnce(&mut Table)) {
@@ -141,79 +170,30 @@ impl UdpDataPath {
     }
 }
 
-/// Creates the TUN device, binds the socket, and spawns the tasks that forward packets between them.
+/// Binds the socket, creates the TUN device, and starts the worker. Returns the device's name.
 async fn start(
     context: &BackendContext,
     port: u16,
-    mtu: Mtu,
     table: &Arc<RwLock<Table>>,
-) -> Result<(Tunnel, JoinSet<()>), DeviceError> {
+) -> Result<(String, Engine), DeviceError> {
     let address = SocketAddrV4::new(ipv4(context.external.address), port);
-    let socket =
-        retry_while_taken(|| std::net::UdpSocket::bind(address), |e| e.kind() == io::ErrorKind::AddrInUse)
-            .await;
-    let socket = socket.map_err(|error| DeviceError::UdpPort { address, error })?;
-    let opened = (|| {
-        socket.set_nonblocking(true)?;
-        let (name, device) = tap::create_tun("flannel%d")?;
-        Ok((name, device, UdpSocket::from_std(socket)?))
-    })();
-    let (name, device, socket) = opened.map_err(DeviceError::Tun)?;
-    let device = Arc::new(device);
-    let socket = Arc::new(socket);
-    let tunnel = Tunnel::open(context, "udp", (&name, KindSpec::Tun), mtu, port).await?;
+    let is_taken = |error: &io::Error| error.kind() == io::ErrorKind::AddrInUse;
+    let sockets = retry_while_taken(|| open_duplex(Some(*address.ip()), port), is_taken).await;
+    let sockets = sockets.map_err(|error| DeviceError::UdpPort { address, error })?;
+    let opened = Tun::create("flannel%d").and_then(|tun| Ok((tun.name()?, tun.queue()?)));
+    let (name, queue) = opened.map_err(DeviceError::Tun)?;
     // Without `accept_local` the kernel drops the ICMP replies, because their source is a local address.
     if let Err(error) = sysctl::accept_local(&name) {
         debug!(
             "{name}: accept_local cannot be set, so connections to unreachable hosts will time out: {error}"
         );
     }
-    let mut tasks = JoinSet::new();
-    tasks.spawn(send_loop(Arc::clone(&device), Arc::clone(&socket), port, Arc::clone(table)));
-    tasks.spawn(receive_loop(device, socket, Arc::clone(table)));
+    let codec = Box::new(Unencrypted { port, table: Arc::clone(table) });
+    let engine = Engine::start_ip_tunnel(queue, sockets, codec).map_err(DeviceError::Engine)?;
     info!(
         "overlayd forwards packets in user space, on UDP port {port}: containers cannot reach other hosts while it is down"
     );
-    Ok((tunnel, tasks))
-}
-
-const MAX_PACKET_BYTES: usize = 65536;
-
-/// Reads packets from the TUN device and sends them to the peers.
-async fn send_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, port: u16, table: Arc<RwLock<Table>>) {
-    let mut buffer = vec![0; MAX_PACKET_BYTES];
-    loop {
-        let Ok(length) = device.async_io(Interest::READABLE, |mut device| device.read(&mut buffer)).await
-        else {
-            return;
-        };
-        let packet = &mut buffer[..length];
-        let action = decide(packet, &table.read().unwrap_or_else(PoisonError::into_inner));
-        let result = match action {
-            Action::Send(host) => socket.send_to(packet, SocketAddrV4::new(host, port)).await,
-            Action::Reply(answer) => device.get_ref().write(&answer),
-            Action::Drop => continue,
-        };
-        if let Err(error) = result {
-            debug!("dropped a packet to another host: {error}");
-        }
-    }
-}
-
-/// Receives packets from known peers and writes them to the TUN device.
-async fn receive_loop(device: Arc<AsyncFd<File>>, socket: Arc<UdpSocket>, table: Arc<RwLock<Table>>) {
-    let mut buffer = vec![0; MAX_PACKET_BYTES];
-    loop {
-        // A receive error only reports that an earlier packet was not delivered, so ignore it.
-        let Ok((length, SocketAddr::V4(from))) = socket.recv_from(&mut buffer).await else { continue };
-        let is_known = {
-            let table = table.read().unwrap_or_else(PoisonError::into_inner);
-            table.peers.values().any(|host| host == from.ip())
-        };
-        if is_known && let Err(error) = device.get_ref().write(&buffer[..length]) {
-            debug!("dropped a packet from {from}: {error}");
-        }
-    }
+    Ok((name, engine))
 }
 
 impl DataPath for UdpDataPath {
@@ -253,18 +233,20 @@ impl DataPath for UdpDataPath {
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         self.update_table(|table| {
             table.peers = peers.iter().map(|(subnet, peer)| (*subnet, ipv4(peer.public_ip))).collect();
+            table.hosts = peers.values().map(|peer| peer.public_ip).collect();
         });
         Box::pin(async move {
             let mut applied = 0;
             if self.tunnel.device.state().await?.is_none()
-                || !self.tasks.is_empty() && self.tasks.try_join_next().is_some()
+                || !self.engine.as_ref().is_some_and(Engine::is_running)
             {
                 // Another program has deleted the device, so recreate it.
-                self.tasks.shutdown().await;
-                let desired = self.tunnel.device.desired.clone();
-                (self.tunnel, self.tasks) = start(&self.context, self.port, self.mtu, &self.table).await?;
-                self.tunnel.device.desired =
-                    super::plan::Desired { link: self.tunnel.device.desired.link.clone(), ..desired };
+                self.engine = None;
+                let (name, engine) = start(&self.context, self.port, &self.table).await?;
+                self.engine = Some(engine);
+                self.tunnel.status.set_device(&name);
+                self.tunnel.device.desired.link.name = name;
+                self.tunnel.device.clear_cache();
                 applied = 1;
             }
             Ok(applied + self.tunnel.sync_incremental(peers, new).await?)
@@ -285,7 +267,7 @@ mod tests {
 
     fn table() -> Table {
         let peers = BTreeMap::from([("172.17.10.0/24".parse().unwrap(), [10, 99, 0, 3].into())]);
-        Table { own: Some("172.17.45.0/24".parse().unwrap()), peers }
+        Table { own: Some("172.17.45.0/24".parse().unwrap()), peers, ..Table::default() }
     }
 
     /// Returns `PING` as it is read from the device, before its TTL is decremented.

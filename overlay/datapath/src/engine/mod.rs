@@ -1,9 +1,12 @@
 //! Starts and stops the worker threads of the user-space data path. There is one worker for each queue of the
-//! TAP device, and it moves packets between that queue and its UDP sockets.
+//! TAP device, and it moves packets between that queue and its UDP sockets. The same workers carry VXLAN
+//! (`vxlan`), and the layer 3 tunnels of the `udp` backend and the built-in WireGuard ([`ip_tunnel`]).
 
+pub mod ip_tunnel;
 mod outbox;
 pub mod packet_io;
 mod spin;
+mod vxlan;
 mod worker;
 
 use std::fmt;
@@ -11,18 +14,20 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use overlay_types::{Mtu, Vni, VtepMac};
 use tracing::{error, info, warn};
 
+use self::ip_tunnel::{Codec, IpTunnel};
 use self::packet_io::Sockets;
-use self::worker::{Common, Worker};
+use self::vxlan::{Common, Vxlan};
+use self::worker::{Shared, Worker};
 use crate::capture::Capture;
 use crate::counters::Counters;
-use crate::kernel::tap::Tap;
+use crate::kernel::socket::{ReceiveSocket, TransmitSocket};
+use crate::kernel::tap::{Tap, TapOffloads};
 use crate::kernel::wait::{EventFd, pin_this_thread};
 use crate::packet::decap::DecapSettings;
 use crate::packet::encap::EncapSettings;
@@ -73,12 +78,11 @@ impl Queue {
 pub struct Engine {
     workers: Vec<Handle>,
     stop: Arc<AtomicBool>,
-    /// The channel through which stopped workers return their queues.
-    returned_queues: Receiver<Queue>,
 }
 
 struct Handle {
-    thread: JoinHandle<()>,
+    /// The thread returns its queue, unless it has failed.
+    thread: JoinHandle<Option<Queue>>,
     wake: Arc<EventFd>,
     counters: Arc<Counters>,
 }
@@ -94,13 +98,9 @@ impl Engine {
         table: &Arc<SharedTable>,
         capture: &Arc<Capture>,
     ) -> io::Result<Engine> {
-        let (return_queue, returned_queues) = mpsc::channel();
-        let mut engine =
-            Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default(), returned_queues };
+        let mut engine = Engine { workers: Vec::with_capacity(queues.len()), stop: Arc::default() };
         for (number, queue) in queues.into_iter().enumerate() {
-            let common = Common { table: table.clone(), capture: capture.clone(), stop: engine.stop.clone() };
-            let counters = Arc::new(Counters::default());
-            let wake = Arc::new(EventFd::new()?);
+            let common = Common { table: table.clone(), capture: capture.clone() };
             let cpu = settings.cpus.get(number % settings.cpus.len().max(1)).copied();
             let encap = EncapSettings {
                 vni: settings.vni,
@@ -118,38 +118,70 @@ impl Engine {
             };
             let spin = settings.spin;
             let port = settings.port;
-            let shared = (counters.clone(), wake.clone());
-            let return_queue = return_queue.clone();
-            let name = format!("datapath-{number}");
-            let thread = thread::Builder::new().name(name).spawn(move || {
+            engine.spawn(move |shared| {
                 pin(number, cpu);
                 // Create the worker on its own thread, so that its memory is local to its CPU.
-                let tap_and_sockets = (queue.tap, queue.sockets);
-                let worker = Worker::new(tap_and_sockets, encap, decap, (spin, port), common, shared);
-                match worker.run() {
-                    // The engine may already have been dropped.
-                    Ok((tap, sockets)) => drop(return_queue.send(Queue { tap, sockets })),
-                    Err(error) => error!(worker = number, "a worker of the data path has stopped: {error}"),
-                }
+                let vxlan = Vxlan::new(encap, decap, port, common, shared.counters.clone());
+                Worker::new(queue.tap, queue.sockets, vxlan, shared).run(spin)
             })?;
-            engine.workers.push(Handle { thread, wake, counters });
         }
         info!(workers = engine.workers.len(), "data path running");
         Ok(engine)
+    }
+
+    /// Starts one worker for a layer 3 tunnel, between a TUN device and a UDP socket.
+    ///
+    /// # Errors
+    /// Fails if a thread or an eventfd cannot be created.
+    pub fn start_ip_tunnel(
+        (tun, offloads): (Tap, TapOffloads),
+        (receive, transmit): (ReceiveSocket, TransmitSocket),
+        codec: Box<dyn Codec>,
+    ) -> io::Result<Engine> {
+        let mut engine = Engine { workers: Vec::new(), stop: Arc::default() };
+        engine.spawn(move |shared| {
+            let tunnel = IpTunnel::new(codec, offloads, transmit.supports_gso());
+            Worker::new(tun, Sockets { receive, transmit: vec![transmit] }, tunnel, shared).run_on_events()
+        })?;
+        Ok(engine)
+    }
+
+    fn spawn(
+        &mut self,
+        work: impl FnOnce(Shared) -> io::Result<(Tap, Sockets)> + Send + 'static,
+    ) -> io::Result<()> {
+        let number = self.workers.len();
+        let counters = Arc::new(Counters::default());
+        let wake = Arc::new(EventFd::new()?);
+        let shared = Shared { stop: self.stop.clone(), counters: counters.clone(), wake: wake.clone() };
+        let thread = thread::Builder::new().name(format!("datapath-{number}")).spawn(move || {
+            let outcome = work(shared).map(|(tap, sockets)| Queue { tap, sockets });
+            outcome
+                .inspect_err(|error| {
+                    error!(worker = number, "a worker of the data path has stopped: {error}");
+                })
+                .ok()
+        })?;
+        self.workers.push(Handle { thread, wake, counters });
+        Ok(())
+    }
+
+    /// Wakes the workers. The worker of a layer 3 tunnel then calls [`Codec::flush`].
+    pub fn wake(&self) {
+        for worker in &self.workers {
+            worker.wake.wake();
+        }
     }
 
     /// Stops and joins the workers, and returns their queues, which buffer packets from now on. The result is
     /// empty if any worker has failed.
     pub fn stop(&mut self) -> Vec<Queue> {
         self.stop.store(true, Ordering::Relaxed);
-        for worker in &self.workers {
-            worker.wake.wake();
-        }
+        self.wake();
         let workers = self.workers.len();
-        for worker in self.workers.drain(..) {
-            let _ = worker.thread.join(); // a panic has been reported by its thread
-        }
-        let queues: Vec<Queue> = self.returned_queues.try_iter().collect();
+        // A panic has been reported by its thread.
+        let queues: Vec<Queue> =
+            self.workers.drain(..).filter_map(|worker| worker.thread.join().ok()?).collect();
         if queues.len() == workers { queues } else { Vec::new() }
     }
 

@@ -68,6 +68,7 @@ impl Outbox {
     fn message<'a>(&self, burst: &Burst, table: &ForwardingTable, parts: &'a [IoSlice<'a>]) -> Message<'a> {
         Message {
             to: SocketAddr::new(table.entry(burst.peer).underlay, self.port),
+            from: None,
             parts,
             segment: (burst.datagrams > 1).then_some(burst.segment),
             ecn: burst.ecn,
@@ -148,8 +149,9 @@ fn record_dropped(
 }
 
 /// Clears the vector and returns its allocation with a new lifetime, as [`recycle`] does for slices.
-fn recycle_messages<'a>(mut messages: Vec<Message<'_>>) -> Vec<Message<'a>> {
+pub(super) fn recycle_messages<'a>(mut messages: Vec<Message<'_>>) -> Vec<Message<'a>> {
     messages.clear();
-    let none = || Message { to: (Ipv4Addr::UNSPECIFIED, 0).into(), parts: &[], segment: None, ecn: 0 };
+    let none =
+        || Message { to: (Ipv4Addr::UNSPECIFIED, 0).into(), from: None, parts: &[], segment: None, ecn: 0 };
     messages.into_iter().map(|_| none()).collect()
 }

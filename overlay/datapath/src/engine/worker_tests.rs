@@ -2,6 +2,7 @@
 //! the UDP sockets.
 
 use std::collections::VecDeque;
+use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::{Condvar, Mutex};
 use std::thread::JoinHandle;
@@ -10,10 +11,14 @@ use nix::errno::Errno;
 use overlay_types::{Mtu, Vni, VtepMac, VxlanPeer};
 use weft_test_support::wait::{SILENCE, TIMEOUT, eventually};
 
-use super::super::packet_io::TapQueue;
+use super::super::vxlan::{Common, Vxlan};
 use super::*;
+use crate::capture::{Capture, Direction};
 use crate::kernel::socket::Message;
 use crate::kernel::wait::{Ready, wait};
+use crate::packet::decap::DecapSettings;
+use crate::packet::encap::EncapSettings;
+use crate::packet::forwarding::{ForwardingTable, SharedTable};
 use crate::packet::split::Splitter;
 use crate::packets::{self, Packet, VNET_BYTES, tcp, udp};
 
@@ -108,7 +113,7 @@ impl Underlay for FakeIo {
                 let Some(next) = kernel.to_receive.pop_front() else { break };
                 let (bytes, segment, from, ecn) = next?;
                 buffer[..bytes.len()].copy_from_slice(&bytes);
-                out.push(Received { len: bytes.len(), from, segment, ecn });
+                out.push(Received { len: bytes.len(), from, to: None, segment, ecn });
             }
             Ok(out.len())
         })
@@ -201,12 +206,11 @@ impl Harness {
         let mac = VtepMac::try_from(LOCAL_MAC).unwrap();
         let encap = EncapSettings { vni: Vni::DEFAULT, mtu, mac, sockets: 4, segments: 64 };
         let decap = DecapSettings { vni: Vni::DEFAULT, mtu, mac, source_check: true, udp_super_frames: true };
-        let common = Common { table: table.clone(), capture: capture.clone(), stop: stop.clone() };
-        let fake_io = (FakeIo(fake.clone()), FakeIo(fake.clone()));
-        let handles = (counters.clone(), wake.clone());
-        let thread = std::thread::spawn(move || {
-            Worker::new(fake_io, encap, decap, (spin, 8472), common, handles).run().map(drop)
-        });
+        let common = Common { table: table.clone(), capture: capture.clone() };
+        let vxlan = Vxlan::new(encap, decap, 8472, common, counters.clone());
+        let shared = Shared { stop: stop.clone(), counters: counters.clone(), wake: wake.clone() };
+        let worker = Worker::new(FakeIo(fake.clone()), FakeIo(fake.clone()), vxlan, shared);
+        let thread = std::thread::spawn(move || worker.run(spin).map(drop));
         Self { fake, table, capture, stop, wake, counters, thread: Some(thread) }
     }
 

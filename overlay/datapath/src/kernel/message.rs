@@ -2,7 +2,7 @@
 //! their size limits.
 
 use std::io::IoSlice;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// The maximum number of messages in one system call.
 pub(crate) const BATCH: usize = 64;
@@ -23,6 +23,8 @@ pub const MAX_SLICES: usize = 1024;
 pub struct Message<'a> {
     /// The peer's address, in the socket's address family.
     pub to: SocketAddr,
+    /// The source address, or `None` to let the kernel choose it.
+    pub from: Option<IpAddr>,
     /// The payload as a scatter/gather list of at most [`MAX_SLICES`] slices and [`MAX_MESSAGE_BYTES`] bytes.
     pub parts: &'a [IoSlice<'a>],
     /// The UDP GSO segment size, or `None` for a single datagram. The kernel splits the payload into at most
@@ -38,6 +40,8 @@ pub struct Received {
     /// Bytes in the buffer; 0 when the datagram did not fit into it.
     pub len: usize,
     pub from: SocketAddr,
+    /// The local address at which the datagram arrived, if the socket reports it.
+    pub to: Option<IpAddr>,
     /// The `UDP_GRO` segment size, which is the length of each datagram but the last. `None` for a single
     /// datagram.
     pub segment: Option<u16>,

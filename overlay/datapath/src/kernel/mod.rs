@@ -13,5 +13,6 @@ mod socket_abi;
 pub mod socket_holder;
 mod sys;
 pub mod tap;
+pub mod tun;
 pub mod tunnel;
 pub mod wait;

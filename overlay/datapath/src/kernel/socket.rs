@@ -9,7 +9,7 @@
 //! (`UDP_SEGMENT` since Linux 4.18, `UDP_GRO` since 5.0).
 
 use std::io::{self, ErrorKind, IoSlice};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::libc;
@@ -94,7 +94,7 @@ impl SendFailure {
     }
 }
 
-/// A sending socket with its own ephemeral port. Nothing is read from it.
+/// A socket that sends. With VXLAN, it has its own ephemeral port, and nothing is read from it.
 #[derive(Debug)]
 pub struct TransmitSocket {
     socket: Socket,
@@ -116,8 +116,12 @@ impl TransmitSocket {
         sys::allow_fragments(socket.as_fd(), Family::of(local)).map_err(failed("MTU_DISCOVER"))?;
         // Nothing is read here, so request the smallest buffer. The kernel rounds 0 up to its minimum.
         socket.set_recv_buffer_size(0).map_err(failed("SO_RCVBUF"))?;
+        Self::from_bound(socket).map_err(failed("SO_SNDBUF"))
+    }
+
+    fn from_bound(socket: Socket) -> io::Result<Self> {
         if setsockopt(&socket, sockopt::SndBufForce, &SEND_QUEUE_BYTES).is_err() {
-            socket.set_send_buffer_size(SEND_QUEUE_BYTES).map_err(failed("SO_SNDBUF"))?;
+            socket.set_send_buffer_size(SEND_QUEUE_BYTES)?;
         }
         // Only tests whether the kernel has the option; 0 is its default.
         let supports_gso = setsockopt(&socket, sockopt::UdpGsoSegment, &0).is_ok();
@@ -193,7 +197,7 @@ impl AsFd for TransmitSocket {
     }
 }
 
-/// A socket that receives at the VXLAN port.
+/// A socket that receives at the tunnel's port.
 #[derive(Debug)]
 pub struct ReceiveSocket {
     socket: Socket,
@@ -225,9 +229,7 @@ impl ReceiveSocket {
             Family::V6 => socket.set_recv_tclass_v6(true),
         };
         with_ecn.map_err(failed("RECVTOS"))?;
-        if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_QUEUE_BYTES).is_err() {
-            socket.set_recv_buffer_size(RECEIVE_QUEUE_BYTES).map_err(failed("SO_RCVBUF"))?;
-        }
+        enlarge_receive_queue(&socket).map_err(failed("SO_RCVBUF"))?;
         Self::from_bound(socket).map_err(failed("SO_RCVBUF"))
     }
 
@@ -342,6 +344,41 @@ pub fn open(
     let (mut receive, shared) = open_port((Family::of(local), port), vni, queues)?;
     receive[0].shared = shared;
     with_senders(local, receive)
+}
+
+/// Opens the socket of a layer 3 tunnel, which sends from the port at which it receives. Without a `local`
+/// address, it uses all addresses of both families, and reports [`Received::to`].
+///
+/// # Errors
+/// Fails if the port is taken, or `local` is not an address of this host.
+pub fn open_duplex(local: Option<Ipv4Addr>, port: u16) -> io::Result<(ReceiveSocket, TransmitSocket)> {
+    let ipv4 = SocketAddr::from((local.unwrap_or(Ipv4Addr::UNSPECIFIED), port));
+    let ipv6 = SocketAddr::new(Family::V6.unspecified(), port);
+    let (socket, address) = match local.is_none().then(|| udp(ipv6)) {
+        Some(Ok(socket)) => {
+            socket.set_only_v6(false)?;
+            socket.set_recv_tclass_v6(true)?;
+            setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
+            sys::allow_fragments(socket.as_fd(), Family::V6)?;
+            (socket, ipv6)
+        }
+        Some(Err(error)) if error.raw_os_error() != Some(libc::EAFNOSUPPORT) => return Err(error),
+        Some(Err(_)) | None => {
+            let socket = udp(ipv4)?;
+            setsockopt(&socket, sockopt::Ipv4PacketInfo, &local.is_none())?;
+            (socket, ipv4)
+        }
+    };
+    socket.set_recv_tos_v4(true)?;
+    sys::allow_fragments(socket.as_fd(), Family::V4)?;
+    enlarge_receive_queue(&socket)?;
+    socket.bind(&address.into())?;
+    Ok((ReceiveSocket::from_bound(socket.try_clone()?)?, TransmitSocket::from_bound(socket)?))
+}
+
+fn enlarge_receive_queue(socket: &Socket) -> io::Result<()> {
+    setsockopt(socket, sockopt::RcvBufForce, &RECEIVE_QUEUE_BYTES)
+        .or_else(|_| socket.set_recv_buffer_size(RECEIVE_QUEUE_BYTES))
 }
 
 /// Works like [`open`], but reuses the receiving sockets of the previous process with their queued datagrams,

@@ -9,7 +9,7 @@
 //! cmsghdr        length usize (header and data) | level i32 | type i32 | data | padding to a multiple of usize
 //! ```
 
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use nix::libc;
 
@@ -61,6 +61,10 @@ impl RawAddress {
             (AF_INET, IPV4_BYTES) => Some((Ipv4Addr::from(word(4)), port).into()),
             (AF_INET6, Self::CAPACITY) => {
                 let ip: [u8; 16] = std::array::from_fn(|n| self.0[8 + n]);
+                // A dual-stack socket reports IPv4 peers in this form.
+                if let Some(ip) = Ipv6Addr::from(ip).to_ipv4_mapped() {
+                    return Some((ip, port).into());
+                }
                 let [flow, interface] = [4, 24].map(|at| u32::from_ne_bytes(word(at)));
                 Some(SocketAddrV6::new(ip.into(), port, flow, interface).into())
             }
@@ -71,9 +75,8 @@ impl RawAddress {
 
 const WORD: usize = size_of::<usize>();
 const HEADER: usize = WORD + 8;
-/// Space for four control messages of up to eight bytes. At most two are sent, and at most three are
-/// received.
-const CONTROL_BYTES: usize = 4 * (HEADER + 8);
+/// Space for a segment size, a traffic class and a local address.
+const CONTROL_BYTES: usize = 2 * (HEADER + 8) + HEADER + 24;
 
 /// The control messages of one datagram.
 #[derive(Clone, Copy)]
@@ -89,8 +92,8 @@ impl ControlMessages {
     /// Appends a message after the first `at` bytes, and returns the new length.
     ///
     /// # Panics
-    /// Panics if the buffer is full. That would be a bug, because the caller sends at most two messages of up
-    /// to 4 bytes.
+    /// Panics if the buffer is full. That would be a bug, because the caller sends only the messages that
+    /// the buffer is sized for.
     pub(super) fn push(&mut self, at: usize, level: i32, kind: i32, data: &[u8]) -> usize {
         let end = at + HEADER + data.len();
         self.0[at..at + WORD].copy_from_slice(&(HEADER + data.len()).to_ne_bytes());
@@ -98,6 +101,21 @@ impl ControlMessages {
         self.0[at + WORD + 4..at + HEADER].copy_from_slice(&kind.to_ne_bytes());
         self.0[at + HEADER..end].copy_from_slice(data);
         end.next_multiple_of(WORD)
+    }
+
+    /// Appends the message that sets the source address (`in_pktinfo` or `in6_pktinfo`), like [`Self::push`].
+    pub(super) fn push_source(&mut self, at: usize, source: IpAddr) -> usize {
+        let mut info = [0; 20];
+        match source {
+            IpAddr::V4(source) => {
+                info[4..8].copy_from_slice(&source.octets());
+                self.push(at, libc::IPPROTO_IP, libc::IP_PKTINFO, &info[..12])
+            }
+            IpAddr::V6(source) => {
+                info[..16].copy_from_slice(&source.octets());
+                self.push(at, libc::IPPROTO_IPV6, libc::IPV6_PKTINFO, &info)
+            }
+        }
     }
 
     /// Iterates over the level, type and data of the messages in the first `len` bytes. Stops at the first

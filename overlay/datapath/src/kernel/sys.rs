@@ -16,10 +16,9 @@
 pub(super) mod bpf;
 
 use std::fmt;
-use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd as _, IntoRawFd as _, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +26,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 use overlay_types::Family;
-use tokio::io::unix::AsyncFd;
 
 use super::message::{BATCH, Message, Received};
 use super::socket_abi::{ControlMessages, RawAddress, parse_int};
@@ -54,16 +52,10 @@ pub(super) fn tun_attach(tun: BorrowedFd<'_>, name: &str, flags: u16) -> io::Res
     check(unsafe { libc::ioctl(tun.as_raw_fd(), libc::TUNSETIFF, ptr::from_mut(&mut request)) }).map(drop)
 }
 
-/// Takes ownership of the descriptor of a TUN device from the crate `tun-tap`.
+/// Takes ownership of the descriptor of a device from the crate `tun-tap`.
 pub(super) fn tun_into_fd(tun: tun_tap::Iface) -> OwnedFd {
     // SAFETY: `into_raw_fd` gives up ownership, so nothing else owns the descriptor.
     unsafe { OwnedFd::from_raw_fd(tun.into_raw_fd()) }
-}
-
-/// Registers the file with tokio for readiness events.
-pub(super) fn register_async(file: File) -> io::Result<AsyncFd<File>> {
-    // SAFETY: a `File` owns the same descriptor for its whole lifetime.
-    unsafe { AsyncFd::register(file) }.map_err(io::Error::from)
 }
 
 /// Returns the name and the `IFF_*` flags of the device to which an open `/dev/net/tun` is attached. Fails
@@ -269,7 +261,7 @@ fn write_control(control: &mut ControlMessages, message: &Message<'_>) -> usize 
         };
         length = control.push(length, level, kind, &ecn);
     }
-    length
+    message.from.map_or(length, |source| control.push_source(length, source))
 }
 
 /// The two ECN bits of the traffic class (RFC 3168 section 5).
@@ -338,7 +330,7 @@ fn describe(header: &libc::mmsghdr, name: &RawAddress, control: &ControlMessages
     // A datagram that did not fit is useless. Length 0 marks it, because a VXLAN datagram is never empty.
     let is_complete = header.msg_hdr.msg_flags & libc::MSG_TRUNC == 0;
     let len = if is_complete { header.msg_len as usize } else { 0 };
-    let mut received = Received { len, from, segment: None, ecn: 0 };
+    let mut received = Received { len, from, to: None, segment: None, ecn: 0 };
     #[allow(clippy::unnecessary_cast, reason = "the field is a u32 with musl")]
     let controls = header.msg_hdr.msg_controllen as usize;
     for (level, kind, data) in control.iter(controls) {
@@ -347,6 +339,12 @@ fn describe(header: &libc::mmsghdr, name: &RawAddress, control: &ControlMessages
             (libc::SOL_UDP, libc::UDP_GRO) => received.segment = u16::try_from(value).ok().filter(|s| *s > 0),
             (libc::IPPROTO_IP, libc::IP_TOS) | (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) => {
                 received.ecn = value.to_le_bytes()[0] & ECN;
+            }
+            (libc::IPPROTO_IP, libc::IP_PKTINFO) => {
+                received.to = data.last_chunk::<4>().map(|ip| IpAddr::from(*ip));
+            }
+            (libc::IPPROTO_IPV6, libc::IPV6_PKTINFO) => {
+                received.to = data.first_chunk::<16>().map(|ip| IpAddr::from(*ip).to_canonical());
             }
             _ => {}
         }

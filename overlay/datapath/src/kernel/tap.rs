@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc;
+use nix::net::if_::if_nametoindex;
 use nix::unistd::geteuid;
-use tokio::io::unix::AsyncFd;
 
 use super::message::MAX_SLICES;
 use super::socket_holder::{self, SocketHolder};
@@ -130,15 +130,20 @@ impl fmt::Display for TapOffloads {
     }
 }
 
-/// One queue of the TAP device.
+/// One queue of a TAP or TUN device.
 #[derive(Debug)]
 pub struct Tap {
     file: File,
     /// The lock on the device, which is held as long as any queue is open. See [`claim`].
-    _claim: Arc<UnixDatagram>,
+    _claim: Option<Arc<UnixDatagram>>,
 }
 
 impl Tap {
+    /// Wraps the queue of a single-queue device, which needs no lock.
+    pub(super) fn single_queue(file: File) -> Self {
+        Self { file, _claim: None }
+    }
+
     /// Reads one frame, preceded by its virtio-net header. Returns `None` if no frame is waiting. A frame
     /// that is larger than `buf` is truncated, which cannot happen with [`FRAME_BUFFER_BYTES`].
     ///
@@ -225,7 +230,7 @@ pub fn open(name: &str, queues: usize) -> Result<(Vec<Tap>, TapOffloads, bool), 
         files.push(file);
     }
     let offloads = set_up(files[0].as_fd(), name)?;
-    let taps = files.into_iter().map(|file| Tap { file, _claim: Arc::clone(&claim) }).collect();
+    let taps = files.into_iter().map(|file| Tap { file, _claim: Some(Arc::clone(&claim)) }).collect();
     Ok((taps, offloads, adopted))
 }
 
@@ -242,7 +247,8 @@ pub fn adopt(name: &str, queues: Vec<OwnedFd>) -> Result<(Vec<Tap>, TapOffloads)
         fcntl(queue, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))
             .map_err(|error| attach_error(name, error.into()))?;
     }
-    let taps = queues.into_iter().map(|file| Tap { file: file.into(), _claim: Arc::clone(&claim) }).collect();
+    let taps =
+        queues.into_iter().map(|file| Tap { file: file.into(), _claim: Some(Arc::clone(&claim)) }).collect();
     Ok((taps, offloads))
 }
 
@@ -258,12 +264,15 @@ pub(super) fn is_queue(file: BorrowedFd<'_>, name: &str) -> bool {
 /// # Errors
 /// See [`TapError`]. This also fails if a device with this name already exists.
 pub fn open_short_lived(name: &str) -> Result<File, TapError> {
-    let file = open_file(name)?;
-    let flags = u16::try_from(libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_TUN_EXCL);
-    let attached =
-        flags.map_err(io::Error::other).and_then(|flags| sys::tun_attach(file.as_fd(), name, flags));
-    attached.map_err(|error| attach_error(name, error))?;
-    Ok(file)
+    // `tun-tap` does not say which step has failed, and would attach to an existing device.
+    open_file(name)?;
+    if if_nametoindex(name).is_ok() {
+        return Err(TapError::OtherKind(name.to_owned()));
+    }
+    let device = tun_tap::Iface::without_packet_info(name, tun_tap::Mode::Tap);
+    let file = sys::tun_into_fd(device.map_err(|error| attach_error(name, error))?);
+    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).map_err(|error| attach_error(name, error.into()))?;
+    Ok(file.into())
 }
 
 /// Locks the device against other overlayd processes, which `IFF_MULTI_QUEUE` would otherwise let attach more
@@ -337,6 +346,17 @@ pub(super) fn restrict_access(tun: &File) -> io::Result<()> {
 
 /// Applies the device-wide settings, and returns the best offloads that the kernel supports.
 fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
+    let offloads = enable_offloads(tun, name)?;
+    sys::tun_set_persistent(tun).map_err(|source| TapError::Kernel {
+        name: name.to_owned(),
+        call: "TUNSETPERSIST",
+        source,
+    })?;
+    Ok(offloads)
+}
+
+/// Sets the format of the virtio-net header, and enables the best offloads that the kernel supports.
+pub(super) fn enable_offloads(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
     let failed = |call| move |source| TapError::Kernel { name: name.to_owned(), call, source };
     sys::tun_set_header(tun, HEADER_BYTES_INT).map_err(failed("TUNSETVNETHDRSZ"))?;
     sys::tun_set_little_endian(tun).map_err(failed("TUNSETVNETLE"))?;
@@ -351,7 +371,6 @@ fn set_up(tun: BorrowedFd<'_>, name: &str) -> Result<TapOffloads, TapError> {
             Err(error) => return Err(failed("TUNSETOFFLOAD")(error)),
         }
     }
-    sys::tun_set_persistent(tun).map_err(failed("TUNSETPERSIST"))?;
     Ok(offloads)
 }
 
@@ -373,19 +392,6 @@ fn attach_error(name: &str, source: io::Error) -> TapError {
 pub fn usable() -> io::Result<()> {
     let opened = File::options().read(true).write(true).open(DEVICE_FILE);
     opened.map(drop).map_err(|error| io::Error::new(error.kind(), format!("{DEVICE_FILE}: {error}")))
-}
-
-/// Creates a TUN (layer 3) device that is removed when the file is closed. The kernel replaces `%d` in `name`
-/// with a number. Returns the actual name and the file.
-///
-/// # Errors
-/// Fails if `/dev/net/tun` is missing, or the kernel cannot create the device.
-pub fn create_tun(name: &str) -> io::Result<(String, AsyncFd<File>)> {
-    let device = tun_tap::Iface::without_packet_info(name, tun_tap::Mode::Tun)?;
-    let name = device.name().to_owned();
-    let file = sys::tun_into_fd(device);
-    fcntl(&file, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-    Ok((name, sys::register_async(file.into())?))
 }
 
 #[cfg(test)]

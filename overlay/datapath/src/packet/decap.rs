@@ -231,7 +231,7 @@ fn is_one_packet(bytes: &[u8]) -> bool {
 /// Returns the inner TOS byte after decapsulation (RFC 6040 section 4.2, as Linux implements it). An outer
 /// congestion mark is copied to it. If the inner packet is not ECN-capable, such a mark yields `None`, and
 /// the packet must be dropped.
-fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
+pub(crate) fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
     match (inner & 3, outer_ecn & 3) {
         _ if network == Network::Other => Some(inner),
         (0, CE) => None,
@@ -244,7 +244,7 @@ fn inner_tos(inner: u8, outer_ecn: u8, network: Network) -> Option<u8> {
 
 /// Sets the TOS byte or traffic class. The IPv4 checksum is updated incrementally (RFC 1624), so that an
 /// invalid checksum stays invalid.
-fn set_tos(frame: &mut [u8], layout: &Frame, tos: u8) {
+pub(crate) fn set_tos(frame: &mut [u8], layout: &Frame, tos: u8) {
     let ip = &mut frame[layout.network_at..];
     if layout.network == Network::V6 {
         ip[0] = (ip[0] & 0xf0) | (tos >> 4);

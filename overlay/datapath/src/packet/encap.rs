@@ -26,14 +26,14 @@ use crate::counters::DropReason;
 /// IP packet.
 pub const BUFFER_BYTES: usize = VNET_BYTES + 22 + 65_535;
 /// The maximum size of a burst, which is the largest UDP payload over IPv4. IPv6 would allow 20 bytes more.
-const SEND_BYTES: usize = 65_507;
+pub(super) const SEND_BYTES: usize = 65_507;
 /// The maximum number of segments in a super-frame: the largest packet divided by the kernel's
 /// `TCP_MIN_SND_MSS` of 48 bytes. UDP segments may be smaller, but the kernel allows only 128 of them
 /// (`UDP_MAX_SEGMENTS`).
 const SEGMENTS_MAX: usize = 65_535 / 48;
 /// The maximum length of a super-frame's headers. Only an unusual number of IPv6 extension headers would
 /// exceed it.
-const HEADERS_MAX_BYTES: usize = 256;
+pub(super) const HEADERS_MAX_BYTES: usize = 256;
 /// The maximum arena space that the segment headers of one super-frame need.
 const ARENA_WORST_BYTES: usize = SEGMENTS_MAX * (HEADERS_MAX_BYTES + vxlan::HEADER_BYTES);
 const ARENA_BYTES: usize = ARENA_WORST_BYTES + 64 * 1024;
@@ -205,20 +205,10 @@ impl Encap {
         index: u32,
         destination: Destination,
     ) -> PushOutcome {
-        let gso_matches = matches!(
-            (vnet.gso, layout.network, layout.transport),
-            (Gso::TcpV4, Network::V4, Transport::Tcp)
-                | (Gso::TcpV6, Network::V6, Transport::Tcp)
-                | (Gso::UdpL4, Network::V4 | Network::V6, Transport::Udp)
-        );
-        let size = usize::from(vnet.gso_size);
-        if !gso_matches || layout.payload_at > HEADERS_MAX_BYTES || size == 0 {
+        let Some(size) = segment_size(vnet, layout) else {
             return PushOutcome::Dropped(DropReason::UnknownGso);
-        }
+        };
         let payload = &frame[layout.payload_at..layout.end];
-        if payload.len().div_ceil(size) > SEGMENTS_MAX {
-            return PushOutcome::Dropped(DropReason::UnknownGso);
-        }
         let segment_len = layout.payload_at - layout.network_at + size.min(payload.len());
         if segment_len > usize::from(self.settings.mtu.get()) && self.reply_too_big(table, destination, frame)
         {
@@ -285,6 +275,22 @@ impl Encap {
     }
 }
 
+/// Returns the payload length of a super-frame's segments, or `None` if the frame cannot be segmented.
+pub(super) fn segment_size(vnet: &Vnet, layout: &Frame) -> Option<usize> {
+    let gso_matches = matches!(
+        (vnet.gso, layout.network, layout.transport),
+        (Gso::TcpV4, Network::V4, Transport::Tcp)
+            | (Gso::TcpV6, Network::V6, Transport::Tcp)
+            | (Gso::UdpL4, Network::V4 | Network::V6, Transport::Udp)
+    );
+    let size = usize::from(vnet.gso_size);
+    let is_valid = gso_matches
+        && layout.payload_at <= HEADERS_MAX_BYTES
+        && size > 0
+        && layout.payload_bytes().div_ceil(size) <= SEGMENTS_MAX;
+    is_valid.then_some(size)
+}
+
 /// Returns the outer ECN bits (RFC 6040 section 4.1, normal mode, as Linux implements it). They equal the
 /// inner bits, except that "congestion experienced" becomes ECT(0), because the inner header keeps the mark.
 fn outer_ecn(tos: u8) -> u8 {
@@ -295,7 +301,7 @@ fn outer_ecn(tos: u8) -> u8 {
 }
 
 /// Completes a checksum of which the kernel has written only the pseudo-header's sum.
-fn fill_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
+pub(super) fn fill_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
     let field = start + offset;
     if start >= frame.len() || field + 2 > frame.len() {
         return false;

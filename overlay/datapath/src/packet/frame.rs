@@ -88,6 +88,17 @@ impl Frame {
     /// Parses the headers. Returns `None` if the frame is shorter than an Ethernet header.
     pub fn parse(frame: &[u8]) -> Option<Frame> {
         let (ethertype, network_at) = ethernet(frame)?;
+        Some(Self::parse_from(frame, ethertype, network_at))
+    }
+
+    /// Parses a packet that has no Ethernet header. Returns `None` unless it is valid IPv4 or IPv6.
+    pub fn parse_ip(packet: &[u8]) -> Option<Frame> {
+        let [first, ..] = packet.first_chunk::<20>()?;
+        let layout = Self::parse_from(packet, if first >> 4 == 6 { TYPE_IPV6 } else { TYPE_IPV4 }, 0);
+        (layout.network != Network::Other).then_some(layout)
+    }
+
+    fn parse_from(frame: &[u8], ethertype: u16, network_at: usize) -> Frame {
         let mut layout = Frame {
             network: Network::Other,
             ethertype,
@@ -112,7 +123,7 @@ impl Frame {
         } else {
             layout.flow_hash = hash(0, &frame[..12]);
         }
-        Some(layout)
+        layout
     }
 
     /// Parses an IPv4 header, and returns the bytes of its two addresses.

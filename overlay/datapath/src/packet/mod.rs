@@ -5,17 +5,20 @@
 //! | direction | files, in the order in which a packet passes them |
 //! |---|---|
 //! | device to peer | [`encap`], [`too_big`], [`forwarding`], [`segment`] |
+//! | device to peer, in a layer 3 tunnel | [`ip`], [`segment`], [`datagrams`] |
 //! | peer to device | [`decap`], `coalesce`, `assemble` |
 //! | both | [`frame`], [`vnet`], [`checksum`], [`chain`], `split` |
 
-mod assemble;
+pub(crate) mod assemble;
 pub mod chain;
 pub mod checksum;
 mod coalesce;
+pub mod datagrams;
 pub mod decap;
 pub mod encap;
 pub mod forwarding;
 pub mod frame;
+pub mod ip;
 pub mod segment;
 pub(crate) mod split;
 pub mod too_big;
