@@ -6,6 +6,7 @@ pub mod daemon {
     pub use crate::daemon::{run, run_fallback_dns, set_saved_filter};
     pub use crate::diagnosis::log::Log;
     pub use crate::dns::free_port;
+    pub use overlay_wireguard::process::run_if_requested as run_wireguard_if_requested;
 }
 
 pub mod host {

@@ -10,6 +10,9 @@ use overlay::exports::daemon::{self, Log};
 use overlay_api::config::{self, Command, Config};
 
 fn main() -> ExitCode {
+    if let Some(code) = daemon::run_wireguard_if_requested() {
+        return code;
+    }
     let code = dispatch();
     if code != ExitCode::SUCCESS {
         overlay::exports::daemon::free_port();

@@ -54,14 +54,25 @@ fn backend_errors_name_the_cause_and_the_fix() {
     hosts.set("config", &config("udp"));
     drop(hosts.ready(0, &[]));
 
-    // `wireguard-go` is not in `PATH`, so overlayd fails unless the kernel supports WireGuard.
+    // `wireguard-go` is not in `PATH`, which matters only if the flag selects it.
     hosts.set("config", &config("wireguard"));
     let bin = hosts.dir.path().join("bin");
     std::fs::create_dir(&bin).unwrap();
     for name in ["ip", "sh", "mount", "iptables"] {
         symlink(programs::tool(name).unwrap(), bin.join(name)).unwrap();
     }
-    let mut daemon = hosts.overlayd(0, &[], &[("PATH", bin.to_str().unwrap())]);
+    let start = |implementation| {
+        hosts.overlayd(0, &["-wireguard-implementation", implementation], &[("PATH", bin.to_str().unwrap())])
+    };
+    start("auto").wait_for_log(": ready subnet=", SOON).unwrap();
+    for (implementation, code, fix) in
+        [("wireguard-go", 1, "install it, or remove"), ("go", 2, "must be auto, ")]
+    {
+        let mut daemon = start(implementation);
+        assert_eq!(exit_code(&mut daemon), code);
+        assert!(daemon.log().contains(fix), "{}", daemon.log());
+    }
+    let mut daemon = start("kernel");
     if hosts.try_exec(1, &["ip", "link", "add", "wg0", "type", "wireguard"]).ok().is_ok() {
         // This machine's kernel supports WireGuard.
         eventually("readiness", SOON, || daemon.log().contains(": ready subnet=").then_some(()));
@@ -69,8 +80,5 @@ fn backend_errors_name_the_cause_and_the_fix() {
     }
     assert_eq!(exit_code(&mut daemon), 1);
     let log = daemon.log();
-    assert!(
-        log.contains("the kernel has no WireGuard") && log.contains("install the wireguard-go package"),
-        "{log}"
-    );
+    assert!(log.contains("the kernel has no WireGuard") && log.contains("modprobe wireguard"), "{log}");
 }

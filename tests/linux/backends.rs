@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use weft_test_support::process::Process;
+use weft_test_support::programs;
 use weft_test_support::wait::{SOON, eventually};
 
 use crate::support::{Hosts, exit_code, freeze, run};
@@ -81,6 +82,16 @@ fn switching_backends_keeps_subnets_and_removes_stale_routes() {
     hosts.ip(0, &["link", "delete", "flannel0"]);
     eventually("connectivity through the recreated device", SOON, || {
         hosts.try_exec(0, &["ping", "-c", "1", "-W", "1", &b]).ok().is_ok().then_some(())
+    });
+    // The status continues to follow the leases.
+    let cli = programs::ours("cli").unwrap();
+    let socket = format!("--socket={}/overlayd.sock", hosts.run_dir(0).display());
+    hosts.set("subnets/172.17.200.0-24", r#"{"PublicIP":"10.99.0.200"}"#);
+    eventually("the new peer in the status", SOON, || {
+        hosts
+            .exec(0, &[cli.to_str().unwrap(), "overlay", "datapath", &socket])
+            .contains("2 peers")
+            .then_some(())
     });
     // A connection to an unleased subnet fails immediately.
     let limit = SOON.as_secs().to_string();
@@ -258,8 +269,8 @@ fn wireguard_encrypts_even_without_kernel_support() {
     let (first, again) = hosts.ready(0, &args);
     assert_eq!((again, hosts.get(&format!("subnets/{a}-24")).unwrap()), (a.clone(), lease.clone()));
     assert_eq!(pings.received(), 300);
-    let uses_wireguard_go = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
-    assert_eq!(first.log().contains("so wireguard-go encrypts"), uses_wireguard_go, "{}", first.log());
+    let is_built_in = hosts.ip(0, &["-d", "link", "show", "flannel-wg"]).contains("tun type tun");
+    assert_eq!(first.log().contains("implementation: built-in"), is_built_in, "{}", first.log());
 
     drop(assert_lossless_key_rotation(&hosts, [first, second], &args, &state_dir.join("overlayd.wgkey")));
 

@@ -19,3 +19,4 @@ mod source_check;
 mod support;
 mod tunnel_only;
 mod uplinks;
+mod user_space_tunnels;

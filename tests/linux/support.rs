@@ -10,7 +10,7 @@
 //! tests fail; they are not skipped.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -208,13 +208,23 @@ impl Hosts {
 
     /// Starts overlayd on a host, with `args` added.
     pub(crate) fn overlayd(&self, host: usize, args: &[&str], env: &[(&str, &str)]) -> Process {
+        self.overlayd_from(&programs::ours("overlayd").unwrap(), host, args, env)
+    }
+
+    /// Works like [`Self::overlayd`], but runs this binary.
+    pub(crate) fn overlayd_from(
+        &self,
+        program: &Path,
+        host: usize,
+        args: &[&str],
+        env: &[(&str, &str)],
+    ) -> Process {
         let file = self.env_file(host);
-        let program = programs::ours("overlayd").unwrap();
         let base =
             [program.to_str().unwrap(), "-etcd-endpoints", STORE, "-subnet-file", file.to_str().unwrap()];
         let n = NEXT.fetch_add(1, Ordering::Relaxed);
         // Give each host its own `/run/wireguard` and `/run/flannel`. Otherwise the hosts would share
-        // wireguard-go's socket and flannel's key file.
+        // WireGuard's control socket and flannel's key file.
         std::fs::create_dir_all(self.run_dir(host).join("wireguard")).unwrap();
         std::fs::create_dir_all(self.run_dir(host).join("flannel")).unwrap();
         let mount_script = "mkdir -p /run/wireguard /run/flannel

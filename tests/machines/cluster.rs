@@ -98,9 +98,6 @@ impl Site<'_> {
     /// Creates an encrypted cluster of three hosts, of which web2 has a firewall.
     fn create_cluster(&self, machines: &[Machine]) -> Result<()> {
         machines[1].run(FIREWALL)?.ok()?;
-        for disk in &self.disks {
-            std::fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
-        }
         self.run_confirmed(&format!("{} --open-ports --encrypt", up()?))?.ok().map(drop)
     }
 }

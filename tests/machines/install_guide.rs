@@ -98,9 +98,6 @@ fn create_source_tree(operator: &Operator<'_>) -> Result<()> {
 /// Creates the hosts' disks, and copies in the files that the hosts cannot download.
 fn disks(operator: &Operator<'_>) -> Result<Vec<Root>> {
     let disks = host_disks(operator, &["debian-docker"; 3])?;
-    for disk in &disks {
-        fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
-    }
     fs::copy(prepared::package()?.tarball, disks[1].file("/root/weft-0.tar.xz"))?;
     fs::create_dir(disks[2].file("/root/cni"))?;
     for plugin in ["bridge", "host-local", "portmap"] {

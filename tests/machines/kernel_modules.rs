@@ -26,11 +26,12 @@ wait_for 'the store' $TIMEOUT ip netns exec a cli health
 
 . /fast_path.sh
 
-mkdir -p /run/flannel /run/a /run/b
+mkdir -p /run/flannel /var/run/wireguard /run/a /run/b
 # The packaged service's capabilities. With these the kernel is stricter with BPF programs than with root's.
 service='setpriv --bounding-set -all,+net_admin,+net_raw,+bpf'
 start() { # HOST FLAG
-    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; exec $service overlayd --etcd-endpoints $store -datapath=rust $2" &
+    ip netns exec $1 sh -c "mount --bind /run/$1 /run/flannel; mount --bind /run/$1 /var/run/wireguard
+        exec $service overlayd --etcd-endpoints $store -datapath=rust $2" &
     eval $1=$!
 }
 leased() { wait_for 'both subnets' $TIMEOUT test -e /run/a/subnet.env -a -e /run/b/subnet.env; }
@@ -54,8 +55,8 @@ network() { # BACKEND KEYS
 "#;
 
 const WIREGUARD: &str = r#"
-# Simulate the stale socket of a killed wireguard-go.
-mkdir -p /run/wireguard; : >/run/wireguard/flannel-wg.sock
+# Simulate the stale socket of a killed user-space WireGuard.
+: >/run/a/flannel-wg.sock
 # The hosts have no IPv6 addresses.
 network wireguard '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard","Mode":"ipv4"}'
 # Host a gets a new key while b sends. WireGuard queues 128 packets meanwhile, which is a minute of these pings.
@@ -72,6 +73,35 @@ wait_for 'the last answers' $TIMEOUT are_answered || true
 test $(echoes OutEchos) -gt 0
 echo "of $(echoes OutEchos) echoes lost: $(($(echoes OutEchos) - $(echoes InEchoReplies)))"
 containers; flows WireGuard ${ipv6}2
+"#;
+
+const BUILT_IN_WIREGUARD: &str = r#"
+ip -n a addr add fd99::2/64 dev eth0 nodad; ip -n b addr add fd99::3/64 dev eth0 nodad
+configure '"EnableIPv6":true,"IPv6Network":"fd00:17::/48","Backend":{"Type":"wireguard"}'
+export FLANNELD_IFACE=eth0
+start a; start b; leased
+. /run/a/subnet.env; a4=${FLANNEL_SUBNET%1/24}0 a6=${FLANNEL_IPV6_SUBNET%1/64}
+. /run/b/subnet.env; b4=${FLANNEL_SUBNET%1/24}0 b6=${FLANNEL_IPV6_SUBNET%1/64}
+pings() { wait_for "an answer from $2" $TIMEOUT ip netns exec $1 busybox ping -c 1 -W 2 $2; }
+restart_b() { # IMPLEMENTATION LINK_TYPE
+    kill $b; wait $b; start b -wireguard-implementation=$1
+    wait_for "two $2 devices" $TIMEOUT sh -c "ip -n b -o link show up type $2 | grep -c flannel-wg | grep -x 2"
+}
+pings b $a4
+restart_b built-in tun
+ip -n a link show type wireguard | grep flannel-wg
+# The initiator of a session renews it. That is b for IPv4, and a for IPv6. Keys expire after 180 s.
+pings b $a4; pings a $b6
+ip netns exec a busybox ping -q -i 2 -c 100 $b6 >/ipv6 & ipv6_pings=$!
+echo "rekeying over IPv4: $(ip netns exec b busybox ping -q -i 2 -c 100 $a4 | grep loss)"
+wait $ipv6_pings; echo "rekeying over IPv6: $(grep loss /ipv6)"
+reach
+containers; flows 'the built-in WireGuard' ${ipv4}2
+# Host b gets a new address, and then returns to the kernel's WireGuard.
+ip -n b addr del 10.99.0.3/24 dev eth0; ip -n b addr add 10.99.0.33/24 dev eth0
+pings a $b4
+restart_b auto wireguard
+pings a $b4; pings a $b6; pings b $a6
 "#;
 
 const NAT: &str = r#"
@@ -234,6 +264,16 @@ fn wireguard_encrypts_and_loses_nothing_with_a_new_key() -> Result<()> {
     run_script(
         WIREGUARD,
         &[encrypted, ": flannel-wg: <", " echoes lost: 0\n", "the fast path carries WireGuard\n"],
+    )
+}
+
+#[test]
+fn built_in_wireguard_talks_to_the_kernels_across_rekeying() -> Result<()> {
+    let [ipv4, ipv6] = [4, 6].map(|n| format!("over IPv{n}: 100 packets transmitted, 100 packets received"));
+    let encrypted = "packets were seen encrypted on 2 of 2 paths";
+    run_script(
+        BUILT_IN_WIREGUARD,
+        &[&ipv4, &ipv6, encrypted, "the fast path carries the built-in WireGuard\n"],
     )
 }
 

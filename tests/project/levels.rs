@@ -33,7 +33,7 @@ const CRATES: Levels = &[
     &["etcd-proto", "overlay-bpf", "overlay-types", "weft-common"],
     &["pki", "store-client"],
     &["overlay-api", "overlay-datapath"],
-    &["overlay-kube", "overlay-status"],
+    &["overlay-kube", "overlay-status", "overlay-wireguard"],
     &["cli-common"],
     &["cli-diagnose", "cli-etcdctl", "cli-install", "overlay"],
     &["cli-agent"],

@@ -148,7 +148,6 @@ impl<'f> Application<'f> {
                 prepared::directory("debian-application")?.join("image.tar"),
                 disk.file("/root/image.tar"),
             )?;
-            fs::copy(programs::tool("wireguard-go")?, disk.file("/usr/bin/wireguard-go"))?;
             let plugins = disk.file("/usr/libexec/docker/cli-plugins");
             fs::create_dir_all(&plugins)?;
             fs::copy(

@@ -255,7 +255,7 @@ fn is_variable(flag: &str) -> bool {
 }
 
 fn spawn(host: &Host, dir: &Path, flags: &[String], manager: &NotifySocket) -> Result<Process> {
-    // Give each host its own /run/wireguard, because every wireguard-go creates a socket with the same name.
+    // Give each host its own /run/wireguard, because WireGuard's control socket has the same name on all.
     let sockets = dir.join("wireguard");
     std::fs::create_dir_all(&sockets)?;
     let mounts = "mkdir -p /run/wireguard && mount --bind \"$0\" /run/wireguard && exec \"$@\"";

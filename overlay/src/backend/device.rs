@@ -66,11 +66,22 @@ pub enum DeviceError {
     )]
     WireGuardPort(u16),
     #[error(
-        "the kernel has no WireGuard support, which the network config requires: install the wireguard-go \
-         package, or upgrade to Linux 5.6 or later"
+        "the kernel has no WireGuard, which -wireguard-implementation=kernel requires: load the module \
+         (modprobe wireguard), or remove the flag to use the built-in implementation"
     )]
     NoWireGuard,
-    #[error("the kernel has no WireGuard, and wireguard-go cannot start: {0}")]
+    #[error("the built-in WireGuard cannot start: {0}")]
+    BuiltInWireGuard(String),
+    #[error(
+        "a process without a device in this network namespace listens on {}: stop it (`ss -lxp` shows it), or \
+         give each namespace its own directory",
+        .0.display()
+    )]
+    WireGuardSocket(PathBuf),
+    #[error(
+        "wireguard-go cannot start: {0}; install it, or remove -wireguard-implementation to use the kernel's \
+         or the built-in implementation"
+    )]
     WireGuardGo(String),
     /// The backend does not support the configured address families. The field is the error message.
     #[error("{0}")]
@@ -80,7 +91,7 @@ pub enum DeviceError {
          program has the port, and Backend.Port in the network config changes it on all hosts"
     )]
     UdpPort { address: SocketAddrV4, error: std::io::Error },
-    #[error("cannot create the overlay's TUN device through /dev/net/tun: {0}")]
+    #[error("cannot create the overlay's TUN device: {0}")]
     Tun(std::io::Error),
     /// The device keeps changing while it is being repaired.
     #[error(

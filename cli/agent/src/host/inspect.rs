@@ -33,6 +33,7 @@ use overlay_api::{
     runtimes::RUNTIME_BRIDGES,
     wire::saved_subnet::SavedSubnet,
 };
+use overlay_datapath::kernel::tap;
 use overlay_types::{Family, Subnet};
 use weft_common::host::hostname;
 
@@ -90,7 +91,7 @@ pub(super) async fn facts() -> Result<Facts> {
         system: system_name(&read_trimmed("/etc/os-release")).to_owned(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
-        has_wireguard: wireguard::is_in_kernel() || has_program("wireguard-go"),
+        has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
         has_ipv6: has_ipv6(&netlink).await,
         has_memory_limits: has_memory_controller(
             &read_trimmed("/sys/fs/cgroup/cgroup.controllers"),
@@ -165,6 +166,12 @@ fn has_memory_controller(controllers: &str, cgroups: &str) -> bool {
 /// Parses the major version from output such as `systemd 252 (252.39-1~deb12u1)`.
 fn systemd_version(text: &str) -> Option<u32> {
     text.split_whitespace().nth(1)?.parse().ok()
+}
+
+/// Returns whether overlayd can encrypt without the kernel's module. Weft 0.3.0 needs wireguard-go for that.
+async fn has_user_space_wireguard(weft: &Installed) -> bool {
+    let has_flag = try_stdout(&[files::BINARIES[1], "-wireguard-implementation=built-in", "-version"]);
+    tap::check().is_ok() && (weft.needs_binaries() || has_program("wireguard-go") || has_flag.await.is_some())
 }
 
 fn has_program(name: &str) -> bool {

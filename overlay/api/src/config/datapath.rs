@@ -1,4 +1,5 @@
-//! Parses overlayd's flags that select and tune the data path (`-datapath*`), and `-status-socket`.
+//! Parses overlayd's flags that select and tune the data path (`-datapath*`, `-wireguard-implementation`), and
+//! `-status-socket`.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -24,6 +25,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     }
     Ok(DatapathOptions {
         choice: choice.transpose()?,
+        wireguard: wireguard(text(parsed, "wireguard-implementation"))?,
         spin: Duration::from_micros(number(parsed, "datapath-spin-us", 1000)?),
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
@@ -32,6 +34,19 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         fast_path_external: parsed.bool("datapath-fast-path-external"),
         obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
     })
+}
+
+fn wireguard(value: &str) -> Result<Option<WireGuardImplementation>, UsageError> {
+    use WireGuardImplementation::{BuiltIn, Kernel, WireGuardGo};
+    let found = [Kernel, BuiltIn, WireGuardGo].into_iter().find(|it| it.name() == value);
+    if found.is_none() && !matches!(value, "auto" | "") {
+        return Err(invalid_value(
+            "wireguard-implementation",
+            value,
+            "must be auto, kernel, built-in or wireguard-go",
+        ));
+    }
+    Ok(found)
 }
 
 fn cpus(value: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
@@ -56,11 +71,33 @@ pub(super) fn status_socket(parsed: &Parsed) -> Option<PathBuf> {
     }
 }
 
-/// The data path options from the command line. All except `choice` apply only to the Rust data path.
+/// The code that encrypts the packets of the `wireguard` backend.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WireGuardImplementation {
+    Kernel,
+    BuiltIn,
+    WireGuardGo,
+}
+
+impl WireGuardImplementation {
+    /// Returns the value of `-wireguard-implementation` that selects it.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kernel => "kernel",
+            Self::BuiltIn => "built-in",
+            Self::WireGuardGo => "wireguard-go",
+        }
+    }
+}
+
+/// The data path options from the command line. All except `choice` and `wireguard` apply only to the Rust
+/// data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatapathOptions {
     /// `-datapath`: the data path to use. If it is `None`, the network config decides.
     pub choice: Option<DatapathChoice>,
+    /// `-wireguard-implementation`, or `None` for `auto`.
+    pub wireguard: Option<WireGuardImplementation>,
     /// `-datapath-spin-us`: the maximum time that a thread busy-polls for the next packet. Zero disables busy
     /// polling.
     pub spin: Duration,
@@ -86,6 +123,7 @@ impl Default for DatapathOptions {
     fn default() -> Self {
         Self {
             choice: None,
+            wireguard: None,
             spin: Duration::from_micros(50),
             queues: 1,
             cpus: Vec::new(),

@@ -230,6 +230,12 @@ pub(crate) const FLAGS: &[Flag] = &[
         "rust data path: also use the fast path for published ports and external connections; firewall \
          rules then see only one of their packets per second",
     ),
+    flag(
+        "wireguard-implementation",
+        Kind::Value,
+        "auto",
+        "wireguard backend: kernel, built-in, wireguard-go, or auto, which is kernel if the module is available and otherwise built-in",
+    ),
     flag("datapath-inject", Kind::Bool, "true", "accepted; has no effect any more"),
     flag("datapath-tier", Kind::Value, "auto", "accepted; has no effect any more"),
     flag(

@@ -19,7 +19,7 @@ const GROUPS: &[Group] = &[
     ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "firewall-only"]),
     ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
     ("DNS", &["dns*", "containers-file"]),
-    ("Data path", &["datapath*"]),
+    ("Data path", &["datapath*", "wireguard-*"]),
     ("Health and logging", &["healthz-*", "status-socket", "log-*", "v"]),
 ];
 

@@ -20,7 +20,7 @@ use regex::Regex;
 use store_client::TlsFiles;
 use weft_common::flags::{self, Flag, FlagError, Kind, Parsed};
 
-pub use self::datapath::DatapathOptions;
+pub use self::datapath::{DatapathOptions, WireGuardImplementation};
 pub use self::dns::DEFAULT_CONTAINER_LIST;
 pub use self::dns::DnsOptions;
 pub(crate) use self::flag_table::FLAGS;

@@ -134,6 +134,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         &env,
     );
     let expected = DatapathOptions {
+        wireguard: None,
         fast_path_external: false,
         choice: Some(DatapathChoice::Rust),
         spin: Duration::ZERO,

@@ -4,10 +4,11 @@
 //! A network with both address families has a device for each, or one for both: see [`Mode`].
 //!
 //! Departures from flannel: the device stays when the daemon exits, so a restart interrupts nothing, and the private key
-//! survives a reboot. If the kernel has no WireGuard, `wireguard-go` is used where it is installed.
+//! survives a reboot. If the kernel has no WireGuard, overlayd uses its built-in one: see [`provider`].
 
 mod key;
 mod peers;
+mod provider;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -15,10 +16,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use nix::errno::Errno;
 use overlay_api::config::network::wireguard::{Mode, OVERHEAD, WireGuardConfig};
 use overlay_api::wire::lease::WIREGUARD;
-use overlay_api::wire::problem::Code;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::counters::PeerSnapshot;
 use overlay_datapath::status::{PeerReport, Report, Source};
@@ -29,15 +28,14 @@ use tracing::info;
 
 use self::key::{OwnKey, key_file};
 use self::peers::{AddressChanges, Hosts};
+use self::provider::Provider;
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
 use super::{Backend, BackendContext, DataPath, DualStackPaths, HostSetup, open_each, vxlan};
-use crate::host::kernel::netlink::Netlink;
-use crate::host::kernel::state::{Change, KindSpec, LinkSpec};
+use crate::host::kernel::state::KindSpec;
 use crate::host::kernel::wireguard::{self, DeviceChange};
-use crate::problem::log_persistent;
 
 pub(super) struct WireGuard {
     pub(super) config: WireGuardConfig,
@@ -64,14 +62,9 @@ impl WireGuard {
         let key = OwnKey::load_or_create(&context.key_file)?;
         let family = context.network.family();
         let (name, port) = self.config.device(family);
-        ensure_device(&context.netlink, &tunnel::link(name, KindSpec::WireGuard, mtu)).await?;
-        // Check the device's kind, because a wireguard-go from the previous overlayd may still be running.
-        if context.netlink.link(name).await?.is_some_and(|link| link.kind.name() == "tun") {
-            log_persistent(
-                Code::SlowPath,
-                "the kernel has no WireGuard, so wireguard-go encrypts the packets, which takes more CPU time",
-            );
-        }
+        let link = tunnel::link(name, KindSpec::WireGuard, mtu);
+        let provider = Provider::new(context.netlink.clone(), link, host_options.options.wireguard).await?;
+        provider.ensure_device().await?;
         let tunnel = Tunnel::open(&context, WIREGUARD, (name, KindSpec::WireGuard), mtu, port).await?;
         // Set a new key before the lease announces it. The device then holds packets back until the peers know the key; with
         // the old key it would send them, and they would be dropped. If this fails, the first sync fails too, and is
@@ -87,8 +80,16 @@ impl WireGuard {
         let may_have_moved = context.external.address.is_ipv6()
             && !context.netlink.host_state(None, None).await?.deprecated.is_empty();
         let address_changes = AddressChanges::new(has_moved || may_have_moved);
-        let data_path =
-            WireGuardDataPath { tunnel, config, key, role, applied: Hosts::new(), address_changes, status };
+        let data_path = WireGuardDataPath {
+            provider,
+            tunnel,
+            config,
+            key,
+            role,
+            applied: Hosts::new(),
+            address_changes,
+            status,
+        };
         Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(data_path)))))
     }
 }
@@ -134,6 +135,7 @@ impl Backend for WireGuard {
 
 /// The device and its peers, for one address family.
 struct WireGuardDataPath {
+    provider: Provider,
     tunnel: Tunnel,
     config: WireGuardConfig,
     key: OwnKey,
@@ -227,28 +229,6 @@ impl WireGuardDataPath {
     }
 }
 
-/// Creates the device if it is missing. `Device` cannot, because it has no fallback for a kernel without WireGuard.
-async fn ensure_device(netlink: &Netlink, link: &LinkSpec) -> Result<(), DeviceError> {
-    if netlink.link(&link.name).await?.is_some() {
-        return Ok(());
-    }
-    match netlink.apply(link, 0, &Change::CreateLink).await {
-        Err(error) if error.errno() == Some(Errno::EOPNOTSUPP) => {}
-        result => return Ok(result?),
-    }
-    let started = tokio::process::Command::new("wireguard-go").arg(&link.name).output().await;
-    match started {
-        Ok(output) if output.status.success() => Ok(()),
-        Ok(output) => {
-            // wireguard-go also prints a banner about WireGuard in the kernel, which is not the error.
-            let text = String::from_utf8_lossy(&[output.stderr, output.stdout].concat()).into_owned();
-            let last = text.lines().rfind(|line| line.starts_with(|first: char| first.is_ascii_graphic()));
-            Err(DeviceError::WireGuardGo(last.map_or_else(|| output.status.to_string(), str::to_owned)))
-        }
-        Err(_) => Err(DeviceError::NoWireGuard),
-    }
-}
-
 impl DataPath for WireGuardDataPath {
     fn device(&self) -> &str {
         self.tunnel.device()
@@ -280,8 +260,7 @@ impl DataPath for WireGuardDataPath {
         _: Option<&'a BTreeMap<Subnet, Peer>>,
     ) -> BoxFuture<'a, Result<usize, DeviceError>> {
         Box::pin(async move {
-            let device = &self.tunnel.device;
-            ensure_device(&device.netlink, &device.desired.link).await?;
+            self.provider.ensure_current_device().await?;
             // Set the peers before adding the route.
             let changes = self.write_peers(peers).map_err(|error| match error.kind() {
                 ErrorKind::AddrInUse => DeviceError::WireGuardPort(self.config.port),

@@ -11,7 +11,7 @@ use overlay_types::{HostId, Peer, Subnet, WireGuardKey};
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
 
 /// A WireGuard session expires after this long without a new handshake.
-const SESSION_LIFETIME: Duration = Duration::from_secs(180);
+pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 
 /// The endpoint and subnets of another host, according to its lease.
 #[derive(Debug, Clone, PartialEq, Eq)]

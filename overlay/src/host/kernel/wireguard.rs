@@ -1,5 +1,5 @@
 //! Reads and sets the keys and peers of a WireGuard device. A kernel device is configured over generic
-//! netlink. A user-space implementation such as `wireguard-go` is configured through its UAPI socket.
+//! netlink. The built-in implementation and `wireguard-go` are configured through a UAPI socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -117,8 +117,7 @@ fn with_implementation<T>(
     user_space: impl FnOnce(UnixStream) -> io::Result<T>,
     kernel: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    // This is the path that wireguard-go uses. In a container, /var/run may differ from /run.
-    match UnixStream::connect(format!("/var/run/wireguard/{device}.sock")) {
+    match UnixStream::connect(overlay_wireguard::process::socket_path(device)) {
         Ok(stream) => user_space(stream),
         Err(error) if error.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(error),
         Err(_) => kernel(),

@@ -37,8 +37,7 @@ impl InspectedHost {
     /// Returns whether the binaries must be installed: either some are missing, or they are left over from a
     /// previous installation and no package owns them.
     pub(crate) fn needs_binaries(&self) -> bool {
-        let Installed { version, files, package, .. } = &self.facts.weft;
-        version.is_none() || package.is_none() && !files.contains_key(files::HOSTS)
+        self.facts.weft.needs_binaries()
     }
 
     /// Returns the number of days until the first of the machine's certificates expires.

@@ -457,6 +457,11 @@ pub struct Installed {
 }
 
 impl Installed {
+    /// Returns whether the installer must copy its own binaries to the host.
+    pub fn needs_binaries(&self) -> bool {
+        self.version.is_none() || self.package.is_none() && !self.files.contains_key(super::files::HOSTS)
+    }
+
     /// Returns the contents of a file, or an empty string if it does not exist.
     pub fn file(&self, path: &str) -> &str {
         self.files.get(path).map_or("", String::as_str)
