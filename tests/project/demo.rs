@@ -74,6 +74,19 @@ fn the_demo_also_succeeds_with_the_kernels_data_path() -> Result<()> {
 
 #[test]
 #[ignore = "needs root: tests/run"]
+fn the_demo_also_succeeds_with_encryption() -> Result<()> {
+    programs::require_root()?;
+    let fixture = DemoFixture::new()?;
+    let mut demo = fixture.start_with(&["--encrypt"])?;
+    let status = demo.wait_exit(TIMEOUT)?;
+    let log = demo.log();
+    ensure!(status.success(), "cli demo --encrypt: {status}\n{log}");
+    ensure!(log.contains("encrypted on 6 of 6 paths") && log.contains(" with the fast path, "), "{log}");
+    fixture.check_no_leftovers()
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
 fn demo_succeeds_and_explains_when_the_kernel_rejects_the_bpf_programs() -> Result<()> {
     programs::require_root()?;
     let fixture = DemoFixture::new()?;

@@ -46,15 +46,17 @@ use self::plan::Datapath;
 #[command(after_help = "Examples:
   cli demo                    build everything, show it, take it down
   cli demo --datapath kernel  the same with flannel's data path, without the fast path
+  cli demo --encrypt          the same with WireGuard between the hosts
   cli demo --keep             the same, but leave the cluster up
   cli demo --down             take down what --keep left up")]
+#[allow(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub(crate) struct DemoArgs {
     /// Leave the cluster running, and print commands to explore it
     #[arg(long)]
     keep: bool,
 
     /// Take down the cluster that --keep left up
-    #[arg(long, conflicts_with_all = ["keep", "bin_dir", "datapath"])]
+    #[arg(long, conflicts_with_all = ["keep", "bin_dir", "datapath", "encrypt"])]
     down: bool,
 
     /// Directory of the `store` and `overlayd` binaries [default: the directory of cli]
@@ -64,6 +66,10 @@ pub(crate) struct DemoArgs {
     /// Data path for the overlay's packets [default: rust, or auto without root]
     #[arg(long, value_enum)]
     datapath: Option<Datapath>,
+
+    /// Encrypt container traffic between the hosts (WireGuard)
+    #[arg(long)]
+    encrypt: bool,
 
     /// Print the command lines too
     #[arg(short, long)]
@@ -82,8 +88,8 @@ pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
     match args {
         DemoArgs { stage: Some(plan), .. } => inner::run(&plan),
         DemoArgs { down: true, .. } => keep::down(),
-        DemoArgs { keep, bin_dir, datapath, verbose, .. } => {
-            supervisor::run(keep, bin_dir, datapath, verbose)
+        DemoArgs { keep, bin_dir, datapath, encrypt, verbose, .. } => {
+            supervisor::run(keep, bin_dir, datapath, encrypt, verbose)
         }
     }
 }

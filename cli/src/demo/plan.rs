@@ -13,6 +13,7 @@ pub(super) const PLAN_FILE: &str = "plan.json";
 
 /// The settings with which the inner process builds the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[allow(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub(super) struct DemoPlan {
     /// Directory for everything that the demo writes; the supervisor removes it.
     pub(super) work_dir: PathBuf,
@@ -22,6 +23,8 @@ pub(super) struct DemoPlan {
     pub(super) cli: PathBuf,
     /// The data path that overlayd uses.
     pub(super) datapath: Datapath,
+    /// Whether the network uses the `wireguard` backend.
+    pub(super) encrypt: bool,
     /// Whether the demo has real root privileges, as opposed to root in a user namespace.
     pub(super) is_root: bool,
     /// Leave the cluster up after the last step.

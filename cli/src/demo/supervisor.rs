@@ -48,6 +48,7 @@ pub(super) fn run(
     keep: bool,
     bin_dir: Option<PathBuf>,
     datapath: Option<Datapath>,
+    encrypt: bool,
     verbose: bool,
 ) -> Result<ExitCode> {
     let progress = DemoProgress::new(verbose);
@@ -90,6 +91,7 @@ pub(super) fn run(
         overlayd,
         cli,
         datapath,
+        encrypt,
         is_root,
         keep,
         verbose,

@@ -5,6 +5,9 @@ use crate::demo::plan::{Datapath, Paths};
 
 /// A plain VXLAN network in Docker's usual address range.
 pub(super) const NETWORK_CONFIG: &str = r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "vxlan"}}"#;
+/// The same network for `--encrypt`.
+pub(super) const ENCRYPTED_CONFIG: &str =
+    r#"{ "Network": "172.17.0.0/16", "Backend": {"Type": "wireguard"}}"#;
 /// The key that holds the network configuration.
 pub(super) const CONFIG_KEY: &str = "/coreos.com/network/config";
 

@@ -6,6 +6,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, unshare};
 use pki::cluster::{self, ClusterSpec};
 use pki::disk;
 use pki::key::{KeySpec, RsaSize};
@@ -13,7 +15,7 @@ use store_client::{Client, Config, GetOptions, PutOptions, TlsFiles};
 
 use super::DemoCluster;
 use super::command::{clean_command, run_in};
-use super::command_lines::{CONFIG_KEY, NETWORK_CONFIG, overlayd_args, store_args};
+use super::command_lines::{CONFIG_KEY, ENCRYPTED_CONFIG, NETWORK_CONFIG, overlayd_args, store_args};
 use super::daemon::{DemoProgram, wait_ready};
 use crate::demo::network::HostNetwork;
 use crate::demo::network::hosts::{DockerBridge, HOSTS};
@@ -63,7 +65,8 @@ impl DemoCluster {
     pub(super) fn write_network_config(&self) -> Result<()> {
         let first = &self.network.hosts[0];
         let last = &self.network.hosts[HOSTS.len() - 1];
-        let options = PutOptions { value: Some(NETWORK_CONFIG.to_owned()), ..PutOptions::default() };
+        let config = if self.plan.encrypt { ENCRYPTED_CONFIG } else { NETWORK_CONFIG };
+        let options = PutOptions { value: Some(config.to_owned()), ..PutOptions::default() };
         self.with_client(first, async |client| Ok(client.put(CONFIG_KEY, options).await.map(drop)?))
             .with_context(|| format!("set {CONFIG_KEY} at {}", first.host.client_url()))?;
         let read = self
@@ -73,12 +76,12 @@ impl DemoCluster {
             .with_context(|| format!("read {CONFIG_KEY} back at {}", last.host.client_url()))?;
         let value = read.node.and_then(|node| node.value);
         ensure!(
-            value.as_deref() == Some(NETWORK_CONFIG),
+            value.as_deref() == Some(config),
             "{CONFIG_KEY} was set at {} but reads {value:?} at {}",
             first.host.client_url(),
             last.host.client_url()
         );
-        self.progress.detail(&format!("{CONFIG_KEY} = {NETWORK_CONFIG}"));
+        self.progress.detail(&format!("{CONFIG_KEY} = {config}"));
         Ok(())
     }
 
@@ -110,13 +113,14 @@ impl DemoCluster {
             let args = overlayd_args(host, &self.paths, firewall_tool.is_ok(), self.plan.datapath);
             self.trace_command(host.name, &self.plan.overlayd, &args);
             let name = format!("overlayd-{}", host.name);
-            self.overlayds.push(DemoProgram::start(
-                &name,
-                namespace,
-                &self.plan.overlayd,
-                &args,
-                &self.paths,
-            )?);
+            let DemoCluster { plan, paths, .. } = &*self;
+            let overlayd = namespace.run(|| {
+                if plan.encrypt {
+                    mount_private_sockets().context("cannot give the host its own /run/wireguard")?;
+                }
+                DemoProgram::start(&name, namespace, &plan.overlayd, &args, paths)
+            })??;
+            self.overlayds.push(overlayd);
         }
         wait_ready(&mut self.overlayds, READY_TIMEOUT, |_| ())?;
         self.stores.iter_mut().try_for_each(DemoProgram::check_alive)
@@ -166,6 +170,17 @@ impl DemoCluster {
             runtime.block_on(async { work(Client::new(config)?).await })
         })?
     }
+}
+
+/// Gives this thread and its children an empty directory for WireGuard's control socket, which has the same name
+/// on every host.
+fn mount_private_sockets() -> Result<()> {
+    let dir = "/var/run/wireguard";
+    let none = None::<&str>;
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+    fs::create_dir_all(dir)?;
+    Ok(mount(Some("weft-demo"), dir, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?)
 }
 
 /// Creates a subdirectory of the demo's directory. Parents are deliberately not created: if the demo's
