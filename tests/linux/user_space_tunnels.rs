@@ -107,8 +107,14 @@ fn a_connection_survives_the_switch_from_wireguard_go_and_an_upgrade() {
     wait_until_reachable(&hosts, 1, &a);
     let connection = connect(&hosts, &b);
 
+    // The new device must keep that endpoint, even if its first handshake fails.
+    let endpoints = wg(&hosts, "show all endpoints");
+    let drop_rule = |action| hosts.exec(1, &["iptables", "-w", action, "OUTPUT", "-p", "udp", "-j", "DROP"]);
     drop(first);
+    drop_rule("-A");
     let (first, _) = hosts.ready(0, &[BUILT_IN]);
+    assert_eq!(wg(&hosts, "show all endpoints"), endpoints);
+    drop_rule("-D");
     transfer_both_ways(&connection);
     eventually("the exit of wireguard-go", SOON, || process(&hosts, "wireguard-go").is_none().then_some(()));
     let built_in = || process(&hosts, "weft-wireguard");

@@ -209,7 +209,7 @@ impl WireGuardDataPath {
                 None => return Ok(0),
             },
         };
-        let state = wireguard::read(self.device())?;
+        let state = self.provider.read_device()?;
         self.address_changes.record(&self.applied, &hosts);
         let change = peers::changes(
             &self.config,

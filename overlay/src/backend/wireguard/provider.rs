@@ -1,6 +1,7 @@
 //! Creates the WireGuard device with the implementation that `-wireguard-implementation` selects, and replaces
 //! a device that another implementation or another build of overlayd has left.
 
+use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use overlay_api::config::WireGuardImplementation as Implementation;
 use overlay_datapath::kernel::tap;
+use overlay_types::WireGuardKey;
 use overlay_wireguard::process;
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
@@ -30,6 +32,9 @@ pub(super) struct Provider {
     implementation: Implementation,
     /// Whether the device may still be the one from before this run.
     may_be_outdated: bool,
+    started_at: Instant,
+    /// The age of each peer's latest handshake at `started_at`.
+    initial_handshakes: BTreeMap<WireGuardKey, Duration>,
 }
 
 impl Provider {
@@ -52,7 +57,28 @@ impl Provider {
             }
         };
         info!(device = link.name, "WireGuard implementation: {}", implementation.name());
-        Ok(Self { netlink, link, implementation, may_be_outdated: true })
+        let peers = wireguard::read(&link.name).unwrap_or_default().peers;
+        let initial_handshakes =
+            peers.iter().filter_map(|(key, peer)| Some((*key, peer.handshake?))).collect();
+        Ok(Self {
+            netlink,
+            link,
+            implementation,
+            may_be_outdated: true,
+            started_at: Instant::now(),
+            initial_handshakes,
+        })
+    }
+
+    /// Reads the device. A peer that has no handshake yet inherits that of the replaced device. Otherwise its
+    /// learned endpoint would count as stale, and a host behind NAT would become unreachable.
+    pub(super) fn read_device(&self) -> io::Result<DeviceState> {
+        let mut state = wireguard::read(&self.link.name)?;
+        let elapsed = self.started_at.elapsed();
+        for (key, peer) in &mut state.peers {
+            peer.handshake = peer.handshake.or_else(|| Some(*self.initial_handshakes.get(key)? + elapsed));
+        }
+        Ok(state)
     }
 
     /// Creates the device if it is missing, or if it has no control socket and so cannot be configured.
