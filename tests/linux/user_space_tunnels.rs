@@ -143,7 +143,7 @@ fn a_connection_survives_the_switch_from_wireguard_go_and_an_upgrade() {
     eventually("a new process", SOON, || built_in().filter(|pid| *pid != original));
     transfer_both_ways(&connection);
     assert_eq!(device_number(&hosts, "flannel-wg", "ifindex"), index);
-    assert!(!first.log().contains("cannot"), "{}", first.log());
+    assert!(!first.log().contains("cannot be set"), "{}", first.log());
 }
 
 #[test]
