@@ -406,11 +406,11 @@ impl<K, V> From<Map<K, V>> for OwnedFd {
 fn info(map: BorrowedFd<'_>) -> io::Result<MapInfo> {
     let mut found = MapInfo::default();
     let bytes = u32::try_from(size_of::<MapInfo>()).map_err(|_| io::ErrorKind::InvalidInput)?;
-    let attributes =
+    let mut attributes =
         GetInfo { object: raw_fd(map)?, bytes, info: ptr::from_mut(&mut found).expose_provenance() as u64 };
     // SAFETY: the kernel writes at most `bytes` bytes to `found`, which is that large, holds integers only and lives until
-    // the call returns.
-    unsafe { call(OBJ_GET_INFO_BY_FD, &attributes) }?;
+    // the call returns. It also writes the actual length to the attributes, which consist of integers.
+    unsafe { call_mut(OBJ_GET_INFO_BY_FD, &mut attributes) }?;
     Ok(found)
 }
 
