@@ -91,6 +91,36 @@ fn stateful_firewalls_are_diagnosed_with_udp() -> Result<()> {
     check_stateful_firewalls("udp", 8285)
 }
 
+/// Publishes a container's port on the tunnel's port, while the tunnel is in use.
+fn check_redirected_port(backend: &str, port: u16) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::start(&fabric, &config(backend), &[])?;
+    wait_complete(&pair)?;
+    let host = &fabric.hosts[1];
+    let target = format!("{}:7000", pair.containers[1].address);
+    let rule = format!("PREROUTING -p udp -m udp --dport {port} -j DNAT --to-destination {target}");
+    shell(host, &format!("iptables -t nat -A {rule}"))?;
+    let cause = format!("DNAT on this host redirects the tunnel's UDP port {port} to {target}: `{rule}`");
+    let flush = format!("conntrack -D -p udp --dport {port}");
+    // In the second run, the probes belong to flows that no longer traverse the rule.
+    for _ in 0..2 {
+        let text = wait_broken(&pair, &[&cause, &flush])?;
+        ensure!(!text.contains("firewall") && !text.contains("Keepalive"), "{text}");
+    }
+    shell(host, &format!("iptables -t nat -D {rule}; {flush}"))?;
+    wait_complete(&pair).map(drop)
+}
+
+#[test]
+fn dnat_of_the_tunnel_port_is_diagnosed_with_vxlan() -> Result<()> {
+    check_redirected_port("vxlan", 8472)
+}
+
+#[test]
+fn dnat_of_the_tunnel_port_is_diagnosed_with_wireguard() -> Result<()> {
+    check_redirected_port("wireguard", 51820)
+}
+
 /// Moves the second host into a LAN of its own behind the router.
 fn behind_the_router(fabric: &Fabric) -> Result<()> {
     let Host { ns, port, .. } = &fabric.hosts[1];

@@ -135,6 +135,10 @@ impl Prober {
         {
             return Findings::from_faults(faults);
         }
+        // This comes before the trace, because a rule that drops the redirected packets is not the cause.
+        if is_lost && let Some(fault) = self.check_redirect().await {
+            return Findings::from_faults([fault]);
+        }
         let traced = self.check_trace(&drops, endpoint.is_none().then_some(&*lost.probed)).await;
         if !traced.has_passed || !is_lost && !is_unprobed {
             return traced;

@@ -19,6 +19,7 @@ mod keepalive;
 mod participation;
 mod port_check;
 mod prober;
+mod redirect;
 mod refusals;
 mod rule_lookup;
 mod underlay;

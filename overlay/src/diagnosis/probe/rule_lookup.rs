@@ -154,6 +154,21 @@ async fn iptables_rule(
     })
 }
 
+/// Lists the NAT rules of `iptables`, followed by all rules of `nft`, as far as these programs are installed.
+pub(crate) async fn nat_rules(family: Family) -> String {
+    let [iptables, ..] = names(family).programs;
+    let mut listing = String::new();
+    for (program, args) in
+        [(iptables, &["--wait", "-t", "nat", "-S"][..]), ("nft", &["-s", "list", "ruleset"])]
+    {
+        if let Some(path) = find(program) {
+            listing += &run(&path, args, None).await.unwrap_or_default();
+            listing.push('\n');
+        }
+    }
+    listing
+}
+
 /// Returns the output of `iptables-legacy-save -c`, or an empty string if there are no legacy tables.
 ///
 /// # Errors

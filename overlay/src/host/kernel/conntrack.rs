@@ -101,6 +101,13 @@ pub(crate) struct Entry {
     original: Vec<u8>,
 }
 
+impl Entry {
+    /// Returns the address to which the client has sent its packets, before DNAT.
+    pub(crate) fn destination(&self) -> Option<SocketAddr> {
+        parse_tuple(&self.original).map(|[_, destination]| destination)
+    }
+}
+
 /// Lists the entries that satisfy `is_wanted`. Protocols without ports are skipped.
 ///
 /// # Errors
