@@ -104,6 +104,30 @@ restart_b auto wireguard
 pings a $b4; pings a $b6; pings b $a6
 "#;
 
+/// Sets the clock back, after which `a` rejects the handshakes of `b` as replays. Only `b` sends.
+const CLOCK: &str = r#"
+start_both '"Backend":{"Type":"wireguard"}'; leased
+. /run/a/subnet.env
+answers() { ip netns exec b busybox ping -q -c 1 -W 1 ${FLANNEL_SUBNET%1/24}0 >/dev/null; }
+set_clock_back() { date -s @$(($(date +%s) - 8 * 3600)); }
+wait_for 'the first answer' $TIMEOUT answers
+cp /run/a/overlayd.wgkey /a.key; cp /run/b/overlayd.wgkey /b.key
+
+# The clock is set back while overlayd is stopped, as in a reboot.
+sleep 30; kill $b; wait $b; ip -n b link del flannel-wg
+set_clock_back; start b
+wait_for 'an answer after the restart' 20 answers
+cmp -s /b.key /run/b/overlayd.wgkey && exit 1
+
+# The clock is set back while overlayd runs. Keys stay as long as the tunnel works or is idle. A session expires after 180 s.
+sleep 200; answers; cp /run/b/overlayd.wgkey /b.key
+set_clock_back; sleep 20; answers; sleep 200
+cmp /b.key /run/b/overlayd.wgkey
+wait_for 'an answer after the session has expired' 20 answers
+cmp -s /b.key /run/b/overlayd.wgkey && exit 1
+cmp /a.key /run/a/overlayd.wgkey
+"#;
+
 const NAT: &str = r#"
 ip netns add nat; ip -n b link set eth0 netns nat
 ip netns exec nat sh -ec 'ip link set eth0 up; ip addr add 10.99.0.3/24 dev eth0
@@ -275,6 +299,11 @@ fn built_in_wireguard_talks_to_the_kernels_across_rekeying() -> Result<()> {
         BUILT_IN_WIREGUARD,
         &[&ipv4, &ipv6, encrypted, "the fast path carries the built-in WireGuard\n"],
     )
+}
+
+#[test]
+fn wireguard_recovers_after_the_clock_is_set_back() -> Result<()> {
+    run_script(CLOCK, &["restarting with a new key"])
 }
 
 #[test]

@@ -22,6 +22,7 @@ mod fast_path_services;
 mod fast_path_spoofing;
 mod fast_path_underlay;
 mod firewall;
+mod handshakes;
 mod health;
 mod isolation;
 mod kube;

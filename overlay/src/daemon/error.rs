@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use overlay_types::Family;
+use overlay_types::{Family, WireGuardKey};
 
 use crate::backend::DeviceError;
 use crate::diagnosis::status_socket::server::StatusError;
@@ -28,6 +28,9 @@ pub enum DaemonError {
          across reboots), or set Network in the network config to a range that no host uses"
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
+    /// The peers probably reject the handshakes of `key` as replays.
+    #[error("this host's clock was set back by {seconds} s, and its WireGuard handshakes are not answered")]
+    ClockSetBack { key: WireGuardKey, seconds: u64 },
     /// A netlink request failed before the device existed.
     #[error(transparent)]
     Netlink(#[from] NetlinkError),

@@ -189,7 +189,7 @@ impl Startup<'_> {
     }
 
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
-    /// another.
+    /// another, or if its key is rejected.
     async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
         let backend = &*self.backend;
         let previous = self.previous().subnet;
@@ -210,6 +210,11 @@ impl Startup<'_> {
             if let Some(ipv6) = &mut host.ipv6 {
                 backend.regenerate_id(&mut ipv6.setup).await?;
             }
+        } else if self.rejected_key.is_some_and(|key| id == Some(HostId::WireGuard(key)))
+            && let Err(error) = backend.regenerate_id(&mut host.setup).await
+        {
+            // The old key still works for the handshakes that other hosts initiate.
+            log_warn(&format!("cannot replace this host's WireGuard key, so replace it manually: {error}"));
         }
         Ok(())
     }

@@ -9,8 +9,8 @@
 //! 5. install the firewall and network isolation rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
 //!
-//! The daemon goes through these steps again, in the same process, when the host's underlay address changes, or when a new
-//! network overlaps its subnet before any container uses the subnet.
+//! The daemon goes through these steps again, in the same process, when the host's underlay address changes, when a new
+//! network overlaps its subnet before any container uses the subnet, or when it needs a new WireGuard key.
 //!
 //! This module connects the subsystems that do not import each other: a `Stack` for each address family
 //! passes the peers from `leases` to `backend`, `netfilter` and `dns`.
@@ -23,6 +23,7 @@
 
 mod error;
 mod ipv6_stack;
+mod key_clock;
 mod leasing;
 pub(crate) mod leftovers;
 mod main_loop;
@@ -149,12 +150,13 @@ async fn run_with_restarts(
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
+    let mut rejected_key = None;
     // The device is deleted with its parent interface. The next device gets the same VTEP address, so that it matches the
     // lease.
     let mut mac = rand::random();
     loop {
         problem::clear_persistent();
-        let outcome = Box::pin(start(config, fd_stores, dns, has_moved, &mut mac, tasks)).await;
+        let outcome = Box::pin(start(config, fd_stores, dns, has_moved, rejected_key, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {
@@ -173,6 +175,10 @@ async fn run_with_restarts(
                 saved_subnet::remove_files(config);
                 warn!("{overlap}, and no containers use the subnet: leasing a different one");
                 has_moved = true;
+            }
+            Err(error @ DaemonError::ClockSetBack { key, .. }) => {
+                warn!("{error}: restarting with a new key");
+                rejected_key = Some(key);
             }
             Err(error) => {
                 let Some(address) = error.lost_address(|family| config.public_ip(family)) else {

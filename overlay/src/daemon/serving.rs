@@ -190,6 +190,7 @@ impl Startup<'_> {
             tasks.spawn(probe::send_keepalives(Arc::clone(&prober)).boxed());
             probers.push(prober);
         }
+        tasks.spawn(probe::handshakes::watch_handshakes(probers.clone(), self.handshakes.clone()).boxed());
 
         let (device_changed, device_changes) = mpsc::channel(1);
         for stack in &stacks {
@@ -212,6 +213,7 @@ impl Startup<'_> {
             certificate: config.tls.cert.clone(),
             reconcile: device_changed,
             reconciled: ready_rx,
+            handshakes: self.handshakes.subscribe(),
         };
         let reporter = Arc::new(reporter);
         self.reporter_tx.send_replace(Some(Arc::clone(&reporter)));

@@ -11,16 +11,17 @@ use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::env::Previous;
 use overlay_api::wire::saved_subnet::SavedSubnet;
 use overlay_datapath::status::Source;
-use overlay_types::Family;
+use overlay_types::{Family, HostId, WireGuardKey};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{DaemonError, leftovers};
+use super::{DaemonError, key_clock, leftovers};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{self, Backend, vxlan};
+use crate::diagnosis::probe::handshakes::HandshakeStatus;
 use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
 use crate::dns::DnsService;
 use crate::host::claim::VniClaim;
@@ -59,6 +60,10 @@ pub(super) struct Startup<'a> {
     pub(super) previous_env: String,
     /// Whether this is a restart within the process, because the host's address or subnet has changed.
     pub(super) has_moved: bool,
+    /// The WireGuard key to replace, because the peers reject its handshakes.
+    pub(super) rejected_key: Option<WireGuardKey>,
+    /// Publishes which peers do not answer WireGuard handshakes.
+    pub(super) handshakes: watch::Sender<HandshakeStatus>,
     /// Passes the data path's status to `/metrics`.
     pub(super) status_tx: watch::Sender<Option<Arc<dyn Source>>>,
     /// Passes the reporter, which detects this host's problems, to `/metrics`.
@@ -71,6 +76,7 @@ pub(super) async fn start(
     fd_stores: &[FdStore; 2],
     dns: Option<&DnsService>,
     has_moved: bool,
+    rejected_key: Option<WireGuardKey>,
     mac: &mut [u8; 6],
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
@@ -133,6 +139,8 @@ pub(super) async fn start(
         exchange,
         previous_env,
         has_moved,
+        rejected_key,
+        handshakes: watch::Sender::default(),
         status_tx,
         reporter_tx,
     };
@@ -144,6 +152,7 @@ pub(super) async fn start(
     let leased = Box::pin(startup.lease(host, mac)).await?;
     claim.advertise_subnet(leased.name.subnet);
 
+    let key_rejection = startup.key_rejection(leased.id);
     let configured = startup.set_up(leased, tasks).await?;
     drop(startup_tasks);
     startup.start_isolation(&configured, tasks).await;
@@ -168,7 +177,24 @@ pub(super) async fn start(
         tasks.spawn(configured.sync_dns_records(dns, client, &prefix).boxed());
     }
     let main_loop = startup.serve(configured, &bridge, ready, ready_rx, tasks)?;
-    Err(main_loop.run().await)
+    tokio::select! {
+        error = main_loop.run() => Err(error),
+        Some(error) = key_rejection => Err(error),
+    }
+}
+
+impl Startup<'_> {
+    /// Waits until this host needs a new WireGuard key. Returns `None` if `id` is not a WireGuard key, or if an
+    /// attempt to replace it has already failed.
+    async fn key_rejection(&self, id: HostId) -> Option<DaemonError> {
+        let key = match id {
+            HostId::WireGuard(key) if Some(key) != self.rejected_key => key,
+            _ => return None,
+        };
+        let file = self.config.persistent_file("wgtime");
+        let step = key_clock::wait_until_rejected(key, file, self.handshakes.subscribe()).await?;
+        Some(DaemonError::ClockSetBack { key, seconds: step.as_secs() })
+    }
 }
 
 fn node_observer(mailbox: &Mailbox, isolation: &Isolation) -> OnNode {

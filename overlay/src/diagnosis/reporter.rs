@@ -18,6 +18,7 @@ use tracing::{debug, warn};
 use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
 use super::probe::forwarding::device_faults;
+use super::probe::handshakes::HandshakeStatus;
 use super::probe::{Identity, encryption};
 use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
@@ -52,6 +53,7 @@ pub(crate) struct Reporter {
     pub(crate) reconcile: mpsc::Sender<()>,
     /// Changes after each reconciliation.
     pub(crate) reconciled: watch::Receiver<bool>,
+    pub(crate) handshakes: watch::Receiver<HandshakeStatus>,
 }
 
 impl Reporter {
@@ -181,6 +183,7 @@ impl Reporter {
             codes,
             warnings: warnings.into_iter().map(warning).collect(),
             encryption,
+            handshakes: self.me.is_encrypted.then(|| self.handshakes.borrow().report()),
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
             isolation: self.isolation.summary(),

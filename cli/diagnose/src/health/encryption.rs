@@ -12,10 +12,11 @@ use std::io::{self, Write};
 
 use cli_common::section::{english_list, grouped};
 use overlay_api::wire::mesh::Encryption;
+use overlay_api::wire::mesh::node_report::NodeReport;
 use serde::Serialize;
 
 use crate::{
-    ping_mesh::ENCRYPTION_CAVEAT,
+    ping_mesh::{ENCRYPTION_CAVEAT, join_truncated},
     problem::{Code, Problems},
 };
 
@@ -91,6 +92,26 @@ impl EncryptedPaths {
         )?;
         problems.print(out, "  ")
     }
+}
+
+/// Returns a problem for each host whose handshakes with running hosts keep failing. `reports` contains the
+/// current reports with their hosts' names. Handshakes with a host that is down are expected to fail.
+pub(super) fn failing_handshakes(reports: &[(String, &NodeReport)]) -> Vec<(String, Code, String)> {
+    let should_answer = |report: &NodeReport| {
+        !report.is_final() && report.handshakes.as_ref().is_none_or(|it| !it.is_starting)
+    };
+    let running = reports.iter().filter(|(_, report)| should_answer(report));
+    let running: BTreeMap<_, _> = running.map(|(name, report)| (report.subnet, name)).collect();
+    let problem = |(name, report): &(String, &NodeReport)| {
+        let peers =
+            join_truncated(report.handshakes.as_ref()?.failing.iter().filter_map(|it| running.get(it)));
+        let text = format!(
+            "WireGuard handshakes with {peers} keep failing: run `cli ping-mesh` to test the tunnel's port; if \
+             it is open and this host's clock was set back, delete its WireGuard key file and restart its overlayd"
+        );
+        (!peers.is_empty()).then(|| (name.clone(), Code::PathTunnel, text))
+    };
+    reports.iter().filter_map(problem).collect()
 }
 
 /// Groups the host names by the fingerprint of their preshared key. Hosts that report no fingerprint are

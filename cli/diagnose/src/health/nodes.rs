@@ -28,7 +28,7 @@ use store_client::ClientError;
 use super::{
     certificates::{CertificateUse, HOST_PREFIX},
     clocks::ClockOffset,
-    encryption::EncryptedPaths,
+    encryption::{EncryptedPaths, failing_handshakes},
     isolation,
     query::HostReports,
 };
@@ -145,6 +145,7 @@ impl<'a> Hosts<'a> {
         let mut warnings = self.warnings();
         warnings.add_each(hints);
         host_problems.add_each(faults);
+        host_problems.add_each(failing_handshakes(&named));
         HostSection {
             by_subnet: self.leases.iter().map(state).collect(),
             problems: host_problems,

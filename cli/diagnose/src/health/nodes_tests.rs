@@ -37,6 +37,7 @@ fn report(n: u8) -> NodeReport {
         codes: vec![],
         warnings: vec![],
         encryption: vec![],
+        handshakes: None,
         renew_margin_s: 3600,
         certificate: None,
         isolation: None,

@@ -302,6 +302,7 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         codes: vec![],
         warnings: vec![],
         encryption: vec![],
+        handshakes: None,
         renew_margin_s: 3600,
         certificate: None,
         isolation: None,

@@ -23,7 +23,7 @@ pub(crate) const ENCRYPTION_CAVEAT: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
 /// Joins the first few names, and appends the number of remaining ones.
-pub(super) fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
+pub(crate) fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
     const MAX_NAMES: usize = 5;
     let names: Vec<String> = names.into_iter().map(|name| name.to_string()).collect();
     match names.len().checked_sub(MAX_NAMES) {

@@ -48,7 +48,7 @@ use overlay_api::wire::mesh::{ProbeReport, ProbeRequest};
 use overlay_types::Subnet;
 use store_client::Printable;
 
-pub(crate) use self::messages::ENCRYPTION_CAVEAT;
+pub(crate) use self::messages::{ENCRYPTION_CAVEAT, join_truncated};
 use self::{
     config::StoredConfig,
     matrix::Mesh,

@@ -14,6 +14,7 @@ mod endpoint;
 pub(super) mod examine;
 mod fast_path;
 pub(super) mod forwarding;
+pub(crate) mod handshakes;
 mod injector;
 mod keepalive;
 mod participation;

@@ -8,11 +8,13 @@
 //! | [`burst`] | the eBPF fast path |
 //! | [`port_check`] | whether each host can start a flow through a stateful firewall |
 //! | [`keepalive`] | whether an idle path stays open, if the tunnel has no port or its port is blocked |
+//! | [`handshakes`] | whether the peers answer WireGuard's handshakes |
 //! | [`blockers`] | this host's firewall rules, after the start and after changes |
 
 pub(super) mod blockers;
 pub(super) mod burst;
 pub(crate) mod frames;
+pub(super) mod handshakes;
 pub(super) mod heard;
 pub(super) mod keepalive;
 pub(super) mod path_mtu;

@@ -12,6 +12,7 @@
 //! Daemons of earlier releases ignore the request, because its key is not a numeric request ID.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
@@ -29,6 +30,8 @@ pub const REPORT_TTL_S: u64 = TTL_S;
 pub const STOPPED: &str = "overlayd was stopped there";
 /// The prefix of the final error message of an overlayd that exited by itself. The reason follows.
 pub const ENDED: &str = "overlayd has ended there: ";
+/// How long WireGuard handshakes must stay unanswered before they are reported. That is three attempts.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The status of a host, as its overlayd reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -64,6 +67,9 @@ pub struct NodeReport {
     /// it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encryption: Vec<Encryption>,
+    /// The state of the WireGuard handshakes, if the backend encrypts. Releases up to 0.3.0 do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub handshakes: Option<HandshakeReport>,
     /// How long before expiry the lease is renewed, in seconds.
     pub renew_margin_s: u64,
     /// overlayd's client certificate for the store, as base64-encoded DER.
@@ -72,6 +78,17 @@ pub struct NodeReport {
     /// The state of network isolation, or `None` if overlayd reads neither labels nor NetworkPolicies.
     #[serde(rename = "separation", default, skip_serializing_if = "Option::is_none")]
     pub isolation: Option<IsolationStatus>,
+}
+
+/// The WireGuard handshakes that keep failing. overlayd does not list them as errors, because only `cli` knows
+/// whether the other host is running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HandshakeReport {
+    /// The subnets of the hosts that have not answered for [`HANDSHAKE_TIMEOUT`].
+    pub failing: Vec<Subnet>,
+    /// Whether overlayd has started so recently that other hosts may not have retried their handshakes yet.
+    pub is_starting: bool,
 }
 
 /// The state of network isolation on a host. Failures to enforce it are reported in [`NodeReport::errors`].

@@ -1,0 +1,132 @@
+//! Detects that this host needs a new WireGuard key, because its clock was set back.
+//!
+//! A handshake initiation carries the sender's time. Peers remember the latest time for each public key, and
+//! ignore earlier ones as replays. A new key has no such history, and any release of overlayd or flanneld
+//! learns it from the lease. Making the peers forget the time instead would let an eavesdropper replay the
+//! old handshakes.
+//!
+//! The clock is often set back during boot, so the latest time is saved in a file, as `PUBLIC_KEY SECONDS`.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant, SystemTime};
+
+use overlay_api::wire::problem::Code;
+use overlay_types::WireGuardKey;
+use tokio::sync::watch::Receiver;
+use tokio::task::spawn_blocking;
+
+use crate::diagnosis::probe::handshakes::HandshakeStatus;
+use crate::host::system::file;
+use crate::problem::{self, log_warn};
+
+/// After a step of up to this size, the clock catches up before WireGuard's next attempt.
+const HARMLESS_STEP: Duration = Duration::from_secs(5);
+/// How far the saved time may lag behind. A smaller step goes unnoticed if it happens while overlayd restarts.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Tracks the latest time that a key's handshakes may have carried. This type performs no I/O.
+#[derive(Debug, Default)]
+struct KeyClock {
+    /// The time since 1970. It keeps advancing after the system clock is set back, because the built-in
+    /// WireGuard reads the system clock only once for each peer, and then follows the monotonic clock.
+    latest: Duration,
+    /// The furthest that the system clock has been behind `latest`.
+    set_back: Duration,
+}
+
+impl KeyClock {
+    /// Restores the clock from the file's text. A time that was saved for another key is ignored.
+    fn restore(text: &str, key: WireGuardKey) -> Self {
+        let seconds = text.strip_prefix(&key.to_string()).and_then(|rest| rest.trim().parse().ok());
+        Self { latest: Duration::from_secs(seconds.unwrap_or(0)), set_back: Duration::ZERO }
+    }
+
+    fn render(&self, key: WireGuardKey) -> String {
+        format!("{key} {}\n", self.latest.as_secs())
+    }
+
+    /// Records the system time `now`, after `elapsed` on the monotonic clock.
+    fn advance(&mut self, elapsed: Duration, now: Duration) {
+        self.latest = self.latest.saturating_add(elapsed).max(now);
+        self.set_back = self.set_back.max(self.latest.saturating_sub(now));
+    }
+}
+
+/// Waits until the clock has been set back and a peer does not answer a handshake. Returns the size of the
+/// step, or `None` if the handshakes are no longer watched. `path` is the file for the latest time.
+#[expect(clippy::disallowed_methods, reason = "compares the system clock with the monotonic clock")]
+pub(super) async fn wait_until_rejected(
+    key: WireGuardKey,
+    path: PathBuf,
+    mut handshakes: Receiver<HandshakeStatus>,
+) -> Option<Duration> {
+    let mut clock = KeyClock::restore(&file::read(&path, true).unwrap_or_default(), key);
+    let mut saved = Duration::ZERO;
+    let mut last_check = Instant::now();
+    loop {
+        let elapsed = last_check.elapsed();
+        last_check += elapsed;
+        clock.advance(elapsed, SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
+        if clock.set_back > HARMLESS_STEP && handshakes.borrow().has_unanswered() && may_restart() {
+            return Some(clock.set_back);
+        }
+        if clock.latest.saturating_sub(saved) >= SAVE_INTERVAL {
+            saved = clock.latest;
+            save(path.clone(), clock.render(key)).await;
+        }
+        handshakes.changed().await.ok()?;
+    }
+}
+
+/// Returns whether a restart would change only the key. It needs the store, and it would also apply a changed
+/// network config, for which the operator chooses the moment.
+fn may_restart() -> bool {
+    !problem::errors().iter().any(|problem| [Code::StoreAway, Code::ConfigDiffers].contains(&problem.code))
+}
+
+async fn save(path: PathBuf, text: String) {
+    let write = move || {
+        if let Err(error) = file::write_atomically(&path, &text) {
+            log_warn(&format!("{} cannot be written for the next start: {error}", path.display()));
+        }
+    };
+    let _ = spawn_blocking(write).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: WireGuardKey = WireGuardKey([1; 32]);
+
+    /// Returns the clock after these system times, which are read 2 s apart.
+    fn after(saved: &str, times_s: &[u64]) -> KeyClock {
+        let mut clock = KeyClock::restore(saved, KEY);
+        for time in times_s {
+            clock.advance(Duration::from_secs(2), Duration::from_secs(*time));
+        }
+        clock
+    }
+
+    #[test]
+    fn only_backward_steps_count_and_they_add_up() {
+        for (times, expected_s) in [
+            (&[1000, 1002, 9000, 9002][..], 0),
+            (&[1000, 902, 904], 100),
+            (&[1000, 998, 996], 8),
+            (&[1000, 2, 1004], 1000),
+        ] {
+            assert_eq!(after("", times).set_back.as_secs(), expected_s, "{times:?}");
+        }
+    }
+
+    #[test]
+    fn saved_time_applies_only_to_its_key() {
+        let ahead = after("", &[9000]);
+        let set_back_s = |saved: &str| after(saved, &[1002]).set_back.as_secs();
+        assert_eq!(set_back_s(&ahead.render(KEY)), 8000);
+        assert_eq!(set_back_s(&ahead.render(WireGuardKey([2; 32]))), 0);
+        assert_eq!(set_back_s(&format!("{KEY} soon")), 0);
+        assert_eq!(set_back_s(&format!("{KEY} {}", u64::MAX)), u64::MAX - 1002);
+    }
+}
