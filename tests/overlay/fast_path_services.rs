@@ -86,6 +86,24 @@ fn external_traffic_uses_the_slow_path_by_default() -> Result<()> {
     Ok(())
 }
 
+/// The programs remember which destinations are external, and must notice when that changes.
+#[test]
+fn external_address_that_becomes_a_service_uses_the_fast_path() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let trips = Trips::new(&fabric, VXLAN, RUST)?;
+    drop(trips.testbed.flows_on_the_fast_path(FlowOptions::default())?);
+    for family in [Family::V4, Family::V6] {
+        let (outside, ports) = trips.open(Outside, family)?;
+        check_fast_path_at(outside, Ports { source: 20_000, ..ports }, &[])?;
+        let service = trips.path(Service, family);
+        let ports =
+            Ports { source: 20_001, dialled: Some((outside.address, ports.listening).into()), ..ports };
+        trips.add_dnat(service, ports)?;
+        check_fast_path_at(service, ports, &trips.directions(Service))?;
+    }
+    Ok(())
+}
+
 fn wait_flows_on_fast_path(trips: &Trips<'_>, flows: &[StampedFlow]) -> Result<()> {
     wait_taken(&[sent_by(&trips.testbed.nodes[A])], || wait_for_arrivals(flows))
 }

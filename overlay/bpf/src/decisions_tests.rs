@@ -9,6 +9,7 @@ use etherparse::{
 use proptest::prelude::*;
 
 use crate::endpoint::Endpoint;
+use crate::external::ExternalDestination;
 use crate::fast_path::{HelperPorts, Prefix, Prefixes, Settings};
 use crate::flow_entry::{Action, Egress, FlowEntry, SampleResult};
 use crate::packet::{ETHER_IPV4, ETHER_IPV6, Flow, HEAD_BYTES, Packet, Size, TcpEvent, address};
@@ -168,7 +169,10 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         ("fd00:17:0:1::2", "fd00:18::2", false, false),
         ("fd00:17:0:2::2", "fd00:17:0:1::2", false, true),
     ] {
-        let flow = parse(&ip_packet(from, to, None, 0)).flow;
+        let bytes = ip_packet(from, to, None, HEAD_BYTES);
+        let flow = parse(&bytes).flow;
+        assert!(!inbound || !settings().ignores_inbound(&read_at(&bytes, 0)));
+        assert!(!Settings { allow_external: 1, ..settings() }.ignores_inbound(&read_at(&bytes, 0)));
         let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
         assert_eq!(allowed(Settings { allow_external: 1, ..settings() }), [true, true]);
         assert_eq!(allowed(settings()), [outbound, inbound], "from {from} to {to}");
@@ -405,6 +409,46 @@ fn sample_is_matched_by_hash_after_nat_and_cached_by_its_new_destination() {
             && is_cacheable(&forwarded(&remote), false)
     );
     assert!(!is_cacheable(&remote, false) && !is_cacheable(&forwarded(&external), false));
+}
+
+#[test]
+fn only_untranslated_destinations_outside_the_overlay_count_as_external() {
+    for (from, to, translated, expected) in [
+        ("172.21.1.130", "192.0.2.1", "192.0.2.1", true),
+        ("172.21.1.130", "10.96.0.1", "192.0.2.1", false),
+        ("172.21.1.130", "172.22.2.2", "172.22.2.2", false),
+        ("fd00:17:0:1::2", "fd00:17:1::2", "fd00:17:1::2", true),
+        ("fd00:17:0:1::2", "fd00:17:0:2::2", "fd00:17:0:2::2", false),
+    ] {
+        let sampled = sample(&ip_packet(from, to, None, 0), NOW);
+        let packet = parse(&ip_packet(from, translated, None, 0));
+        assert_eq!(sampled.has_left_overlay(&packet, &settings()), expected, "{to}");
+        assert!(!sampled.has_left_overlay(&packet, &Settings { allow_external: 1, ..settings() }));
+    }
+}
+
+#[test]
+fn external_destination_covers_one_container_and_port_for_exactly_one_period() {
+    let key = sample(&ip_packet("172.21.1.130", "192.0.2.1", None, 0), NOW).key;
+    let with_flow = |flow| FlowKey { flow, ..key };
+    let mut slot = ExternalDestination::default();
+    slot.insert(&key, &settings(), NOW);
+    for other in [
+        with_flow(Flow { ports: [99, 0, 0, 54], ..key.flow }),
+        with_flow(Flow { protocol: 6, ..key.flow }),
+        with_flow(Flow { destination: [1, 0, 0, 0], ..key.flow }),
+        FlowKey { origin: Origin { device: 9, ..key.origin }, ..key },
+    ] {
+        slot.insert(&other, &settings(), NOW + 1);
+        assert!(!slot.covers(&other, &settings(), NOW + 1), "{other:?}");
+    }
+    let next_connection = with_flow(Flow { ports: [99, 0, 0, 53], ..key.flow });
+    assert_eq!(ExternalDestination::slot(&next_connection), ExternalDestination::slot(&key));
+    assert_eq!(
+        [NEXT_PERIOD - 1, NEXT_PERIOD].map(|now| slot.covers(&next_connection, &settings(), now)),
+        [true, false]
+    );
+    assert!(!slot.covers(&key, &Settings { epoch: 1, ..settings() }, NOW));
 }
 
 #[test]

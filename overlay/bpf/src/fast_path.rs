@@ -3,7 +3,7 @@
 
 use core::net::IpAddr;
 
-use crate::packet::{Address, Flow, Packet, TCP};
+use crate::packet::{Address, Flow, HEAD_BYTES, Packet, TCP};
 use crate::{read_at, value_barrier, vxlan};
 
 /// The capacity of the flow cache. Each direction of a connection takes one entry, and the least recently
@@ -40,8 +40,10 @@ impl Prefix {
         Self { base: words(base & mask), mask: words(mask) }
     }
 
-    fn contains(&self, address: &Address) -> bool {
-        (0..4).fold(0, |differ, word| differ | (address[word] & self.mask[word]) ^ self.base[word]) == 0
+    /// Compares the first `WORDS` words of the address, which is 1 for IPv4 and 4 for IPv6.
+    fn contains<const WORDS: usize>(&self, address: &Address) -> bool {
+        (0..WORDS)
+            .all(|word| value_barrier(((address[word] & self.mask[word]) ^ self.base[word]).into()) == 0)
     }
 }
 
@@ -58,8 +60,8 @@ pub struct Prefixes {
 
 impl Prefixes {
     /// Returns whether the address is in the overlay, but outside this host's subnet.
-    fn is_remote(&self, address: &Address) -> bool {
-        self.network.contains(address) && !self.local.contains(address)
+    fn is_remote<const WORDS: usize>(&self, address: &Address) -> bool {
+        self.network.contains::<WORDS>(address) && !self.local.contains::<WORDS>(address)
     }
 }
 
@@ -118,7 +120,10 @@ pub struct Settings {
     /// Non-zero if TCP may take the fast path.
     pub allow_tcp: u64,
     /// Non-zero if packets from and to addresses outside the overlay may take the fast path.
-    pub allow_external: u64,
+    pub allow_external: u32,
+    /// Always 0. It is the key of the maps that have a single entry, because a key on the BPF stack would cost
+    /// a speculation barrier.
+    pub zero: u32,
     /// Non-zero if the overlay device is an L3 device that needs a route attached to each packet, as `ipip`
     /// does.
     pub needs_route: u32,
@@ -154,30 +159,63 @@ impl Settings {
 
     /// Returns whether an address of this IP version is in this host's subnet.
     pub fn is_local(&self, address: &Address, version: u8) -> bool {
-        if version == 4 { self.ipv4.local.contains(address) } else { self.ipv6.local.contains(address) }
+        if version == 4 {
+            self.ipv4.local.contains::<1>(address)
+        } else {
+            self.ipv6.local.contains::<4>(address)
+        }
+    }
+
+    /// Returns whether an address of this IP version belongs to another host's containers.
+    fn is_remote(&self, address: &Address, version: u8) -> bool {
+        if version == 4 { self.ipv4.is_remote::<1>(address) } else { self.ipv6.is_remote::<4>(address) }
+    }
+
+    /// Returns whether the flow's destination keeps it on the slow path, unless NAT changes that destination.
+    pub fn is_external(&self, flow: &Flow) -> bool {
+        let address = &flow.destination;
+        self.allow_external == 0
+            && !if flow.version == 4 {
+                self.ipv4.network.contains::<1>(address)
+            } else {
+                self.ipv6.network.contains::<4>(address)
+            }
+    }
+
+    /// Returns whether [`Self::allows_inbound`] is certain to be false for the packet that begins with `head`.
+    /// This saves parsing the host's own IPv4 traffic.
+    pub fn ignores_inbound(&self, head: &[u8; HEAD_BYTES]) -> bool {
+        let destination = [u32::from_ne_bytes(read_at(head, 16)), 0, 0, 0];
+        self.allow_external == 0 && head[0] >> 4 == 4 && !self.is_local(&destination, 4)
     }
 
     /// Returns whether a flow that arrives from the network may take the fast path to a container.
     pub fn allows_inbound(&self, flow: &Flow) -> bool {
-        let is_overlay = |prefixes: &Prefixes| {
-            prefixes.local.contains(&flow.destination) && prefixes.is_remote(&flow.source)
-        };
         self.allow_external != 0
-            || if flow.version == 4 { is_overlay(&self.ipv4) } else { is_overlay(&self.ipv6) }
+            || self.is_local(&flow.destination, flow.version) && self.is_remote(&flow.source, flow.version)
     }
 
     /// Returns whether a container's flow may take the fast path to the network. `flow` has the addresses
     /// after NAT.
     pub fn allows_outbound(&self, flow: &Flow) -> bool {
-        let is_overlay = |prefixes: &Prefixes| prefixes.is_remote(&flow.destination);
-        self.allow_external != 0
-            || if flow.version == 4 { is_overlay(&self.ipv4) } else { is_overlay(&self.ipv6) }
+        self.allow_external != 0 || self.is_remote(&flow.destination, flow.version)
     }
 
     /// Returns whether the packet is eligible for the fast path, and its protocol is enabled.
     pub fn allows_packet(&self, packet: &Packet) -> bool {
         packet.is_eligible && (packet.flow.protocol != TCP || self.allow_tcp != 0)
     }
+}
+
+/// A summary of the hash maps, which all CPUs share. It lets the programs skip lookups that cannot find
+/// anything. A lookup for a new connection is slow, because its hash bucket is rarely in the CPU's cache.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(C)]
+pub struct Activity {
+    /// The number of TCP resets that the programs have recorded so far.
+    pub resets: u64,
+    /// The time in jiffies by which all flow entries with [`crate::sample::Ingress::Network`] expire.
+    pub network_entries_expire_at: u64,
 }
 
 /// The number of packets that took each path. Every segment of a GSO packet is counted.

@@ -16,6 +16,7 @@
 //! | [`sample`] | describes sampled packets, and decides which results can be cached |
 //! | [`flow_entry`] | defines the entries of the flow cache, and decides which path a packet takes |
 //! | [`endpoint`] | identifies the container behind a bridge port |
+//! | [`external`] | remembers the external destinations, whose flows need no entry |
 //! | [`fast_path`] | defines the fast path's settings, counters and map sizes |
 //! | [`tunnel`] | defines the per-peer traffic counters |
 //! | `programs` | contains the entry points |
@@ -27,6 +28,7 @@
 #![allow(missing_docs, reason = "self-explanatory items need no doc comment")]
 
 pub mod endpoint;
+pub mod external;
 pub mod fast_path;
 pub mod flow_entry;
 #[cfg(any(target_arch = "bpf", clippy))]
@@ -65,9 +67,11 @@ mod plain {
 
     plain! {
         u32: 4,
+        u64: 8,
         packet::Flow: 40,
         endpoint::Endpoint: 28,
         fast_path::Settings: 400,
+        fast_path::Activity: 16,
         fast_path::RawCpuState: 832,
         tunnel::PeerKey: 8,
         tunnel::PeerTraffic: 48,

@@ -104,6 +104,14 @@ impl Sample {
             && self.hash == hash
     }
 
+    /// Returns whether a container's packet is on its way to the external address that it was sent to. A
+    /// translated destination does not count, because a Service may have other endpoints inside the overlay.
+    pub fn has_left_overlay(&self, packet: &Packet, settings: &Settings) -> bool {
+        self.key.origin.ingress == Ingress::Port
+            && self.key.flow.destination == packet.flow.destination
+            && settings.is_external(&packet.flow)
+    }
+
     /// Returns whether the fast path may reproduce what the kernel did to the sampled packet. The kernel must
     /// only have bridged or routed it, and translated its addresses and ports. `packet` is the packet at
     /// egress, and `to_port` says whether it goes to a local container.

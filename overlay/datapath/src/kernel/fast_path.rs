@@ -3,21 +3,22 @@
 //! devices the programs are attached.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
-use std::{fs, io};
 
 use nix::time::{ClockId, clock_getres};
 use overlay_bpf::endpoint::Endpoint;
+use overlay_bpf::external::{self, ExternalDestination};
 use overlay_bpf::fast_path::{
-    MAX_CPUS, MAX_ENDPOINTS, MAX_FLOWS, MAX_RESETS, RawCpuState, SAMPLES_PER_CPU, Settings,
+    Activity, MAX_CPUS, MAX_ENDPOINTS, MAX_FLOWS, MAX_RESETS, RawCpuState, SAMPLES_PER_CPU, Settings,
 };
 use overlay_bpf::flow_entry::FlowEntry;
 use overlay_bpf::packet::{Address, Flow, address};
 use overlay_bpf::sample::{FlowKey, Sample};
 
 use super::programs;
-use super::sys::bpf::{self, Map, MapKind, MapSpec, ProgramType};
+use super::sys::bpf::{self, Map, MapKind, MapSpec, PerCpu, ProgramType};
 use super::tunnel::PeerMap;
 use crate::status::PathCounts;
 
@@ -54,10 +55,11 @@ const NAMES: [(Program, &str); 7] = [
 pub struct Programs {
     loaded: BTreeMap<Program, OwnedFd>,
     settings: Map<u32, Settings>,
-    cpu_states: Map<u32, RawCpuState>,
-    cpu_count: u32,
+    cpu_states: PerCpu<RawCpuState>,
     endpoints: Map<Endpoint, u32>,
     resets: Map<Flow, u32>,
+    reported_resets: Map<u32, u64>,
+    activity: Map<u32, Activity>,
     /// The settings that depend on the kernel alone.
     pub base_settings: Settings,
 }
@@ -69,11 +71,9 @@ impl Programs {
     /// # Errors
     /// Fails if this process may not use BPF, or the kernel is older than Linux 5.10.
     pub fn load(peers: Option<PeerMap>) -> io::Result<Self> {
-        let possible = fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
-        let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
-        let count = last.map_or(MAX_CPUS, |last| MAX_CPUS.min(last + 1));
+        let count = bpf::possible_cpus().min(MAX_CPUS);
         let array = |name, entries| MapSpec { kind: MapKind::ARRAY, name, entries };
-        let cpu_states = Map::create(array("cpu_states", count))?;
+        let cpu_states = PerCpu::create("cpu_states")?;
         let samples = Map::<u32, Sample>::create(array("samples", 1 + count * SAMPLES_PER_CPU))?;
         let flows = Map::<FlowKey, FlowEntry>::create(MapSpec {
             kind: MapKind::LRU_HASH,
@@ -83,6 +83,9 @@ impl Programs {
         let endpoints =
             Map::create(MapSpec { kind: MapKind::LRU_HASH, name: "endpoints", entries: MAX_ENDPOINTS })?;
         let resets = Map::create(MapSpec { kind: MapKind::HASH, name: "resets", entries: MAX_RESETS })?;
+        let reported_resets = Map::create(array("reported", 1))?;
+        let activity = Map::create(array("activity", 1))?;
+        let external = Map::<u32, ExternalDestination>::create(array("external", external::SLOTS))?;
         let settings = programs::create_settings_map(Settings::default())?;
         let peers = peers.map_or_else(PeerMap::create, Ok)?.0;
         let maps = [
@@ -92,13 +95,16 @@ impl Programs {
             ("FLOWS", flows.as_fd()),
             ("ENDPOINTS", endpoints.as_fd()),
             ("RESETS", resets.as_fd()),
+            ("REPORTED_RESETS", reported_resets.as_fd()),
+            ("ACTIVITY", activity.as_fd()),
+            ("EXTERNAL", external.as_fd()),
             ("PEERS", peers.as_fd()),
         ];
         let load = |name| programs::load(ProgramType::SCHED_CLS, name, &maps);
         let base_settings = probe_kernel(&settings, load("probe_flags")?.as_fd())?;
         let loaded = NAMES.into_iter().map(|(program, name)| Ok((program, load(name)?)));
         let loaded = loaded.collect::<io::Result<_>>()?;
-        Ok(Self { loaded, settings, cpu_states, cpu_count: count, endpoints, resets, base_settings })
+        Ok(Self { loaded, settings, cpu_states, endpoints, resets, reported_resets, activity, base_settings })
     }
 
     pub fn fd(&self, program: Program) -> BorrowedFd<'_> {
@@ -136,7 +142,15 @@ impl Programs {
             let [_, _, to @ ..] = flow.ports;
             [socket_address(flow.source, from), socket_address(flow.destination, to)]
         };
-        let first = self.resets.next_key(None).ok()?;
+        // Read the count first. If the set is empty afterwards, all of those resets have been reported.
+        let recorded = self.activity.get(0).ok()?.resets;
+        let first = match self.resets.next_key(None) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let _ = self.reported_resets.set(0, recorded);
+                return None;
+            }
+            first => first.ok()?,
+        };
         let all = std::iter::successors(Some(first), |last| self.resets.next_key(Some(last)).ok());
         let flows: Vec<Flow> = all.take(MAX_RESETS as usize).collect();
         let result = report(&flows.iter().map(socket_addresses).collect::<Vec<_>>());
@@ -150,7 +164,7 @@ impl Programs {
     /// Returns the packet counts of all CPUs as `[sent, received]`.
     pub fn counters(&self) -> [PathCounts; 2] {
         let mut sums = [PathCounts::default(); 2];
-        for cpu in (0..self.cpu_count).filter_map(|number| self.cpu_states.get(number).ok()) {
+        for cpu in self.cpu_states.values().unwrap_or_default() {
             for (sum, counts) in sums.iter_mut().zip([cpu.counters.sent, cpu.counters.received]) {
                 sum.fast_path += counts.fast_path;
                 sum.slow_path += counts.slow_path;

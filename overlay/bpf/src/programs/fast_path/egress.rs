@@ -6,9 +6,10 @@
 //! uses them to encapsulate the packets of new TCP connections.
 
 use super::{
-    CpuState, ENDPOINTS, FLOWS, HEADROOM, LinkType, RESETS, SETTINGS, TAG_FAST_PATH, TAG_NEW_CONNECTION,
-    TAG_RESET, inner_bytes,
+    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, FLOWS, HEADROOM, LinkType, RESETS, SETTINGS, TAG_FAST_PATH,
+    TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
 };
+use crate::external::ExternalDestination;
 use crate::flow_entry::{Egress, FlowEntry, SampleResult};
 use crate::kernel::{self, Skb, Verdict};
 use crate::packet::{ETHER_IPV4, ETHER_IPV6, TCP, TcpEvent};
@@ -85,7 +86,10 @@ impl CpuState {
     /// translated, but its reversed tuple is the one with which packets of the other direction arrive.
     fn record_reset(&mut self) -> Option<()> {
         self.reset_key.set_to_reply_of(&self.packet.flow);
-        (self.packet.tcp_event == TcpEvent::Reset).then(|| RESETS.set(&self.reset_key, &self.sample_id))
+        (self.packet.tcp_event == TcpEvent::Reset).then(|| RESETS.set(&self.reset_key, &self.sample_id))?;
+        // Count the reset only now, so that overlayd never sees the new count together with an empty set.
+        kernel::atomic_add(&mut ACTIVITY.get(&SETTINGS.zero)?.resets, 1);
+        Some(())
     }
 
     /// Updates the flow entry from a sampled packet. Returns the entry if the fast path can reproduce what
@@ -101,6 +105,10 @@ impl CpuState {
         let entry = FLOWS.get(&sample.key)?;
         if skb.has_ipsec() || !sample.is_cacheable(&self.packet, egress.is_port(), &SETTINGS) {
             entry.mark_uncacheable(&SETTINGS, kernel::jiffies());
+            if !egress.is_port() && sample.has_left_overlay(&self.packet, &SETTINGS) {
+                self.external_slot = ExternalDestination::slot(&sample.key);
+                EXTERNAL.get(&self.external_slot)?.insert(&sample.key, &SETTINGS, kernel::jiffies());
+            }
             return None;
         }
         entry.priority = skb.priority();

@@ -8,9 +8,10 @@
 //! The functions that return `Option<Verdict>` return `None` to leave the packet on the slow path.
 
 use super::{
-    CpuState, ENDPOINTS, FLOWS, HEADROOM, LinkType, RESETS, SAMPLES, SETTINGS, TAG_FAST_PATH,
-    TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
+    ACTIVITY, CpuState, ENDPOINTS, EXTERNAL, FLOWS, HEADROOM, LinkType, REPORTED_RESETS, RESETS, SAMPLES,
+    SETTINGS, TAG_FAST_PATH, TAG_NEW_CONNECTION, TAG_RESET, inner_bytes,
 };
+use crate::external::ExternalDestination;
 use crate::fast_path::SAMPLES_PER_CPU;
 use crate::flow_entry::{Action, FlowEntry};
 use crate::kernel::{self, Skb, Verdict};
@@ -56,6 +57,13 @@ pub(super) fn from_network(skb: &mut Skb, link: LinkType) -> Option<Verdict> {
     if skb.pkt_type() != 0 {
         return None;
     }
+    // The program at the uplink has handled this packet, and there is no entry that a SYN could invalidate.
+    if skb.sample_id() == TAG_NEW_CONNECTION
+        && skb.device() == SETTINGS.tunnel_device
+        && !has_network_entries()
+    {
+        return None;
+    }
     let cpu = CpuState::current()?;
     cpu.load_headers(skb, link)?;
     if link == LinkType::Ethernet
@@ -67,11 +75,14 @@ pub(super) fn from_network(skb: &mut Skb, link: LinkType) -> Option<Verdict> {
         skb.set_sample_id(NO_SAMPLE);
         return cpu.forward(skb, LinkType::Vxlan, Ingress::Tunnel);
     }
+    if SETTINGS.ignores_inbound(cpu.frame.head(link)) {
+        return None;
+    }
     cpu.parse(skb, link).filter(|()| SETTINGS.allows_inbound(&cpu.packet.flow))?;
     if link == LinkType::Ethernet && cpu.observe_decapsulated(skb).is_some() {
         // The program at the uplink already tracks this flow. But an earlier connection with the same
         // addresses and ports may have left an entry for this device.
-        if matches!(cpu.packet.tcp_event, TcpEvent::Syn | TcpEvent::SynAck) {
+        if matches!(cpu.packet.tcp_event, TcpEvent::Syn | TcpEvent::SynAck) && has_network_entries() {
             cpu.set_key(skb, link, Ingress::Network);
             FLOWS.get(&cpu.key)?.invalidate();
         }
@@ -86,6 +97,19 @@ pub(super) fn from_network(skb: &mut Skb, link: LinkType) -> Option<Verdict> {
 /// packets unencrypted.
 fn may_learn(skb: &Skb) -> bool {
     !skb.has_ipsec() && kernel::monotonic_ns() < SETTINGS.learning_deadline
+}
+
+/// Returns whether a flow entry with [`Ingress::Network`] may be valid.
+fn has_network_entries() -> bool {
+    ACTIVITY
+        .get(&SETTINGS.zero)
+        .is_none_or(|activity| kernel::jiffies() <= activity.network_entries_expire_at)
+}
+
+/// Returns whether `RESETS` may contain anything.
+fn has_resets() -> bool {
+    let Some(&mut reported) = REPORTED_RESETS.get(&SETTINGS.zero) else { return true };
+    ACTIVITY.get(&SETTINGS.zero).is_none_or(|activity| activity.resets != reported)
 }
 
 impl CpuState {
@@ -131,6 +155,9 @@ impl CpuState {
     /// revalidation. Returns `None` to leave the packet on the slow path.
     fn forward(&mut self, skb: &mut Skb, link: LinkType, ingress: Ingress) -> Option<Verdict> {
         self.set_key(skb, link, ingress);
+        if ingress == Ingress::Port && self.is_known_external() {
+            return None;
+        }
         let entry = match FLOWS.get(&self.key) {
             Some(entry) => entry,
             None => self.insert_entry(skb)?,
@@ -194,9 +221,29 @@ impl CpuState {
         self.decapsulate_to_device(skb)
     }
 
+    /// Returns whether the packet goes to a known external destination, and does not need its flow entry.
+    fn is_known_external(&mut self) -> bool {
+        if !SETTINGS.is_external(&self.key.flow) {
+            return false;
+        }
+        // An earlier connection may have used the fast path under other NAT rules, so resets are still handled.
+        match self.packet.tcp_event {
+            TcpEvent::Reset => return false,
+            TcpEvent::Syn | TcpEvent::SynAck if has_resets() => return false,
+            _ => {}
+        }
+        self.external_slot = ExternalDestination::slot(&self.key);
+        EXTERNAL
+            .get(&self.external_slot)
+            .is_some_and(|slot| slot.covers(&self.key, &SETTINGS, kernel::jiffies()))
+    }
+
     /// Returns whether the packet's receiver has sent a RST that overlayd has yet to report to conntrack.
-    /// Leaves the key in `self.reset_key`.
+    /// If so, it leaves the key in `self.reset_key`.
     fn has_pending_reset(&mut self) -> bool {
+        if !has_resets() {
+            return false;
+        }
         self.reset_key = self.packet.flow;
         self.reset_key.class = 0;
         self.reset_key.ttl = 0;
@@ -206,7 +253,7 @@ impl CpuState {
     /// Returns whether either end of the entry's previous connection has sent a RST that overlayd has yet to
     /// report to conntrack.
     fn follows_reset(&mut self, entry: &FlowEntry) -> bool {
-        entry.device != 0 && {
+        entry.device != 0 && has_resets() && {
             self.reset_key.set_to_reply_of(&entry.rewrite.to);
             RESETS.get(&self.reset_key).is_some() || self.has_pending_reset()
         }
@@ -240,6 +287,13 @@ impl CpuState {
             compiler_barrier(sample);
             sample.validity = Validity::new(self.packet.max_len, &SETTINGS, kernel::jiffies());
             skb.set_sample_id(SampleId::try_from(self.sample_id).unwrap_or(NO_SAMPLE));
+            // Write at most once per jiffy, so that the CPUs do not compete for the cache line.
+            if sample.key.origin.ingress == Ingress::Network
+                && let Some(activity) = ACTIVITY.get(&SETTINGS.zero)
+                && activity.network_entries_expire_at < sample.validity.expires_at
+            {
+                activity.network_entries_expire_at = sample.validity.expires_at;
+            }
         }
         entry.hold(skb.sample_id());
     }

@@ -22,7 +22,8 @@ mod ingress;
 mod redirect;
 
 use crate::endpoint::Endpoint;
-use crate::fast_path::{CpuCounters, RawCpuState, Settings};
+use crate::external::ExternalDestination;
+use crate::fast_path::{Activity, CpuCounters, RawCpuState, Settings};
 use crate::flow_entry::{Egress, FlowEntry};
 use crate::kernel::{self, Map, Skb, Verdict, extern_maps, programs};
 use crate::packet::{ETHER_IPV4, ETHERNET_BYTES, Flow, HEAD_BYTES, IPV4_BYTES, Packet, Size};
@@ -38,13 +39,18 @@ extern_maps! {
     /// The samples, indexed by sample ID. Each CPU uses its own range as a ring, so no other CPU can
     /// overwrite the sample of a packet that is passing through the stack.
     SAMPLES: Map<u32, Sample>;
-    /// The per-CPU state, indexed by CPU number.
+    /// The per-CPU state, in a per-CPU array with a single entry.
     CPU_STATES: Map<u32, CpuState>;
     /// The set of known local endpoints. The values are unused.
     ENDPOINTS: Map<Endpoint, u32>;
     /// The set of TCP connections that were reset. The values are unused. Conntrack trusts a RST only if it
     /// has seen the preceding packets, so overlayd reads this set and updates conntrack itself.
     RESETS: Map<Flow, u32>;
+    /// The value of [`Activity::resets`] when overlayd last found `RESETS` empty.
+    REPORTED_RESETS: Map<u32, u64>;
+    ACTIVITY: Map<u32, Activity>;
+    /// The negative cache of external destinations, indexed by slot.
+    EXTERNAL: Map<u32, ExternalDestination>;
 }
 
 /// A reserved sample ID that tags a packet on the fast path, so that the egress programs ignore it.
@@ -81,11 +87,12 @@ struct CpuState {
     /// The key for lookups in the map of samples. It also serves as the dummy value for the maps that are
     /// sets.
     sample_id: u32,
+    /// The key for lookups in `EXTERNAL`.
+    external_slot: u32,
     frame: FrameBuffer,
 }
 
-// Leave 64 spare bytes, so that the states of two CPUs never share a cache line.
-const _: () = assert!(size_of::<CpuState>() + 64 <= size_of::<RawCpuState>());
+const _: () = assert!(size_of::<CpuState>() <= size_of::<RawCpuState>());
 
 /// A copy of the current frame's headers, which begins at [`HEADROOM`]. The space before it is for prepending
 /// the outer VXLAN headers.
@@ -193,7 +200,7 @@ fn inner_bytes(skb: &Skb) -> u32 {
 impl CpuState {
     /// Returns the state of the CPU on which the program runs.
     fn current() -> Option<&'static mut Self> {
-        CPU_STATES.get(&kernel::cpu_id())
+        CPU_STATES.get(&SETTINGS.zero)
     }
 
     /// Copies the start of the packet into `self.frame`. Returns `None` if the packet is too short for an IP

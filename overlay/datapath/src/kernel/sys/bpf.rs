@@ -390,6 +390,51 @@ impl<K: Pod, V: Pod> Map<K, V> {
     }
 }
 
+/// The largest number of CPUs for which Linux can be built (`CONFIG_NR_CPUS`).
+const KERNEL_MAX_CPUS: u32 = 8192;
+
+/// Returns an upper bound for the number of CPUs, including those that may be added later.
+pub(in crate::kernel) fn possible_cpus() -> u32 {
+    let possible = std::fs::read_to_string("/sys/devices/system/cpu/possible").unwrap_or_default();
+    let last = possible.trim().rsplit(['-', ',']).next().and_then(|last| last.parse::<u32>().ok());
+    last.map_or(KERNEL_MAX_CPUS, |last| last + 1)
+}
+
+/// A value of which each CPU has its own copy: a `BPF_MAP_TYPE_PERCPU_ARRAY` with a single entry.
+#[derive(Debug)]
+pub(in crate::kernel) struct PerCpu<V>(OwnedFd, PhantomData<V>);
+
+impl<V: Pod> PerCpu<V> {
+    pub(in crate::kernel) fn create(name: &'static str) -> io::Result<Self> {
+        let map = Map::<u32, V>::create(MapSpec { kind: MapKind(6, 0), name, entries: 1 })?;
+        Ok(Self(map.into(), PhantomData))
+    }
+
+    /// Returns the values of all CPUs, possibly followed by default values.
+    pub(in crate::kernel) fn values(&self) -> io::Result<Vec<V>> {
+        const { assert!(size_of::<V>().is_multiple_of(8), "the kernel pads each value to 8 bytes") };
+        let key = 0_u32;
+        let mut values = vec![V::default(); possible_cpus() as usize];
+        let attributes = UpdateMap {
+            map: raw_fd(self.0.as_fd())?,
+            _pad: 0,
+            key: ptr::from_ref(&key).expose_provenance() as u64,
+            value: values.as_mut_ptr().expose_provenance() as u64,
+            flags: 0,
+        };
+        // SAFETY: the kernel reads `key`, and writes one value for each possible CPU to `values`, which has
+        // room for them. Both live until the call returns, and are `Pod`.
+        unsafe { call(MAP_LOOK_UP, &attributes) }?;
+        Ok(values)
+    }
+}
+
+impl<V> AsFd for PerCpu<V> {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
+    }
+}
+
 impl<K, V> AsFd for Map<K, V> {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.as_fd()
