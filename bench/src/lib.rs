@@ -11,6 +11,7 @@
 //! | `nodes` | The time to install routes for thousands of Kubernetes Nodes versus the time that the API server needs to list them |
 //! | `policies` | The cost per packet with 1,000 network policies versus none; also times a new pod's rules |
 //! | `datapath` | `-datapath=rust` versus flannel's set-up and host-to-host traffic, on hosts with Docker's rules |
+//! | `tunnels` | CPU time of the built-in WireGuard versus `wireguard-go`, and of the `udp` backend versus another overlayd |
 //! | `application` | An application's failed requests during deploys and power cuts: Weft versus Docker Swarm |
 //! | `waits` | Request latency with and without a stalled disk or large reads; also times `cli` and a restart of overlayd |
 //!
@@ -87,6 +88,10 @@ enum Benchmark {
     ///
     /// Also needs iperf3, ethtool, conntrack and redis-server.
     Datapath(datapath::DatapathBenchArgs),
+    /// Compare the CPU time of tunnels that run in user space (needs root and ethtool).
+    ///
+    /// These are the built-in WireGuard and the udp backend.
+    Tunnels(datapath::tunnels::TunnelsArgs),
     /// Time cli commands, overlayd restarts and worst-case requests (needs root).
     ///
     /// The requests run during a disk stall and during large reads.
@@ -119,6 +124,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Nodes(args) => nodes::run(&args)?,
         Benchmark::Policies(args) => policies::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
+        Benchmark::Tunnels(args) => datapath::tunnels::run(&args)?,
         Benchmark::Application => application::run()?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };

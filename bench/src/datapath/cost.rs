@@ -128,7 +128,7 @@ fn listen(path: Path<'_>) -> Result<TcpListener> {
 }
 
 /// Returns the client's end and the server's.
-fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
+pub(super) fn connect(path: Path<'_>) -> Result<(TcpStream, TcpStream)> {
     let listener = listen(path)?;
     let client = TcpStream::connect_timeout(&(path.address, listener.local_addr()?.port()).into(), TIMEOUT)?;
     let (server, _) = listener.accept()?;

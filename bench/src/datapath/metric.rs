@@ -168,6 +168,17 @@ pub(super) struct Ratio {
     pub(super) highest: f64,
 }
 
+impl Ratio {
+    /// Summarizes the ratios of all rounds.
+    pub(super) fn of(ratios: &[f64]) -> Self {
+        Self {
+            median: median(ratios.iter().copied()),
+            lowest: ratios.iter().copied().fold(f64::INFINITY, f64::min),
+            highest: ratios.iter().copied().fold(0.0, f64::max),
+        }
+    }
+}
+
 impl std::fmt::Display for Ratio {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:.2} ({:.2}..{:.2})", self.median, self.lowest, self.highest)
@@ -192,15 +203,9 @@ impl Summary {
         let row_samples = || samples.iter().filter(|s| s.row == row);
         let less_is_better = row.metric.title_and_unit().1 == TIME;
         let ratio = |value: fn(&Sample) -> f64| {
-            let all = || {
-                row_samples()
-                    .map(|s| if less_is_better { s.flannel / value(s) } else { value(s) / s.flannel })
-            };
-            Ratio {
-                median: median(all()),
-                lowest: all().fold(f64::INFINITY, f64::min),
-                highest: all().fold(0.0, f64::max),
-            }
+            let speedup =
+                |s: &Sample| if less_is_better { s.flannel / value(s) } else { value(s) / s.flannel };
+            Ratio::of(&row_samples().map(speedup).collect::<Vec<_>>())
         };
         let shares = || row_samples().filter_map(|s| s.share);
         Self {

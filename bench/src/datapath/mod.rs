@@ -6,10 +6,12 @@
 //! | [`metric`] | yes | the rows, and their medians over the rounds |
 //! | [`testbed`] | no | the hosts, daemons and containers |
 //! | [`cost`] | no | the CPU time of one exchange |
+//! | [`tunnels`] | no | the `tunnels` benchmark, which uses the same kind of hosts |
 
 pub(crate) mod cost;
 mod metric;
 mod testbed;
+pub(crate) mod tunnels;
 
 use std::time::Duration;
 

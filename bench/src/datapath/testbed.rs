@@ -38,6 +38,10 @@ const NIC_LIKE_OFFLOADS: &str =
 /// The capabilities from `packaging/overlayd.service`. The kernel adds speculation barriers to the eBPF
 /// programs of a process that has only these.
 const CAPABILITIES: &str = "--bounding-set=-all,+net_admin,+net_raw,+bpf";
+/// A script that runs a command with the directory `$0` first on its `PATH`. It also gives the host its own
+/// `/run/wireguard`, because the sockets of all hosts have the same name.
+const LAUNCHER: &str =
+    r#"mkdir -p /run/wireguard; mount -t tmpfs -o mode=755 none /run/wireguard; PATH=$0:$PATH; exec "$@""#;
 
 /// The Service addresses that the first host translates (DNAT) to the remote container and to its own second
 /// container.
@@ -131,12 +135,68 @@ impl<'h> Pair<'h> {
     }
 }
 
+/// How overlayd runs on a pair of hosts.
+#[derive(Clone, Copy)]
+pub(super) struct Setup<'a> {
+    pub(super) backend: &'a str,
+    pub(super) overlayd: &'a std::path::Path,
+    pub(super) flags: &'a [&'a str],
+    /// The binary that overlayd finds as `wireguard-go`.
+    pub(super) wireguard_go: Option<&'a std::path::Path>,
+    /// Whether overlayd has all capabilities, and not only those of the packaged service.
+    pub(super) is_root: bool,
+    pub(super) blocks_ebpf: bool,
+}
+
+/// A pair of hosts with overlayd, and their store.
+pub(super) struct Network<'h> {
+    pair: Pair<'h>,
+    daemons: [Daemon; 2],
+    _store: Cluster<'h>,
+}
+
+impl<'h> Network<'h> {
+    /// Starts the store and the daemons, and waits until the containers reach each other.
+    ///
+    /// # Errors
+    /// Fails if a component does not start, or if the containers cannot reach each other.
+    pub(super) fn start(setup: &Setup<'_>, hosts: &'h [Host; 2]) -> Result<Self> {
+        let mut store = Cluster::single(&hosts[0].ns, Server::Weft, hosts[0].address)?;
+        store.start()?;
+        let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": setup.backend}});
+        store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
+        let (first, local) = Daemon::start(setup, &hosts[0], hosts[0].address)?;
+        let (second, remote) = Daemon::start(setup, &hosts[1], hosts[0].address)?;
+        let pair = Pair::new(hosts, [local, remote])?;
+        // `last_port` is the index of the host's last container port. The first host has two containers.
+        for (node, last_port) in [(&first, 1), (&second, 0)] {
+            wait_for("the fast path on the containers' ports", SOON, || {
+                let status = node.fast_path_status()?;
+                // Before Linux 6.6, the fast path is attached to a port only after the port's first packets.
+                pair.ping()?;
+                ensure!(
+                    status["on"] != true || status["ports"][last_port].is_string(),
+                    "overlayd reports {status}"
+                );
+                Ok(())
+            })?;
+        }
+        Ok(Self { pair, daemons: [first, second], _store: store })
+    }
+
+    pub(super) fn path(&self, route: Route) -> Path<'_> {
+        self.pair.path(route)
+    }
+
+    fn fast_path_statuses(&self) -> Result<[Value; 2]> {
+        Ok([self.daemons[0].fast_path_status()?, self.daemons[1].fast_path_status()?])
+    }
+}
+
 /// The containers and daemons on both pairs of hosts.
 pub(super) struct Testbed<'h> {
-    /// The flannel pair, followed by the overlayd pair.
-    pairs: [Pair<'h>; 2],
-    rust: [Daemon; 2],
-    _store: Cluster<'h>,
+    flannel: Pair<'h>,
+    rust: Network<'h>,
 }
 
 impl<'h> Testbed<'h> {
@@ -151,36 +211,26 @@ impl<'h> Testbed<'h> {
         [flannel_hosts, overlayd_hosts]: &'h [[Host; 2]; 2],
     ) -> Result<Self> {
         let flannel = baseline::flannel(flannel_hosts.each_ref(), &args.backend, mtu)?;
-        let mut store = Cluster::single(&overlayd_hosts[0].ns, Server::Weft, overlayd_hosts[0].address)?;
-        store.start()?;
-        let config = json!({"Network": "172.17.0.0/16", "Backend": {"Type": args.backend}});
-        store.members[0].endpoint().set(CONFIG_KEY, &config.to_string())?;
-        let node = |host| Daemon::start(args, flag, host, overlayd_hosts[0].address);
-        let (first, local) = node(&overlayd_hosts[0])?;
-        let (second, remote) = node(&overlayd_hosts[1])?;
-        let pairs = [Pair::new(flannel_hosts, flannel)?, Pair::new(overlayd_hosts, [local, remote])?];
-        // `last_port` is the index of the host's last container port. The first host has two containers.
-        for (node, last_port) in [(&first, 1), (&second, 0)] {
-            wait_for("the fast path on the containers' ports", SOON, || {
-                let status = node.fast_path_status()?;
-                // Before Linux 6.6, the fast path is attached to a port only after the port's first packets.
-                pairs[1].ping()?;
-                ensure!(
-                    status["on"] != true || status["ports"][last_port].is_string(),
-                    "overlayd reports {status}"
-                );
-                Ok(())
-            })?;
-        }
-        Ok(Self { pairs, rust: [first, second], _store: store })
+        let flags: Vec<&str> = args.flags().into_iter().chain(flag).collect();
+        let overlayd = programs::ours("overlayd")?;
+        let setup = Setup {
+            backend: &args.backend,
+            overlayd: &overlayd,
+            flags: &flags,
+            wireguard_go: None,
+            is_root: args.root,
+            blocks_ebpf: args.workers,
+        };
+        let flannel = Pair::new(flannel_hosts, flannel)?;
+        Ok(Self { flannel, rust: Network::start(&setup, overlayd_hosts)? })
     }
 
     /// Returns the three compared paths: `route` with flannel's set-up, `route` with overlayd, and the direct
     /// path between the flannel hosts.
     pub(super) fn paths(&self, route: Route) -> [Path<'_>; 3] {
-        let [from, to] = self.pairs[0].hosts;
+        let [from, to] = self.flannel.hosts;
         let hosts = Path { from: &from.ns, to: &to.ns, address: to.address.into() };
-        [self.pairs[0].path(route), self.pairs[1].path(route), hosts]
+        [self.flannel.path(route), self.rust.path(route), hosts]
     }
 
     /// Flushes the hosts' conntrack tables, whose entries would slow down the next measurements.
@@ -188,7 +238,7 @@ impl<'h> Testbed<'h> {
     /// # Errors
     /// Fails if `conntrack` is not installed.
     pub(super) fn flush_conntrack(&self) -> Result<()> {
-        let mut hosts = self.pairs.iter().flat_map(|pair| pair.hosts);
+        let mut hosts = self.flannel.hosts.iter().chain(self.rust.pair.hosts);
         hosts.try_for_each(|host| host.ns.run("conntrack", "-F")?.ok().map(drop))
     }
 
@@ -197,7 +247,7 @@ impl<'h> Testbed<'h> {
     /// # Errors
     /// Fails if a daemon does not respond.
     pub(super) fn packets(&self) -> Result<[f64; 2]> {
-        let both = [self.rust[0].fast_path_status()?, self.rust[1].fast_path_status()?];
+        let both = self.rust.fast_path_statuses()?;
         let shares = || both.iter().flat_map(|status| [&status["sent"], &status["received"]]);
         // The status JSON calls the fast path "shortcut" and the slow path "ordinary".
         Ok(["shortcut", "ordinary"].map(|path| shares().filter_map(|share| share[path].as_f64()).sum()))
@@ -208,7 +258,7 @@ impl<'h> Testbed<'h> {
     /// # Errors
     /// Fails if a daemon does not respond.
     pub(super) fn fast_path_blocker(&self) -> Result<Option<String>> {
-        let both = [self.rust[0].fast_path_status()?, self.rust[1].fast_path_status()?];
+        let both = self.rust.fast_path_statuses()?;
         Ok(both
             .iter()
             .filter_map(|status| status["reason"].as_str())
@@ -226,24 +276,24 @@ struct Daemon {
 
 impl Daemon {
     /// Starts overlayd on `host`, and returns it with a new container on that host.
-    fn start(
-        args: &DatapathBenchArgs,
-        flag: Option<&str>,
-        host: &Host,
-        store: Ipv4Addr,
-    ) -> Result<(Self, Container)> {
+    fn start(setup: &Setup<'_>, host: &Host, store: Ipv4Addr) -> Result<(Self, Container)> {
         let dir = tempfile::tempdir()?;
         let env = dir.path().join("subnet.env");
         let log = dir.path().join("log");
-        let mut command = host.ns.command(programs::tool("setpriv")?)?;
-        command.args((!args.root).then_some(CAPABILITIES)).arg(programs::ours("overlayd")?);
+        if let Some(program) = setup.wireguard_go {
+            let program = program.canonicalize().with_context(|| program.display().to_string())?;
+            std::os::unix::fs::symlink(program, dir.path().join("wireguard-go"))?;
+        }
+        let mut command = host.ns.command(programs::tool("unshare")?)?;
+        command.args(["--mount", "sh", "-ec", LAUNCHER]).arg(dir.path()).arg(programs::tool("setpriv")?);
+        command.args((!setup.is_root).then_some(CAPABILITIES)).arg(setup.overlayd);
         command.args([
             format!("-etcd-endpoints=http://{store}:2379"),
             format!("-subnet-file={}", env.display()),
         ]);
-        command.args(["-iface=eth0", "-ip-masq"]).args(args.flags()).args(flag);
+        command.args(["-iface=eth0", "-ip-masq"]).args(setup.flags);
         let spawn = || Process::spawn("overlayd", command, &log);
-        let mut process = if args.workers { without_tc_programs(spawn) } else { spawn() }?;
+        let mut process = if setup.blocks_ebpf { without_tc_programs(spawn) } else { spawn() }?;
         process.wait_for_log("ready subnet", TIMEOUT)?;
         let SubnetEnv { bip, mtu, .. } = SubnetEnv::read(&env)?;
         host.add_docker0(&bip, mtu)?;
