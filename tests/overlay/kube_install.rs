@@ -265,7 +265,7 @@ fn every_kubeconfig_works(fabric: &Fabric, api: &ApiServer<'_>) -> Result<()> {
     for (mut cluster, user, code, expected) in [
         (ca.clone(), json!({"client-certificate": "old.pem", "client-key": "old.key"}), 3, works),
         (ca.clone(), exec("echo"), 3, works),
-        (ca.clone(), exec("no-such-login"), 3, "get it"),
+        (ca.clone(), exec("no-such-login"), 2, "get it"),
         (ca.clone(), json!({"token": ADMIN_TOKEN, "as": "nobody"}), 3, "\"nobody\" cannot list"),
         (json!({"certificate-authority": "ssl/server.pem"}), token.clone(), 3, works),
         (json!({"certificate-authority": "ssl/admin.pem"}), token.clone(), 3, "UnknownIssuer"),

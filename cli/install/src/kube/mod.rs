@@ -195,15 +195,14 @@ async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
             &defaults
         }
     };
-    let unchanged = |why: String| {
-        print_stderr(format_args!("Nothing was changed: {why}"));
-        Exit::Unchanged.code()
-    };
     let ClusterArgs { kubeconfig, context, .. } = &common.cluster;
     let api = match Api::open(kubeconfig.as_deref(), context.as_deref(), REQUEST_TIMEOUT, TIMEOUT_HINT).await
     {
         Ok(api) => api,
-        Err(error) => return Ok(unchanged(error.to_string())),
+        Err(error) => {
+            print_stderr(format_args!("Error:  {error}"));
+            return Ok(error.exit().code());
+        }
     };
     let screen = Screen::new(OutputFormat::Simple);
     let session = Session { api: &api, screen: &screen, args: common, has_changed: false.into() };
@@ -215,7 +214,10 @@ async fn run_async(args: &KubeCommandArgs) -> Result<u8> {
     match outcome {
         Ok(()) => Ok(Exit::Success.code()),
         Err(error) if session.has_changed.get() => Err(error),
-        Err(error) => Ok(unchanged(with_causes(&error))),
+        Err(error) => {
+            print_stderr(format_args!("Nothing was changed: {}", with_causes(&error)));
+            Ok(Exit::Unchanged.code())
+        }
     }
 }
 
