@@ -158,6 +158,7 @@ fn overlayd_restarts_a_process_that_has_crashed_or_lost_its_socket() {
 
     drop(first);
     fs::remove_file(hosts.run_dir(0).join("wireguard/flannel-wg.sock")).unwrap();
+    eventually("the exit of the process", SOON, || process(&hosts, "weft-wireguard").is_none().then_some(()));
     let (first, _) = hosts.ready(0, &[BUILT_IN]);
     transfer_both_ways(&connection);
     assert!(wg(&hosts, "show").contains("latest handshake: "));

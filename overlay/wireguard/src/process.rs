@@ -1,5 +1,5 @@
 //! The process that serves one WireGuard device. overlayd starts it by running its own binary under the name
-//! [`NAME`]. It exits when its device is deleted, or when a successor takes the device over.
+//! [`NAME`]. It exits when its device or its socket is deleted, or when a successor takes the device over.
 //!
 //! A worker thread moves the packets, the main thread runs the timers, and each connection to the control socket
 //! has a thread. Besides UAPI's `get` and `set`, the socket has two operations that **later releases rely on**:
@@ -132,6 +132,10 @@ fn run(device: &str, mtu: u16) -> io::Result<()> {
         if server.tun.name().is_err() {
             // The socket file stays, because it may already belong to a successor.
             return Ok(());
+        }
+        if socket_path(device).try_exists().is_ok_and(|exists| !exists) {
+            // Without the socket, nothing could remove a peer or change a key.
+            return Err(io::Error::other("its control socket was deleted"));
         }
         if has_stopped {
             return Err(io::Error::other("the worker thread has stopped"));

@@ -7,6 +7,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
 
+use nix::errno::Errno;
 use overlay_api::config::WireGuardImplementation as Implementation;
 use overlay_datapath::kernel::tap;
 use overlay_types::WireGuardKey;
@@ -146,7 +147,11 @@ impl Provider {
 
     async fn delete(&self, index: u32, why: &str) -> Result<(), DeviceError> {
         info!(device = self.link.name, "recreating the device, because {why}");
-        Ok(self.netlink.apply(&self.link, index, &Change::DeleteLink(why.to_owned())).await?)
+        match self.netlink.apply(&self.link, index, &Change::DeleteLink(why.to_owned())).await {
+            // The device has disappeared together with its process.
+            Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
+            result => Ok(result?),
+        }
     }
 
     async fn create(&self) -> Result<(), DeviceError> {
