@@ -19,6 +19,7 @@ use crate::host::underlay::endpoint::Endpoint;
 use crate::host::watch::HostWatch;
 use crate::leases::source::LeaseMaintainer;
 use crate::leases::{Claim, LeaseSettings};
+use crate::problem::log_warn;
 
 /// The result of inspecting this host, before anything on it is changed.
 pub(super) struct InspectedHost {
