@@ -90,7 +90,7 @@ codes! {
     PortTaken Error "overlayd cannot listen on one of its ports." => "Stop the process that is using the port.",
     Encryption Error "Packets can bypass the encrypted tunnel, or hosts have different preshared keys." => "Restart overlayd on the affected hosts, and check its log.",
     EncryptionGap Warning "In an encrypted network, a host has a route into the leasable subnet range that bypasses the tunnel, so container traffic on that route is dropped." => "If containers need the route, exclude its destination with `SubnetMin` and `SubnetMax` and restart overlayd on all hosts, or set `Network` to a range that no host uses.",
-    SlowPath Warning "A host uses a slower fallback, because a kernel feature such as eBPF, VXLAN or WireGuard is unavailable." => "Upgrade the kernel, or grant overlayd the capability shown in the message.",
+    SlowPath Warning "A host uses a slower fallback, because a kernel feature such as eBPF or VXLAN is unavailable." => "Upgrade the kernel, or grant overlayd the capability shown in the message.",
     Setting Warning "An overlayd flag is obsolete, or has a value that can cause packet loss." => "Correct or remove the flag shown in the message.",
     Logged Warning "overlayd logged a warning in the last five minutes." => "If the warning recurs, check overlayd's log on that host for the cause.",
     NamesNoList Error "A host's containers have no DNS records, because the host's container list is missing." => "Start the `weft-containers` and `overlayd` services on that host.",
