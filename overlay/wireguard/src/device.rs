@@ -19,6 +19,8 @@ use crate::uapi::{Change, Status};
 
 /// Packets are padded to a multiple of this length, but not beyond the MTU.
 const PADDING_BYTES: usize = 16;
+/// The number of handshake messages from all addresses that are processed between two ticks without a cookie.
+const HANDSHAKES_PER_TICK: usize = 250;
 
 pub(crate) struct Device {
     local: Local,
@@ -27,6 +29,7 @@ pub(crate) struct Device {
     allowed_ips: AllowedIps,
     /// The peers by their endpoints at the last configuration change.
     by_endpoint: BTreeMap<SocketAddr, WireGuardKey>,
+    handshakes_since_tick: usize,
     /// The memory of the packet that gotatun is working on. It is reused once gotatun has dropped the packet.
     buffer: BytesMut,
 }
@@ -44,6 +47,7 @@ impl Device {
             peers: BTreeMap::new(),
             allowed_ips: AllowedIps::default(),
             by_endpoint: BTreeMap::new(),
+            handshakes_since_tick: 0,
             buffer: BytesMut::new(),
         }
     }
@@ -94,7 +98,9 @@ impl Device {
         local.now = now;
         if let Some(identity) = &local.identity {
             identity.limiter.try_reset_count();
+            identity.strict_limiter.try_reset_count();
         }
+        self.handshakes_since_tick = 0;
         for peer in self.peers.values_mut() {
             peer.tick(local, out);
         }
@@ -123,15 +129,19 @@ impl Device {
     pub(crate) fn decrypt(&mut self, from: Endpoint, datagram: &[u8], out: &mut Datagrams) -> Option<Packet> {
         let identity = self.local.identity.as_ref()?;
         self.buffer.extend_from_slice(datagram);
-        let message =
-            match identity.limiter.verify_packet(from.remote, Packet::from_bytes(self.buffer.split())) {
-                Ok(message) => message,
-                Err(TunnResult::WriteToNetwork(cookie)) => {
-                    out.push(from, &[&Packet::from(cookie)]);
-                    return None;
-                }
-                Err(_) => return None,
-            };
+        let is_under_load = self.handshakes_since_tick >= HANDSHAKES_PER_TICK;
+        let limiter = if is_under_load { &identity.strict_limiter } else { &*identity.limiter };
+        let message = match limiter.verify_packet(from.remote, Packet::from_bytes(self.buffer.split())) {
+            Ok(message) => message,
+            Err(TunnResult::WriteToNetwork(cookie)) => {
+                out.push(from, &[&Packet::from(cookie)]);
+                return None;
+            }
+            Err(_) => return None,
+        };
+        if matches!(message, WgKind::HandshakeInit(_) | WgKind::HandshakeResp(_)) {
+            self.handshakes_since_tick += 1;
+        }
         let by_index = |index: u32| self.local.receivers.get(&index).copied();
         let receiver = match &message {
             WgKind::HandshakeInit(initiation) => {

@@ -117,6 +117,20 @@ fn the_newest_packets_wait_for_simultaneous_handshakes() {
 }
 
 #[test]
+fn handshakes_from_many_addresses_need_cookies_until_the_next_tick() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    a.send(0);
+    let initiation = a.take();
+    for last in (0..=u8::MAX).take(HANDSHAKES_PER_TICK + 1) {
+        b.receive(([198, 51, 100, last], 1).into(), &initiation);
+    }
+    assert_eq!(b.take_lengths(), [RESPONSE, COOKIE]);
+    b.advance(1, 1);
+    b.receive(a.address, &initiation);
+    assert!(b.out.is_empty());
+}
+
+#[test]
 fn packets_are_padded_up_to_the_mtu() {
     let [mut a, _] = connected();
     for length in [33, 48, 1409, 1421] {

@@ -38,13 +38,20 @@ pub(crate) struct Identity {
     pub private: StaticSecret,
     pub public: PublicKey,
     pub limiter: Arc<RateLimiter>,
+    /// Demands a cookie from every address, while the device as a whole receives too many handshakes.
+    pub strict_limiter: RateLimiter,
 }
 
 impl Identity {
     pub(crate) fn new(private: [u8; 32]) -> Self {
         let private = StaticSecret::from(private);
         let public = PublicKey::from(&private);
-        Self { private, public, limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES_PER_S)) }
+        Self {
+            private,
+            public,
+            limiter: Arc::new(RateLimiter::new(&public, HANDSHAKES_PER_S)),
+            strict_limiter: RateLimiter::new(&public, 0),
+        }
     }
 }
 
