@@ -97,6 +97,11 @@ echo "rekeying over IPv4: $(ip netns exec b busybox ping -q -i 2 -c 100 $a4 | gr
 wait $ipv6_pings; echo "rekeying over IPv6: $(grep loss /ipv6)"
 reach
 containers; flows 'the built-in WireGuard' ${ipv4}2
+# The clock is set back. The tunnel still works, but would not after the next upgrade.
+cp /run/b/overlayd.wgkey /b.key
+date -s @$(($(date +%s) - 3600))
+wait_for 'a new key' $TIMEOUT sh -c '! cmp -s /b.key /run/b/overlayd.wgkey'
+pings b $a4; pings a $b6
 # Host b gets a new address, and then returns to the kernel's WireGuard.
 ip -n b addr del 10.99.0.3/24 dev eth0; ip -n b addr add 10.99.0.33/24 dev eth0
 pings a $b4

@@ -45,6 +45,7 @@ pub(crate) use self::routed::remove_devices;
 pub(crate) use self::status::DualStack;
 use self::vxlan::Vxlan;
 use self::vxlan::userspace::{HostOptions, UserspaceVxlan};
+pub(crate) use self::wireguard::implementation as wireguard_implementation;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::underlay::iface::External;
 

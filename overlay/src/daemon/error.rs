@@ -29,7 +29,9 @@ pub enum DaemonError {
     )]
     StoreHidden { address: IpAddr, backend: &'static str },
     /// The peers probably reject the handshakes of `key` as replays.
-    #[error("this host's clock was set back by {seconds} s, and its WireGuard handshakes are not answered")]
+    #[error(
+        "this host's clock was set back by {seconds} s, so other hosts would reject its WireGuard handshakes"
+    )]
     ClockSetBack { key: WireGuardKey, seconds: u64 },
     /// A netlink request failed before the device existed.
     #[error(transparent)]

@@ -10,35 +10,44 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
-use overlay_api::wire::problem::Code;
 use overlay_types::WireGuardKey;
 use tokio::sync::watch::Receiver;
 use tokio::task::spawn_blocking;
 
 use crate::diagnosis::probe::handshakes::HandshakeStatus;
 use crate::host::system::file;
-use crate::problem::{self, log_warn};
+use crate::problem::log_warn;
 
 /// After a step of up to this size, the clock catches up before WireGuard's next attempt.
 const HARMLESS_STEP: Duration = Duration::from_secs(5);
 /// How far the saved time may lag behind. A smaller step goes unnoticed if it happens while overlayd restarts.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How a WireGuard implementation gets the time for its handshakes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timestamps {
+    /// It reads the system clock. Peers accept its handshakes again once that clock has caught up.
+    SystemClock,
+    /// It reads the system clock once for each peer, and then follows the monotonic clock, as the built-in
+    /// WireGuard does. It stays ahead after a step, so peers would reject the process that replaces it.
+    Monotonic,
+}
+
 /// Tracks the latest time that a key's handshakes may have carried. This type performs no I/O.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct KeyClock {
-    /// The time since 1970. It keeps advancing after the system clock is set back, because the built-in
-    /// WireGuard reads the system clock only once for each peer, and then follows the monotonic clock.
+    timestamps: Timestamps,
+    /// The time since 1970.
     latest: Duration,
-    /// The furthest that the system clock has been behind `latest`.
+    /// How far the system clock is behind `latest`.
     set_back: Duration,
 }
 
 impl KeyClock {
     /// Restores the clock from the file's text. A time that was saved for another key is ignored.
-    fn restore(text: &str, key: WireGuardKey) -> Self {
+    fn restore(text: &str, key: WireGuardKey, timestamps: Timestamps) -> Self {
         let seconds = text.strip_prefix(&key.to_string()).and_then(|rest| rest.trim().parse().ok());
-        Self { latest: Duration::from_secs(seconds.unwrap_or(0)), set_back: Duration::ZERO }
+        Self { timestamps, latest: Duration::from_secs(seconds.unwrap_or(0)), set_back: Duration::ZERO }
     }
 
     fn render(&self, key: WireGuardKey) -> String {
@@ -47,27 +56,38 @@ impl KeyClock {
 
     /// Records the system time `now`, after `elapsed` on the monotonic clock.
     fn advance(&mut self, elapsed: Duration, now: Duration) {
-        self.latest = self.latest.saturating_add(elapsed).max(now);
-        self.set_back = self.set_back.max(self.latest.saturating_sub(now));
+        if self.timestamps == Timestamps::Monotonic {
+            self.latest = self.latest.saturating_add(elapsed);
+        }
+        self.latest = self.latest.max(now);
+        self.set_back = self.latest.saturating_sub(now);
+    }
+
+    fn needs_new_key(&self, has_unanswered_handshake: bool) -> bool {
+        self.set_back > HARMLESS_STEP
+            && (has_unanswered_handshake || self.timestamps == Timestamps::Monotonic)
     }
 }
 
-/// Waits until the clock has been set back and a peer does not answer a handshake. Returns the size of the
-/// step, or `None` if the handshakes are no longer watched. `path` is the file for the latest time.
+/// Waits until the host needs a new key and `may_restart`. Returns how far the clock is set back, or `None` if
+/// the handshakes are no longer watched. `path` is the file for the latest time.
 #[expect(clippy::disallowed_methods, reason = "compares the system clock with the monotonic clock")]
 pub(super) async fn wait_until_rejected(
     key: WireGuardKey,
+    timestamps: Timestamps,
     path: PathBuf,
     mut handshakes: Receiver<HandshakeStatus>,
+    may_restart: impl AsyncFn() -> bool,
 ) -> Option<Duration> {
-    let mut clock = KeyClock::restore(&file::read(&path, true).unwrap_or_default(), key);
+    let mut clock = KeyClock::restore(&file::read(&path, true).unwrap_or_default(), key, timestamps);
     let mut saved = Duration::ZERO;
     let mut last_check = Instant::now();
     loop {
         let elapsed = last_check.elapsed();
         last_check += elapsed;
         clock.advance(elapsed, SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
-        if clock.set_back > HARMLESS_STEP && handshakes.borrow().has_unanswered() && may_restart() {
+        let has_unanswered = handshakes.borrow().has_unanswered();
+        if clock.needs_new_key(has_unanswered) && may_restart().await {
             return Some(clock.set_back);
         }
         if clock.latest.saturating_sub(saved) >= SAVE_INTERVAL {
@@ -76,12 +96,6 @@ pub(super) async fn wait_until_rejected(
         }
         handshakes.changed().await.ok()?;
     }
-}
-
-/// Returns whether a restart would change only the key. It needs the store, and it would also apply a changed
-/// network config, for which the operator chooses the moment.
-fn may_restart() -> bool {
-    !problem::errors().iter().any(|problem| [Code::StoreAway, Code::ConfigDiffers].contains(&problem.code))
 }
 
 async fn save(path: PathBuf, text: String) {
@@ -95,13 +109,14 @@ async fn save(path: PathBuf, text: String) {
 
 #[cfg(test)]
 mod tests {
+    use super::Timestamps::{Monotonic, SystemClock};
     use super::*;
 
     const KEY: WireGuardKey = WireGuardKey([1; 32]);
 
     /// Returns the clock after these system times, which are read 2 s apart.
-    fn after(saved: &str, times_s: &[u64]) -> KeyClock {
-        let mut clock = KeyClock::restore(saved, KEY);
+    fn after(timestamps: Timestamps, saved: &str, times_s: &[u64]) -> KeyClock {
+        let mut clock = KeyClock::restore(saved, KEY, timestamps);
         for time in times_s {
             clock.advance(Duration::from_secs(2), Duration::from_secs(*time));
         }
@@ -109,21 +124,25 @@ mod tests {
     }
 
     #[test]
-    fn only_backward_steps_count_and_they_add_up() {
-        for (times, expected_s) in [
-            (&[1000, 1002, 9000, 9002][..], 0),
-            (&[1000, 902, 904], 100),
-            (&[1000, 998, 996], 8),
-            (&[1000, 2, 1004], 1000),
+    fn key_is_replaced_only_while_its_timestamps_are_ahead_of_the_clock() {
+        // Each case has the result without and with an unanswered handshake.
+        for (timestamps, times, expected) in [
+            (SystemClock, &[1000, 1002, 9000, 9002][..], [false, false]),
+            (SystemClock, &[1000, 902, 904], [false, true]),
+            (SystemClock, &[1000, 994, 996, 998], [false, false]),
+            (Monotonic, &[1000, 994, 996, 998], [true, true]),
+            (Monotonic, &[1000, 998, 996], [true, true]),
+            (Monotonic, &[1000, 2, 1004], [false, false]),
         ] {
-            assert_eq!(after("", times).set_back.as_secs(), expected_s, "{times:?}");
+            let clock = after(timestamps, "", times);
+            assert_eq!([false, true].map(|it| clock.needs_new_key(it)), expected, "{timestamps:?} {times:?}");
         }
     }
 
     #[test]
     fn saved_time_applies_only_to_its_key() {
-        let ahead = after("", &[9000]);
-        let set_back_s = |saved: &str| after(saved, &[1002]).set_back.as_secs();
+        let ahead = after(Monotonic, "", &[9000]);
+        let set_back_s = |saved: &str| after(Monotonic, saved, &[1002]).set_back.as_secs();
         assert_eq!(set_back_s(&ahead.render(KEY)), 8000);
         assert_eq!(set_back_s(&ahead.render(WireGuardKey([2; 32]))), 0);
         assert_eq!(set_back_s(&format!("{KEY} soon")), 0);

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use overlay_api::config::Config;
+use overlay_api::config::WireGuardImplementation::BuiltIn;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::env::Previous;
 use overlay_api::wire::saved_subnet::SavedSubnet;
@@ -17,7 +18,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{DaemonError, key_clock, leftovers};
+use super::key_clock::{self, Timestamps};
+use super::{DaemonError, leftovers};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{self, Backend, vxlan};
@@ -114,15 +116,9 @@ pub(super) async fn start(
         tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
-    let (leases, network) = wait_for_store(
-        config,
-        &netlink,
-        &*source,
-        node_observer(&mailbox, &isolation),
-        &host_watch,
-        saved.as_ref(),
-    )
-    .await?;
+    let on_node = node_observer(&mailbox, &isolation);
+    let (leases, network) =
+        wait_for_store(config, &netlink, &*source, on_node, &host_watch, saved.as_ref()).await?;
     let backend = backend::select(&network.backend);
     let exchange = match leases.keys() {
         Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
@@ -192,7 +188,13 @@ impl Startup<'_> {
             _ => return None,
         };
         let file = self.config.persistent_file("wgtime");
-        let step = key_clock::wait_until_rejected(key, file, self.handshakes.subscribe()).await?;
+        let is_built_in = backend::wireguard_implementation(self.config.datapath.wireguard) == BuiltIn;
+        let timestamps = if is_built_in { Timestamps::Monotonic } else { Timestamps::SystemClock };
+        // A restart needs the store, and would apply a changed config, for which the operator chooses the moment.
+        let may_restart = async || self.leases.confirm_config(self.config).await;
+        let step =
+            key_clock::wait_until_rejected(key, timestamps, file, self.handshakes.subscribe(), may_restart)
+                .await?;
         Some(DaemonError::ClockSetBack { key, seconds: step.as_secs() })
     }
 }

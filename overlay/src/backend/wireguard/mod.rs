@@ -29,6 +29,7 @@ use tracing::info;
 use self::key::{OwnKey, key_file};
 use self::peers::{AddressChanges, Hosts};
 use self::provider::Provider;
+pub(crate) use self::provider::implementation;
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;

@@ -27,6 +27,13 @@ use crate::host::system::retry::retry_while_taken;
 /// How long a user-space implementation may take to exit after its device was deleted.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Resolves the value of `-wireguard-implementation`, which is `None` for `auto`.
+pub(crate) fn implementation(choice: Option<Implementation>) -> Implementation {
+    choice.unwrap_or_else(|| {
+        if wireguard::is_in_kernel() { Implementation::Kernel } else { Implementation::BuiltIn }
+    })
+}
+
 pub(super) struct Provider {
     netlink: Netlink,
     link: LinkSpec,
@@ -39,24 +46,21 @@ pub(super) struct Provider {
 }
 
 impl Provider {
-    /// Resolves `auto`, and checks that the implementation is available, before a working device is replaced.
+    /// Checks that the implementation is available, before a working device is replaced.
     pub(super) async fn new(
         netlink: Netlink,
         link: LinkSpec,
         choice: Option<Implementation>,
     ) -> Result<Self, DeviceError> {
-        let implementation = match choice {
-            None | Some(Implementation::Kernel) if wireguard::is_in_kernel() => Implementation::Kernel,
-            Some(Implementation::Kernel) => return Err(DeviceError::NoWireGuard),
-            None | Some(Implementation::BuiltIn) => {
+        let implementation = implementation(choice);
+        match implementation {
+            Implementation::Kernel if wireguard::is_in_kernel() => {}
+            Implementation::Kernel => return Err(DeviceError::NoWireGuard),
+            Implementation::BuiltIn => {
                 tap::check().map_err(|error| DeviceError::BuiltInWireGuard(error.to_string()))?;
-                Implementation::BuiltIn
             }
-            Some(Implementation::WireGuardGo) => {
-                run_wireguard_go("--version").await?;
-                Implementation::WireGuardGo
-            }
-        };
+            Implementation::WireGuardGo => run_wireguard_go("--version").await?,
+        }
         info!(device = link.name, "WireGuard implementation: {}", implementation.name());
         let peers = wireguard::read(&link.name).unwrap_or_default().peers;
         let initial_handshakes =

@@ -130,6 +130,9 @@ pub(crate) trait Leases: Send + Sync {
         settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>>;
 
+    /// Returns whether the source responds now, and still has the network config that is in use.
+    fn confirm_config<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, bool>;
+
     /// Runs the `monitor` with this network's config and acknowledgements.
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()>;
 

@@ -119,7 +119,7 @@ pub(super) async fn compare_config(registry: Registry, in_use: NetworkConfig) {
 
 /// Returns the problem's message if the `stored` config is invalid or differs semantically from the one
 /// `in_use`.
-fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
+pub(super) fn difference(in_use: &NetworkConfig, stored: &str) -> Option<&'static str> {
     let Ok(stored) = NetworkConfig::parse(stored) else {
         return Some(
             "overlayd runs with the last valid network config: correct the one in the store with `cli overlay config`",

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tracing::info;
 
 use super::duplicate::{self, Claim, DuplicateError};
-use super::network_config::{client, compare_config, wait_for_config};
+use super::network_config::{client, compare_config, difference, wait_for_config};
 use super::store_maintainer::StoreMaintainer;
 use super::{Acquired, Connected, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError};
 use crate::host::kernel::netlink::Netlink;
@@ -100,6 +100,13 @@ impl Leases for StoredNetwork {
         settings: LeaseSettings,
     ) -> BoxFuture<'a, Result<Acquired, SourceError>> {
         Box::pin(async move { Ok(StoreMaintainer::acquire(settings, self.registry.clone()).await?) })
+    }
+
+    fn confirm_config<'a>(&'a self, _: &'a Config) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let stored = self.registry.keys().value(&format!("{}/config", self.registry.prefix())).await;
+            matches!(stored, Ok((Some(text), _)) if difference(&self.in_use, &text).is_none())
+        })
     }
 
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()> {

@@ -428,6 +428,15 @@ impl Leases for Nodes {
         })
     }
 
+    fn confirm_config<'a>(&'a self, config: &'a Config) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let text = config.kube.as_ref().and_then(|kube| std::fs::read_to_string(&kube.net_config).ok());
+            let mounted = text.and_then(|text| overlay_kube::network_config(&text).ok());
+            mounted.is_some_and(|(network, _)| network == self.network)
+                && self.cluster.client.node(&self.cluster.own.name).await.is_ok()
+        })
+    }
+
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()> {
         let Cluster { client, node, .. } = &*self.cluster;
         Box::pin(monitor.follow_node(client.clone(), node.subscribe(), self.network.clone()))
