@@ -133,6 +133,41 @@ cmp -s /b.key /run/b/overlayd.wgkey && exit 1
 cmp /a.key /run/a/overlayd.wgkey
 "#;
 
+/// This kernel has `nft_queue`, loads its modules on demand, and cannot protect a table from a flush.
+const ISOLATION: &str = r#"
+list() { # HOST CONTAINERS
+    echo '{"containers":['"$2"']}' >/run/$1/next
+    # A list is valid while its writer holds a lock: 6 is F_SETLK, and 1 is F_WRLCK.
+    perl -e 'open F, "+<", $ARGV[0]; fcntl F, 6, $lock = pack "sx30", 1 or die; rename $ARGV[0], $ARGV[1]; sleep' \
+        /run/$1/next /run/$1/list &
+    wait_for 'the list' $TIMEOUT test ! -e /run/$1/next
+}
+entry() { # NAME ADDRESS
+    echo '{"id":"'$1'","name":"'$1'","runtime":"docker","allow":"job","networks":[{"name":"weft","addresses":["'$2'"]}]}'
+}
+has_label() { ip netns exec $1 nft list table inet overlayd-separation-1 | grep -q weft.allow=job; }
+list a ''; empty_list=$!
+export FLANNELD_DNS=true FLANNELD_CONTAINERS_FILE=/run/flannel/list
+start_both '"Backend":{"Type":"vxlan"}'; leased
+container a; job=${ipv4}2; container b
+list b "$(entry db ${ipv4}2)"
+eventually has_label a; eventually has_label b
+# Let the probes finish that follow a change of the rules.
+sleep 20
+
+ip netns exec ca busybox ping -c 1 -W $TIMEOUT ${ipv4}2 & ping=$!
+wait_for 'a queued packet' $TIMEOUT ip netns exec a awk '{ exit !$3 }' /proc/net/netfilter/nfnetlink_queue
+list a "$(entry job $job)"; kill $empty_list
+wait $ping
+
+ip netns exec b nft list table inet overlayd-separation-1 >/saved
+ip netns exec b nft list table bridge overlayd-separation-1 >>/saved
+unshare --net nft -f /saved
+grep -E 'queue (num|to) ' /saved
+ip netns exec b nft flush ruleset
+eventually has_label b
+"#;
+
 const NAT: &str = r#"
 ip netns add nat; ip -n b link set eth0 netns nat
 ip netns exec nat sh -ec 'ip link set eth0 up; ip addr add 10.99.0.3/24 dev eth0
@@ -304,6 +339,11 @@ fn built_in_wireguard_talks_to_the_kernels_across_rekeying() -> Result<()> {
         BUILT_IN_WIREGUARD,
         &[&ipv4, &ipv6, encrypted, "the fast path carries the built-in WireGuard\n"],
     )
+}
+
+#[test]
+fn isolation_queues_a_first_packet_and_returns_after_a_flush() -> Result<()> {
+    run_script(ISOLATION, &["1 packets transmitted, 1 packets received"])
 }
 
 #[test]
