@@ -24,6 +24,7 @@ use std::{env, fs, thread};
 
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
+use nix::sys::socket::{getsockopt, sockopt};
 use nix::sys::stat::{Mode, umask};
 use overlay_datapath::engine::Engine;
 use overlay_datapath::engine::ip_tunnel::Codec;
@@ -78,8 +79,25 @@ pub fn build_id(mtu: u16) -> io::Result<String> {
 /// # Errors
 /// Fails if no process listens on the device's socket, or it does not respond.
 pub fn running_build_id(device: &str) -> io::Result<Option<String>> {
-    let response = read_message(&mut BufReader::new(request(device, "weft_build")?))?;
+    let stream = request(device, "weft_build")?;
+    let response =
+        read_message(&mut BufReader::new(&stream)).map_err(|error| explain_timeout(&stream, error))?;
     Ok(response.and_then(|text| Some(text.lines().next()?.strip_prefix("build=")?.to_owned())))
+}
+
+/// Replaces a timeout on a control socket with an error that names the process and the fix. The process is not
+/// killed automatically, because it may only be slow, and still carry traffic.
+pub fn explain_timeout(stream: &UnixStream, error: io::Error) -> io::Error {
+    match getsockopt(stream, sockopt::PeerCredentials).map(|peer| peer.pid()) {
+        // The ID is 0 for a process in another PID namespace.
+        Ok(pid @ 1..) if error.kind() == ErrorKind::WouldBlock => io::Error::new(
+            ErrorKind::TimedOut,
+            format!(
+                "its process does not respond: if that lasts, run `kill -9 {pid}`, and overlayd starts a new one"
+            ),
+        ),
+        _ => error,
+    }
 }
 
 fn request(device: &str, operation: &str) -> io::Result<UnixStream> {
@@ -232,7 +250,8 @@ impl Server {
                 _ => Err(Errno::EINVAL.into()),
             };
             let errno = outcome.err().map_or(0, |error| error.raw_os_error().unwrap_or(nix::libc::EIO));
-            writeln!(out, "errno={errno}\n")?;
+            // `wg` expects a negative number.
+            writeln!(out, "errno={}\n", -errno)?;
             out.flush()?;
         }
         Ok(())

@@ -18,6 +18,7 @@ use netlink_packet_wireguard::{
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
 use overlay_types::{Family, Subnet, WireGuardKey};
+use overlay_wireguard::process::{explain_timeout, socket_path};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
@@ -89,7 +90,7 @@ pub(crate) struct DeviceState {
 pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
     with_implementation(
         device,
-        |stream| parse_uapi_state(&uapi_request(stream, "get=1\n\n")?),
+        |stream| parse_uapi_state(&uapi_request(&stream, "get=1\n\n")?),
         || read_from_kernel(device),
     )
 }
@@ -101,7 +102,7 @@ pub(crate) fn read(device: &str) -> io::Result<DeviceState> {
 pub(crate) fn change(device: &str, change: &DeviceChange) -> io::Result<()> {
     with_implementation(
         device,
-        |stream| uapi_request(stream, &encode_uapi_change(change)).map(drop),
+        |stream| uapi_request(&stream, &encode_uapi_change(change)).map(drop),
         || {
             messages(device, change)
                 .into_iter()
@@ -117,7 +118,7 @@ fn with_implementation<T>(
     user_space: impl FnOnce(UnixStream) -> io::Result<T>,
     kernel: impl FnOnce() -> io::Result<T>,
 ) -> io::Result<T> {
-    match UnixStream::connect(overlay_wireguard::process::socket_path(device)) {
+    match UnixStream::connect(socket_path(device)) {
         Ok(stream) => user_space(stream),
         Err(error) if error.kind() != io::ErrorKind::NotFound && !is_in_kernel() => Err(error),
         Err(_) => kernel(),
@@ -305,7 +306,11 @@ where
 }
 
 /// Sends a UAPI request, and returns the `key=value` lines of the response.
-fn uapi_request(mut stream: UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
+fn uapi_request(stream: &UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
+    uapi_exchange(stream, request).map_err(|error| explain_timeout(stream, error))
+}
+
+fn uapi_exchange(mut stream: &UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
     stream.set_read_timeout(Some(TIMEOUT))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     stream.write_all(request.as_bytes())?;
