@@ -40,8 +40,7 @@ impl Cluster {
 
     /// Returns whether enough is known to compile the rules of a new pod.
     pub(super) fn can_admit(&self, new: &NewPod) -> bool {
-        let namespace = (new.namespace.clone(), String::new());
-        let is_known = self.namespaces.as_ref().is_some_and(|all| all.contains_key(&namespace))
+        let is_known = self.has_namespace(&new.namespace)
             && self.pods.as_ref().is_some_and(|pods| announcements::find(pods, new).is_some());
         self.has_policies() == Some(false) || self.is_complete() && (is_known || !self.may_select(new))
     }
@@ -50,11 +49,15 @@ impl Cluster {
     fn may_select(&self, new: &NewPod) -> bool {
         // In a namespace that is not known either, a policy may have been missed as well.
         let start = (new.namespace.clone(), String::new());
-        !self.namespaces.as_ref().is_some_and(|all| all.contains_key(&start))
+        !self.has_namespace(&new.namespace)
             || self
                 .policies
                 .iter()
                 .any(|all| all.range(&start..).next().is_some_and(|(key, _)| key.0 == start.0))
+    }
+
+    fn has_namespace(&self, name: &str) -> bool {
+        self.namespaces.as_ref().is_some_and(|all| all.contains_key(&(name.to_owned(), String::new())))
     }
 
     pub(super) fn outbox(&self) -> Outbox {

@@ -12,6 +12,7 @@ use netlink_sys::protocols::NETLINK_ROUTE;
 use netlink_sys::{Socket, SocketAddr};
 use nix::errno::Errno;
 use nix::libc::MSG_DONTWAIT;
+use nix::sys::socket::{setsockopt, sockopt};
 use overlay_types::Family;
 
 use super::requests::{DumpKind, Requests};
@@ -128,6 +129,12 @@ pub(super) fn query<T>(
             found.extend(read(message.body));
         }
     }
+}
+
+/// Enlarges a socket's receive buffer. `SO_RCVBUFFORCE` fails in a user namespace, which may not exceed the
+/// host's limit.
+pub(super) fn enlarge_receive_buffer(socket: &Socket, bytes: usize) -> nix::Result<()> {
+    setsockopt(socket, sockopt::RcvBufForce, &bytes).or_else(|_| setsockopt(socket, sockopt::RcvBuf, &bytes))
 }
 
 fn read_errors(socket: &Socket, refused: &mut Vec<(u32, Errno)>) -> std::io::Result<()> {

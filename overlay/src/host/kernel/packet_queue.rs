@@ -8,9 +8,8 @@ use std::os::fd::{AsRawFd, RawFd};
 
 use netlink_sys::{Socket, SocketAddr};
 use nix::libc::MSG_PEEK;
-use nix::sys::socket::{setsockopt, sockopt};
 
-use super::bulk::request;
+use super::bulk::{enlarge_receive_buffer, request};
 use super::nftables::PROTOCOL;
 use super::nftables::batch::{attribute, number};
 use super::responses::{self, ERROR, messages};
@@ -60,8 +59,7 @@ impl QueueSocket {
         socket.bind_auto()?;
         socket.set_non_blocking(true)?;
         socket.set_no_enobufs(true)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)
-            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER_BYTES))?;
+        enlarge_receive_buffer(&socket, BUFFER_BYTES)?;
         Ok(Self(socket))
     }
 

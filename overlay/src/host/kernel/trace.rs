@@ -12,11 +12,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
-use nix::sys::socket::{setsockopt, sockopt};
 use overlay_api::wire::mesh::{PORT, ip_header_bytes};
 use overlay_types::{Encapsulation, Family, Vni};
 use tracing::debug;
 
+use super::bulk::enlarge_receive_buffer;
 use super::nftables::batch::{attribute, equal, expression, load, match_protocol, meta, nested, number};
 use super::nftables::{ARP, BRIDGE, INET, NETDEV};
 use super::probe_table::{ARP_OUT, IN, OUT, ProbeTable};
@@ -78,9 +78,7 @@ impl Tracing {
             }
         }
         let socket = table.socket.socket_mut();
-        // `SO_RCVBUFFORCE` fails in a user namespace, which may not exceed the host's limit.
-        setsockopt(socket, sockopt::RcvBufForce, &QUEUE_BYTES)
-            .or_else(|_| setsockopt(socket, sockopt::RcvBuf, &QUEUE_BYTES))?;
+        enlarge_receive_buffer(socket, QUEUE_BYTES)?;
         socket.add_membership(GROUP)?;
         Ok(Self { table })
     }
