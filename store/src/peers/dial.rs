@@ -58,6 +58,9 @@ pub struct PeerLink {
 pub(super) enum LinkError {
     #[error("{0}")]
     Io(String),
+    /// The peer's host has refused the connection.
+    #[error("{0}")]
+    NotListening(String),
     #[error("no answer within {0:?}")]
     Timeout(Duration),
     #[error(transparent)]
@@ -82,7 +85,10 @@ pub(super) enum LinkError {
 
 impl From<io::Error> for LinkError {
     fn from(error: io::Error) -> LinkError {
-        LinkError::Io(tls::describe(&error))
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => LinkError::NotListening(tls::describe(&error)),
+            _ => LinkError::Io(tls::describe(&error)),
+        }
     }
 }
 

@@ -26,6 +26,11 @@ use crate::wire::peer::LinkPurpose;
 /// After this time a link counts as stable, and its log messages are no longer throttled. It is longer than it takes to detect an unresponsive
 /// peer.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// The delays before the first attempts to restore a lost link, which show whether the peer's process has
+/// ended. One attempt is not enough: the kernel closes the sockets of a process one by one, and a last message
+/// from a dead leader makes raft follow it again.
+const QUICK_REDIALS: [Duration; 4] =
+    [Duration::ZERO, Duration::from_millis(10), Duration::from_millis(40), Duration::from_millis(100)];
 /// The delay before a retry when the raft thread's queue is full.
 const RETRY: Duration = Duration::from_millis(20);
 /// How often a link checks whether it must reconnect because a certificate was replaced.
@@ -199,16 +204,25 @@ pub async fn send_reliably(inputs: &SyncSender<Input>, mut input: Input) {
 async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, inputs: SyncSender<Input>) {
     let PeerLink { id, urls, stats } = peer;
     let mut log = LinkLog { peer: format!("{id:x}"), throttle: LogThrottle::new() };
+    let mut quick_redials = [].iter();
+    let mut is_quick_redial = false;
     loop {
         let certificate_version = dialler.certificate_version();
         match dial(id, &urls, &dialler, LinkPurpose::Messages).await {
             Ok((stream, url)) => {
                 let was_logged = log.log_link(now(), &url);
                 let _linked = stats.mark_connected();
+                let linked_at = now();
+                let while_linked = async {
+                    send_reliably(&inputs, Input::PeerConnected(id)).await;
+                    reconnect_on_certificate_change(id, &urls, &dialler, &queue, certificate_version).await
+                };
                 let mut link = std::pin::pin!(async {
                     tokio::select! {
+                        // The queue must be open before the raft thread learns about the connection.
+                        biased;
                         error = queue.serve(stream) => error,
-                        never = reconnect_on_certificate_change(id, &urls, &dialler, &queue, certificate_version) => match never {},
+                        never = while_linked => match never {},
                     }
                 });
                 let error = if let Ok(error) = timeout(STABLE_AFTER, &mut link).await {
@@ -218,6 +232,10 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
                     link.await
                 };
                 log.log_fault(now(), "lost the link to peer", &url, &error);
+                // A peer that closes every connection at once must not cause a busy loop.
+                if now() - linked_at >= REDIAL_DELAY {
+                    quick_redials = QUICK_REDIALS.iter();
+                }
             }
             Err((_, LinkError::Removed)) => return send_reliably(&inputs, Input::Removed { by: id }).await,
             Err((url, error)) => {
@@ -225,19 +243,24 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
                 // rely on this counter.
                 stats.count_dropped();
                 log.log_fault(now(), "cannot link to peer", &url, &error);
+                // Later refusals are not reported, because a firewall may cause them for hours.
+                if is_quick_redial && matches!(error, LinkError::NotListening(_)) {
+                    let _ = inputs.try_send(Input::PeerStopped(id));
+                }
             }
         }
         let _ = inputs.try_send(Input::Unreachable(id));
-        tokio::time::sleep(REDIAL_DELAY).await;
+        let quick_delay = quick_redials.next().copied();
+        is_quick_redial = quick_delay.is_some();
+        tokio::time::sleep(quick_delay.unwrap_or(REDIAL_DELAY)).await;
     }
 }
 
 /// Moves a link to a new connection whenever either member's certificate is replaced. `presented_version` is the
 /// version of the certificate that this member presented on the current connection.
 ///
-/// A connection is closed when the CA of its certificates is removed from the CA file. Raft does not resend a
-/// proposal that a follower has forwarded, so a client whose write is on that connection would time out.
-/// After the switch, the link no longer depends on the old CA.
+/// A connection is closed when the CA of its certificates is removed from the CA file. The messages on it would
+/// be lost. After the switch, the link no longer depends on the old CA.
 async fn reconnect_on_certificate_change(
     id: u64,
     urls: &[Url],

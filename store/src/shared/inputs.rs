@@ -23,6 +23,10 @@ pub enum Input {
     Snapshot(Box<ReceivedSnapshot>),
     /// A member cannot be reached.
     Unreachable(u64),
+    /// There is a new connection to a member.
+    PeerConnected(u64),
+    /// A member has closed its connection, and refuses a new one.
+    PeerStopped(u64),
     /// The result of sending a snapshot.
     SnapshotSent {
         /// The receiving member.

@@ -200,6 +200,15 @@ impl CommandWithId {
         data.first() == Some(&PROTOBUF)
     }
 
+    /// Decodes only the request ID in the data of an entry.
+    pub fn decode_id(data: &[u8]) -> Option<RequestId> {
+        match data.split_first()? {
+            (&POSTCARD, body) => postcard::take_from_bytes(body).ok().map(|(id, _)| id),
+            (&PROTOBUF, body) => split_id(body).map(|(id, _)| id),
+            _ => None,
+        }
+    }
+
     /// Decodes the data of an entry.
     ///
     /// # Errors
@@ -209,10 +218,7 @@ impl CommandWithId {
         match data.split_first() {
             Some((&POSTCARD, body)) => postcard::from_bytes(body).map_err(|_| DecodeError::Damaged),
             Some((&PROTOBUF, body)) => {
-                let (member, body) = body.split_first_chunk().ok_or(DecodeError::Damaged)?;
-                let (number, body) = body.split_first_chunk().ok_or(DecodeError::Damaged)?;
-                let id =
-                    RequestId { member: u64::from_be_bytes(*member), number: u64::from_be_bytes(*number) };
+                let (id, body) = split_id(body).ok_or(DecodeError::Damaged)?;
                 let request = v3::request::V3Request::decode(body).map_err(|_| DecodeError::Damaged)?;
                 Ok(CommandWithId { id, command: Command::V3(Box::new(request)) })
             }
@@ -220,6 +226,13 @@ impl CommandWithId {
             None => Err(DecodeError::Damaged),
         }
     }
+}
+
+/// Splits the body of a command in protobuf into the request ID and the request.
+fn split_id(body: &[u8]) -> Option<(RequestId, &[u8])> {
+    let (member, body) = body.split_first_chunk()?;
+    let (number, body) = body.split_first_chunk()?;
+    Some((RequestId { member: u64::from_be_bytes(*member), number: u64::from_be_bytes(*number) }, body))
 }
 
 #[cfg(test)]

@@ -4,11 +4,11 @@
 //! of a few kilobytes could overflow the stack. Raft messages have no groups, so a message that contains one
 //! is rejected before it reaches the crate.
 //!
-//! A heartbeat also carries the leader's time, and a heartbeat response carries the follower's feature level.
+//! A heartbeat also carries the leader's time, and both it and its response carry the sender's feature level.
 //! These fields are not in `eraftpb.proto`, and members that do not know them ignore them.
 
 use protobuf::Message as _;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Entry, Message, MessageType};
 
 /// Why bytes cannot be decoded as a raft message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -54,8 +54,10 @@ pub const V3: u64 = 1;
 pub const SECRETS: u64 = 2;
 /// The level of a member that also applies lease checkpoints.
 pub const LEASE_CHECKPOINTS: u64 = 3;
+/// The level of a member that also accepts proposals with a [`ProposalHeader`].
+pub const PROPOSAL_HEADERS: u64 = 4;
 /// The level of this release.
-pub const OWN_LEVEL: u64 = LEASE_CHECKPOINTS;
+pub const OWN_LEVEL: u64 = PROPOSAL_HEADERS;
 
 /// Adds the sender's feature level to a message.
 pub fn set_level(message: &mut Message, level: u64) {
@@ -67,6 +69,45 @@ pub fn set_level(message: &mut Message, level: u64) {
 pub fn level(message: &Message) -> u64 {
     let values = message.get_unknown_fields().get(LEVEL_FIELD);
     values.and_then(|values| values.varint.first().copied()).unwrap_or(0)
+}
+
+/// Binds a forwarded proposal to one term, and lets the leader of that term recognize copies of its entries.
+/// Each entry has a sequence number as its index.
+///
+/// The header uses fields that Raft leaves empty in a proposal. Releases without [`PROPOSAL_HEADERS`] refuse a
+/// proposal that has a term, so not even a leader that was just downgraded can append it in another term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProposalHeader {
+    /// The only term in which the entries may be appended.
+    pub term: u64,
+    /// Distinguishes the sender's sequence numbers from those before its last restart.
+    pub incarnation: u64,
+    /// The sender no longer waits for entries with lower sequence numbers.
+    pub lowest_sequence: u64,
+}
+
+impl ProposalHeader {
+    /// Creates a proposal with this header for member `to`.
+    pub fn message(self, to: u64, entries: Vec<Entry>) -> Message {
+        Message {
+            msg_type: MessageType::MsgPropose,
+            to,
+            term: self.term,
+            log_term: self.incarnation,
+            index: self.lowest_sequence,
+            entries: entries.into(),
+            ..Message::default()
+        }
+    }
+
+    /// Removes the header from a proposal, if it has one.
+    pub fn take(proposal: &mut Message) -> Option<ProposalHeader> {
+        (proposal.term != 0).then(|| ProposalHeader {
+            term: std::mem::take(&mut proposal.term),
+            incarnation: std::mem::take(&mut proposal.log_term),
+            lowest_sequence: std::mem::take(&mut proposal.index),
+        })
+    }
 }
 
 /// The fields of a message type that hold messages themselves (raft-proto 0.7, `eraftpb.proto`).
@@ -124,7 +165,6 @@ fn varint(rest: &mut &[u8]) -> Option<u64> {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use proptest::prelude::*;
-    use raft::eraftpb::{Entry, MessageType};
 
     use super::*;
 

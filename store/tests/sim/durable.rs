@@ -134,7 +134,8 @@ fn missing(message: &Message, disk: &HardState, has_entry: impl Fn(u64) -> bool)
     let kind = message.get_msg_type();
     // Pre-vote messages carry a term that has not begun yet.
     let is_pre_vote = matches!(kind, MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse);
-    if !is_pre_vote && message.term > disk.term {
+    // The term of a proposal only names the leader that may append it, and promises nothing.
+    if !is_pre_vote && kind != MessageType::MsgPropose && message.term > disk.term {
         return Some("that term".to_owned());
     }
     // With a later term on its disk, the sender never votes in this term again, and the leader of the later

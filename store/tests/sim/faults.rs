@@ -26,7 +26,7 @@ impl World {
         let pause = self.rng.between(50 * MILLI, 900 * MILLI);
         self.after(pause, SimEvent::Fault);
         let victim = self.victim();
-        match self.rng.below(17) {
+        match self.rng.below(18) {
             0 | 1 => self.take_down(victim, true),
             2 => self.take_down(victim, false),
             3 => self.take_down_several(),
@@ -43,6 +43,11 @@ impl World {
                 self.input(victim, SimInput::TransferLeadership);
             }
             15 => self.stall_apply(victim),
+            16 => {
+                self.report.hit("fault: a running member refuses connections");
+                let members: Vec<u64> = self.ids().into_iter().filter(|_| self.rng.per_mille(600)).collect();
+                self.refuse_connections(victim, &members);
+            }
             _ => self.heal(),
         }
     }

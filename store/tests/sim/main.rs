@@ -9,6 +9,7 @@ mod checks;
 mod clients;
 mod disk;
 mod durable;
+mod failover;
 mod faults;
 mod linear;
 mod member;
@@ -44,13 +45,14 @@ const EXTRA_SEEDS: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 10;
 
 /// The coverage counters that the fixed and extra seeds must hit.
-const MUST_OCCUR: [&str; 77] = [
+const MUST_OCCUR: [&str; 80] = [
     "bulk writes",
     "checkpoint sync",
     "clients: gave up on an applied write",
     "backlog full: entries dropped",
     "expiry batch full",
     "expired keys",
+    "fault: a running member refuses connections",
     "fault: applying stalled",
     "fault: clock jumped",
     "fault: checkpoint rolled back",
@@ -67,12 +69,14 @@ const MUST_OCCUR: [&str; 77] = [
     "fault: power lost",
     "fault: process killed",
     "fault: process paused",
+    "fault: proposal lost with its connection",
     "fault: several down at once",
     "fault: slow disk",
     "fault: snapshot lost",
     "fault: stalled disk",
     "fault: unsynced log writes lost",
     "heartbeat answered while a snapshot was written",
+    "heartbeat of an old release",
     "checkpoint waited for the log",
     "leader deposed",
     "leader elected",
@@ -135,7 +139,16 @@ fn plan(seed: u64, mutant: Option<Mutant>) -> Plan {
         _ => 4,
     };
     let learners = u64::from(seed % 3 == 2);
-    Plan { seed, voters, learners, fault_duration: 15 * SECOND, mutant, trace: false, by_list: seed % 2 == 1 }
+    Plan {
+        seed,
+        voters,
+        learners,
+        fault_duration: 15 * SECOND,
+        mutant,
+        trace: false,
+        by_list: seed % 2 == 1,
+        mixes_releases: seed % 7 >= 5,
+    }
 }
 
 /// Runs one seed. The error describes the violated invariant. A panic also counts as a violation.

@@ -68,6 +68,8 @@ pub(crate) enum SimInput {
     Read(SimReader),
     Peer(Message),
     Unreachable(u64),
+    PeerConnected(u64),
+    PeerStopped(u64),
     SnapshotSent { to: u64, sent: bool },
     Durable(u64),
     TransferLeadership,
@@ -361,6 +363,8 @@ impl RunningMember {
             SimInput::Read(reader) => self.replica.read(reader),
             SimInput::Peer(message) => self.replica.step(message, now),
             SimInput::Unreachable(id) => self.replica.report_unreachable(id),
+            SimInput::PeerConnected(id) => self.replica.report_connected(id),
+            SimInput::PeerStopped(id) => self.replica.report_stopped(id),
             SimInput::SnapshotSent { to, sent } => self.replica.report_snapshot(to, sent),
             SimInput::Durable(index) => self.replica.record_durable(index),
             SimInput::TransferLeadership => self.replica.transfer_leadership(None),
@@ -421,7 +425,7 @@ impl ReplicaContext for MemberState {
     }
 
     fn is_awaited(&self, number: u64) -> bool {
-        self.renewals.contains_key(&number)
+        self.waiters.contains_key(&number) || self.renewals.contains_key(&number)
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {

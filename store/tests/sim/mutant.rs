@@ -1,8 +1,10 @@
 //! Defines the planted bugs (mutants). Each is implemented in the simulator's own code, and a test shows that
 //! the checkers find it.
 
+use raft::eraftpb::{Message, MessageType};
 use store::keyspace::v2::Tree;
 use store::state_machine::Machine;
+use store::wire::raft_message::ProposalHeader;
 
 use crate::checks::Violation;
 
@@ -30,10 +32,14 @@ pub(crate) enum Mutant {
     LogBeforeCheckpoint,
     /// A time to live counts from the clock of the member that took the request.
     TtlByOwnClock,
+    /// The leader does not recognize the copies of a proposal.
+    CopiesAppended,
+    /// A member that no longer leads passes a proposal on to the next leader, although its sender repeats it.
+    ProposalOutlivesTerm,
 }
 
 impl Mutant {
-    pub(crate) const ALL: [Mutant; 11] = [
+    pub(crate) const ALL: [Mutant; 13] = [
         Mutant::AckBeforeSync,
         Mutant::ApplyBeforeCommit,
         Mutant::StaleRead,
@@ -45,7 +51,18 @@ impl Mutant {
         Mutant::CheckpointBeforeLog,
         Mutant::LogBeforeCheckpoint,
         Mutant::TtlByOwnClock,
+        Mutant::CopiesAppended,
+        Mutant::ProposalOutlivesTerm,
     ];
+
+    /// Implements the bugs that apply a write twice, by altering a message before its recipient gets it.
+    pub(crate) fn alter(self, message: &mut Message, is_for_leader: bool) {
+        let ignores_header =
+            self == if is_for_leader { Mutant::CopiesAppended } else { Mutant::ProposalOutlivesTerm };
+        if ignores_header && message.get_msg_type() == MessageType::MsgPropose {
+            ProposalHeader::take(message);
+        }
+    }
 }
 
 /// Removes the expiry times of all v2 keys, to implement [`Mutant::TtlLostOnRestart`].

@@ -1,10 +1,10 @@
 //! The simulated network between members. It drops, delays, duplicates and reorders messages, and can be
 //! partitioned.
 //!
-//! Forwarded proposals are never duplicated, because TCP does not duplicate data and no member resends them.
+//! A proposal without a header is never duplicated, because TCP does not duplicate data and no member resends it.
 //! All other messages may be duplicated, and any message may be delayed by seconds.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{Message, MessageType};
 
@@ -22,6 +22,8 @@ pub(crate) struct SimNetwork {
     loss: u64,
     duplicate: u64,
     late: u64,
+    /// When the last new connection from a sender to a recipient is established.
+    pub(crate) reconnections: BTreeMap<(u64, u64), Nanos>,
 }
 
 /// The deliveries of one message.
@@ -67,7 +69,8 @@ impl SimNetwork {
             return Deliveries::default();
         }
         let mut delays = vec![self.delay(rng, report)];
-        if message.get_msg_type() != MessageType::MsgPropose && rng.per_mille(self.duplicate) {
+        let is_sent_once = message.get_msg_type() == MessageType::MsgPropose && message.term == 0;
+        if !is_sent_once && rng.per_mille(self.duplicate) {
             report.hit("fault: message doubled");
             delays.push(self.delay(rng, report));
         }

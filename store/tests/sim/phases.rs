@@ -5,9 +5,9 @@ use store::storage::raft_log::LogStore as _;
 
 use crate::checks::Violation;
 use crate::member::RunningMember;
-use crate::time::SECOND;
+use crate::time::{MILLI, SECOND};
 use crate::watchers::SimWatcher;
-use crate::world::{SimHost, World};
+use crate::world::{SimEvent, SimHost, World};
 
 /// Time after the faults within which everything must work again, in seconds.
 const RECOVERY_S: u64 = 20;
@@ -15,6 +15,9 @@ const RECOVERY_S: u64 = 20;
 impl World {
     /// Runs the fault phase, lets the cluster recover, and performs the final checks.
     pub(crate) fn run_to_the_end(&mut self) -> Result<(), Violation> {
+        self.after(300 * MILLI, SimEvent::Bulk);
+        self.after(SECOND, SimEvent::Fault);
+        self.after(SECOND, SimEvent::Members);
         while self.now < self.plan.fault_duration {
             self.step()?;
         }
@@ -31,7 +34,11 @@ impl World {
         self.check_everything()
     }
 
-    fn run_until(&mut self, failure: &str, condition: impl Fn(&World) -> bool) -> Result<(), Violation> {
+    pub(crate) fn run_until(
+        &mut self,
+        failure: &str,
+        condition: impl Fn(&World) -> bool,
+    ) -> Result<(), Violation> {
         let deadline = self.now + RECOVERY_S * SECOND;
         while !condition(self) {
             if self.now > deadline {

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::time::Instant;
 
+use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use store::keyspace::v2::Tree;
 use store::state_machine::membership::{Member as Named, Membership};
@@ -12,6 +13,7 @@ use store::state_machine::voters::Voters;
 use store::state_machine::{Alarms, Machine, Position};
 use store::storage::raft_log::LogStore as _;
 use store::wire::command::Command;
+use store::wire::raft_message;
 
 use crate::checks::{Checks, Violation};
 use crate::clients::{self, Clients};
@@ -36,7 +38,7 @@ pub(crate) enum SimEvent {
     Durable { id: u64, incarnation: u64, index: u64 },
     Send { incarnation: u64, message: Message },
     Deliver { message: Message },
-    SnapshotSent { from: u64, to: u64, sent: bool },
+    Report { id: u64, input: SimInput },
     StartOperation { client: usize },
     Bulk,
     ServeRead { id: u64, incarnation: u64, op: usize },
@@ -54,6 +56,8 @@ pub(crate) struct SimHost {
     pub(crate) running: Option<RunningMember>,
     /// Whether the host's member was removed from the cluster, and so never starts again.
     pub(crate) has_left: bool,
+    /// Whether the process behaves like a release that knows no proposal headers. A restart may change it.
+    is_old_release: bool,
     pub(crate) log: SimLog,
     pub(crate) checkpoint: SimCheckpoint,
     pub(crate) clock_offset_ns: i64,
@@ -74,6 +78,7 @@ impl SimHost {
             incarnation: 0,
             running: None,
             has_left: false,
+            is_old_release: false,
             log: SimLog::new(machine.applied, mutant, rng),
             checkpoint: SimCheckpoint::new(machine),
             clock_offset_ns: 0,
@@ -101,6 +106,8 @@ pub(crate) struct Plan {
     /// Whether membership changes go through the member list, as those of users do. Otherwise raft's
     /// configuration is changed directly, in every way that raft allows.
     pub(crate) by_list: bool,
+    /// Whether some members start as a release that knows no proposal headers.
+    pub(crate) mixes_releases: bool,
 }
 
 /// The whole simulated system, and its queue of events.
@@ -185,9 +192,6 @@ impl World {
         }
         (0..CLIENTS).for_each(|client| world.after(300 * MILLI, SimEvent::StartOperation { client }));
         (0..world.watchers.len()).for_each(|watcher| world.after(MILLI, SimEvent::Watch { watcher }));
-        world.after(300 * MILLI, SimEvent::Bulk);
-        world.after(SECOND, SimEvent::Fault);
-        world.after(SECOND, SimEvent::Members);
         Ok(world)
     }
 
@@ -248,11 +252,9 @@ impl World {
                     self.input(id, SimInput::Durable(index));
                 }
             }
-            SimEvent::Send { incarnation, message } => self.send(incarnation, &message)?,
+            SimEvent::Send { incarnation, message } => self.send(incarnation, message)?,
             SimEvent::Deliver { message } => self.deliver(message),
-            SimEvent::SnapshotSent { from, to, sent } => {
-                self.input(from, SimInput::SnapshotSent { to, sent });
-            }
+            SimEvent::Report { id, input } => self.input(id, input),
             SimEvent::StartOperation { client } => self.start_operation(client),
             SimEvent::Bulk => self.bulk(),
             SimEvent::ServeRead { id, incarnation, op } => self.serve_read(id, incarnation, op)?,
@@ -284,6 +286,7 @@ impl World {
             return Ok(());
         }
         host.incarnation += 1;
+        host.is_old_release = self.plan.mixes_releases && self.rng.per_mille(400);
         host.is_apply_scheduled = false;
         host.log.open(self.now);
         host.checkpoint.open(self.now);
@@ -346,12 +349,21 @@ impl World {
             host.checkpoint.kill(now);
             self.report.hit("fault: process killed");
             self.add_trace(|| format!("{id:x} is killed"));
+            self.refuse_connections(id, &self.ids());
         }
         for op in self.clients.waiting_at(id) {
             let client = self.clients.give_up(op);
             self.schedule_next_operation(client);
         }
         self.end_watches(id);
+    }
+
+    /// Lets each of `members` find that member `id` refuses connections.
+    pub(crate) fn refuse_connections(&mut self, id: u64, members: &[u64]) {
+        for &member in members {
+            let delay = self.rng.between(2 * MILLI, 4 * MILLI);
+            self.after(delay, SimEvent::Report { id: member, input: SimInput::PeerStopped(id) });
+        }
     }
 
     /// Queues an input for a member, and wakes its raft thread.
@@ -558,13 +570,22 @@ impl World {
         }
     }
 
-    fn send(&mut self, incarnation: u64, message: &Message) -> Result<(), Violation> {
+    fn send(&mut self, incarnation: u64, mut message: Message) -> Result<(), Violation> {
         let from = message.from;
         let to = message.to;
         let now = self.now;
         let Some(host) = self.host(from, incarnation) else { return Ok(()) };
         let log = host.log.clone();
         let is_installing = host.installs_until > now;
+        if host.is_old_release
+            && let Some(clock) = raft_message::clock(&message)
+        {
+            // The heartbeats of such a release carry no feature level.
+            *message.mut_unknown_fields() = protobuf::UnknownFields::default();
+            raft_message::set_clock(&mut message, clock);
+            self.report.hit("heartbeat of an old release");
+        }
+        let message = &message;
         self.check_sent(message)?;
         self.checks.on_send(message, incarnation, |index| log.term(index).ok().flatten());
         self.report.hit("messages");
@@ -580,9 +601,12 @@ impl World {
             let sent = !deliveries.delays.is_empty();
             self.report.hit(if sent { "snapshot sent" } else { "fault: snapshot lost" });
             let after = self.rng.between(5 * MILLI, 100 * MILLI);
-            self.after(after, SimEvent::SnapshotSent { from, to, sent });
+            self.after(after, SimEvent::Report { id: from, input: SimInput::SnapshotSent { to, sent } });
         } else if deliveries.delays.is_empty() && self.rng.per_mille(300) {
             self.input(from, SimInput::Unreachable(to));
+        }
+        if deliveries.delays.is_empty() && message.get_msg_type() == MessageType::MsgPropose {
+            self.reconnect_later(from, to);
         }
         for after in deliveries.delays {
             self.after(after, SimEvent::Deliver { message: message.clone() });
@@ -590,9 +614,25 @@ impl World {
         Ok(())
     }
 
-    fn deliver(&mut self, message: Message) {
-        if self.network.is_cut(message.from, message.to) {
+    /// Schedules a new connection, unless one is scheduled already. TCP loses data only with its connection.
+    fn reconnect_later(&mut self, from: u64, to: u64) {
+        let time = self.now + self.rng.between(MILLI, 5 * TICK);
+        let scheduled = self.network.reconnections.entry((from, to)).or_default();
+        if *scheduled <= self.now {
+            *scheduled = time;
+            self.report.hit("fault: proposal lost with its connection");
+            self.at(time, SimEvent::Report { id: from, input: SimInput::PeerConnected(to) });
+        }
+    }
+
+    fn deliver(&mut self, mut message: Message) {
+        let Some(host) = self.hosts.get(&message.to) else { return };
+        let has_header = message.get_msg_type() == MessageType::MsgPropose && message.term != 0;
+        if self.network.is_cut(message.from, message.to) || (has_header && host.is_old_release) {
             return;
+        }
+        if let (Some(mutant), Some(running)) = (self.plan.mutant, &host.running) {
+            mutant.alter(&mut message, running.replica.leadership().is_leader);
         }
         self.input(message.to, SimInput::Peer(message));
     }

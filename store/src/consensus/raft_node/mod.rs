@@ -28,6 +28,7 @@
 //! change, and the removed voter applies the change only after it has received that commit index.
 
 mod change;
+mod failover;
 mod logger;
 mod start;
 mod storage;
@@ -44,6 +45,8 @@ pub use crate::state_machine::voters::RoleChange;
 use crate::state_machine::voters::Voters;
 use crate::storage::raft_log::{LogError, LogStore};
 pub use change::{ChangeRefused, ConfigChange};
+pub use failover::EARLY_ELECTION_TICKS;
+use failover::Failover;
 use logger::WarningLimiter;
 pub use start::{LogAlignment, LogMismatch, check_log};
 use storage::RaftStorage;
@@ -138,6 +141,7 @@ struct PendingReady {
 pub struct RaftNode<L: LogStore> {
     raw: RawNode<RaftStorage<L>>,
     warnings: Arc<WarningLimiter>,
+    failover: Failover,
     pending_readies: VecDeque<PendingReady>,
     /// The number of the last `Ready` that must be durable before any message with a term is sent.
     messages_wait_for: u64,
@@ -200,6 +204,7 @@ impl<L: LogStore> RaftNode<L> {
         Ok(RaftNode {
             raw,
             warnings,
+            failover: Failover::default(),
             pending_readies: VecDeque::new(),
             messages_wait_for: 0,
             entries_wait_for: 0,
@@ -214,6 +219,7 @@ impl<L: LogStore> RaftNode<L> {
     /// Advances raft's clock by one tick.
     pub fn tick(&mut self) {
         self.warnings.tick();
+        self.tick_failover();
         if self.can_campaign() || self.leadership().is_leader {
             self.raw.tick();
         }
@@ -241,7 +247,9 @@ impl<L: LogStore> RaftNode<L> {
         if message.from == raft.leader_id || raft.prs().conf().voters().contains(message.from) {
             self.peer_commit = self.peer_commit.max(message.commit);
         }
-        if let Err(error) = self.raw.step(message) {
+        if self.observe_message(&message)
+            && let Err(error) = self.raw.step(message)
+        {
             tracing::debug!(%error, "raft message ignored");
         }
         Ok(())
@@ -286,6 +294,12 @@ impl<L: LogStore> RaftNode<L> {
         message.from = self.raw.raft.id;
         message.set_entries(entries.into_iter().collect::<Vec<_>>().into());
         self.raw.step(message).map_err(|_| ProposalDropped)
+    }
+
+    /// Queues a message that raft has not created itself.
+    pub(super) fn send(&mut self, message: Message) {
+        let from = self.raw.raft.id;
+        self.raw.raft.msgs.push(Message { from, ..message });
     }
 
     /// Proposes a membership change. It takes effect when it is applied.
@@ -495,6 +509,7 @@ impl<L: LogStore> RaftNode<L> {
     pub fn process(&mut self) -> Result<Option<Effects>, RaftNodeError> {
         let mut effects = Effects::default();
         let mut made_progress = self.advance_persisted(&mut effects.messages)?;
+        self.advance_failover();
         if self.raw.has_ready() {
             made_progress = true;
             self.write(&mut effects)?;
@@ -511,6 +526,7 @@ impl<L: LogStore> RaftNode<L> {
     pub fn poll_log(&mut self) -> Result<(Vec<Message>, bool), RaftNodeError> {
         let mut messages = Vec::new();
         self.advance_persisted(&mut messages)?;
+        self.advance_failover();
         Ok((messages, self.committed() > self.last_returned || !self.raw.raft.msgs.is_empty()))
     }
 

@@ -291,7 +291,10 @@ fn a_leader_that_is_removed_steps_down_and_the_others_elect_one() {
             cluster.process(id);
         }
         cluster.deliver();
-        let leads = |id: &&u64| cluster.members[*id].node.leadership().is_leader;
+        let leads = |id: &&u64| {
+            let node = &cluster.members[*id].node;
+            node.leadership().is_leader && !node.has_pending_change()
+        };
         remaining
             .iter()
             .find(leads)
@@ -529,7 +532,9 @@ fn a_lone_voter_sends_nothing_before_its_term_is_saved() {
     node.tick();
     assert_eq!(processed(&mut node), (vec![], None));
     node.log_mut().stall(false);
-    let held = [(MessageType::MsgAppend, START.index), (MessageType::MsgHeartbeat, 0)];
+    // One heartbeat follows the election, and one the tick.
+    let heartbeat = (MessageType::MsgHeartbeat, 0);
+    let held = [(MessageType::MsgAppend, START.index), heartbeat, heartbeat];
     assert_eq!(processed(&mut node), (held.to_vec(), Some(START.index + 1)));
     // From now on, the leader sends entries to the learner in parallel with its own disk write.
     let response = message_from(2, MessageType::MsgAppendResponse, node.leadership().term);

@@ -10,6 +10,8 @@
 //! |---|---|
 //! | this module | runs the steps of a round in order, tracks leadership, and compacts the log |
 //! | [`proposals`] | batches proposals, and holds them while no leader is reachable |
+//! | [`in_flight`] | repeats the writes that were lost with a leader or a connection |
+//! | [`visible_leader`] | hides short elections from clients |
 //! | [`reads`] | batches linearizable reads into ReadIndex requests |
 //! | [`renewals`] | renews v3 leases from the leader's memory while disks are slow |
 //! | [`time_to_live`] | computes expiry times from the leader's clock |
@@ -39,12 +41,14 @@
 pub mod apply;
 pub mod backlog;
 pub mod compaction;
+mod in_flight;
 pub mod maintenance;
 pub mod membership;
 pub mod proposals;
 pub mod reads;
 mod renewals;
 mod time_to_live;
+mod visible_leader;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -53,7 +57,7 @@ use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 
 use crate::auth::change as users;
 use crate::consensus::raft_node::{
-    ChangeRefused, ConfigChange, InvalidMessage, Leadership, RaftNode, RaftNodeError,
+    ChangeRefused, ConfigChange, EARLY_ELECTION_TICKS, InvalidMessage, Leadership, RaftNode, RaftNodeError,
 };
 use crate::keyspace::v3;
 use crate::keyspace::v3::stored::LeaseTimes;
@@ -63,7 +67,7 @@ use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::voters::{RoleChange, Voters};
 use crate::storage::raft_log::LogStore;
 use crate::wire::command::{Command, CommandWithId, RequestId};
-use crate::wire::raft_message;
+use crate::wire::raft_message::{self, ProposalHeader};
 use backlog::{Backlog, Unapplied};
 use compaction::LogSizes;
 use maintenance::MaintenanceScheduler;
@@ -75,6 +79,7 @@ pub use reads::ReadWaiter;
 use renewals::Renewals;
 pub use renewals::{Promise, Renewal};
 use time_to_live::LeaderClock;
+use visible_leader::VisibleLeader;
 
 /// Settings of one member.
 #[derive(Debug, Clone)]
@@ -83,8 +88,8 @@ pub struct ReplicaSettings {
     pub member: u64,
     /// The duration of one raft tick.
     pub tick: Duration,
-    /// A random number that is drawn at every start. It distinguishes the ReadIndex requests of this process
-    /// from those that were sent before a restart.
+    /// A random number that is drawn at every start. It distinguishes the ReadIndex requests and the proposals
+    /// of this process from those that were sent before a restart.
     pub incarnation: u32,
     /// The cluster version that the leader sets once.
     pub cluster_version: &'static str,
@@ -223,7 +228,7 @@ pub struct RoundResult {
     /// Lease renewals that the leader has acknowledged from memory. Their clients can get a response before
     /// the renewals are applied.
     pub promises: Vec<Promise>,
-    /// The new leader and term, if they have changed.
+    /// The leader and the term that clients should see from now on, if they have changed.
     pub leadership: Option<Leadership>,
     /// Whether this member is the leader and has sent its heartbeats more than one interval late.
     pub is_late: bool,
@@ -234,6 +239,8 @@ pub struct Replica<L: LogStore, R> {
     node: RaftNode<L>,
     settings: ReplicaSettings,
     proposals: Proposals,
+    /// Whether the held proposals should be tried again without waiting for the next tick.
+    is_retry_due: bool,
     reads: QuorumReads<R>,
     renewals: Renewals,
     maintenance: MaintenanceScheduler,
@@ -244,6 +251,7 @@ pub struct Replica<L: LogStore, R> {
     /// that index last changed.
     blocked: Option<(u64, Instant)>,
     leadership: Leadership,
+    visible_leader: VisibleLeader,
     applied: u64,
     log_sizes: LogSizes,
     refusal_throttle: LogThrottle<u64>,
@@ -269,13 +277,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         Replica {
             log_sizes,
             reads: QuorumReads::new(settings.member, settings.incarnation),
-            proposals: Proposals::default(),
+            proposals: Proposals::new(settings.member, settings.incarnation),
+            is_retry_due: false,
             renewals: Renewals::new(settings.tick),
             last_commit: (0, now),
             blocked: None,
             maintenance: MaintenanceScheduler::new(&settings, now),
             backlog: Backlog::new(settings.max_unapplied, now),
             leadership: Leadership::default(),
+            visible_leader: VisibleLeader::new(settings.tick * EARLY_ELECTION_TICKS),
             applied,
             refusal_throttle: LogThrottle::new(),
             leader_clock: LeaderClock::default(),
@@ -350,10 +360,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let from = message.from;
         let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
+            let header = ProposalHeader::take(&mut message);
             return match self.check_proposal(&message) {
                 Ok(()) => {
                     let deadline = now.monotonic + self.settings.request_timeout;
-                    self.proposals.enqueue_forwarded(message.take_entries(), deadline);
+                    self.proposals.enqueue_forwarded(message, header, self.node.leadership(), deadline);
                 }
                 Err(InvalidMessage(why)) => self.log_refused(from, why),
             };
@@ -368,16 +379,21 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             return;
         }
         let clock = raft_message::clock(&message);
-        if kind == MessageType::MsgHeartbeatResponse {
-            let level = raft_message::level(&message);
-            if self.levels.insert(from, level) != Some(level) && level < raft_message::V3 {
-                let member = format!("{from:x}");
-                tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
-            }
+        let level = raft_message::level(&message);
+        let term = message.term;
+        if kind == MessageType::MsgHeartbeatResponse
+            && self.levels.insert(from, level) != Some(level)
+            && level < raft_message::V3
+        {
+            let member = format!("{from:x}");
+            tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
         }
         if let Err(InvalidMessage(why)) = self.node.step(message) {
-            self.log_refused(from, why);
-        } else if kind == MessageType::MsgHeartbeat && self.node.leadership().leader == from {
+            return self.log_refused(from, why);
+        }
+        let leadership = self.node.leadership();
+        if kind == MessageType::MsgHeartbeat && leadership.leader == from && leadership.term == term {
+            self.is_retry_due |= self.proposals.record_heartbeat(leadership, level);
             match clock {
                 Some(leader_ns) => self.leader_clock.observe(leader_ns, now.wall_ns),
                 // A leader whose release predates the v3 API sends heartbeats without its clock.
@@ -449,6 +465,20 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Tells raft that member `id` could not be reached.
     pub fn report_unreachable(&mut self, id: u64) {
         self.node.report_unreachable(id);
+    }
+
+    /// Reports a new connection to member `id`. The last messages on the previous one may have been lost.
+    pub fn report_connected(&mut self, id: u64) {
+        self.proposals.resend_to(&mut self.node, id);
+        if id == self.node.leadership().leader {
+            self.reads.repeat();
+            self.is_retry_due = true;
+        }
+    }
+
+    /// Reports that member `id` has closed its connection, and refuses a new one.
+    pub fn report_stopped(&mut self, id: u64) {
+        self.node.report_stopped(id);
     }
 
     /// Tells raft whether the snapshot for member `to` was sent.
@@ -551,6 +581,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             // because messages from other members must be handled before an election starts.
             self.next_tick = now.monotonic + self.settings.tick;
             self.node.tick();
+            self.proposals.forget_abandoned(now.monotonic, context);
             if !was_backlog_full {
                 refused.extend(self.proposals.retry_held(&mut self.node, now, context));
             }
@@ -566,14 +597,15 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
         self.unblocked = false;
         self.promise_renewals(context);
-        let previous_leadership = self.leadership;
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
             let made_progress = self.reads.send_request(&mut self.node, now.monotonic)
-                | self.process(&mut messages, &mut promises)?;
+                | self.process(&mut messages, &mut promises, context)?;
             if self.update_leadership() {
                 self.propose_version(context);
+            }
+            if std::mem::take(&mut self.is_retry_due) {
                 refused.extend(self.proposals.retry_held(&mut self.node, now, context));
             } else if !made_progress {
                 break;
@@ -586,7 +618,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             tracing::info!(at_least = wanted.index, "a follower is far behind: creating a snapshot");
             self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
         }
-        let leadership = (self.leadership != previous_leadership).then_some(self.leadership);
+        let leadership = self.visible_leader.update(self.leadership, now.monotonic);
         annotate_heartbeats(&mut messages, now.wall_ns);
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
     }
@@ -637,9 +669,11 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         &mut self,
         messages: &mut Vec<Message>,
         promises: &mut Vec<Promise>,
+        context: &impl ReplicaContext,
     ) -> Result<bool, RaftNodeError> {
         let Some(mut effects) = self.node.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
+        self.is_retry_due |= self.proposals.recover_lost(&effects, context);
         if let Some(snapshot) = effects.snapshot {
             self.log_sizes = LogSizes::empty_after(snapshot.get_metadata().index);
             self.backlog.tasks.push_back(ApplyTask::Install(snapshot));
@@ -653,7 +687,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         for entry in &effects.committed {
             self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
         }
-        if !effects.committed.is_empty() {
+        if let Some(last) = effects.committed.last() {
+            self.reads.record_committed(last.term);
             self.backlog.tasks.push_back(ApplyTask::Apply(effects.committed));
         }
         Ok(true)
@@ -665,6 +700,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let changed = new != self.leadership;
         if changed {
             self.leadership = new;
+            self.is_retry_due = true;
             self.maintenance.reset(self.node.last_index(), self.now);
             self.renewals.reset();
             self.removal = Removal::default();
@@ -835,11 +871,14 @@ fn common_level(voters: &Voters, me: u64, levels: &BTreeMap<u64, u64>) -> Option
     common
 }
 
-/// Adds this member's clock to heartbeats, and its feature level to heartbeat responses.
+/// Adds this member's clock to heartbeats, and its feature level to heartbeats and their responses.
 fn annotate_heartbeats(messages: &mut [Message], wall_ns: i64) {
     for message in messages {
         match message.get_msg_type() {
-            MessageType::MsgHeartbeat => raft_message::set_clock(message, wall_ns),
+            MessageType::MsgHeartbeat => {
+                raft_message::set_clock(message, wall_ns);
+                raft_message::set_level(message, raft_message::OWN_LEVEL);
+            }
             MessageType::MsgHeartbeatResponse => raft_message::set_level(message, raft_message::OWN_LEVEL),
             _ => {}
         }

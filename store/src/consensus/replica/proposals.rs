@@ -1,17 +1,20 @@
 //! Queues a replica's proposals until raft accepts them. The queue batches entries into messages, holds them
-//! while no leader is reachable, and refuses them when it is full.
+//! while no leader is reachable, and refuses them when it is full. It also takes back the writes that were lost
+//! [in flight](super::in_flight).
 
 use std::any::Any;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use raft::eraftpb::Entry;
+use raft::eraftpb::{Entry, Message};
 
 use super::compaction::entry_bytes;
+use super::in_flight::{Attempt, InFlight, ReceivedAttempts};
 use super::{Now, Renewal, ReplicaContext, time_to_live};
-use crate::consensus::raft_node::{Leadership, ProposalDropped, RaftNode};
+use crate::consensus::raft_node::{Effects, Leadership, RaftNode};
 use crate::storage::raft_log::LogStore;
+use crate::wire::raft_message::{PROPOSAL_HEADERS, ProposalHeader};
 
 /// The maximum number of proposals from this member's clients that are held while no leader is known.
 const MAX_HELD: usize = 4096;
@@ -53,47 +56,113 @@ pub struct Proposal {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProposalQueueFull;
 
+/// Where a queued entry has come from.
+#[derive(Debug, Clone, Copy)]
+enum Origin {
+    /// A client of this member has sent the request with this number.
+    Client { number: u64 },
+    /// Another member has forwarded the entry. If it has named a term, the entry is valid only in that term.
+    Peer { term: Option<u64> },
+}
+
+impl Origin {
+    fn is_valid_under(self, leadership: Leadership) -> bool {
+        match self {
+            Origin::Peer { term: Some(term) } => leadership.is_leader && leadership.term == term,
+            Origin::Peer { term: None } | Origin::Client { .. } => true,
+        }
+    }
+}
+
 #[derive(Debug)]
 struct WaitingEntry {
     entry: Entry,
     deadline: Instant,
-    /// The client's request; `None` for an entry that another member has forwarded.
-    number: Option<u64>,
+    origin: Origin,
     _memory: ProposalMemory,
 }
 
 impl WaitingEntry {
+    /// Returns the number of the client's request, or `None` if another member has forwarded the entry.
+    fn number(&self) -> Option<u64> {
+        match self.origin {
+            Origin::Client { number } => Some(number),
+            Origin::Peer { .. } => None,
+        }
+    }
+
     /// Returns the size that this entry counts towards [`MAX_FORWARDED_BYTES`].
     fn forwarded_bytes(&self) -> u64 {
-        if self.number.is_some() { 0 } else { entry_bytes(&self.entry.data) }
+        if self.number().is_some() { 0 } else { entry_bytes(&self.entry.data) }
     }
 }
 
-/// Proposals that raft has not taken yet.
-#[derive(Debug, Default)]
+/// Another member that leads, as its heartbeats describe it.
+#[derive(Debug, Clone, Copy)]
+struct RemoteLeader {
+    id: u64,
+    term: u64,
+    /// Whether its release understands a [`ProposalHeader`].
+    accepts_headers: bool,
+}
+
+/// The proposals of one member, until they are committed.
+#[derive(Debug)]
 pub(super) struct Proposals {
     /// Queued since the last round; the next round proposes them together.
     fresh: Vec<WaitingEntry>,
     /// Waiting for a leader that can be reached.
     held: Vec<WaitingEntry>,
+    in_flight: InFlight,
+    received: ReceivedAttempts,
+    /// The sender of the last heartbeat.
+    leader: Option<RemoteLeader>,
 }
 
 impl Proposals {
+    pub(super) fn new(member: u64, incarnation: u32) -> Proposals {
+        Proposals {
+            fresh: Vec::new(),
+            held: Vec::new(),
+            in_flight: InFlight::new(member, incarnation),
+            received: ReceivedAttempts::default(),
+            leader: None,
+        }
+    }
+
     pub(super) fn enqueue(&mut self, proposal: Proposal) {
         let Proposal { number, data, ttl_ns, deadline, memory, .. } = proposal;
         self.fresh.push(WaitingEntry {
             entry: time_to_live::entry(data, ttl_ns),
             deadline,
-            number: Some(number),
+            origin: Origin::Client { number },
             _memory: memory,
         });
     }
 
-    /// Queues entries that another member has forwarded. If this member is no longer the leader, or knows no
-    /// leader yet, they wait like the proposals of its own clients.
-    pub(super) fn enqueue_forwarded(&mut self, entries: impl IntoIterator<Item = Entry>, deadline: Instant) {
-        let waiting = |entry| WaitingEntry { entry, deadline, number: None, _memory: None };
-        self.fresh.extend(entries.into_iter().map(waiting));
+    /// Queues the entries of a proposal that another member has forwarded. If the proposal had a header, only
+    /// the leader of its term accepts them. Otherwise they wait for any leader, like those of clients.
+    pub(super) fn enqueue_forwarded(
+        &mut self,
+        proposal: Message,
+        header: Option<ProposalHeader>,
+        leadership: Leadership,
+        deadline: Instant,
+    ) {
+        let origin = Origin::Peer { term: header.map(|header| header.term) };
+        if !origin.is_valid_under(leadership) {
+            return;
+        }
+        let mut entries = proposal.entries.into_vec();
+        if let Some(header) = header {
+            self.received.remove_duplicates(proposal.from, header, &mut entries);
+        }
+        self.fresh.extend(entries.into_iter().map(|entry| WaitingEntry {
+            entry,
+            deadline,
+            origin,
+            _memory: None,
+        }));
     }
 
     /// Keeps the proposals queued while the apply backlog is full. A leader drops the newest forwarded
@@ -112,7 +181,7 @@ impl Proposals {
             return;
         }
         let fresh = std::mem::take(&mut self.fresh);
-        let (forwarded, own) = fresh.into_iter().partition(|waiting| waiting.number.is_none());
+        let (forwarded, own) = fresh.into_iter().partition(|waiting| waiting.number().is_none());
         self.fresh = own;
         // No client of this member waits for these, so refusals are ignored.
         self.propose(node, forwarded, now, context);
@@ -150,13 +219,25 @@ impl Proposals {
         now: Now,
         context: &impl ReplicaContext,
     ) -> Vec<u64> {
-        waiting.retain(|waiting| waiting.deadline > now.monotonic);
+        let leadership @ Leadership { leader, is_leader, term } = node.leadership();
+        waiting
+            .retain(|waiting| waiting.deadline > now.monotonic && waiting.origin.is_valid_under(leadership));
         if waiting.is_empty() {
             return Vec::new();
         }
-        let Leadership { leader, is_leader, .. } = node.leadership();
-        if !is_leader && !context.is_connected(leader) {
+        let remote = self.leader.filter(|remote| remote.id == leader && remote.term == term);
+        let is_reachable = is_leader || (remote.is_some() && context.is_connected(leader));
+        if !is_reachable {
             return self.hold(waiting.into_iter(), MAX_HELD);
+        }
+        if let Some(remote) = remote.filter(|remote| remote.accepts_headers) {
+            let mut entries = Vec::new();
+            waiting.retain(|waiting| {
+                let Some(number) = waiting.number() else { return true };
+                entries.push(self.in_flight.begin(term, number, &waiting.entry, waiting.deadline));
+                false
+            });
+            self.forward(node, remote, &entries);
         }
         let entry = |waiting: &WaitingEntry| {
             let mut entry = waiting.entry.clone();
@@ -165,23 +246,68 @@ impl Proposals {
             }
             entry
         };
-        let mut rest = waiting.as_slice();
-        while !rest.is_empty() {
-            let mut bytes = 0;
-            let fits = rest.iter().take_while(|waiting| {
-                bytes += waiting.entry.data.len();
-                bytes <= MAX_PROPOSAL_BYTES
-            });
-            let (batch, others) = rest.split_at(fits.count().max(1));
-            if node.propose(batch.iter().map(entry)) == Err(ProposalDropped) {
-                break;
+        let taken: usize = batches(&waiting, |waiting| &waiting.entry)
+            .map_while(|batch| node.propose(batch.iter().map(entry)).ok().map(|()| batch.len()))
+            .sum();
+        // A follower must not repeat what it has sent without a header, because that may be appended in any term.
+        for waiting in waiting.drain(..taken).filter(|_| is_leader) {
+            if let Some(number) = waiting.number() {
+                self.in_flight.begin(term, number, &waiting.entry, waiting.deadline);
             }
-            rest = others;
         }
-        let taken = waiting.len() - rest.len();
-        // If a leader is known, it is merely busy, so no client is refused. The memory limit for pending
-        // writes bounds the queue.
-        self.hold(waiting.into_iter().skip(taken), if leader == 0 { MAX_HELD } else { usize::MAX })
+        // The leader is merely busy, so no client is refused. The memory limit for pending writes bounds
+        // the queue.
+        self.hold(waiting.into_iter(), usize::MAX)
+    }
+
+    /// Sends the entries of attempts to the leader of their term.
+    fn forward<L: LogStore>(&self, node: &mut RaftNode<L>, leader: RemoteLeader, entries: &[Entry]) {
+        for batch in batches(entries, |entry| entry) {
+            node.send(self.in_flight.header(leader.term).message(leader.id, batch.to_vec()));
+        }
+    }
+
+    /// Takes note of a heartbeat from the current leader. Returns whether it was the first one of its term.
+    pub(super) fn record_heartbeat(&mut self, leadership: Leadership, level: u64) -> bool {
+        let Leadership { leader: id, term, .. } = leadership;
+        let leader = RemoteLeader { id, term, accepts_headers: level >= PROPOSAL_HEADERS };
+        self.leader.replace(leader).is_none_or(|previous| previous.term != term)
+    }
+
+    /// Sends the attempts for member `id` again, because they may have been lost with the previous connection.
+    pub(super) fn resend_to<L: LogStore>(&self, node: &mut RaftNode<L>, id: u64) {
+        if let Some(leader) = self.leader.filter(|leader| leader.id == id) {
+            self.forward(node, leader, &self.in_flight.entries(leader.term));
+        }
+    }
+
+    /// Takes note of the committed entries and the snapshot in `effects`, and holds the writes that were lost
+    /// with a leader. Returns whether there were any.
+    pub(super) fn recover_lost(&mut self, effects: &Effects, context: &impl ReplicaContext) -> bool {
+        if let Some(snapshot) = &effects.snapshot {
+            self.in_flight.record_snapshot(snapshot.get_metadata().term);
+        }
+        let mut lost = self.in_flight.record_committed(&effects.committed);
+        // A client that has given up may already have written a newer value.
+        lost.retain(|attempt| context.is_awaited(attempt.number));
+        if lost.is_empty() {
+            return false;
+        }
+        tracing::info!(count = lost.len(), "repeating the writes that were lost with the previous leader");
+        // The waiting client holds the memory reservation.
+        let waiting = lost.into_iter().map(|Attempt { number, entry, deadline }| WaitingEntry {
+            entry,
+            deadline,
+            origin: Origin::Client { number },
+            _memory: None,
+        });
+        self.held.splice(..0, waiting);
+        true
+    }
+
+    /// Forgets the attempts for which no client waits any longer.
+    pub(super) fn forget_abandoned(&mut self, now: Instant, context: &impl ReplicaContext) {
+        self.in_flight.retain(|attempt| attempt.deadline > now && context.is_awaited(attempt.number));
     }
 
     /// Holds entries for a later retry, with at most `limit` from this member's clients. Returns the request
@@ -189,18 +315,31 @@ impl Proposals {
     fn hold(&mut self, entries: impl Iterator<Item = WaitingEntry>, limit: usize) -> Vec<u64> {
         let held: u64 = self.held.iter().map(WaitingEntry::forwarded_bytes).sum();
         let mut capacity = MAX_FORWARDED_BYTES.saturating_sub(held);
-        let mut own_count = self.held.iter().filter(|waiting| waiting.number.is_some()).count();
+        let mut own_count = self.held.iter().filter(|waiting| waiting.number().is_some()).count();
         let mut refused = Vec::new();
         for waiting in entries {
-            own_count += usize::from(waiting.number.is_some());
+            own_count += usize::from(waiting.number().is_some());
             if own_count <= limit && try_reserve(&mut capacity, &waiting) {
                 self.held.push(waiting);
             } else {
-                refused.extend(waiting.number);
+                refused.extend(waiting.number());
             }
         }
         refused
     }
+}
+
+/// Splits `items` into batches whose entries fit into one message.
+fn batches<T>(mut items: &[T], entry_of: impl Fn(&T) -> &Entry) -> impl Iterator<Item = &[T]> {
+    std::iter::from_fn(move || {
+        let mut bytes = 0;
+        let fitting = items.iter().take_while(|item| {
+            bytes += entry_of(item).data.len();
+            bytes <= MAX_PROPOSAL_BYTES
+        });
+        let count = fitting.count().max(1);
+        items.split_off(..count)
+    })
 }
 
 /// Subtracts the size of a forwarded entry from `capacity`. Returns `false` if the entry does not fit.

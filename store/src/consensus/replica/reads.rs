@@ -38,12 +38,15 @@ pub(super) struct QuorumReads<R> {
     in_flight: Option<ReadIndexRequest<R>>,
     /// The confirmed reads, each batch with the index that must be applied before it is served.
     confirmed: VecDeque<(u64, Vec<R>)>,
+    /// The term of the last committed entry.
+    committed_term: u64,
 }
 
 #[derive(Debug)]
 struct ReadIndexRequest<R> {
     sequence: u64,
-    sent_at: Instant,
+    /// When the request was last sent, or `None` if it must be sent again at once.
+    sent_at: Option<Instant>,
     waiters: Vec<R>,
 }
 
@@ -52,7 +55,14 @@ impl<R: ReadWaiter> QuorumReads<R> {
     /// process from those before a restart, whose responses may still arrive.
     pub(super) fn new(member: u64, incarnation: u32) -> QuorumReads<R> {
         let sequence = u64::from(incarnation) << 32;
-        QuorumReads { member, sequence, waiting: Vec::new(), in_flight: None, confirmed: VecDeque::new() }
+        QuorumReads {
+            member,
+            sequence,
+            waiting: Vec::new(),
+            in_flight: None,
+            confirmed: VecDeque::new(),
+            committed_term: 0,
+        }
     }
 
     pub(super) fn enqueue(&mut self, waiter: R) {
@@ -64,9 +74,9 @@ impl<R: ReadWaiter> QuorumReads<R> {
     pub(super) fn send_request<L: LogStore>(&mut self, node: &mut RaftNode<L>, now: Instant) -> bool {
         self.waiting.retain(|waiter| !waiter.is_gone());
         if let Some(request) = &mut self.in_flight {
-            let should_retry = now.duration_since(request.sent_at) >= RETRY;
+            let should_retry = request.sent_at.is_none_or(|sent_at| now.duration_since(sent_at) >= RETRY);
             if should_retry {
-                request.sent_at = now;
+                request.sent_at = Some(now);
                 node.read_index(context(self.member, request.sequence));
             }
             return should_retry;
@@ -76,10 +86,24 @@ impl<R: ReadWaiter> QuorumReads<R> {
             self.sequence += 1;
             let waiters = std::mem::take(&mut self.waiting);
             waiters.iter().for_each(R::close);
-            self.in_flight = Some(ReadIndexRequest { sequence: self.sequence, sent_at: now, waiters });
+            self.in_flight = Some(ReadIndexRequest { sequence: self.sequence, sent_at: Some(now), waiters });
             node.read_index(context(self.member, self.sequence));
         }
         should_send
+    }
+
+    /// Makes the request in flight due again, because it has probably been lost.
+    pub(super) fn repeat(&mut self) {
+        if let Some(request) = &mut self.in_flight {
+            request.sent_at = None;
+        }
+    }
+
+    /// Takes note that an entry of `term` is committed. A new leader drops requests until then.
+    pub(super) fn record_committed(&mut self, term: u64) {
+        if std::mem::replace(&mut self.committed_term, term) != term {
+            self.repeat();
+        }
     }
 
     /// Handles the leader's answer to the request with this context: a state applied up to `index` can serve

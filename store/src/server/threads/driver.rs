@@ -274,6 +274,8 @@ impl<L: LogStore> Driver<L> {
                 self.received_snapshots.push(received.restored);
             }
             Input::Unreachable(id) => self.replica.report_unreachable(id),
+            Input::PeerConnected(id) => self.replica.report_connected(id),
+            Input::PeerStopped(id) => self.replica.report_stopped(id),
             Input::SnapshotSent { to, sent } => {
                 self.shared.metrics.transfers.sent.end(to, sent);
                 self.replica.report_snapshot(to, sent);

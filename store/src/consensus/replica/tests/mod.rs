@@ -3,6 +3,8 @@
 //! Tests the rules of a replica one by one, in a single-member cluster or with the test acting as the other
 //! members.
 
+mod failover;
+
 use raft::eraftpb::{Entry, HardState};
 
 use super::*;
@@ -76,6 +78,8 @@ thread_local! {
 struct TestContext {
     /// There is no connection to any member.
     cut_off: bool,
+    /// The numbers of the requests whose clients wait.
+    awaited: Vec<u64>,
     next_expiry: Option<i64>,
     busy: bool,
     api: ClusterApi,
@@ -99,8 +103,8 @@ impl ReplicaContext for TestContext {
     fn renewable(&self, _: &Renewal) -> Result<Option<LeaseTimes>, StateBusy> {
         Ok(None)
     }
-    fn is_awaited(&self, _: u64) -> bool {
-        false
+    fn is_awaited(&self, number: u64) -> bool {
+        self.awaited.contains(&number)
     }
     fn missing_secret(&self) -> Option<MissingSecret> {
         self.missing_secret.clone()
