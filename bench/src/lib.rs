@@ -4,6 +4,7 @@
 //! | Command | Comparison |
 //! |---|---|
 //! | `store` | Three Weft store members versus three members of Debian's etcd, under the same load |
+//! | `failover` | The pause and the failed writes when a member fails: Weft versus etcd |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
 //! | `leases` | Route installation for thousands of subnet leases: overlayd versus raw netlink requests |
 //! | `hosts` | `cli ping-mesh --all` versus `--sample` on 100 daemons; also times 1,000 hosts that acquire subnet leases concurrently |
@@ -25,6 +26,7 @@ mod baseline;
 mod datapath;
 mod dns;
 mod entries;
+mod failover;
 mod grpc;
 mod hosts;
 mod leases;
@@ -64,6 +66,8 @@ struct Args {
 enum Benchmark {
     /// Compare throughput, latency and memory with etcd, on three members each.
     Store(store::StoreBenchArgs),
+    /// Compare the pause and the failed writes with etcd when a member fails (needs root).
+    Failover(failover::FailoverArgs),
     /// Measure TCP throughput and latency across two hosts (needs root and iperf3).
     Overlay(overlay::OverlayArgs),
     /// Time overlayd's start-up with thousands of leases (needs root).
@@ -117,6 +121,7 @@ pub fn main() -> anyhow::Result<()> {
     unwind_on_signals()?;
     let report = match args.what {
         Benchmark::Store(args) => store::run(&args)?,
+        Benchmark::Failover(args) => failover::run(&args)?,
         Benchmark::Overlay(args) => overlay::run(&args)?,
         Benchmark::Leases(args) => leases::run(&args)?,
         Benchmark::Hosts(args) => hosts::run(&args)?,

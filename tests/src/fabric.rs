@@ -199,16 +199,21 @@ impl Fabric {
     /// # Errors
     /// Fails if `nft` fails.
     pub fn drop_one_way(&self, pairs: &[(usize, usize)]) -> Result<()> {
+        pairs.iter().try_for_each(|&(from, to)| {
+            self.drop_input(to, &format!("ip saddr {}", self.hosts[from].address))
+        })
+    }
+
+    /// Drops the packets to `host` that match an nftables expression, until [`Self::heal_partitions`].
+    ///
+    /// # Errors
+    /// Fails if `nft` fails.
+    pub fn drop_input(&self, host: usize, expression: &str) -> Result<()> {
         let table = Self::TABLE;
-        for &(from, to) in pairs {
-            let source = self.hosts[from].address;
-            let rules = format!(
-                "table {table} {{\n chain in {{ type filter hook input priority 0; }}\n}}\n\
-                 add rule {table} in ip saddr {source} drop\n"
-            );
-            self.hosts[to].ns.nft(&rules)?;
-        }
-        Ok(())
+        self.hosts[host].ns.nft(&format!(
+            "table {table} {{\n chain in {{ type filter hook input priority 0; }}\n}}\n\
+             add rule {table} in {expression} drop\n"
+        ))
     }
 
     /// Lets all packets through again.

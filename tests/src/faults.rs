@@ -32,13 +32,16 @@ pub enum InjectedFault {
     MuteLeader,
     /// Drops the leader's incoming packets only.
     DeafLeader,
+    /// Drops the packets to the leader's peer port. Its own connections keep working, so the followers still
+    /// get its heartbeats.
+    BlockLeaderPort,
     /// Partitions the leader while the others make progress, and then kills all members at once. Entries that
     /// exist only in the old leader's log must be overwritten.
     CutLeaderKillAll,
 }
 
 /// All kinds of faults.
-pub const FAULTS: [InjectedFault; 11] = [
+pub const FAULTS: [InjectedFault; 12] = [
     InjectedFault::KillLeader,
     InjectedFault::KillFollower,
     InjectedFault::KillTwo,
@@ -49,6 +52,7 @@ pub const FAULTS: [InjectedFault; 11] = [
     InjectedFault::CutAll,
     InjectedFault::MuteLeader,
     InjectedFault::DeafLeader,
+    InjectedFault::BlockLeaderPort,
     InjectedFault::CutLeaderKillAll,
 ];
 
@@ -88,6 +92,20 @@ impl FaultInjector<'_, '_> {
         during_fault: impl FnOnce(&[usize]) -> Result<()>,
     ) -> Result<()> {
         let leader = self.cluster.wait_leader(&ALL)?;
+        self.inject_at(leader, fault, rng, during_fault)
+    }
+
+    /// Like [`Self::inject`], for a caller that has already determined the leader.
+    ///
+    /// # Errors
+    /// See [`Self::inject`].
+    pub fn inject_at(
+        &mut self,
+        leader: usize,
+        fault: InjectedFault,
+        rng: &mut Rng,
+        during_fault: impl FnOnce(&[usize]) -> Result<()>,
+    ) -> Result<()> {
         let follower = (leader + 1 + rng.index(2)) % 3;
         let spared = (leader + rng.index(3)) % 3;
         let without = |gone: usize| ALL.into_iter().filter(move |&n| n != gone).collect::<Vec<_>>();
@@ -131,6 +149,10 @@ impl FaultInjector<'_, '_> {
             }
             InjectedFault::DeafLeader => {
                 self.fabric.drop_one_way(&[(others[0], leader), (others[1], leader)])?;
+                self.run_with_quorum(&others, during_fault)?;
+            }
+            InjectedFault::BlockLeaderPort => {
+                self.fabric.drop_input(leader, "tcp dport 2380")?;
                 self.run_with_quorum(&others, during_fault)?;
             }
             InjectedFault::CutLeaderKillAll => {
@@ -198,7 +220,7 @@ mod tests {
         let faults = schedule(&mut Rng::new(3), 25);
         assert_eq!(faults.len(), 25);
         for kind in FAULTS {
-            assert!(faults[..11].contains(&kind) && faults[11..22].contains(&kind), "{kind:?}");
+            assert!(faults[..12].contains(&kind) && faults[12..24].contains(&kind), "{kind:?}");
         }
         assert_eq!(faults, schedule(&mut Rng::new(3), 25));
         assert_ne!(faults, schedule(&mut Rng::new(4), 25));

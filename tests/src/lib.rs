@@ -21,6 +21,7 @@
 //! | [`keepalive`] | a persistent HTTP connection that distinguishes lost requests from unsent ones |
 //! | [`load`], [`history`], [`watcher`] | concurrent clients and watchers, their recorded history, and its consistency checks |
 //! | [`large_responses`] | the latency of small requests while other clients fetch large responses |
+//! | [`steady_writes`] | writes at a fixed rate, each of which must be applied at most once |
 //! | [`transfers`] | a workload that checks the atomicity of two-key transactions |
 //! | [`faults`], [`rng`] | a seeded schedule of kills, freezes and partitions |
 //! | [`cluster`] | three members of our store or of Debian's etcd |
@@ -82,6 +83,7 @@ pub mod prepared;
 pub mod raw;
 pub mod relay;
 pub mod rng;
+pub mod steady_writes;
 pub mod systemd;
 pub mod tcpdump;
 pub mod testbed;

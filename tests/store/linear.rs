@@ -29,15 +29,17 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use weft_tests::api::Api;
 use weft_tests::cluster::{Cluster, Server};
 use weft_tests::fabric::Fabric;
-use weft_tests::faults::{FaultInjector, schedule};
+use weft_tests::faults::{FAULTS, FaultInjector, schedule};
 use weft_tests::history::{self, Record, RequestOutcome};
 use weft_tests::keepalive::{KeepAliveConnection, NoResponse};
 use weft_tests::key_model::{KeyRequest, KeyResponse, SeenValue};
 use weft_tests::leases::LeaseClients;
 use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::rng::Rng;
+use weft_tests::steady_writes::SteadyWrites;
 use weft_tests::transfers;
 use weft_tests::tutorial::make_certificates;
+use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
 use weft_tests::watcher::{MemberWatcher, WatchedEvents as Followed, check_watchers};
 
@@ -45,7 +47,7 @@ const ALL: [usize; 3] = [0, 1, 2];
 /// The number of clients per API: one pinned to each member, and two that use all members.
 const CLIENTS: usize = 5;
 /// The number of rounds in a short run, which injects every kind of fault once.
-const ROUNDS: usize = 11;
+const ROUNDS: usize = FAULTS.len();
 /// The checker's step limit for one key. A linearizable history needs about one step per request.
 const CHECK_STEPS: u64 = 20_000_000;
 
@@ -171,13 +173,14 @@ fn run(
             scope
                 .spawn(move || leasing.run(endpoints, seed ^ n << 40, lease_count, || apis[1].load.stopped()))
         });
-        let fault_result = inject_faults(injector, apis, seed, rounds).and_then(|()| {
-            wait_for("a transfer and a lease", TIMEOUT, || {
-                ensure!(transfer_count.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
-                ensure!(lease_count.load(Ordering::Relaxed) > 0, "no lease completed its life cycle");
-                Ok(())
-            })
-        });
+        let fault_result = check_exactly_once(endpoints, || inject_faults(injector, apis, seed, rounds))
+            .and_then(|()| {
+                wait_for("a transfer and a lease", TIMEOUT, || {
+                    ensure!(transfer_count.load(Ordering::Relaxed) > 0, "no transfer was acknowledged");
+                    ensure!(lease_count.load(Ordering::Relaxed) > 0, "no lease completed its life cycle");
+                    Ok(())
+                })
+            });
         for api_clients in apis {
             api_clients.load.stop();
         }
@@ -208,6 +211,17 @@ fn run(
         });
         runs.collect()
     })
+}
+
+/// Checks that no write is applied twice while `faults` runs, and that the check would have noticed it.
+fn check_exactly_once(endpoints: &[MemberEndpoint<'_>], faults: impl FnOnce() -> Result<()>) -> Result<()> {
+    let writes = SteadyWrites::default();
+    writes.during(endpoints, faults)?;
+    writes.check(&endpoints[0])?;
+    writes.plant_duplicate(&endpoints[0])?;
+    let error = writes.check(&endpoints[0]).err().context("the planted duplicate was not found")?;
+    ensure!(error.to_string().contains("applied more than once"), "{error:#}");
+    Ok(())
 }
 
 fn inject_faults(

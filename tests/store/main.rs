@@ -7,6 +7,7 @@ mod compat;
 mod consistency;
 mod discovery;
 mod disk;
+mod failover;
 mod faults;
 mod formats;
 mod keyspace;
