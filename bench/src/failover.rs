@@ -36,7 +36,7 @@ enum Incident {
 
 const INCIDENTS: [(&str, Incident); 4] = [
     ("kill -9 of the leader", Incident::OfLeader(InjectedFault::KillLeader)),
-    ("the leader's host goes silent", Incident::OfLeader(InjectedFault::CutLeader)),
+    ("the leader is unreachable", Incident::OfLeader(InjectedFault::CutLeader)),
     ("the leader can send but not receive", Incident::OfLeader(InjectedFault::BlockLeaderPort)),
     ("SIGTERM of the client's own member", Incident::StopFollower),
 ];
@@ -75,7 +75,14 @@ pub(crate) fn run(args: &FailoverArgs) -> Result<BenchReport> {
         ]);
         rounds.push(json!({"incident": name, "weft": weft, "etcd": etcd}));
     }
-    let columns = ["", "pause of Weft, s", "of etcd, s", "times shorter", "failed writes of Weft", "of etcd"];
+    let columns = [
+        "",
+        "pause of Weft, s",
+        "pause of etcd, s",
+        "times shorter",
+        "failed writes of Weft",
+        "failed writes of etcd",
+    ];
     Ok(BenchReport {
         method: vec![
             format!(

@@ -19,7 +19,7 @@ use crate::v2::MemberEndpoint;
 use crate::volume::Volume;
 use crate::wait::{TIMEOUT, wait_for};
 
-/// Sets the longest election timeout that a member accepts. The member then starts no election for 50 s, and
+/// Sets the longest election timeout that a member accepts. The member then waits 50 s for an unresponsive leader, and
 /// its request timeout is 105 s instead of 7 s.
 pub const LONGEST_TIMEOUTS: &str = "--election-timeout=50000";
 

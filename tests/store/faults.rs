@@ -390,7 +390,7 @@ fn keys_expire_under_a_new_leader_and_sigterm_hands_over() -> Result<()> {
 /// The write goes through a follower that has lost its connections to the leader. The leader may return
 /// before any election timeout expires.
 ///
-/// That follower has long timeouts, so that the write outlasts any election. It also withholds its vote for
+/// That follower has long timeouts, so that the write outlasts any election. It may withhold its vote for
 /// that long, so the cluster needs five members.
 #[test]
 #[ignore = "needs root: tests/run"]
@@ -405,8 +405,8 @@ fn writes_wait_for_a_leader_that_was_killed_or_the_next_one() -> Result<()> {
     cluster.start()?;
     let follower = cluster.members[0].endpoint();
     for restarts_immediately in [false, true] {
-        let leader = cluster.wait_leader(&[0, 1, 2, 3, 4])?;
-        let leader = &mut cluster.members[leader];
+        cluster.move_leader(1, &[0, 1, 2, 3, 4])?;
+        let leader = &mut cluster.members[1];
         leader.kill9()?;
         wait_peer_disconnected(&follower)?;
         if restarts_immediately {

@@ -136,7 +136,7 @@ impl MemberHandle {
     }
 
     /// Proposes a command at once. The future waits until this member has applied it; dropping the future does not withdraw the
-    /// command.
+    /// command, but a lost command is then not repeated.
     ///
     /// # Errors
     /// Returns code 300 if the command was not applied in time. It may still be applied later.

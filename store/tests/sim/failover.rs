@@ -95,7 +95,7 @@ fn a_killed_leader_is_replaced_at_once() {
 }
 
 #[test]
-fn a_silent_leader_is_replaced_after_one_election_timeout() {
+fn an_unreachable_leader_is_replaced_after_one_election_timeout() {
     assert_failover(ELECTION_TIMEOUT + 2 * TICK, |scenario| scenario.world.stop(scenario.leader, true));
 }
 

@@ -4,8 +4,8 @@
 //! each of the next ticks. The other followers usually do the same at the same moment, so they avoid a split
 //! vote by supporting only the best candidate that they know.
 //!
-//! Safety does not depend on this module, which only drops messages and lets timeouts expire early. A member
-//! that still follows the leader ignores requests for pre-votes, so a minority cannot depose a leader.
+//! Safety does not depend on this module, because Raft tolerates lost messages and any timing of elections. A
+//! member that still follows the leader ignores requests for pre-votes, so a minority cannot depose a leader.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::storage::raft_log::LogStore;
 
 /// The duration of an early election. If it fails, for example because its best candidate can send but not
 /// receive, Raft's randomized timeouts take over.
-pub const EARLY_ELECTION_TICKS: u32 = 5;
+const EARLY_ELECTION_TICKS: u32 = 5;
 
 /// The ticks that a leader waits for a quorum in addition to the election timeout. They allow for the interval
 /// between two heartbeats, and for the round trip.
@@ -37,7 +37,7 @@ struct EarlyElection {
     /// The term of the leader that is being replaced.
     term: u64,
     ticks_left: u32,
-    /// The best other candidate that has this member's pre-vote. If there is one, this member does not stand.
+    /// The best other candidate that has this member's pre-vote. If there is one, this member does not campaign.
     supported: Option<Candidate>,
     /// Whether this member must request pre-votes as soon as it can.
     is_campaign_due: bool,
@@ -49,8 +49,8 @@ pub(super) struct Failover {
     election: Option<EarlyElection>,
     /// The term in which this member leads, if it does.
     led_term: Option<u64>,
-    /// On the leader, the number of ticks since each member's last response.
-    silent_ticks: BTreeMap<u64, usize>,
+    /// On the leader, the number of ticks since each member's last response or proposal.
+    ticks_since_contact: BTreeMap<u64, usize>,
 }
 
 impl<L: LogStore> RaftNode<L> {
@@ -88,13 +88,27 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Advances the timers of this module. It must be called before raft's own tick.
     pub(super) fn tick_failover(&mut self) {
+        let can_campaign = self.can_campaign();
         if self.leadership().is_leader {
             self.step_down_without_quorum();
         } else if let Some(election) = self.early_election() {
-            election.ticks_left -= 1;
+            // A slow disk must not use up the time, because this may be the only member that can win.
+            election.ticks_left -= u32::from(can_campaign);
             election.is_campaign_due = true;
         } else if self.raw.raft.election_elapsed + 1 >= self.raw.raft.election_timeout() {
             self.give_up_on_leader("it has sent nothing for an election timeout");
+        }
+        if self.early_election().is_some() {
+            // Hold raft's own timer just before its earliest expiry, so that it takes over without much delay.
+            let raft = &mut self.raw.raft;
+            raft.election_elapsed = raft.election_elapsed.min(raft.election_timeout() - 2);
+        }
+    }
+
+    /// Records that member `id` follows the leader of `term`.
+    pub fn record_contact(&mut self, id: u64, term: u64) {
+        if term == self.raw.raft.term {
+            self.failover.ticks_since_contact.entry(id).and_modify(|ticks| *ticks = 0);
         }
     }
 
@@ -102,13 +116,14 @@ impl<L: LogStore> RaftNode<L> {
     /// timeout, so it would take up to twice as long.
     fn step_down_without_quorum(&mut self) {
         let raft = &mut self.raw.raft;
-        let silent_ticks = &mut self.failover.silent_ticks;
-        silent_ticks.retain(|id, _| raft.prs().get(*id).is_some());
+        let ticks_since_contact = &mut self.failover.ticks_since_contact;
+        ticks_since_contact.retain(|id, _| raft.prs().get(*id).is_some());
         for (id, _) in raft.prs().iter() {
-            *silent_ticks.entry(*id).or_default() += usize::from(*id != raft.id);
+            *ticks_since_contact.entry(*id).or_default() += usize::from(*id != raft.id);
         }
         let limit = raft.election_timeout() + QUORUM_GRACE_TICKS;
-        let active = silent_ticks.iter().filter(|(_, ticks)| **ticks < limit).map(|(id, _)| *id).collect();
+        let active =
+            ticks_since_contact.iter().filter(|(_, ticks)| **ticks < limit).map(|(id, _)| *id).collect();
         if !raft.prs().has_quorum(&active) {
             let term = raft.term;
             tracing::warn!(term, "stepping down as the leader, because no quorum responds");
@@ -116,7 +131,7 @@ impl<L: LogStore> RaftNode<L> {
         }
     }
 
-    /// Takes note of a valid message from another member. Returns whether raft should get it.
+    /// Records a valid message from another member. Returns whether raft should get it.
     pub(super) fn observe_message(&mut self, message: &Message) -> bool {
         let term = self.raw.raft.term;
         match message.get_msg_type() {
@@ -126,8 +141,8 @@ impl<L: LogStore> RaftNode<L> {
                 self.give_up_on_leader("it has stepped down");
                 false
             }
-            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse if message.term == term => {
-                self.failover.silent_ticks.entry(message.from).and_modify(|ticks| *ticks = 0);
+            MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse => {
+                self.record_contact(message.from, message.term);
                 true
             }
             MessageType::MsgRequestPreVote if message.term == term + 1 => self.consider(Candidate {
@@ -141,22 +156,22 @@ impl<L: LogStore> RaftNode<L> {
         }
     }
 
-    /// Decides whether raft may answer the request of `rival` for a pre-vote.
-    fn consider(&mut self, rival: Candidate) -> bool {
+    /// Decides whether raft may answer the request of `other` for a pre-vote.
+    fn consider(&mut self, other: Candidate) -> bool {
         let raft = &self.raw.raft;
         let me = Candidate {
             log_end: (raft.raft_log.last_term(), raft.raft_log.last_index()),
             id: Reverse(raft.id),
         };
-        let is_standing = raft.state == StateRole::PreCandidate;
+        let is_campaigning = raft.state == StateRole::PreCandidate;
         let Some(election) = self.early_election() else { return true };
-        if rival.log_end < me.log_end || (is_standing && rival < me) {
-            // The rival may have ignored this member's request, because it still followed the leader then.
+        if other.log_end < me.log_end || (is_campaigning && other < me) {
+            // The other candidate may have ignored this member's request, because it still followed the leader then.
             election.is_campaign_due = true;
             return false;
         }
-        election.supported = election.supported.max(Some(rival));
-        election.supported == Some(rival)
+        election.supported = election.supported.max(Some(other));
+        election.supported == Some(other)
     }
 
     /// Requests pre-votes if that is due, and tells the other members when this one starts or stops leading.
@@ -175,7 +190,7 @@ impl<L: LogStore> RaftNode<L> {
         if previous == led_term {
             return;
         }
-        self.failover.silent_ticks.clear();
+        self.failover.ticks_since_contact.clear();
         if led_term.is_some() {
             // Followers forward no proposal until a heartbeat has told them the leader's feature level.
             self.raw.ping();

@@ -45,7 +45,6 @@ pub use crate::state_machine::voters::RoleChange;
 use crate::state_machine::voters::Voters;
 use crate::storage::raft_log::{LogError, LogStore};
 pub use change::{ChangeRefused, ConfigChange};
-pub use failover::EARLY_ELECTION_TICKS;
 use failover::Failover;
 use logger::WarningLimiter;
 pub use start::{LogAlignment, LogMismatch, check_log};
@@ -420,6 +419,11 @@ impl<L: LogStore> RaftNode<L> {
     /// Tells raft whether the snapshot for member `id` was sent.
     pub fn report_snapshot(&mut self, id: u64, sent: bool) {
         self.raw.report_snapshot(id, if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure });
+    }
+
+    /// Returns the election timeout, in ticks.
+    pub fn election_ticks(&self) -> u32 {
+        u32::try_from(self.raw.raft.election_timeout()).unwrap_or(u32::MAX)
     }
 
     /// The leader and the term.

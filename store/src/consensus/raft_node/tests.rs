@@ -577,6 +577,7 @@ fn a_lone_voter_is_not_elected_with_unsaved_entries() {
         node.log_mut().stall(false);
         drain_messages(&mut node);
         (0..11).for_each(|_| node.tick());
+        drain_messages(&mut node);
         assert!(node.leadership().is_leader);
     }
 }

@@ -70,7 +70,7 @@ impl InFlight {
             .collect()
     }
 
-    /// Takes note of the next committed entries, and returns the attempts that have certainly failed.
+    /// Records the next committed entries, and returns the attempts that have certainly failed.
     pub(super) fn record_committed(&mut self, entries: &[Entry]) -> Vec<Attempt> {
         for entry in entries {
             if self.attempts.is_empty() {

@@ -57,7 +57,7 @@ use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 
 use crate::auth::change as users;
 use crate::consensus::raft_node::{
-    ChangeRefused, ConfigChange, EARLY_ELECTION_TICKS, InvalidMessage, Leadership, RaftNode, RaftNodeError,
+    ChangeRefused, ConfigChange, InvalidMessage, Leadership, RaftNode, RaftNodeError,
 };
 use crate::keyspace::v3;
 use crate::keyspace::v3::stored::LeaseTimes;
@@ -285,7 +285,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             maintenance: MaintenanceScheduler::new(&settings, now),
             backlog: Backlog::new(settings.max_unapplied, now),
             leadership: Leadership::default(),
-            visible_leader: VisibleLeader::new(settings.tick * EARLY_ELECTION_TICKS),
+            visible_leader: VisibleLeader::new(settings.tick * node.election_ticks()),
             applied,
             refusal_throttle: LogThrottle::new(),
             leader_clock: LeaderClock::default(),
@@ -360,6 +360,8 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let from = message.from;
         let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
+            // A follower's responses may be waiting behind its large proposals.
+            self.node.record_contact(from, message.term);
             let header = ProposalHeader::take(&mut message);
             return match self.check_proposal(&message) {
                 Ok(()) => {
@@ -601,7 +603,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
             let made_progress = self.reads.send_request(&mut self.node, now.monotonic)
-                | self.process(&mut messages, &mut promises, context)?;
+                | self.process(&mut messages, &mut promises)?;
             if self.update_leadership() {
                 self.propose_version(context);
             }
@@ -669,11 +671,10 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         &mut self,
         messages: &mut Vec<Message>,
         promises: &mut Vec<Promise>,
-        context: &impl ReplicaContext,
     ) -> Result<bool, RaftNodeError> {
         let Some(mut effects) = self.node.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
-        self.is_retry_due |= self.proposals.recover_lost(&effects, context);
+        self.is_retry_due |= self.proposals.recover_lost(&effects);
         if let Some(snapshot) = effects.snapshot {
             self.log_sizes = LogSizes::empty_after(snapshot.get_metadata().index);
             self.backlog.tasks.push_back(ApplyTask::Install(snapshot));

@@ -61,6 +61,8 @@ pub struct ProposalQueueFull;
 enum Origin {
     /// A client of this member has sent the request with this number.
     Client { number: u64 },
+    /// The request with this number was lost with an earlier leader.
+    Lost { number: u64 },
     /// Another member has forwarded the entry. If it has named a term, the entry is valid only in that term.
     Peer { term: Option<u64> },
 }
@@ -69,7 +71,7 @@ impl Origin {
     fn is_valid_under(self, leadership: Leadership) -> bool {
         match self {
             Origin::Peer { term: Some(term) } => leadership.is_leader && leadership.term == term,
-            Origin::Peer { term: None } | Origin::Client { .. } => true,
+            Origin::Peer { term: None } | Origin::Client { .. } | Origin::Lost { .. } => true,
         }
     }
 }
@@ -86,7 +88,7 @@ impl WaitingEntry {
     /// Returns the number of the client's request, or `None` if another member has forwarded the entry.
     fn number(&self) -> Option<u64> {
         match self.origin {
-            Origin::Client { number } => Some(number),
+            Origin::Client { number } | Origin::Lost { number } => Some(number),
             Origin::Peer { .. } => None,
         }
     }
@@ -222,6 +224,10 @@ impl Proposals {
         let leadership @ Leadership { leader, is_leader, term } = node.leadership();
         waiting
             .retain(|waiting| waiting.deadline > now.monotonic && waiting.origin.is_valid_under(leadership));
+        // A client that has given up may already have written a newer value.
+        waiting.retain(
+            |waiting| !matches!(waiting.origin, Origin::Lost { number } if !context.is_awaited(number)),
+        );
         if waiting.is_empty() {
             return Vec::new();
         }
@@ -267,7 +273,7 @@ impl Proposals {
         }
     }
 
-    /// Takes note of a heartbeat from the current leader. Returns whether it was the first one of its term.
+    /// Records a heartbeat from the current leader. Returns whether it was the first one of its term.
     pub(super) fn record_heartbeat(&mut self, leadership: Leadership, level: u64) -> bool {
         let Leadership { leader: id, term, .. } = leadership;
         let leader = RemoteLeader { id, term, accepts_headers: level >= PROPOSAL_HEADERS };
@@ -281,15 +287,13 @@ impl Proposals {
         }
     }
 
-    /// Takes note of the committed entries and the snapshot in `effects`, and holds the writes that were lost
+    /// Records the committed entries and the snapshot in `effects`, and holds the writes that were lost
     /// with a leader. Returns whether there were any.
-    pub(super) fn recover_lost(&mut self, effects: &Effects, context: &impl ReplicaContext) -> bool {
+    pub(super) fn recover_lost(&mut self, effects: &Effects) -> bool {
         if let Some(snapshot) = &effects.snapshot {
             self.in_flight.record_snapshot(snapshot.get_metadata().term);
         }
-        let mut lost = self.in_flight.record_committed(&effects.committed);
-        // A client that has given up may already have written a newer value.
-        lost.retain(|attempt| context.is_awaited(attempt.number));
+        let lost = self.in_flight.record_committed(&effects.committed);
         if lost.is_empty() {
             return false;
         }
@@ -298,7 +302,7 @@ impl Proposals {
         let waiting = lost.into_iter().map(|Attempt { number, entry, deadline }| WaitingEntry {
             entry,
             deadline,
-            origin: Origin::Client { number },
+            origin: Origin::Lost { number },
             _memory: None,
         });
         self.held.splice(..0, waiting);

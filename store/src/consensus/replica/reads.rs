@@ -99,7 +99,7 @@ impl<R: ReadWaiter> QuorumReads<R> {
         }
     }
 
-    /// Takes note that an entry of `term` is committed. A new leader drops requests until then.
+    /// Records that an entry of `term` is committed. A new leader drops requests until then.
     pub(super) fn record_committed(&mut self, term: u64) {
         if std::mem::replace(&mut self.committed_term, term) != term {
             self.repeat();

@@ -97,5 +97,5 @@ fn clients_learn_of_a_missing_leader_only_if_the_election_takes_long() {
     assert_eq!(heartbeat(&mut fixture, 3, 3, raft_message::OWN_LEVEL).leadership.unwrap().leader, 3);
     fixture.replica.report_stopped(3);
     assert_eq!(fixture.round().leadership, None);
-    assert_eq!(fixture.round_after(500).leadership.unwrap().leader, 0);
+    assert_eq!(fixture.round_after(1000).leadership.unwrap().leader, 0);
 }
