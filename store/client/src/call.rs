@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use super::{
     ClientError, PutOptions, Response,
     conn::HttpResponse,
+    member_errors::is_v2_rejection,
     types,
     url::{self, Endpoint},
 };
@@ -167,6 +168,17 @@ pub(super) fn server_error(response: &HttpResponse) -> String {
         Ok(error) => format!("{}: {} (HTTP status {})", error.message, error.cause, response.status),
         Err(_) => format!("{} (HTTP status {})", body_excerpt(response), response.status),
     }
+}
+
+/// Returns whether the member has rejected the request without proposing it, for a reason of its own.
+pub(super) fn is_rejected(response: &HttpResponse) -> bool {
+    if response.status < 500 {
+        return false;
+    }
+    let cause = serde_json::from_slice::<types::V2ErrorBody>(&response.body)
+        .map(|error| error.cause)
+        .or_else(|_| serde_json::from_slice::<types::PlainError>(&response.body).map(|error| error.message));
+    cause.is_ok_and(|cause| is_v2_rejection(&cause))
 }
 
 fn body_excerpt(response: &HttpResponse) -> String {

@@ -5,6 +5,8 @@ use std::fmt::Write as _;
 
 use tonic::Code;
 
+use crate::member_errors;
+
 /// An error of a client, of either API.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClientError {
@@ -121,6 +123,22 @@ impl ClientError {
     /// Returns whether no member could serve the request, in which case a retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         matches!(self, Self::Unavailable { .. } | Self::Rpc { code: Code::Unavailable, .. })
+    }
+
+    /// Returns whether the error may concern only the members that were tried, so that another member may
+    /// serve the request. A write may have been applied nevertheless.
+    pub fn is_member_local(&self) -> bool {
+        match self {
+            Self::Unavailable { .. } | Self::Unanswered { .. } => true,
+            Self::Rpc { code, message, .. } => member_errors::is_member_local(*code, message),
+            Self::Api { status, .. } | Self::Http { status, .. } => *status >= 500,
+            Self::WentBack { .. } | Self::Decode { .. } | Self::Config { .. } => false,
+        }
+    }
+
+    /// Returns whether the member knows of no leader.
+    pub(crate) fn is_no_leader(&self) -> bool {
+        self.is_rpc_error(Code::Unavailable, member_errors::NO_LEADER)
     }
 
     /// Whether the leader changed while the request was pending. The store has a leader again.

@@ -3,8 +3,8 @@
 //!
 //! A client has one or more endpoints. It keeps using the endpoint that last worked, and fails over to the
 //! next. Reads and unconditional writes try every endpoint in turn, and treat a 5xx status as a failure of
-//! that endpoint. Creates, conditional writes and deletes are not idempotent, so they fail over only if no
-//! endpoint can have received them.
+//! that endpoint. Creates, conditional writes and deletes are not idempotent, so they fail over only if the
+//! endpoint cannot have received them, or has rejected them because it is overloaded or its disk is full.
 //!
 //! The client caches no keys. Before it opens a connection, it reloads the TLS files if they have changed. It
 //! uses a proxy only if [`Client::through`] sets one, and ignores the proxy environment variables. It follows
@@ -27,6 +27,7 @@ mod dial;
 mod error;
 mod files;
 pub mod json;
+mod member_errors;
 mod members;
 pub mod pem;
 mod printable;
@@ -58,7 +59,9 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Method, Request, header};
 
-use call::{CallBody, HttpCall, decode, decode_keys_response, http_error, put_call, server_error};
+use call::{
+    CallBody, HttpCall, decode, decode_keys_response, http_error, is_rejected, put_call, server_error,
+};
 use conn::{ExchangeTimeout, HttpResponse, Pool};
 use dial::{Dialer, HttpProxy};
 use url::Endpoint;
@@ -66,6 +69,7 @@ use url::Endpoint;
 pub use dial::{connect_any, open_tunnel};
 pub use error::ClientError;
 pub use files::FromFiles;
+pub use member_errors::REJECTED_METADATA;
 pub use members::peer_urls;
 pub use printable::{Printable, printable};
 pub use revocations::Revocations;
@@ -431,7 +435,7 @@ impl Client {
             let request = self.request(endpoint, call)?;
             let why = match self.pool.exchange(endpoint, request, timeout, true).await {
                 Ok(response) if response.status < 500 => {
-                    self.pinned.store(index, Ordering::Relaxed);
+                    self.pin(index);
                     return Ok((endpoint, response));
                 }
                 Ok(response) => server_error(&response),
@@ -443,7 +447,7 @@ impl Client {
         Err(ClientError::Unavailable { attempts })
     }
 
-    /// Works like [`Client::send_with_failover`], but stops at the first endpoint that may have received the
+    /// Works like [`Client::send_with_failover`], but stops at the first endpoint that may have applied the
     /// request.
     async fn send_at_most_once(
         &self,
@@ -451,23 +455,37 @@ impl Client {
         timeout: ExchangeTimeout,
     ) -> Result<(&Endpoint, HttpResponse), ClientError> {
         let mut attempts = Vec::new();
+        let mut rejection = None;
         for (index, endpoint) in self.failover_order() {
             let request = self.request(endpoint, call)?;
             match self.pool.exchange(endpoint, request, timeout, false).await {
+                Ok(response) if is_rejected(&response) => {
+                    tracing::debug!(
+                        endpoint = endpoint.url,
+                        why = server_error(&response),
+                        "endpoint failed"
+                    );
+                    rejection = Some((endpoint, response));
+                }
                 Ok(response) => {
                     // After a 5xx response, the next request starts at the next endpoint.
                     let next = if response.status < 500 { index } else { index + 1 };
-                    self.pinned.store(next % self.endpoints.len(), Ordering::Relaxed);
+                    self.pin(next);
                     return Ok((endpoint, response));
                 }
                 Err(failure) if failure.sent => {
-                    self.pinned.store((index + 1) % self.endpoints.len(), Ordering::Relaxed);
+                    self.pin(index + 1);
                     return Err(ClientError::Unanswered { endpoint: endpoint.url.clone(), why: failure.why });
                 }
                 Err(failure) => attempts.push((endpoint.url.clone(), failure.why)),
             }
         }
-        Err(ClientError::Unavailable { attempts })
+        rejection.ok_or(ClientError::Unavailable { attempts })
+    }
+
+    /// Makes the next request start at the endpoint `index`, which wraps around.
+    fn pin(&self, index: usize) {
+        self.pinned.store(index % self.endpoints.len(), Ordering::Relaxed);
     }
 
     fn failover_order(&self) -> impl Iterator<Item = (usize, &Endpoint)> {

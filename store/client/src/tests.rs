@@ -318,6 +318,21 @@ async fn create_returns_a_5xx_error_and_the_next_request_uses_another_endpoint()
 }
 
 #[tokio::test]
+async fn rejected_write_fails_over_and_the_last_rejection_is_reported() {
+    for (status, body) in [
+        (500, r#"{"errorCode":300,"message":"","cause":"no space: /data has 1 MiB free","index":0}"#),
+        (503, r#"{"errorCode":300,"message":"","cause":"etcdserver: too many requests: a limit","index":0}"#),
+        (500, r#"{"message":"/data/a: No space left on device (os error 28)"}"#),
+    ] {
+        let first = ScriptedServer::start(vec![ScriptedReply::Answer(status, body); 2]);
+        let second = ScriptedServer::start([ScriptedReply::Answer(200, SET)]);
+        client(&[&first.url, &second.url]).post("/q", "1", None).await.unwrap();
+        let error = client(&[&first.url, &closed_endpoint()]).put("/a", create()).await.unwrap_err();
+        assert!(matches!(error, ClientError::Api { .. } | ClientError::Http { .. }), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_connection_that_the_server_closed_is_replaced() {
     let server = ScriptedServer::start([
         ScriptedReply::AnswerAndClose(200, SET),

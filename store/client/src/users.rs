@@ -41,7 +41,11 @@ impl Client {
             full_path.extend(percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC));
         }
         let call = HttpCall { method, path: full_path, body };
-        let (endpoint, response) = self.send_at_most_once(&call, self.exchange_timeout()).await?;
+        let (endpoint, response) = if call.method == Method::GET {
+            self.send_with_failover(&call, self.exchange_timeout()).await?
+        } else {
+            self.send_at_most_once(&call, self.exchange_timeout()).await?
+        };
         if (200..300).contains(&response.status) && response.body.is_empty() {
             return Ok(Value::Null);
         }

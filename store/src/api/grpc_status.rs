@@ -118,6 +118,10 @@ impl GrpcStatus {
     /// Writes the status to the `grpc-status` and `grpc-message` headers.
     pub(super) fn write(&self, headers: &mut HeaderMap) {
         headers.insert(GRPC_STATUS, HeaderValue::from(self.code as u16));
+        // Unlike etcd, the store never applies a write that fails with this error, so a client can resend it.
+        if *self == GrpcStatus::no_space() {
+            headers.insert(store_client::REJECTED_METADATA, HeaderValue::from_static("true"));
+        }
         let message = utf8_percent_encode(&self.message, ENCODED).to_string();
         if let Ok(message) = HeaderValue::from_str(&message) {
             headers.insert(GRPC_MESSAGE, message);

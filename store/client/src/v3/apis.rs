@@ -51,7 +51,7 @@ impl Client {
             let started_at = Instant::now();
             let has_timed_out = || self.request_timeout.is_some_and(|limit| started_at.elapsed() >= limit);
             let v3 = match self.call_endpoint(endpoint, &request, self.request_timeout, &rpc).await {
-                Ok(_) => true,
+                Ok(_) | Err(FailedCall::Rejected(_)) => true,
                 Err(FailedCall::Refused(ClientError::Rpc { code, .. })) => code != Code::Unimplemented,
                 Err(FailedCall::Refused(error)) => return Err(error),
                 // A timeout proves nothing: the server may support v3 and just be slow.

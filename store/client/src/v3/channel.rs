@@ -14,6 +14,7 @@ use std::{
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::auth_client::AuthClient;
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, combinators::UnsyncBoxBody};
 use hyper::{
     Request, Response, Uri,
@@ -23,13 +24,14 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::Instant,
+    sync::oneshot,
+    time::{Instant, timeout},
 };
 use tonic::{Status, body::Body, codegen::Service};
 
 use super::login::TokenLogin;
 use crate::{
-    conn::NoResponse,
+    conn::{NoResponse, with_deadline},
     dial::{DialError, Dialer, HttpVersion, NO_HTTP2, StoreStream, describe_error},
     url::Endpoint,
 };
@@ -106,11 +108,18 @@ impl Http2Pool {
         self.slot(endpoint).lock().await.connection = None;
     }
 
+    /// Opens a connection and waits for the server's SETTINGS frame. The kernel also accepts connections for a
+    /// server that hangs or will turn the client away, and a write that was sent there could not fail over.
     async fn connect(&self, endpoint: &Endpoint) -> Result<V3Connection, DialError> {
         let stream = self.dialer.open(endpoint, HttpVersion::Http2).await?;
         let fault = FirstFault::default();
-        let stream =
-            ObservedStream { stream, endpoint: endpoint.clone(), fault: Arc::clone(&fault), has_read: false };
+        let (first_read, has_read) = oneshot::channel();
+        let stream = ObservedStream {
+            stream,
+            endpoint: endpoint.clone(),
+            fault: Arc::clone(&fault),
+            first_read: Some(first_read),
+        };
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .keep_alive_interval(PING_INTERVAL)
@@ -125,7 +134,12 @@ impl Http2Pool {
         tokio::spawn(async move {
             let _ = connection.await;
         });
-        Ok(V3Connection { sender, fault })
+        match (timeout(PING_INTERVAL + PING_TIMEOUT, has_read).await, fault.get()) {
+            (_, Some(why)) => Err(DialError::setup(why)),
+            (Ok(Ok(1..)), None) => Ok(V3Connection { sender, fault }),
+            (Ok(_), None) => Err(DialError::setup("the server closed the connection")),
+            (Err(_), None) => Err(DialError::setup(NoResponse::timed_out())),
+        }
     }
 }
 
@@ -171,11 +185,22 @@ impl Channel {
     }
 
     /// Ensures that the channel's first endpoint is connected.
-    pub(super) async fn connect(&self) -> Result<(), DialError> {
-        match self.endpoints.first() {
-            Some(endpoint) => self.pool.get_or_connect(endpoint).await.map(|_| ()),
-            None => Ok(()),
-        }
+    pub(super) async fn connect(&self, deadline: Option<Instant>) -> Result<(), NoResponse> {
+        let Some(endpoint) = self.endpoints.first() else { return Ok(()) };
+        let why = match with_deadline(deadline, self.pool.get_or_connect(endpoint)).await {
+            Some(Ok(_)) => return Ok(()),
+            Some(Err(error)) => error.to_string(),
+            None => NoResponse::timed_out().why,
+        };
+        Err(NoResponse { sent: false, why })
+    }
+
+    /// Returns the authentication token, if one is needed. Logs in unless the token is cached.
+    pub(super) fn token(&self) -> BoxFuture<'_, Result<Option<HeaderValue>, Status>> {
+        Box::pin(async move {
+            let Some(login) = &self.login else { return Ok(None) };
+            login.token(|login| async { AuthClient::new(self.anonymous()).authenticate(login).await }).await
+        })
     }
 
     /// Removes the channel's connections from the pool, after a call has timed out.
@@ -187,10 +212,7 @@ impl Channel {
 
     /// Sends a request to the first endpoint that accepts it.
     async fn send(self, mut request: Request<Body>) -> Result<Response<GrpcResponseBody>, Status> {
-        let authenticate = |login| async { AuthClient::new(self.anonymous()).authenticate(login).await };
-        if let Some(login) = &self.login
-            && let Some(token) = login.token(authenticate).await?
-        {
+        if let Some(token) = self.token().await? {
             request.headers_mut().insert("token", token);
         }
         request
@@ -254,10 +276,19 @@ impl Channel {
                     request = unsent_request;
                 }
                 Some(unsent_request) => return Err(unsent(why, unsent_request)),
-                None => return Err((NoResponse { sent: true, why }, None)),
+                None => return Err((NoResponse { sent: !is_unprocessed(error.error()), why }, None)),
             }
         }
     }
+}
+
+/// Returns whether the server guarantees that it has not processed a request: it has refused the stream, or
+/// its GOAWAY frame excludes the stream (RFC 9113 section 8.7). A member that is stopping does this.
+fn is_unprocessed(error: &hyper::Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|source| source.downcast_ref::<h2::Error>());
+    cause.is_some_and(|cause| {
+        cause.is_remote() && (cause.is_go_away() || cause.reason() == Some(h2::Reason::REFUSED_STREAM))
+    })
 }
 
 impl V3Connection {
@@ -302,7 +333,8 @@ struct ObservedStream {
     stream: StoreStream,
     endpoint: Endpoint,
     fault: FirstFault,
-    has_read: bool,
+    /// Receives the size of the first read, and is `None` afterwards.
+    first_read: Option<oneshot::Sender<usize>>,
 }
 
 /// The end of the response that a TLS port of `store` or etcd sends to a plaintext client.
@@ -327,7 +359,7 @@ impl ObservedStream {
     fn record_error(&self, error: &io::Error) {
         let mut why = describe_error(error, &self.endpoint);
         // A TLS server may reset the connection of a client that does not speak TLS before its answer is read.
-        if !self.has_read && !self.endpoint.https {
+        if self.first_read.is_some() && !self.endpoint.https {
             why.push_str(" (is it an https:// endpoint?)");
         }
         let _ = self.fault.set(why);
@@ -343,17 +375,15 @@ impl AsyncRead for ObservedStream {
         let this = self.get_mut();
         let filled = buffer.filled().len();
         let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
-        match &read {
-            Err(error) => this.record_error(error),
-            Ok(()) if !this.has_read => {
-                this.has_read = true;
-                if let Some(why) =
-                    protocol_mismatch(&buffer.filled()[filled..]).filter(|_| !this.endpoint.https)
-                {
-                    let _ = this.fault.set(why.to_owned());
-                }
+        if let Err(error) = &read {
+            this.record_error(error);
+        }
+        if let Some(first_read) = this.first_read.take() {
+            let first = &buffer.filled()[filled..];
+            if let Some(why) = protocol_mismatch(first).filter(|_| !this.endpoint.https) {
+                let _ = this.fault.set(why.to_owned());
             }
-            Ok(()) => {}
+            let _ = first_read.send(first.len());
         }
         Poll::Ready(read)
     }
@@ -415,7 +445,7 @@ mod tests {
         let endpoint = Endpoint::parse("https://127.0.0.1:2379").unwrap();
         let fault = FirstFault::default();
         let stream: StoreStream = Box::new(tokio::io::BufWriter::new(stream));
-        let mut observed = ObservedStream { stream, endpoint, fault: Arc::clone(&fault), has_read: false };
+        let mut observed = ObservedStream { stream, endpoint, fault: Arc::clone(&fault), first_read: None };
         observed.write_all(b"hello").await.unwrap();
         let error = observed.flush().await.unwrap_err();
         assert_eq!(fault.get(), Some(&error.to_string()));

@@ -8,7 +8,7 @@ use futures_util::stream;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Code, Request, Status};
 
-use super::{Client, RESPONSE_LIMIT_BYTES};
+use super::{Client, RESPONSE_LIMIT_BYTES, call::CallKind};
 use crate::ClientError;
 
 /// How long to wait after a failure.
@@ -67,7 +67,7 @@ impl Client {
                 }
                 Ok(tonic::Response::new(response))
             };
-            self.read(LeaseKeepAliveRequest { id }, renew).await
+            self.call_with_failover(CallKind::Read, LeaseKeepAliveRequest { id }, renew).await
         })
     }
 }

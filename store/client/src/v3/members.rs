@@ -15,7 +15,8 @@ impl Client {
     /// # Errors
     /// Returns the same errors as [`Client::range`].
     pub async fn member_list(&self, request: MemberListRequest) -> Result<MemberListResponse, ClientError> {
-        self.unary(Route::Read, "/etcdserverpb.Cluster/MemberList", &request).await
+        let route = if request.linearizable { Route::Read } else { Route::LocalRead };
+        self.unary(route, "/etcdserverpb.Cluster/MemberList", &request).await
     }
 
     /// Adds a voting member or a learner. Start the new member afterwards.

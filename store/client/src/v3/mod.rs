@@ -1,7 +1,7 @@
 //! A client of etcd's v3 API, for this store and for etcd.
 //!
-//! Configuration and failover work as in the v2 client. A read fails over after any transient failure, and a
-//! write only if no server can have received it. Each endpoint has one HTTP/2 connection, which all calls and
+//! Configuration and failover work as in the v2 client. A read fails over after any member-local error, and a
+//! write only if no server can have applied it. Each endpoint has one HTTP/2 connection, which all calls and
 //! watches share. To use a service that has no method here, pass [`Client::channel`] to its generated client.
 //!
 //! ```no_run
@@ -26,6 +26,8 @@
 mod apis;
 mod call;
 mod channel;
+#[cfg(test)]
+mod failover_tests;
 mod keep_alive;
 mod login;
 mod members;
@@ -44,10 +46,11 @@ use etcd_proto::etcdserverpb::{
     SnapshotResponse, StatusRequest, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
     maintenance_client::MaintenanceClient,
 };
+use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-use super::{ClientError, Config};
-use call::is_read_only;
+use super::{ClientError, Config, member_errors::is_member_local};
+use call::{FailedCall, is_read_only};
 use channel::Http2Pool;
 use login::TokenLogin;
 use unary::Route;
@@ -108,7 +111,23 @@ impl Client {
     /// # Errors
     /// Returns the store's error or a transport error.
     pub async fn snapshot(&self, v2: &super::Client) -> Result<Streaming<SnapshotResponse>, Status> {
-        let mut snapshots = MaintenanceClient::new(self.channel());
+        let mut reasons = Vec::new();
+        let mut last_error = Status::unavailable("no endpoint given");
+        for (_, endpoint) in self.http.failover_order() {
+            last_error = match Self::snapshot_from(self.channel().only(endpoint.clone()), v2).await {
+                Err(status) if is_member_local(status.code(), status.message()) => status,
+                result => return result,
+            };
+            reasons.push(last_error.message().to_owned());
+        }
+        Err(Status::new(last_error.code(), reasons.join("; ")))
+    }
+
+    async fn snapshot_from(
+        channel: Channel,
+        v2: &super::Client,
+    ) -> Result<Streaming<SnapshotResponse>, Status> {
+        let mut snapshots = MaintenanceClient::new(channel);
         let result = snapshots.snapshot(SnapshotRequest {}).await;
         let result = match (result, v2.basic_auth_metadata()) {
             (Err(refused), Some(login)) if login::wants_v2_root(&refused) => {
@@ -134,6 +153,18 @@ impl Client {
         self.http.endpoints()
     }
 
+    /// Connects to the server at `client_url`, unless there is a connection already. Later calls use this
+    /// connection. A new connection proves that the server's process is running.
+    ///
+    /// # Errors
+    /// Returns [`ClientError::Unavailable`] if the server does not complete the HTTP/2 handshake in time.
+    pub async fn connect(&self, client_url: &str) -> Result<(), ClientError> {
+        let endpoint = self.http.endpoint(client_url)?;
+        let deadline = self.request_timeout.map(|limit| Instant::now() + limit);
+        let connected = self.channel().only(endpoint.clone()).connect(deadline).await;
+        connected.map_err(|failure| FailedCall::Unanswered(failure).into_error(&endpoint))
+    }
+
     /// Returns a v2 client with the same endpoints and settings.
     pub fn v2(&self) -> &super::Client {
         &self.http
@@ -144,7 +175,8 @@ impl Client {
     /// # Errors
     /// Returns [`ClientError::Rpc`] with the store's error, or a transport error. This applies to every call.
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
-        self.unary(Route::Read, "/etcdserverpb.KV/Range", &request).await
+        let route = if request.serializable { Route::LocalRead } else { Route::Read };
+        self.unary(route, "/etcdserverpb.KV/Range", &request).await
     }
 
     /// Writes a key.

@@ -15,15 +15,17 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-use super::{Channel, Client, RESPONSE_LIMIT_BYTES};
+use super::{Channel, Client, RESPONSE_LIMIT_BYTES, call::CallKind};
 use crate::ClientError;
 
 /// Selects the endpoints that may get a call.
 #[derive(Clone, Copy)]
 pub(super) enum Route<'a> {
-    /// Tries each endpoint in turn: see [`Client::read`].
+    /// Tries each endpoint in turn.
+    LocalRead,
+    /// Tries each endpoint in turn, and prefers a member that has a leader.
     Read,
-    /// Stops at the first endpoint that may have received the request: see [`Client::write`].
+    /// Works like [`Route::Read`], but stops at the first endpoint that may have applied the request.
     Write,
     /// Uses only the member at this URL, with this timeout.
     At(&'a str, Option<Duration>),
@@ -79,8 +81,9 @@ impl Client {
     ) -> BoxFuture<'a, Result<AnyResponse, ClientError>> {
         let rpc = move |channel, request| method.send(channel, request);
         match route {
-            Route::Read => Box::pin(self.read(request, rpc)),
-            Route::Write => Box::pin(self.write(request, rpc)),
+            Route::LocalRead => Box::pin(self.call_with_failover(CallKind::LocalRead, request, rpc)),
+            Route::Read => Box::pin(self.call_with_failover(CallKind::Read, request, rpc)),
+            Route::Write => Box::pin(self.call_with_failover(CallKind::Write, request, rpc)),
             Route::At(client_url, timeout) => Box::pin(self.call_url(client_url, request, timeout, rpc)),
         }
     }

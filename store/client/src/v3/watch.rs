@@ -15,10 +15,13 @@ use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},
 };
-use tonic::{Code, Request, Response, Status, Streaming, metadata::MetadataValue};
+use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Channel, Client, RESPONSE_LIMIT_BYTES, call::FailedCall};
-use crate::ClientError;
+use super::{
+    Channel, Client, RESPONSE_LIMIT_BYTES,
+    call::{CallKind, FailedCall, require_leader},
+};
+use crate::{ClientError, member_errors::is_rejection};
 
 /// The minimum interval between two attempts to open a stream.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,6 +40,8 @@ pub struct Watch {
     fragments: Vec<Event>,
     stream: Option<ResponseStream>,
     next_attempt: Instant,
+    /// The number of member-local errors since the last delivered response, except for unavailable members.
+    member_errors: usize,
 }
 
 struct ResponseStream {
@@ -56,7 +61,15 @@ impl fmt::Debug for Watch {
 impl Watch {
     pub(super) fn new(client: Client, request: WatchCreateRequest) -> Self {
         let next_attempt = Instant::now();
-        Self { client, request, highest_revision: 0, fragments: Vec::new(), stream: None, next_attempt }
+        Self {
+            client,
+            request,
+            highest_revision: 0,
+            fragments: Vec::new(),
+            stream: None,
+            next_attempt,
+            member_errors: 0,
+        }
     }
 
     /// Waits for the next events, or for a progress notification if the request enables them. The method is
@@ -77,6 +90,7 @@ impl Watch {
             match stream.responses.message().await {
                 Ok(Some(response)) => {
                     if let Some(response) = self.handle_response(response)? {
+                        self.member_errors = 0;
                         return Ok(response);
                     }
                 }
@@ -85,17 +99,27 @@ impl Watch {
                     let endpoint = &self.client.http.endpoints[stream.endpoint];
                     match FailedCall::new(&status, endpoint) {
                         FailedCall::Unanswered(failure) => self.fail_over(&failure.why),
-                        FailedCall::Refused(error) if error.is_unavailable() => {
-                            self.fail_over(&error.to_string());
-                        }
-                        FailedCall::Refused(error) => {
-                            self.stream = None;
-                            return Err(error);
+                        FailedCall::Rejected(error) | FailedCall::Refused(error) => {
+                            self.handle_error(error)?;
                         }
                     }
                 }
             }
         }
+    }
+
+    /// Fails over after an error has ended the stream. Returns the error if no other member can do better.
+    fn handle_error(&mut self, error: ClientError) -> Result<(), ClientError> {
+        if !error.is_member_local() {
+            self.stream = None;
+            return Err(error);
+        }
+        self.fail_over(&error.to_string());
+        if error.is_unavailable() {
+            return Ok(());
+        }
+        self.member_errors += 1;
+        if self.member_errors < self.client.http.endpoints.len() { Ok(()) } else { Err(error) }
     }
 
     /// Drops the stream, so that the next one is opened at the next endpoint.
@@ -118,7 +142,8 @@ impl Watch {
                 // denied".
                 login.invalidate().await;
             }
-            let (responses, requests, created) = self.client.read(self.request.clone(), create).await?;
+            let (responses, requests, created) =
+                self.client.call_with_failover(CallKind::LocalRead, self.request.clone(), create).await?;
             let revision = created.header.as_ref().map_or(0, |header| header.revision);
             if revision < self.highest_revision {
                 // Either this member lags, or the store was replaced. A linearizable read distinguishes the
@@ -177,14 +202,16 @@ async fn create(channel: Channel, request: Request<WatchCreateRequest>) -> Resul
     let (requests, mut received) = mpsc::channel(1);
     let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(request.into_inner())) };
     requests.try_send(create).map_err(|error| Status::internal(error.to_string()))?;
-    let mut request = Request::new(stream::poll_fn(move |cx| received.poll_recv(cx)));
-    // A member without a leader gets no events. This header makes it reject the watch, or close the stream
-    // when it loses its leader.
-    request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
+    // A member without a leader gets no events.
+    let request = require_leader(Request::new(stream::poll_fn(move |cx| received.poll_recv(cx))));
     let mut client = WatchClient::new(channel).max_decoding_message_size(RESPONSE_LIMIT_BYTES);
     let mut responses = client.watch(request).await?.into_inner();
     let created = responses.message().await?;
     let created = created.ok_or_else(|| Status::unavailable("the server ended the stream"))?;
+    let (code, message) = cancellation_error(&created);
+    if created.canceled && is_rejection(&message) {
+        return Err(Status::new(code, message));
+    }
     Ok(Response::new((responses, requests, created)))
 }
 
