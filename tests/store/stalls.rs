@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::signal::Signal;
 use weft_tests::cluster::{Cluster, Server};
 
-use crate::tools::cli;
+use crate::tools::{cli, run_cli};
 
 /// The duration of the stall. It exceeds both the 1 s after which a member reports itself unhealthy, and
 /// etcdctl's timeout of 2 s.
@@ -51,8 +51,24 @@ fn a_write_avoids_a_member_that_hangs() -> Result<()> {
             let endpoints =
                 format!("http://{},http://{host}:{}", addresses[hanging], addresses[leader].port());
             cli(&["mk", &format!("/{hanging}/{key}"), "value", "--endpoints", &endpoints])?;
+            // The log would name the hanging member if the write had waited for it.
+            let put = run_cli(&["kv", "put", key, "value", "--debug", "--endpoints", &endpoints])?;
+            ensure!(put.ok()? == "OK\n" && !put.stderr.contains("endpoint failed"), "{put}");
         }
         cluster.members[hanging].process()?.signal(Signal::SIGCONT)?;
     }
+    Ok(())
+}
+
+#[test]
+fn move_leader_skips_a_member_that_is_down() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    ensure!(cluster.start_with_stable_leader()? == 1);
+    let urls: Vec<_> =
+        cluster.members.iter().map(|member| format!("http://{}", member.endpoint().address)).collect();
+    let stats = cluster.members[2].endpoint().get("/v2/stats/self")?.json()?;
+    cluster.members[0].kill9()?;
+    cli(&["move-leader", stats["id"].as_str().context("an ID")?, "--endpoints", &urls.join(",")])?;
+    ensure!(cluster.wait_leader(&[1, 2])? == 2);
     Ok(())
 }

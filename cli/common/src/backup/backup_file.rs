@@ -45,6 +45,7 @@ pub async fn receive(
 ) -> Result<u64> {
     let mut ensure_space = Some(ensure_space);
     let progress = Progress::start("saving the backup");
+    let client = connect::failover::prefer_responsive(client).await;
     let mut chunks = client.snapshot(v2).await.map_err(|status| failed(status.message()))?;
     let mut out = BufWriter::new(file);
     let mut sum = Context::new(&SHA256);

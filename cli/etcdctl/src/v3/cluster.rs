@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{anyhow, bail, ensure};
 use cli_common::{
-    connect::{UnusableUrl, is_socket, why_not_used},
+    connect::{UnusableUrl, failover::prefer_responsive, is_socket, why_not_used},
     output::print_stderr,
 };
 use etcd_proto::etcdserverpb::{
@@ -49,7 +49,8 @@ impl V3Session<'_> {
             let configured = self.settings.endpoints.iter().cloned();
             return Ok(configured.zip(self.settings.client.endpoints.iter().cloned()).collect());
         }
-        let members = self.client.member_list(MemberListRequest { linearizable: true }).await?.members;
+        let client = prefer_responsive(&self.client).await;
+        let members = client.member_list(MemberListRequest { linearizable: true }).await?.members;
         let configured = &self.settings.client.endpoints;
         let mut urls = Vec::new();
         for member in &members {
@@ -192,7 +193,7 @@ impl V3Session<'_> {
         self.print(&disarmed)
     }
 
-    /// Sends an alarm request to the first available endpoint.
+    /// Sends an alarm request to the first endpoint that can serve it. These requests are idempotent.
     async fn send_alarm_request(
         &self,
         action: AlarmAction,
@@ -200,9 +201,9 @@ impl V3Session<'_> {
     ) -> Result<AlarmResponse, ClientError> {
         let request = AlarmRequest { action: action.into(), member_id: alarm.member_id, alarm: alarm.alarm };
         let mut attempts = Vec::new();
-        for url in &self.settings.client.endpoints {
+        for url in &self.client.endpoints() {
             match self.client.alarm(url, request).await {
-                Err(error) if error.is_unavailable() => attempts.push((url.clone(), error.to_string())),
+                Err(error) if error.is_member_local() => attempts.push((url.clone(), error.to_string())),
                 answer => return answer,
             }
         }

@@ -5,6 +5,7 @@ use etcd_proto::etcdserverpb::{
     Member, MemberAddRequest, MemberListRequest, MemberPromoteRequest, MemberRemoveRequest,
     MemberUpdateRequest, MoveLeaderRequest,
 };
+use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use store_client::{peer_urls, without_login};
 
 use super::{
@@ -44,13 +45,25 @@ impl V3Session<'_> {
             return Err(V3CommandError::Arguments("move-leader command needs 1 argument".to_owned()));
         };
         let target_id = read_id(id)?;
-        for url in &self.settings.client.endpoints {
-            let status = self.client.status(url).await?;
+        let client = &self.client;
+        let query = |url| async move { (url, client.status(url).await) };
+        let mut statuses: FuturesUnordered<_> =
+            self.settings.client.endpoints.iter().map(String::as_str).map(query).collect();
+        let mut failure = None;
+        while let Some((url, status)) = statuses.next().await {
+            let Ok(status) = status else {
+                failure = status.err();
+                continue;
+            };
             if status.header.is_some_and(|header| header.member_id == status.leader) {
+                drop(statuses);
                 self.client.move_leader(url, MoveLeaderRequest { target_id }).await?;
                 let leader = status.leader;
                 return Ok(writeln!(self.out, "Leadership transferred from {leader:x} to {target_id:x}")?);
             }
+        }
+        if let Some(error) = failure {
+            return Err(error.into());
         }
         let endpoints = self.settings.endpoints.join(" ");
         Err(V3CommandError::Arguments(format!("no leader endpoint given at [{endpoints}]")))

@@ -197,6 +197,14 @@ async fn execute(
         return snapshot_status(file, settings.style, out);
     }
     let client = Client::new(settings.client.clone()).map_err(|error| options::flag_at_fault(&error))?;
+    let client = match command {
+        // These commands choose their members themselves.
+        EtcdctlCommand::Endpoint(_)
+        | EtcdctlCommand::Defrag(_)
+        | EtcdctlCommand::MoveLeader(_)
+        | EtcdctlCommand::Snapshot(_) => client,
+        _ => connect::failover::prefer_responsive(&client).await,
+    };
     let mut session = V3Session { client, settings, out };
     match command {
         EtcdctlCommand::Kv(KvCommand::Get(args)) => session.get(args).await,
