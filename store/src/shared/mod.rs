@@ -33,7 +33,7 @@ use self::watch_inbox::WatchInbox;
 use crate::auth::access::AuthEnabled;
 use crate::auth::token::TokenSecret;
 use crate::consensus::raft_node::Leadership;
-use crate::consensus::replica::ProposalQueueFull;
+use crate::consensus::replica::{PromisedRenewals, ProposalQueueFull};
 use crate::keyspace::v2::{Hub, users};
 use crate::metrics::Metrics;
 use crate::os::clock::{now, now_ns, wall_clock};
@@ -124,6 +124,8 @@ pub struct SharedState {
     pub log: Arc<AppendProgress>,
     /// How far the leader's clock is ahead of this member's, in nanoseconds.
     pub leader_ahead_ns: AtomicI64,
+    /// The lease renewals that the leader has acknowledged from memory. Lock order: after `machine`.
+    pub promised_renewals: Mutex<PromisedRenewals>,
     /// The error that currently prevents the checkpoint from being written, if any.
     pub checkpoint_error: Mutex<Option<String>>,
     /// The v3 keyspace on disk.
@@ -170,6 +172,7 @@ impl SharedState {
             disk: Arc::default(),
             log: Arc::default(),
             leader_ahead_ns: AtomicI64::default(),
+            promised_renewals: Mutex::default(),
             checkpoint_error: Mutex::default(),
             archive: Mutex::default(),
             stats: StoreStats::default(),

@@ -134,7 +134,7 @@ pub(super) async fn time_to_live(
         return Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() });
     };
     let keys = lease.keys().filter(|_| request.keys).map(|key| key.to_vec().into()).collect();
-    let ttl = lease.remaining_ns(now_ns) / SECOND_NS;
+    let ttl = shared.promised_renewals.lock().remaining_ns(request.id, lease, now_ns) / SECOND_NS;
     let granted_ttl = lease.ttl_s;
     Ok(LeaseTimeToLiveResponse { header, id: request.id, ttl, granted_ttl, keys })
 }

@@ -14,6 +14,7 @@
 //! | [`visible_leader`] | hides short elections from clients |
 //! | [`reads`] | batches linearizable reads into ReadIndex requests |
 //! | [`renewals`] | renews v3 leases from the leader's memory while disks are slow |
+//! | [`promised_renewals`] | counts those renewals in the remaining TTL of a lease |
 //! | [`time_to_live`] | computes expiry times from the leader's clock |
 //! | [`maintenance`] | schedules the commands that no client has requested, such as key expiry |
 //! | [`membership`] | reconciles raft's configuration with the member list |
@@ -44,6 +45,7 @@ pub mod compaction;
 mod in_flight;
 pub mod maintenance;
 pub mod membership;
+mod promised_renewals;
 pub mod proposals;
 pub mod reads;
 mod renewals;
@@ -72,6 +74,7 @@ use backlog::{Backlog, Unapplied};
 use compaction::LogSizes;
 use maintenance::MaintenanceScheduler;
 use membership::Removal;
+pub use promised_renewals::PromisedRenewals;
 use proposals::Proposals;
 pub use proposals::{Proposal, ProposalMemory, ProposalQueueFull};
 use reads::QuorumReads;
@@ -376,6 +379,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         {
             return;
         }
+        if kind == MessageType::MsgHeartbeat && message.term == self.leadership.term {
+            self.renewals.observe_heartbeat(&message.context);
+        }
         let has_entries = kind == MessageType::MsgAppend && !message.entries.is_empty();
         if has_entries && !self.backlog.admit(&message.entries, self.unapplied()) {
             return;
@@ -598,7 +604,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             self.propose_expiry(now, context);
         }
         self.unblocked = false;
-        self.promise_renewals(context);
+        self.promise_renewals(now, context);
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
@@ -792,13 +798,18 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
+    /// Takes the promises that this member has made or seen since the last call.
+    pub fn take_promised_renewals(&mut self) -> PromisedRenewals {
+        std::mem::take(&mut self.renewals.promised)
+    }
+
     /// If this member is the leader, answers the pending requests for lease promises: see [`renewals`].
-    fn promise_renewals(&mut self, context: &impl ReplicaContext) {
+    fn promise_renewals(&mut self, now: Now, context: &impl ReplicaContext) {
         // Right after a change of leader, `maintenance` still has the state of the previous term.
         if !self.leadership.is_leader || self.leadership != self.node.leadership() {
             return;
         }
-        for response in self.renewals.answer(&mut self.maintenance, self.applied, context) {
+        for response in self.renewals.answer(&mut self.maintenance, self.applied, now.steady_ns, context) {
             let from = response.from;
             if let Err(InvalidMessage(why)) = self.node.step(response) {
                 self.log_refused(from, why);

@@ -9,6 +9,9 @@
 //! The promise request and its response are carried in the context of a ReadIndex request. A leader whose
 //! release does not support promises returns the request unchanged, and the client then keeps waiting for the
 //! log entry.
+//!
+//! The heartbeats that confirm the leader carry the response to every follower. From them, each member learns
+//! the [`PromisedRenewals`]. A follower that misses such a heartbeat reports too short a TTL until the next one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -18,7 +21,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::maintenance::MaintenanceScheduler;
-use super::{ReplicaContext, StateBusy};
+use super::{PromisedRenewals, ReplicaContext, StateBusy};
 use crate::keyspace::v3::request::V3Op;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::state_machine::Machine;
@@ -28,16 +31,19 @@ use crate::wire::command::Command;
 /// retries.
 const TIMEOUT_TICKS: u32 = 3;
 /// The size at which no more renewals are added to a promise request. Heartbeats carry the response, which is
-/// no larger.
+/// about as large.
 const MAX_REQUEST_BYTES: usize = 64 << 10;
-/// The maximum encoded size of a renewal in a promise request, excluding the user name.
-const RENEWAL_BYTES: usize = 24;
+/// The maximum encoded size of a renewal in a promise request or its response, excluding the user name.
+const RENEWAL_BYTES: usize = 25;
 /// The maximum number of promise requests that the leader queues. Further ones are dropped, as if the network
 /// had lost them.
 const MAX_QUEUED_REQUESTS: usize = 16;
 /// Prefixes of the contexts. The context of a read begins with a member id, which is never 0.
 const REQUEST_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0?";
 const RESPONSE_PREFIX: &[u8] = b"\0\0\0\0\0\0\0\0!";
+/// Marks the second part of a response: the time of the promises, and the ID of each one's lease. Weft 0.3.0
+/// does not send this part, and ignores it.
+const LEASES_MARKER: [u8; 8] = *b"\xffleases\xff";
 
 /// A client's request to renew a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -93,11 +99,18 @@ pub(super) struct Renewals {
     own: VecDeque<(Instant, u64, Renewal)>,
     /// The promise requests that this member must answer as the leader.
     requests: VecDeque<PromiseRequest>,
+    /// The promises that this member has made or seen, until the replica's owner takes them.
+    pub(super) promised: PromisedRenewals,
 }
 
 impl Renewals {
     pub(super) fn new(tick: Duration) -> Renewals {
-        Renewals { timeout: tick * TIMEOUT_TICKS, own: VecDeque::new(), requests: VecDeque::new() }
+        Renewals {
+            timeout: tick * TIMEOUT_TICKS,
+            own: VecDeque::new(),
+            requests: VecDeque::new(),
+            promised: PromisedRenewals::default(),
+        }
     }
 
     /// Remembers a renewal that is being proposed.
@@ -124,7 +137,7 @@ impl Renewals {
         for (number, renewal) in &overdue {
             self.track(*number, renewal.clone(), now);
         }
-        request(me, REQUEST_PREFIX, &overdue)
+        if overdue.is_empty() { None } else { request(me, REQUEST_PREFIX, &overdue) }
     }
 
     /// If the message is a promise request, queues it for [`Renewals::answer`] and returns `true`.
@@ -142,6 +155,16 @@ impl Renewals {
     /// Drops the queued promise requests, because the leader or the term has changed.
     pub(super) fn reset(&mut self) {
         self.requests.clear();
+        self.promised.clear();
+    }
+
+    /// Records the promises in the context of the leader's heartbeat, if it has any.
+    pub(super) fn observe_heartbeat(&mut self, context: &[u8]) {
+        let response = decode::<(Vec<Promise>, [u8; 8], i64, Vec<i64>)>(RESPONSE_PREFIX, context);
+        let Some((promises, LEASES_MARKER, renewed_ns, leases)) = response else { return };
+        for (promise, lease) in promises.iter().zip(leases) {
+            self.promised.insert(lease, promise.ttl_s, renewed_ns);
+        }
     }
 
     /// Makes the promises that the state at `applied` allows. Returns them as ReadIndex requests on behalf of the members that asked:
@@ -150,23 +173,30 @@ impl Renewals {
         &mut self,
         maintenance: &mut MaintenanceScheduler,
         applied: u64,
+        now_ns: i64,
         context: &impl ReplicaContext,
     ) -> Vec<Message> {
         let mut responses = Vec::new();
         while let Some(pending) = self.requests.front().filter(|pending| pending.committed <= applied) {
             let mut promises = Vec::new();
+            let mut leases = Vec::new();
             for (number, renewal) in &pending.renewals {
                 match context.renewable(renewal) {
                     Err(StateBusy) => return responses,
                     Ok(Some(times)) if maintenance.promise(renewal.lease, times.ends_ns, applied) => {
                         promises.push(Promise { number: *number, ttl_s: times.ttl_s });
+                        leases.push(renewal.lease);
+                        self.promised.insert(renewal.lease, times.ttl_s, now_ns);
                     }
                     // If the lease has expired or the user lacks permission, the client gets the result when
                     // its log entry is applied.
                     Ok(_) => {}
                 }
             }
-            responses.extend(request(pending.from, RESPONSE_PREFIX, &promises));
+            if !promises.is_empty() {
+                let response = (promises, LEASES_MARKER, now_ns, leases);
+                responses.extend(request(pending.from, RESPONSE_PREFIX, &response));
+            }
             self.requests.pop_front();
         }
         responses
@@ -178,11 +208,8 @@ pub(super) fn promises(context: &[u8]) -> Option<Vec<Promise>> {
     if context.starts_with(REQUEST_PREFIX) { Some(Vec::new()) } else { decode(RESPONSE_PREFIX, context) }
 }
 
-/// A ReadIndex request of member `from` that carries `items`, unless there are none.
-fn request(from: u64, prefix: &[u8], items: &[impl Serialize]) -> Option<Message> {
-    if items.is_empty() {
-        return None;
-    }
+/// A ReadIndex request of member `from` that carries `items`.
+fn request(from: u64, prefix: &[u8], items: &impl Serialize) -> Option<Message> {
     let data = postcard::to_extend(items, prefix.to_vec()).ok()?.into();
     let mut message = Message { from, ..Message::default() };
     message.set_msg_type(MessageType::MsgReadIndex);
@@ -192,6 +219,6 @@ fn request(from: u64, prefix: &[u8], items: &[impl Serialize]) -> Option<Message
 
 /// Decodes the items of a context that begins with `prefix`. Ignores the suffix that the leader has added to
 /// make the context unique.
-fn decode<T: DeserializeOwned>(prefix: &[u8], context: &[u8]) -> Option<Vec<T>> {
+fn decode<T: DeserializeOwned>(prefix: &[u8], context: &[u8]) -> Option<T> {
     postcard::take_from_bytes(context.strip_prefix(prefix)?).ok().map(|(items, _)| items)
 }

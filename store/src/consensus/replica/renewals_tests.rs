@@ -227,6 +227,23 @@ impl TestCluster {
 }
 
 #[test]
+fn every_member_counts_a_promised_renewal_in_the_remaining_ttl() {
+    let mut cluster = TestCluster::new();
+    let mut known = ALL.map(|_| PromisedRenewals::default());
+    cluster.stall(&ALL, true);
+    for through in [ALL, ALL].concat() {
+        assert_eq!(cluster.renew(through, 1), Some(TTL_S));
+        let now_ns = cluster.now().steady_ns;
+        for ((replica, state), promised) in cluster.members.iter_mut().zip(&mut known) {
+            promised.merge(replica.take_promised_renewals());
+            let lease = |id| state.machine.keyspace.leases().get(id).unwrap();
+            assert_eq!(promised.remaining_ns(1, lease(1), now_ns) / 1_000_000_000, TTL_S - 1);
+            assert_eq!(promised.remaining_ns(2, lease(2), now_ns), lease(2).remaining_ns(now_ns));
+        }
+    }
+}
+
+#[test]
 fn only_the_renewed_lease_outlasts_a_stall_of_all_disks() {
     for member in [0, 1] {
         let mut cluster = TestCluster::new();

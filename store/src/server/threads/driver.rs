@@ -238,6 +238,10 @@ impl<L: LogStore> Driver<L> {
         for number in result.refused {
             self.respond(number, Err(ProposalQueueFull));
         }
+        if result.leadership.is_some() {
+            self.shared.promised_renewals.lock().clear();
+        }
+        self.shared.promised_renewals.lock().merge(self.replica.take_promised_renewals());
         // Acknowledge the v3 lease renewals that the leader granted from memory, before they were applied.
         for Promise { number, ttl_s } in result.promises {
             self.respond(number, Ok(CommandResponse::V3(Ok(V3Response::Renewed(ttl_s)))));
