@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use serde_json::json;
 use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::command;
 use weft_tests::http::Request;
@@ -11,6 +12,8 @@ use weft_tests::process::Process;
 use weft_tests::programs;
 use weft_tests::volume::Volume;
 use weft_tests::wait::{SILENCE, TIMEOUT, wait_for};
+
+use crate::tools::{call, cli, grant, time_left, wait_renewed};
 
 const ALL: [usize; 3] = [0, 1, 2];
 
@@ -110,6 +113,17 @@ fn assert_refuses_writes(cluster: &Cluster<'_>, member: usize) -> Result<()> {
     Ok(())
 }
 
+/// Checks that writes which are unsafe to repeat fail over from the member `full`, and are applied once.
+fn assert_cli_fails_over(cluster: &Cluster<'_>, full: usize, other: usize) -> Result<()> {
+    let [full, other] = [full, other].map(|member| cluster.members[member].endpoint());
+    let endpoints = format!("--endpoints=http://{},http://{}", full.address, other.address);
+    cli(&["mk", "/created", "1", "--no-sync", &endpoints])?;
+    cli(&["kv", "put", "a", "1", &endpoints])?;
+    let found = call(&other, "kv/range", &json!({"key": "YQ=="}))?;
+    ensure!(found["kvs"][0]["version"] == "1", "{found}");
+    Ok(())
+}
+
 #[test]
 #[ignore = "needs root: tests/run"]
 fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
@@ -132,6 +146,7 @@ fn full_disk_refuses_writes_and_recovers_without_a_restart() -> Result<()> {
     })?;
     write(&cluster, other, "low", 5, 10)?;
     wait_for_keys(&cluster, full, "low", 5)?;
+    assert_cli_fails_over(&cluster, full, other)?;
 
     // With no free space, the member deletes its reserve file, and then buffers entries in memory up to a
     // limit.
@@ -365,4 +380,24 @@ fn defrag_reports_a_stalled_member_and_finishes_when_its_disk_resumes() -> Resul
     let status: serde_json::Value = serde_json::from_str(&succeeds("endpoint status -w json")?)?;
     ensure!(status[0]["Status"]["dbSize"].as_u64().is_some_and(|bytes| bytes < 200 << 10), "{status}");
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn every_member_reports_a_renewal_while_all_disks_stall() -> Result<()> {
+    let volumes = volumes()?;
+    let (cluster, leader) = start_with_fixed_leader(&volumes, 100)?;
+    let follower = cluster.members[(leader + 1) % 3].endpoint();
+    let lease = grant(&follower, 6000)?;
+    let younger = grant(&follower, 6000)?;
+    // TTLs are reported in whole seconds.
+    for member in &cluster.members {
+        wait_for("two seconds to pass", TIMEOUT, || {
+            ensure!(time_left(&member.endpoint(), &younger)? < 5998);
+            Ok(())
+        })?;
+    }
+    let _frozen = volumes.iter().map(Volume::freeze).collect::<Result<Vec<_>>>()?;
+    call(&follower, "lease/keepalive", &json!({"ID": lease}))?;
+    cluster.members.iter().try_for_each(|member| wait_renewed(&member.endpoint(), &lease, &younger))
 }
