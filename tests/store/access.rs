@@ -179,7 +179,7 @@ fn curl(configs: &[String]) -> Result<Vec<bool>> {
 
 /// Sends all requests as `client`, and returns the responses with their headers.
 ///
-/// A stream for which `is_allowed` is true may send only headers. For all other requests, headers alone do
+/// A stream for which `is_allowed` is true may send only headers, or as JSON nothing. For all other requests, headers alone do
 /// not count as a response.
 fn send_all(
     client: &AccessClient,
@@ -238,7 +238,11 @@ fn send_all(
         individual_configs.retain(|&(number, _)| {
             let request = &requests[number];
             let timed_out = timeouts.next() == Some(true);
-            let Ok(response) = std::fs::read(response_path(number)) else { return true };
+            let Ok(response) = std::fs::read(response_path(number)) else {
+                let may_be_silent =
+                    timed_out && request.path == "/v3/election/observe" && is_allowed(request);
+                return !(may_be_silent && std::fs::write(response_path(number), "").is_ok());
+            };
             let response = String::from_utf8_lossy(&response);
             // A denied watch gets an error message, but its stream stays open.
             let has_result = response.contains("grpc-status:") || !response.ends_with("\r\n\r\n");

@@ -10,6 +10,7 @@ mod disk;
 mod failover;
 mod faults;
 mod formats;
+mod json_gateway;
 mod keyspace;
 mod large_reads;
 mod limits;

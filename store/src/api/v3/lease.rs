@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use super::caller::Caller;
 use super::messages::{EncodedResponses, encode};
 use super::requests::{CallRequests, decode_stream_request};
-use crate::api::grpc_status::GrpcStatus;
+use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::api::worker_access::WorkerRefusal;
 use crate::auth::permission::KeyAccess;
 use crate::keyspace::v3::request::{GrantLease, V3Op, V3Response};
@@ -103,12 +103,20 @@ async fn renew(
     // it has ended.
     let header = caller.header_now();
     let (_reservation, memory) = caller.api.admission.reserve_renewal(caller.from).await;
-    let V3Response::Renewed(ttl) = caller.propose_with(V3Op::RenewLease(id), memory).await? else {
+    let renewed = caller.propose_with(V3Op::RenewLease(id), memory).await;
+    let V3Response::Renewed(ttl) = renewed.map_err(|status| report_no_leader(caller, status))? else {
         return Err(GrpcStatus::unexpected_result());
     };
     // Report an expired lease at a revision after it has ended, never at one that still contains it.
     let header = if ttl > 0 { header } else { caller.header_now() };
     Ok(LeaseKeepAliveResponse { header, id, ttl })
+}
+
+/// Reports a timeout as "no leader" if this member has none, as etcd does for the calls that its leader serves.
+/// Clients resend a request after that error, so it is only for idempotent calls.
+fn report_no_leader(caller: &Caller, status: GrpcStatus) -> GrpcStatus {
+    let has_leader = caller.shared().leadership.borrow().0.leader != 0;
+    if status.code == GrpcCode::Unavailable && !has_leader { GrpcStatus::no_leader() } else { status }
 }
 
 /// Returns a lease's remaining TTL, and its keys if requested.
@@ -117,7 +125,7 @@ pub(super) async fn time_to_live(
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, GrpcStatus> {
     caller.check_worker(|worker| if request.keys { worker.check_lease(request.id) } else { Ok(()) })?;
-    caller.linearize().await?;
+    caller.linearize().await.map_err(|status| report_no_leader(caller, status))?;
     let shared = caller.shared();
     // Only the leader has the monotonic clock by which leases expire. Followers know the leader's wall clock,
     // which differs from the monotonic clock by any adjustments since the leader started.

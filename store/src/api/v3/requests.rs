@@ -38,7 +38,8 @@ impl CallRequests {
         match self {
             CallRequests::Frames(frames) => frames.next().await,
             CallRequests::Json(requests) => {
-                Ok(requests.next().transpose()?.map(|request| (request, Reservation::default())))
+                // The gateway has checked the first request. As in etcd, a later invalid one ends the input.
+                Ok(requests.next().and_then(Result::ok).map(|request| (request, Reservation::default())))
             }
         }
     }
