@@ -33,6 +33,15 @@ fn metrics_used_by_etcd_dashboards_are_exported() -> Result<()> {
     for (request, status) in [(r#"{"key":"YQ=="}"#, 200), (r#"{"key":"YQ==","revision":"99"}"#, 400)] {
         ensure!(endpoint.send(&post("/v3/kv/range", request))?.status == status, "{request}");
     }
+    for (path, request) in [
+        ("kv/txn", "{}"),
+        ("kv/txn", r#"{"success":[{"request_put":{"key":"YQ=="}}]}"#),
+        ("kv/compaction", r#"{"revision":2}"#),
+        ("auth/status", "{}"),
+        ("auth/user/list", "{}"),
+    ] {
+        ensure!(endpoint.send(&post(&format!("/v3/{path}"), request))?.status == 200, "{path}");
+    }
     let found = metrics(&endpoint)?;
     let value = |name: &str| found.get(name).copied().with_context(|| format!("{name} in {found:#?}"));
     ensure!(value("etcd_server_has_leader")? >= 1.0);
@@ -40,6 +49,10 @@ fn metrics_used_by_etcd_dashboards_are_exported() -> Result<()> {
     ensure!(value("etcd_server_proposals_committed_total")? >= value("etcd_server_proposals_applied_total")?);
     ensure!(value("etcd_disk_wal_fsync_duration_seconds_count")? >= 1.0);
     ensure!(value("etcd_disk_wal_write_duration_seconds_sum")? > 0.0);
+    for kind in ["Range", "ReadonlyTxn", "Txn", "Compaction", "AuthStatus", "AuthUserList"] {
+        value(&format!(r#"etcd_server_request_duration_seconds_count{{success="true",type="{kind}"}}"#))?;
+    }
+    value(r#"etcd_server_request_duration_seconds_count{success="false",type="Range"}"#)?;
     for success in [true, false] {
         ensure!(value(&format!("etcd_server_range_duration_seconds_count{{success=\"{success}\"}}"))? >= 1.0);
     }

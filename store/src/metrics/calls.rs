@@ -1,6 +1,7 @@
 //! The Prometheus metrics for client requests, both gRPC calls and v2 HTTP requests, with etcd's names and
 //! labels.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use crate::os::clock::now;
 use crate::wire::v3_request::POOL;
 
 const HTTP_BUCKETS: Buckets = (0.0005, 13);
+const REQUEST_BUCKETS: Buckets = (0.001, 14);
 const UNARY: &str = "unary";
 const OK: &str = "OK";
 
@@ -30,6 +32,7 @@ pub struct Calls {
     received: IntCounter,
     sent: IntCounter,
     stream_failures: IntCounterVec,
+    request_times: HistogramVec,
 }
 
 /// The counters of one method.
@@ -98,6 +101,20 @@ fn kind(path: &str, is_stream: bool) -> &'static str {
     if is_stream { KINDS.get(path).copied().unwrap_or(UNARY) } else { UNARY }
 }
 
+/// Returns the `type` of a call in `etcd_server_request_duration_seconds`, if it has one. The type of a
+/// transaction depends on its content, so its handler records it.
+fn request_type(path: &str) -> Option<Cow<'_, str>> {
+    match names(path) {
+        (_, "Compact") => Some("Compaction".into()),
+        ("etcdserverpb.Auth", method) if !method.starts_with("Auth") => Some(format!("Auth{method}").into()),
+        ("etcdserverpb.Auth", method)
+        | (_, method @ ("Range" | "Put" | "DeleteRange" | "LeaseGrant" | "LeaseRevoke" | "Alarm")) => {
+            Some(method.into())
+        }
+        _ => None,
+    }
+}
+
 impl Calls {
     pub(super) fn new(factory: &MetricFactory) -> Calls {
         const LABELS: &[&str] = &["grpc_method", "grpc_service", "grpc_type"];
@@ -147,6 +164,12 @@ impl Calls {
                 "Calls by the API version that the client reports.",
                 &["client_api_version", "type"],
             ),
+            request_times: factory.histograms(
+                "etcd_server_request_duration_seconds",
+                "Duration of v3 requests, by type.",
+                &["success", "type"],
+                Some(REQUEST_BUCKETS),
+            ),
             kv_methods: kv_counters.into(),
             received: factory
                 .counter("etcd_network_client_grpc_received_bytes_total", "Bytes of gRPC requests."),
@@ -177,6 +200,9 @@ impl Calls {
     /// Counts the end of a call. `failure` is its gRPC code, or `None` if it succeeded.
     pub fn handled(&self, path: &str, is_stream: bool, started_at: Instant, failure: Option<&str>) {
         let took = now().duration_since(started_at).as_secs_f64();
+        if let Some(request_type) = request_type(path) {
+            self.time_request(&request_type, failure.is_none(), started_at);
+        }
         if failure.is_none()
             && let Some(calls) = self.kv_method(path)
         {
@@ -187,6 +213,12 @@ impl Calls {
         let kind = kind(path, is_stream);
         self.times.with_label_values(&[method, service, kind]).observe(took);
         self.handled.with_label_values(&[failure.unwrap_or(OK), method, service, kind]).inc();
+    }
+
+    /// Records the duration of a request under etcd's name for its type.
+    pub fn time_request(&self, request_type: &str, is_success: bool, started_at: Instant) {
+        let labels = [if is_success { "true" } else { "false" }, request_type];
+        self.request_times.with_label_values(&labels).observe(now().duration_since(started_at).as_secs_f64());
     }
 
     /// Counts the request of a unary call, and its size.

@@ -79,7 +79,15 @@ pub(super) async fn delete_range(
 }
 
 /// Runs a transaction. A read-only one is not replicated. Returns the encoded response.
-pub(super) async fn txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
+pub(super) async fn txn(caller: &Caller, request: TxnRequest) -> Result<Bytes, GrpcStatus> {
+    let request_type = if check::as_read_only(&request).is_some() { "ReadonlyTxn" } else { "Txn" };
+    let started_at = now();
+    let response = run_txn(caller, request).await;
+    caller.shared().metrics.calls.time_request(request_type, response.is_ok(), started_at);
+    response
+}
+
+async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, GrpcStatus> {
     if caller.credentials.worker_host().is_some() {
         // Boxed, so that the futures of other transactions stay small.
         Box::pin(restrict_for_worker(caller, &mut request)).await?;
