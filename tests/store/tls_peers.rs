@@ -418,6 +418,28 @@ fn certificates_with_host_names_are_accepted() -> Result<()> {
     Ok(())
 }
 
+/// Two hosts prefer a source address that is not in their certificate, such as one of keepalived.
+#[test]
+#[ignore = "needs openssl: tests/run"]
+fn member_with_a_second_address_connects_from_the_advertised_one() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    make_ca(dir.path())?;
+    make_server(dir.path(), dir.path(), GOOD_SANS, BOTH_USAGES, false)?;
+    let fabric = Fabric::tutorial()?;
+    let [without_gate, with_gate] = ["192.168.31.201", "192.168.31.202"];
+    for (host, second) in fabric.hosts[1..].iter().zip([without_gate, with_gate]) {
+        host.ns.ip(&format!("address add {second}/24 dev eth0"))?;
+        host.ns.ip(&format!("route replace 192.168.31.0/24 dev eth0 src {second}"))?;
+    }
+    let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, dir.path())?;
+    cluster.members[2].push_flag("--feature-gates=SetMemberLocalAddr=true");
+    cluster.start()?;
+    let first = cluster.members[0].process()?;
+    first.wait_for_log(without_gate, TIMEOUT)?;
+    ensure!(!first.log().contains(with_gate), "{}", first.log());
+    Ok(())
+}
+
 /// As behind a NAT, each member dials from an address that is not in its certificate.
 #[test]
 #[ignore = "needs openssl: tests/run"]

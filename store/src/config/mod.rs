@@ -6,6 +6,7 @@
 
 mod cluster;
 pub mod file;
+mod gates;
 mod help;
 mod jwt;
 mod ports;
@@ -23,6 +24,7 @@ use weft_common::duration;
 use weft_common::flags::{self, FlagError, Parsed, Source};
 
 pub use self::cluster::{Discovery, parse_cluster};
+pub use self::gates::FeatureGates;
 pub use self::help::usage;
 pub use self::jwt::Jwt;
 pub use self::proxy::ProxySettings;
@@ -97,7 +99,6 @@ pub enum LogFormat {
 
 /// The validated configuration of a store member or proxy.
 #[derive(Debug)]
-#[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct Config {
     /// This member's name.
     pub name: String,
@@ -137,8 +138,8 @@ pub struct Config {
     pub check_period: Option<Duration>,
     /// Time in which a client must read at least one byte of a pending response.
     pub stall_timeout: Duration,
-    /// Whether v3 leases keep their remaining TTL when the leader changes.
-    pub lease_checkpoints: bool,
+    /// The optional features that `--feature-gates` enables.
+    pub gates: FeatureGates,
     /// Whether the v2 API is served.
     pub v2: V2Support,
     /// Settings of the v3 API.
@@ -368,7 +369,7 @@ impl Config {
             check_period: Some(duration(parsed, "experimental-corrupt-check-time")?)
                 .filter(|period| !period.is_zero()),
             stall_timeout: stall_timeout(parsed)?,
-            lease_checkpoints: lease_checkpoints(parsed, &mut notes),
+            gates: FeatureGates::parse(parsed, &mut notes),
             v2: v2_support(parsed)?,
             v3: v3(parsed)?,
             mirror: mirror(parsed)?,
@@ -448,21 +449,6 @@ impl Config {
 
 fn invalid_value(name: &'static str, why: String) -> ConfigError {
     ConfigError::Value { name, why }
-}
-
-fn lease_checkpoints(parsed: &Parsed, notes: &mut Vec<Note>) -> bool {
-    let mut is_on = parsed.bool("experimental-enable-lease-checkpoint");
-    for gate in list(parsed, "feature-gates") {
-        match gate.split_once('=') {
-            Some(("LeaseCheckpoint", value)) => is_on = value.eq_ignore_ascii_case("true"),
-            // Lease checkpoints are always persisted.
-            Some(("LeaseCheckpointPersist", value)) if value.eq_ignore_ascii_case("true") => {}
-            _ => notes.push(Note::Warn(format!(
-                "--feature-gates: {gate} has no effect: this store has no such feature"
-            ))),
-        }
-    }
-    is_on
 }
 
 fn urls(parsed: &Parsed, name: &'static str) -> Result<Vec<Url>, ConfigError> {

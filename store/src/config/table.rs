@@ -131,7 +131,7 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("auto-compaction-retention", Kind::Value, "0", Full, "How much v3 history is kept: hours, a duration such as 5m, or revisions; 0 keeps all."),
     ("auto-compaction-mode", Kind::Value, "periodic", Full, "Interpret --auto-compaction-retention as a time ('periodic') or as a number of revisions ('revision')."),
     ("experimental-enable-lease-checkpoint", Kind::Bool, "false", Full, "Preserve the remaining TTL of leases when the leader changes or all members restart."),
-    ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true is equivalent to --experimental-enable-lease-checkpoint. Other gates have no effect."),
+    ("feature-gates", Kind::Value, "", Full, "LeaseCheckpoint=true is equivalent to --experimental-enable-lease-checkpoint. SetMemberLocalAddr=true makes this member always connect to its peers from its advertised IP address. Other gates have no effect."),
     ("grpc-keepalive-min-time", Kind::Value, "5s", PINGS, ""),
     ("grpc-keepalive-interval", Kind::Value, "2h", PINGS, ""),
     ("grpc-keepalive-timeout", Kind::Value, "20s", PINGS, ""),

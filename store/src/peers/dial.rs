@@ -2,16 +2,17 @@
 //! the reply.
 
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::{TcpSocket, TcpStream, UnixStream, lookup_host};
 use tokio::time::timeout;
 
 use super::spool::SpoolError;
 use super::{DIAL_TIMEOUT, IO_TIMEOUT};
-use crate::config::{Scheme, Url};
+use crate::config::{Config, Scheme, Url};
 use crate::net::socket::Socket;
 use crate::shared::stats::PeerStats;
 use crate::tls::{self, ClientTls};
@@ -30,12 +31,23 @@ pub struct Dialler {
     pub me: u64,
     /// TLS, if any peer URL is https.
     pub tls: Option<ClientTls>,
+    /// The advertised addresses that this member can use as its source address.
+    pub sources: Vec<IpAddr>,
+    /// Whether to use `sources` at once, instead of after a peer has rejected the kernel's choice.
+    pub always_binds: bool,
 }
 
 impl Dialler {
     /// Creates a dialler for a process that is not a member yet, and so has no IDs.
     pub fn new(tls: Option<ClientTls>) -> Dialler {
-        Dialler { cluster: 0, me: 0, tls }
+        Dialler { cluster: 0, me: 0, tls, sources: Vec::new(), always_binds: false }
+    }
+
+    /// Creates a dialler without IDs that can connect from the addresses that `config` advertises.
+    pub fn for_member(config: &Config, tls: Option<ClientTls>) -> Dialler {
+        let addresses = config.own_peer_urls().iter().filter(|url| url.zone().is_none()).filter_map(Url::ip);
+        let sources = addresses.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()).collect();
+        Dialler { sources, always_binds: config.gates.set_member_local_addr, ..Dialler::new(tls) }
     }
 
     /// Returns a number that changes whenever this member's certificate is replaced.
@@ -81,6 +93,8 @@ pub(super) enum LinkError {
     AlreadyBootstrapped,
     #[error("{}", HelloReply::Removed.advice())]
     Removed,
+    #[error("{}", HelloReply::BadCertificateName.advice())]
+    SourceRejected,
 }
 
 impl From<io::Error> for LinkError {
@@ -113,7 +127,56 @@ pub(super) async fn dial(
     Err(last_error.expect("a member has at least one peer URL"))
 }
 
+/// Dials one URL. On a host with several addresses, the kernel may choose a source address that is not in this
+/// member's certificate. If the peer rejects it, the member connects again from its advertised address.
 async fn dial_one(
+    to: u64,
+    url: &Url,
+    dialler: &Dialler,
+    purpose: LinkPurpose,
+) -> Result<Box<dyn PeerStream>, LinkError> {
+    let from = |sources| dial_from(sources, to, url, dialler, purpose);
+    if dialler.always_binds || dialler.sources.is_empty() {
+        return from(&dialler.sources).await;
+    }
+    match from(&[]).await {
+        Err(LinkError::SourceRejected) => {}
+        result => return result,
+    }
+    match from(&dialler.sources).await {
+        // The advertised address is unusable, as it is behind NAT, so only a new certificate can help.
+        Err(LinkError::Io(_)) => Err(LinkError::SourceRejected),
+        result => result,
+    }
+}
+
+/// Connects to the addresses of `url` in order, each time from the first of `sources` in the same address
+/// family. If there is none, the kernel chooses the source address.
+async fn connect_tcp(url: &Url, sources: &[IpAddr]) -> io::Result<TcpStream> {
+    let connect = |target: SocketAddr| async move {
+        let socket = if target.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        if let Some(source) = sources.iter().find(|source| source.is_ipv4() == target.is_ipv4()) {
+            socket.bind(SocketAddr::new(*source, 0)).map_err(|error| {
+                io::Error::other(format!(
+                    "cannot connect from the advertised address {source}: {error}; add it to this host, or \
+                     remove SetMemberLocalAddr from --feature-gates"
+                ))
+            })?;
+        }
+        socket.connect(target).await
+    };
+    let mut last_error = io::Error::other("the host name has no address");
+    for target in lookup_host((url.host(), url.port())).await? {
+        match connect(target).await {
+            Ok(tcp) => return Ok(tcp),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}
+
+async fn dial_from(
+    sources: &[IpAddr],
     to: u64,
     url: &Url,
     dialler: &Dialler,
@@ -122,7 +185,7 @@ async fn dial_one(
     url.check_reachable().map_err(|error| LinkError::Io(error.to_string()))?;
     let socket = match url.socket() {
         Some(path) => Socket::Unix(UnixStream::connect(path).await?),
-        None => Socket::Tcp(TcpStream::connect((url.host(), url.port())).await.inspect(set_socket_options)?),
+        None => Socket::Tcp(connect_tcp(url, sources).await.inspect(set_socket_options)?),
     };
     let mut stream: Box<dyn PeerStream> = match (url.scheme(), &dialler.tls) {
         (Scheme::Http, _) => Box::new(socket),
@@ -158,6 +221,7 @@ async fn dial_one(
         HelloReply::Welcome => Ok(stream),
         HelloReply::AlreadyBootstrapped => Err(LinkError::AlreadyBootstrapped),
         HelloReply::Removed => Err(LinkError::Removed),
+        HelloReply::BadCertificateName => Err(LinkError::SourceRejected),
         other => Err(LinkError::Refused(other.advice())),
     }
 }

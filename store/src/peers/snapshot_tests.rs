@@ -79,7 +79,7 @@ async fn setup(faults: &'static [RelayFault]) -> SnapshotTransfer {
     let passed = Arc::default();
     let url = Url::parse(&format!("http://{}", relay(address, faults, Arc::clone(&passed)).await)).unwrap();
     let link = PeerLink { id: ids[0], urls: vec![url], stats: Arc::default() };
-    let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], tls: None };
+    let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], ..Dialler::new(None) };
     let (sender, reports) = sync_channel(1024);
     let mut peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current());
     peers.transfer_timeout = LONG;

@@ -83,7 +83,7 @@ async fn setup_with_budget(hosts: &[&str], bytes: usize) -> ListeningMember {
 
 impl ListeningMember {
     fn dialler(&self, n: usize) -> Dialler {
-        Dialler { cluster: self.shared.cluster_id, me: self.ids[n], tls: None }
+        Dialler { cluster: self.shared.cluster_id, me: self.ids[n], ..Dialler::new(None) }
     }
 
     fn link(&self) -> PeerLink {

@@ -141,7 +141,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let links = table.update(&members);
     let admission =
         Admission::for_this_process(links.len().max(MIN_RESERVED_PEERS), config.stall_timeout).into();
-    let dialler = Dialler { cluster: identity.cluster_id, me, tls: peer_client_tls };
+    let dialler =
+        Dialler { cluster: identity.cluster_id, me, ..Dialler::for_member(&config, peer_client_tls) };
     let mut shared = SharedState::new(identity, config.name.clone(), machine);
     shared.watches.set_progress_interval(config.v3.progress);
     shared.revoked = revoked;
@@ -313,7 +314,7 @@ async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<
     if !data_dir::needs_to_join(config) {
         return Ok(None);
     }
-    Ok(Some(peers::join(config, &Dialler::new(tls)).await?))
+    Ok(Some(peers::join(config, &Dialler::for_member(config, tls)).await?))
 }
 
 fn new_api(
@@ -453,7 +454,7 @@ fn start_threads(
         request_timeout: request_timeout(config.election),
         strict_removals: config.strict_reconfig,
         expire_batch_size: EXPIRE_BATCH_SIZE,
-        lease_checkpoints: config.lease_checkpoints,
+        lease_checkpoints: config.gates.lease_checkpoints,
     };
     let driver = Driver::new(raft_node, input_queue, peers, tasks, Arc::clone(shared), settings);
     let applier = Applier {

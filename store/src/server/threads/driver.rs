@@ -381,7 +381,7 @@ mod tests {
         let shared = Arc::new(SharedState::new(identity, "n1".to_owned(), machine));
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let (inputs, _inputs) = sync_channel(1);
-        let dialler = Dialler { cluster: 1, me: identity.member_id, tls: None };
+        let dialler = Dialler { cluster: 1, me: identity.member_id, ..Dialler::new(None) };
         let peers = Peers::start(Vec::new(), dialler, inputs, runtime.handle().clone());
         let context = DriverContext { peers: &peers, shared: &shared };
         assert_eq!(
