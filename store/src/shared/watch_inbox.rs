@@ -25,6 +25,8 @@ use crate::shared::limits::{MAX_NOTIFICATION_BYTES, MAX_WATCH_INBOX_BYTES, STREA
 
 /// The memory of a queued change, without its key and value.
 const CHANGE_BYTES: usize = 128;
+/// The share of the outboxes that watches may fill while they catch up.
+const BACKLOG_PERCENT: usize = 75;
 
 /// An input of the watch thread.
 #[derive(Debug)]
@@ -333,6 +335,17 @@ impl NotificationSink for Arc<StreamOutbox> {
     }
 
     fn send(&self, notification: Notification) -> bool {
+        self.send_within(notification, 100)
+    }
+
+    fn send_backlog(&self, notification: Notification) -> bool {
+        self.send_within(notification, BACKLOG_PERCENT)
+    }
+}
+
+impl StreamOutbox {
+    /// Queues a notification, unless its events would exceed `percent` of the stream's or the member's limit.
+    fn send_within(&self, notification: Notification, percent: usize) -> bool {
         let mut queue = self.queue.lock();
         if matches!(notification.content, NotificationContent::Canceled(0))
             && queue.bytes > STREAM_NOTIFICATION_BYTES / 4
@@ -341,9 +354,9 @@ impl NotificationSink for Arc<StreamOutbox> {
         }
         let bytes = queue.weight(&notification);
         let is_event = matches!(notification.content, NotificationContent::Events { .. });
-        let exceeds_limit = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES
+        let exceeds_limit = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES / 100 * percent
             || self.totals.bytes.load(Ordering::Relaxed) + bytes
-                > host_memory::cap_budget(MAX_NOTIFICATION_BYTES);
+                > host_memory::cap_budget(MAX_NOTIFICATION_BYTES) / 100 * percent;
         if is_event && exceeds_limit && !queue.notifications.is_empty() {
             queue.is_full = true;
             return false;

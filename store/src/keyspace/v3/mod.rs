@@ -270,11 +270,24 @@ impl Keyspace {
     /// # Errors
     /// Returns [`V3Error`]: the revision was compacted, or a record cannot be read.
     pub fn changes_since(&self, from: i64, limit: usize) -> Result<Vec<V3Change>, V3Error> {
+        Ok(self.changes_within(from, limit, usize::MAX)?.0)
+    }
+
+    /// Works like [`Keyspace::changes_since`], but also stops after `max_bytes` of keys and values. Returns
+    /// the changes, and whether they have reached a limit.
+    fn changes_within(
+        &self,
+        from: i64,
+        limit: usize,
+        max_bytes: usize,
+    ) -> Result<(Vec<V3Change>, bool), V3Error> {
         if from < self.compacted {
             return Err(V3Refusal::Compacted.into());
         }
-        let found = self.records.since(Revision { main: from, sub: 0 }, limit)?;
-        Ok(found.into_iter().map(V3Change::from).collect())
+        let found = self.records.since(Revision { main: from, sub: 0 }, limit, max_bytes)?;
+        let bytes: usize = found.iter().map(|(_, record)| records::bytes_of(record)).sum();
+        let is_limited = found.len() >= limit || bytes >= max_bytes;
+        Ok((found.into_iter().map(V3Change::from).collect(), is_limited))
     }
 
     /// Returns the value that a key had before its change at `revision`, or `None` if it had none or the

@@ -104,7 +104,7 @@ pub struct Records {
     writing_bytes: usize,
 }
 
-fn bytes_of(record: &KeyRecord) -> usize {
+pub(super) fn bytes_of(record: &KeyRecord) -> usize {
     record.kv.key.len() + record.kv.value.len()
 }
 
@@ -174,7 +174,8 @@ impl Records {
         self.archive.as_ref().map(|archive| archive.view())
     }
 
-    /// Returns the records from `from` on, in order: at most `limit`, plus the rest of the last revision.
+    /// Returns the records from `from` on, in order. It stops at the end of the revision that reaches `limit`
+    /// records, or `max_bytes` of keys and values.
     ///
     /// # Errors
     /// Fails if the archive cannot be read.
@@ -182,10 +183,13 @@ impl Records {
         &self,
         from: Revision,
         limit: usize,
+        max_bytes: usize,
     ) -> Result<Vec<(Revision, Arc<KeyRecord>)>, ArchiveError> {
         let mut found: Vec<(Revision, Arc<KeyRecord>)> = Vec::new();
-        let is_enough = |found: &[(Revision, Arc<KeyRecord>)], next: Revision| {
-            found.len() >= limit && found.last().is_some_and(|(last, _)| last.main != next.main)
+        let mut bytes = 0;
+        let is_enough = |found: &[(Revision, Arc<KeyRecord>)], bytes: usize, next: Revision| {
+            (found.len() >= limit || bytes >= max_bytes)
+                && found.last().is_some_and(|(last, _)| last.main != next.main)
         };
         // Records that are being written may be in the archive already.
         let in_memory = || self.writing.added.range(from..).chain(self.recent.range(from..));
@@ -193,17 +197,19 @@ impl Records {
         if let Some(archive) = &self.archive {
             archive.scan(from, &mut |at, record| {
                 let more = first_in_memory.is_none_or(|first_in_memory| at < first_in_memory)
-                    && !is_enough(&found, at);
+                    && !is_enough(&found, bytes, at);
                 if more {
+                    bytes += bytes_of(&record);
                     found.push((at, Arc::new(record)));
                 }
                 more
             })?;
         }
         for (at, record) in in_memory() {
-            if is_enough(&found, *at) {
+            if is_enough(&found, bytes, *at) {
                 break;
             }
+            bytes += bytes_of(record);
             found.push((*at, Arc::clone(record)));
         }
         Ok(found)

@@ -100,6 +100,22 @@ async fn slow_client_receives_all_events_with_bounded_buffering() {
 }
 
 #[tokio::test]
+async fn old_watches_leave_space_in_the_queue_for_a_synced_watch() {
+    let fixture = TestWatchThread::start();
+    let value = vec![b'v'; 256 << 10];
+    (0..40).for_each(|_| fixture.put(&value, true));
+    let stream = fixture.watch(1);
+    stream.create(WatchCreateRequest { key: "k".into(), ..Default::default() });
+    // The first stream shares these reads or is ahead of them, so its queue is full afterwards.
+    let other = fixture.watch(1);
+    received_revisions(&other, 41).await;
+    fixture.put(&value, true);
+    received_revisions(&other, 42).await;
+    let received = received_revisions(&stream, 42).await;
+    assert!(received.len() * value.len() < STREAM_NOTIFICATION_BYTES, "{received:?}");
+}
+
+#[tokio::test]
 async fn no_events_are_missed_when_the_state_is_replaced() {
     let fixture = TestWatchThread::start();
     let stream = fixture.watch(0);

@@ -3,8 +3,8 @@
 //!
 //! Changes arrive as they are applied, and a synced watch receives them immediately. A watch that starts in
 //! the past, or whose client is too slow, reads them from the keyspace's history until it has caught up.
-//! Watches at the same revision share that read. A slow client therefore blocks no other client, and its
-//! queue is bounded.
+//! Clients take turns at these reads (see `schedule`), and watches at nearby revisions share them. A slow
+//! client therefore blocks no other client, and its queue is bounded.
 //!
 //! ```text
 //! create --> catching up --done--> synced --the client's queue is full--> blocked
@@ -16,9 +16,10 @@
 
 mod notification;
 mod ranges;
+mod schedule;
 
+use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -31,6 +32,7 @@ pub use self::notification::{
     EventOptions, NO_ID, Notification, NotificationContent, NotificationSink, WatchEvent, WatchRefusal,
 };
 use self::ranges::{IntervalTree, Span};
+use self::schedule::{CatchUpSchedule, Reader};
 use super::records::ArchiveError;
 use super::request::V3Change;
 use super::{Keyspace, V3Error};
@@ -39,6 +41,11 @@ use super::{Keyspace, V3Error};
 const NOTIFICATION_BYTES: usize = 12 << 10;
 /// The memory overhead of a watch, excluding its keys.
 const WATCH_BYTES: usize = 512;
+/// The size of the keys and values after which a read from the history ends. A much larger read would not fit
+/// into a stream's queue, and would have to be repeated.
+const READ_BYTES: usize = 1 << 20;
+/// The number of events, summed over all watches, after which a read from the history ends.
+const READ_EVENTS: usize = 1 << 16;
 
 /// All watches of all streams.
 #[derive(Debug)]
@@ -50,8 +57,7 @@ pub struct Watches<S> {
     synced_ranges: IntervalTree,
     /// The key ranges of the watches that are catching up.
     catching_up_ranges: IntervalTree,
-    /// The watches that are catching up, by their next revision.
-    catching_up: BTreeMap<i64, BTreeSet<usize>>,
+    catching_up: CatchUpSchedule,
     /// The number of watches that are not synced.
     unsynced: usize,
     /// The revision that must arrive before each waiting stream can get its progress notification.
@@ -81,6 +87,7 @@ struct StreamWatches<S> {
 
 #[derive(Debug)]
 struct V3Watch {
+    connection: u64,
     stream: u64,
     /// The memory charged for this watch.
     bytes: usize,
@@ -116,6 +123,10 @@ enum WatchState {
 }
 
 impl V3Watch {
+    fn reader(&self, slot: usize) -> Reader {
+        Reader { connection: self.connection, stream: self.stream, slot }
+    }
+
     fn wants(&self, change: &V3Change) -> bool {
         let is_filtered = if change.record.is_delete { self.filter.deletes } else { self.filter.puts };
         change.at.main >= self.next && !is_filtered
@@ -132,11 +143,22 @@ impl V3Watch {
 /// Pairs of a watch's slot number and the index of a change that the watch matches.
 type Matches = Vec<(usize, usize)>;
 
-fn find_matches(ranges: &IntervalTree, watches: &Slab<V3Watch>, changes: &[V3Change]) -> Matches {
+/// Matches `changes` against the watches in `ranges` for which `wants` is true. Once there are `limit`
+/// matches, the remaining revisions are removed from `changes`.
+fn find_matches(
+    ranges: &IntervalTree,
+    changes: &mut Vec<V3Change>,
+    limit: usize,
+    wants: impl Fn(usize, &V3Change) -> bool,
+) -> Matches {
     let mut found = Matches::new();
     for (at, change) in changes.iter().enumerate() {
+        if found.len() >= limit && change.at.main != changes[at - 1].at.main {
+            changes.truncate(at);
+            break;
+        }
         ranges.containing(&change.kv().key, |slot| {
-            if watches[slot].wants(change) {
+            if wants(slot, change) {
                 found.push((slot, at));
             }
         });
@@ -153,7 +175,7 @@ impl<S: NotificationSink> Watches<S> {
             all: Slab::new(),
             synced_ranges: IntervalTree::new(seed),
             catching_up_ranges: IntervalTree::new(!seed),
-            catching_up: BTreeMap::new(),
+            catching_up: CatchUpSchedule::default(),
             unsynced: 0,
             progress_due: BTreeMap::new(),
             revision: 0,
@@ -239,6 +261,7 @@ impl<S: NotificationSink> Watches<S> {
         self.bytes += bytes;
         self.connection_bytes.insert(connection, connection_total);
         let watch = V3Watch {
+            connection,
             stream,
             bytes,
             id,
@@ -260,7 +283,11 @@ impl<S: NotificationSink> Watches<S> {
         stream_watches.unsynced += 1;
         self.unsynced += 1;
         stream_watches.sink.send(Notification { id, revision, content: NotificationContent::Created });
-        self.set_state(slot, if next > self.revision { WatchState::Synced } else { WatchState::CatchingUp });
+        self.set_state(
+            slot,
+            if next > self.revision { WatchState::Synced } else { WatchState::CatchingUp },
+            next,
+        );
     }
 
     pub fn cancel(&mut self, stream: u64, id: i64) {
@@ -334,7 +361,7 @@ impl<S: NotificationSink> Watches<S> {
         for slot in std::mem::take(&mut stream_watches.blocked) {
             let watch = self.all.get(slot).filter(|watch| watch.stream == stream);
             if watch.is_some_and(|watch| watch.state == WatchState::Blocked) {
-                self.set_state(slot, WatchState::CatchingUp);
+                self.set_state(slot, WatchState::CatchingUp, self.all[slot].next);
             }
         }
     }
@@ -346,12 +373,14 @@ impl<S: NotificationSink> Watches<S> {
     /// Returns the first error from `prev_kv`.
     pub fn dispatch(
         &mut self,
-        changes: Vec<V3Change>,
+        mut changes: Vec<V3Change>,
         prev_kv: impl FnMut(&V3Change) -> Result<Option<KeyValue>, ArchiveError>,
     ) -> Result<(), ArchiveError> {
         let Some(last) = changes.last() else { return Ok(()) };
         self.revision = last.at.main;
-        let matches = find_matches(&self.synced_ranges, &self.all, &changes);
+        let matches = find_matches(&self.synced_ranges, &mut changes, usize::MAX, |slot, change| {
+            self.all[slot].wants(change)
+        });
         self.send_events(&matches, changes, None, prev_kv)?;
         self.send_due_progress();
         Ok(())
@@ -367,46 +396,44 @@ impl<S: NotificationSink> Watches<S> {
         let missing: Vec<usize> =
             self.all.iter().filter(|(_, watch)| is_missing(watch)).map(|(slot, _)| slot).collect();
         for slot in missing {
-            let watch = &mut self.all[slot];
-            watch.next = watch.next.max(from);
-            self.set_state(slot, WatchState::CatchingUp);
+            self.set_state(slot, WatchState::CatchingUp, self.all[slot].next.max(from));
         }
         self.send_due_progress();
     }
 
-    /// Reads history for the watches that are furthest behind: at most `limit` changes, plus the rest of the last revision.
+    /// Reads history for the watch whose turn it is, and for all watches that can share the read. It reads
+    /// at most `limit` changes, plus the rest of the last revision.
     ///
     /// # Errors
     /// Fails if the archive cannot be read.
     pub fn catch_up(&mut self, keyspace: &Keyspace, limit: usize) -> Result<(), ArchiveError> {
-        let Some((&from, _)) = self.catching_up.first_key_value() else { return Ok(()) };
-        let changes = match keyspace.changes_since(from, limit) {
-            Ok(changes) => changes,
+        let Some(slot) = self.catching_up.next_turn() else { return Ok(()) };
+        let from = self.all[slot].next;
+        let (mut changes, is_limited) = match keyspace.changes_within(from, limit, READ_BYTES) {
+            Ok(read) => read,
             Err(V3Error::Archive(error)) => return Err(error),
             Err(V3Error::Refused(_)) => {
                 self.cancel_compacted(keyspace.compacted());
                 return Ok(());
             }
         };
-        let has_read_all = changes.len() < limit;
-        let until = changes.last().filter(|_| !has_read_all).map_or(keyspace.revision(), |last| last.at.main);
-        let later = self.catching_up.split_off(&(until + 1));
-        let readers = std::mem::replace(&mut self.catching_up, later);
-        let matches = find_matches(&self.catching_up_ranges, &self.all, &changes);
+        let read = changes.len();
+        // A watch that is further behind must get the earlier changes first.
+        let matches = find_matches(&self.catching_up_ranges, &mut changes, READ_EVENTS, |slot, change| {
+            self.all[slot].next >= from && self.all[slot].wants(change)
+        });
+        let has_more = is_limited || changes.len() < read;
+        let until = changes.last().filter(|_| has_more).map_or(keyspace.revision(), |last| last.at.main);
         self.send_events(&matches, changes, Some(until), |change| {
             keyspace.prev_kv(&change.kv().key, change.at.main)
         })?;
         let is_current = until >= keyspace.revision();
-        for slot in readers.into_values().flatten() {
-            let watch = &mut self.all[slot];
-            if watch.state != WatchState::CatchingUp {
-                continue;
-            }
-            watch.next = until + 1;
+        let next = until + 1;
+        for slot in self.catching_up.waiting_for(from..next) {
             if is_current {
-                self.set_state(slot, WatchState::Synced);
+                self.set_state(slot, WatchState::Synced, next);
             } else {
-                self.catching_up.entry(until + 1).or_default().insert(slot);
+                self.catching_up.advance(slot, std::mem::replace(&mut self.all[slot].next, next), next);
             }
         }
         Ok(())
@@ -414,8 +441,7 @@ impl<S: NotificationSink> Watches<S> {
 
     /// Cancels the watches whose next revision has been compacted.
     fn cancel_compacted(&mut self, compacted: i64) {
-        let later = self.catching_up.split_off(&compacted);
-        for slot in std::mem::replace(&mut self.catching_up, later).into_values().flatten() {
+        for slot in self.catching_up.waiting_for(0..compacted) {
             let V3Watch { stream, id, .. } = self.all[slot];
             if let Some(stream_watches) = self.streams.get_mut(&stream) {
                 stream_watches.watches.remove(&id);
@@ -450,8 +476,7 @@ impl<S: NotificationSink> Watches<S> {
             let slot = watch_matches[0].0;
             let events = watch_matches.iter().map(|&(_, at)| Arc::clone(&events[at]));
             if let Err(revision) = self.send_to_watch(slot, events, until) {
-                self.all[slot].next = revision;
-                self.set_state(slot, WatchState::Blocked);
+                self.set_state(slot, WatchState::Blocked, revision);
             }
         }
         Ok(())
@@ -469,12 +494,14 @@ impl<S: NotificationSink> Watches<S> {
         watch.is_idle = false;
         let V3Watch { id, options, .. } = *watch;
         let sink = &self.streams[&watch.stream].sink;
+        let is_backlog = until.is_some_and(|until| until < self.revision);
         let send = |events: Vec<Arc<WatchEvent>>, until: Option<i64>| {
             let (Some(first), Some(last)) = (events.first(), events.last()) else { return Ok(()) };
             let first = first.change.at.main;
             let last = last.change.at.main;
             let content = NotificationContent::Events { events, options };
-            let is_sent = sink.send(Notification { id, revision: until.unwrap_or(last), content });
+            let notification = Notification { id, revision: until.unwrap_or(last), content };
+            let is_sent = if is_backlog { sink.send_backlog(notification) } else { sink.send(notification) };
             if is_sent { Ok(()) } else { Err(first) }
         };
         let mut batch = Vec::<Arc<WatchEvent>>::new();
@@ -492,15 +519,19 @@ impl<S: NotificationSink> Watches<S> {
         send(batch, until)
     }
 
-    /// Moves a watch to another state. The caller must already have removed it from `catching_up`.
-    fn set_state(&mut self, slot: usize, new_state: WatchState) {
+    /// Moves a watch to another state, in which it needs the changes from revision `next` on.
+    fn set_state(&mut self, slot: usize, new_state: WatchState, next: i64) {
         let watch = &mut self.all[slot];
         let old_state = std::mem::replace(&mut watch.state, new_state);
         match old_state {
             WatchState::Synced => self.synced_ranges.remove(&watch.span, slot),
-            WatchState::CatchingUp => self.catching_up_ranges.remove(&watch.span, slot),
+            WatchState::CatchingUp => {
+                self.catching_up_ranges.remove(&watch.span, slot);
+                self.catching_up.remove(watch.reader(slot), watch.next);
+            }
             WatchState::Blocked => {}
         }
+        watch.next = next;
         match (old_state, new_state) {
             (WatchState::Synced, WatchState::CatchingUp | WatchState::Blocked) => self.unsynced += 1,
             (WatchState::CatchingUp | WatchState::Blocked, WatchState::Synced) => self.unsynced -= 1,
@@ -511,7 +542,7 @@ impl<S: NotificationSink> Watches<S> {
             WatchState::Synced => self.synced_ranges.insert(&watch.span, slot),
             WatchState::CatchingUp => {
                 self.catching_up_ranges.insert(&watch.span, slot);
-                self.catching_up.entry(watch.next).or_default().insert(slot);
+                self.catching_up.insert(watch.reader(slot), next);
             }
             WatchState::Blocked => stream.blocked.push(slot),
         }
@@ -534,12 +565,7 @@ impl<S: NotificationSink> Watches<S> {
             WatchState::Synced => self.synced_ranges.remove(&watch.span, slot),
             WatchState::CatchingUp => {
                 self.catching_up_ranges.remove(&watch.span, slot);
-                if let Some(readers) = self.catching_up.get_mut(&watch.next) {
-                    readers.remove(&slot);
-                    if readers.is_empty() {
-                        self.catching_up.remove(&watch.next);
-                    }
-                }
+                self.catching_up.remove(watch.reader(slot), watch.next);
             }
             WatchState::Blocked => {}
         }

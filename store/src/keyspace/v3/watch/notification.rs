@@ -81,6 +81,12 @@ pub trait NotificationSink {
     /// events are always accepted, and so are events if no others are queued.
     fn send(&self, notification: Notification) -> bool;
 
+    /// Works like [`Self::send`], for the events of a watch that is still behind after them. A sink can reject
+    /// these events earlier, so that they leave space for the watches that are up to date.
+    fn send_backlog(&self, notification: Notification) -> bool {
+        self.send(notification)
+    }
+
     /// The connection that the stream belongs to.
     fn connection(&self) -> u64 {
         0

@@ -19,11 +19,16 @@ struct ClientQueue {
     waiting: VecDeque<Notification>,
     capacity: usize,
     is_full: bool,
+    connection: u64,
 }
 
 type TestClient = Rc<RefCell<ClientQueue>>;
 
 impl NotificationSink for TestClient {
+    fn connection(&self) -> u64 {
+        self.borrow().connection
+    }
+
     fn send(&self, notification: Notification) -> bool {
         let mut queue = self.borrow_mut();
         let is_event = matches!(notification.content, NotificationContent::Events { .. });
@@ -187,6 +192,61 @@ proptest! {
                 .collect();
             prop_assert_eq!(world.received_events(i64::try_from(id).unwrap()), wanted);
         }
+    }
+}
+
+/// Returns a keyspace in which the key `a` has changed `changes` times, and whose client is never too slow.
+fn with_history(changes: usize) -> WatchedKeyspace {
+    let mut world = WatchedKeyspace::new(usize::MAX);
+    (0..changes).for_each(|_| world.put("a"));
+    world
+}
+
+proptest! {
+    /// The greedy watches are on another stream of the same connection, or on many streams of another one.
+    #[test]
+    fn a_watch_gets_its_share_of_reads_however_many_others_are_created(
+        start in 2i64..=101,
+        other_starts in prop::collection::vec(1i64..=101, 1..5),
+        connection in 0u64..2,
+    ) {
+        let mut world = with_history(100);
+        let greedy = TestClient::new(RefCell::new(ClientQueue { connection, ..ClientQueue::default() }));
+        let streams = if connection == 0 { 10..11 } else { 10..30 };
+        streams.clone().for_each(|stream| world.watches.open(stream, Rc::clone(&greedy)));
+        world.create(&request("a", "", start));
+        let missed = usize::try_from(102 - start).unwrap();
+        for stream in streams.cycle().take(4 * missed.div_ceil(5)) {
+            for other_start in &other_starts {
+                world.watches.create(stream, &request("quiet", "", *other_start), 101);
+            }
+            world.watches.catch_up(&world.keyspace, 5).unwrap();
+        }
+        world.drain();
+        prop_assert_eq!(world.received_events(0).len(), missed);
+    }
+}
+
+#[test]
+fn watches_at_scattered_revisions_share_a_pass_over_the_history() {
+    let mut world = with_history(500);
+    (2..500).step_by(7).for_each(|start| world.create(&request("quiet", "", start)));
+    (0..2 * 500 / 5).for_each(|_| world.watches.catch_up(&world.keyspace, 5).unwrap());
+    assert_eq!(world.watches.unsynced(), 0);
+}
+
+#[test]
+fn a_read_from_the_history_is_limited_in_bytes_and_in_events() {
+    for (value_bytes, watches, first_read) in [(READ_BYTES / 4, 1, 4), (0, READ_EVENTS / 64, 64)] {
+        let mut world = with_history(0);
+        let put = PutRequest { key: "a".into(), value: vec![0; value_bytes].into(), ..PutRequest::default() };
+        (0..first_read + 3).for_each(|_| world.apply(V3Op::Put(put.clone()), true));
+        (0..watches).for_each(|_| world.create(&request("a", "", 1)));
+        world.watches.catch_up(&world.keyspace, 256).unwrap();
+        world.drain();
+        assert_eq!(world.received_events(0).len(), first_read);
+        world.finish();
+        assert_eq!(world.received_events(0).len(), first_read + 3);
     }
 }
 
