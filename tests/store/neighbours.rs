@@ -225,6 +225,29 @@ fn connections_that_wait_take_turns() -> Result<()> {
     fixture.assert_no_client_was_closed()
 }
 
+#[test]
+fn hung_programs_do_not_delay_large_events_for_others_on_their_host() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    let create = framed(&create_watch(b"large".to_vec()))?;
+    let mut hung = Vec::new();
+    for _ in 0..3 {
+        let mut client = H2::open(fixture.endpoint.address, 100)?;
+        for _ in 0..40 {
+            let stream = client.begin_call(WATCH, &create)?;
+            client.wait(TIMEOUT, |frame| frame.is(h2::DATA, stream))?;
+        }
+        hung.push(client);
+    }
+    let healthy = fixture.client()?;
+    let mut watch = fixture.watch(&healthy, [b"large".to_vec()])?;
+    ensure!(fixture.next(&mut watch)?.created);
+    for _ in 0..3 {
+        fixture.put("large", 500_000)?;
+        ensure!(fixture.next(&mut watch)?.events.len() == 1);
+    }
+    fixture.assert_no_client_was_closed()
+}
+
 /// A connection may have 928 streams here. The client queues further calls until streams are free.
 #[test]
 fn calls_beyond_the_stream_limit_are_queued_by_the_client() -> Result<()> {
@@ -308,17 +331,20 @@ fn too_many_waiting(fixture: &mut Fixture) -> Result<HeldConnections> {
     Ok(Box::new((forms, client, modest)))
 }
 
-/// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 responses.
+/// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 connections. The last
+/// connection waits for memory.
 fn unread_responses(fixture: &mut Fixture) -> Result<HeldConnections> {
     fixture.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
-    let mut client = H2::open(fixture.endpoint.address, 0)?;
-    for _ in 0..30 {
+    let mut clients = Vec::new();
+    for count in 1..=19 {
+        let mut client = H2::open(fixture.endpoint.address, 0)?;
         client.get("/v2/keys/greedy")?;
+        if count <= 18 {
+            ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
+        }
+        clients.push(client);
     }
-    for _ in 0..18 {
-        ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
-    }
-    Ok(Box::new(client))
+    Ok(Box::new(clients))
 }
 
 fn too_many_requests(fixture: &mut Fixture) -> Result<HeldConnections> {

@@ -4,7 +4,7 @@
 //! A pool is divided in two ways, so that one client cannot take all of it. It is divided by size: small
 //! bodies have their own size class and do not wait for large ones. It is also divided by address: no address
 //! gets a whole size class. A body that exceeds every size class goes into a final class, which admits one
-//! body at a time.
+//! body at a time. The memory for responses is also divided [by connection](super::connection_shares).
 //!
 //! Waiting connections are served round-robin. Only one request per connection is in the queue of a size
 //! class, and the connection's other requests wait behind it.
@@ -15,6 +15,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::connection_shares::{BodyPermit, ConnectionShares};
 use super::shares::Shares;
 use crate::net::host::host;
 use crate::shared::limits::UNCOUNTED_BYTES;
@@ -39,8 +40,9 @@ struct SizeClass {
     /// The share of each address.
     addresses: Shares,
     /// One permit per connection to enter the queue. All clients of a Unix socket have the same address, so
-    /// they share one permit.
-    queue_permits: Shares<SocketAddr>,
+    /// they share one permit unless their connection ID is known.
+    queue_permits: Shares<(SocketAddr, Option<u64>)>,
+    connections: ConnectionShares,
 }
 
 /// A [`MemoryPool`] as one client sees it.
@@ -48,6 +50,8 @@ struct SizeClass {
 pub(crate) struct ClientMemory {
     pool: Arc<MemoryPool>,
     from: SocketAddr,
+    /// The connection's ID, if the client is limited to that connection's share.
+    connection: Option<u64>,
 }
 
 /// Memory that is reserved in a [`MemoryPool`]. Dropping the reservation releases it.
@@ -63,6 +67,7 @@ struct Permits {
     units: usize,
     class_permit: OwnedSemaphorePermit,
     address_permit: OwnedSemaphorePermit,
+    body_permit: Option<BodyPermit>,
 }
 
 impl Reservation {
@@ -89,7 +94,12 @@ impl MemoryPool {
 
     /// Returns the view of the pool for the client at `from`.
     pub(crate) fn for_client(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
-        ClientMemory { pool: Arc::clone(self), from }
+        ClientMemory { pool: Arc::clone(self), from, connection: None }
+    }
+
+    /// Returns a view of the pool that is also limited to the share of the connection with this ID.
+    pub(crate) fn for_connection(self: &Arc<MemoryPool>, from: SocketAddr, connection: u64) -> ClientMemory {
+        ClientMemory { pool: Arc::clone(self), from, connection: Some(connection) }
     }
 
     /// Returns the index of the size class for `bytes` and the number of units to charge, or `None` for small
@@ -113,6 +123,7 @@ impl SizeClass {
             limit,
             addresses: Shares::new(per_address),
             queue_permits: Shares::new(1),
+            connections: ConnectionShares::new(per_address),
         }
     }
 
@@ -147,12 +158,24 @@ impl ClientMemory {
             else {
                 return false;
             };
+            let grow_share = |permit: &mut Option<BodyPermit>| {
+                self.connection
+                    .is_none_or(|id| class.connections.grow(host(self.from.ip()), id, permit, class_count))
+            };
             if let Some(held) = held {
+                if !grow_share(&mut held.body_permit) {
+                    return false;
+                }
                 held.address_permit.merge(address_permit);
                 held.class_permit.merge(class_permit);
                 held.units = units;
             } else {
-                reservation.held = Some(Permits { class: class_index, units, class_permit, address_permit });
+                let mut body_permit = None;
+                if !grow_share(&mut body_permit) {
+                    return false;
+                }
+                reservation.held =
+                    Some(Permits { class: class_index, units, class_permit, address_permit, body_permit });
             }
         }
         reservation.bytes = reservation.bytes.max(bytes);
@@ -185,7 +208,13 @@ impl ClientMemory {
         let Some((class_index, units)) = self.pool.class(bytes) else { return reservation };
         let class = &self.pool.classes[class_index];
         let (class_count, address_count) = class.permits(units);
-        let _queue_permit = class.queue_permits.for_client(self.from).acquire_owned().await;
+        let _queue_permit =
+            class.queue_permits.for_client((self.from, self.connection)).acquire_owned().await;
+        let body_permit = match self.connection {
+            // Boxed, so that the futures of requests stay small.
+            Some(id) => Box::pin(class.connections.take(host(self.from.ip()), id, class_count)).await,
+            None => None,
+        };
         // Acquire the address's share first, so that a client over its share does not block others. No
         // semaphore is ever closed.
         let address_permit =
@@ -197,6 +226,7 @@ impl ClientMemory {
             units,
             class_permit,
             address_permit,
+            body_permit,
         });
         Reservation { held, bytes }
     }
@@ -358,6 +388,22 @@ mod tests {
         assert!(waiting.next().now_or_never().is_none());
         drop(held);
         assert_eq!(waiting.map(|(port, _)| port).collect::<Vec<_>>().await, [1, 2, 1, 1, 1]);
+    }
+
+    /// The connections have the same address and port, like the clients of a Unix socket.
+    #[tokio::test]
+    async fn stuck_connections_leave_memory_to_others_within_the_share_of_their_address() {
+        let pool = MemoryPool::new(&[(32 * KIB, 64 * 32 * KIB)]);
+        let connection = |id| pool.for_connection(([192, 0, 2, 1], 0).into(), id);
+        let fill = |id| std::iter::from_fn(|| try_reserve(&connection(id), 32 * KIB)).collect::<Vec<_>>();
+        let mut held = [1, 2, 3].map(fill);
+        assert_eq!(held.each_ref().map(Vec::len), [9, 1, 1]);
+        let stuck = connection(2);
+        let mut waiting = std::pin::pin!(stuck.reserve(32 * KIB));
+        assert!(waiting.as_mut().now_or_never().is_none());
+        assert_eq!([4, 5, 6, 7, 8, 9].map(fill).each_ref().map(Vec::len), [1, 1, 1, 1, 1, 0]);
+        held[1].clear();
+        assert!(waiting.now_or_never().is_some());
     }
 
     #[tokio::test]

@@ -4,6 +4,7 @@
 //! is rejected. The log names the client.
 
 pub(crate) mod activity;
+mod connection_shares;
 pub(crate) mod memory;
 pub(crate) mod permits;
 pub(crate) mod shares;
@@ -286,9 +287,9 @@ impl Admission {
         self.decode_memory.for_client(from)
     }
 
-    /// Returns this client's view of the memory for responses and events.
-    pub(super) fn response_memory(&self, from: SocketAddr) -> ClientMemory {
-        self.response_memory.for_client(from)
+    /// Returns this connection's view of the memory for responses and events.
+    pub(super) fn response_memory(&self, from: SocketAddr, connection: u64) -> ClientMemory {
+        self.response_memory.for_connection(from, connection)
     }
 
     /// Logs that a client has reached a limit. Repeated messages are rate-limited.

@@ -98,13 +98,13 @@ async fn try_serve(
     };
     api.handle.shared().metrics.http.received(label.insert(metric_label(method, &request)));
     match request {
-        V2Request::Get(get) => serve_get(api, from, &get).await,
+        V2Request::Get(get) => serve_get(api, (from, connection.id), &get).await,
         V2Request::QuorumGet(get) => {
             api.handle.linearize(None).await?;
             if scope == AccessScope::Content && is_file(&api.handle.shared().machine.read().tree, &get.path) {
                 return Err(ApiError::no_credentials());
             }
-            serve_get(api, from, &get).await
+            serve_get(api, (from, connection.id), &get).await
         }
         V2Request::Watch { path, recursive, since, stream } => {
             api.handle.shared().metrics.v2_watches.inc();
@@ -136,7 +136,7 @@ async fn try_serve(
             let body = if no_value {
                 v2::action_body(&event).into()
             } else {
-                event_body(api, from, &event, deadline, reservation).await
+                event_body(api, (from, connection.id), &event, deadline, reservation).await
             };
             let status = if event.is_creation() { StatusCode::CREATED } else { StatusCode::OK };
             let mut response = json_response(api, status, event.index(), ResponseBody::full(body));
@@ -153,12 +153,12 @@ async fn try_serve(
 /// values are omitted.
 async fn event_body(
     api: &ApiContext,
-    from: SocketAddr,
+    (from, connection): (SocketAddr, u64),
     event: &Event,
     deadline: Instant,
     mut reservation: Reservation,
 ) -> Bytes {
-    let memory = api.admission.response_memory(from);
+    let memory = api.admission.response_memory(from, connection);
     let size = v2::event_size(event);
     let now_ns = || api.handle.shared().leader_now_ns();
     let encode = || v2::event_body(event, now_ns());
@@ -183,10 +183,10 @@ async fn event_body(
 
 async fn serve_get(
     api: &ApiContext,
-    from: SocketAddr,
+    (from, connection): (SocketAddr, u64),
     get: &Get,
 ) -> Result<Response<ResponseBody>, ApiError> {
-    let result = get::encode_node(api, &api.admission.response_memory(from), get).await;
+    let result = get::encode_node(api, &api.admission.response_memory(from, connection), get).await;
     api.handle.shared().stats.count_get(get.recursive, result.is_ok());
     let (index, body) = result?;
     let mut response = json_response(api, StatusCode::OK, index, ResponseBody::full(body));

@@ -97,8 +97,8 @@ async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
         let take = |mut reservation| memory.grow(&mut reservation, 20 << 10).then_some(reservation);
         std::iter::from_fn(|| take(Reservation::default())).collect()
     };
-    let respond = || event_body(&api, FROM, &event, now(), Reservation::default());
-    let responses = fill(api.admission.response_memory(FROM));
+    let respond = || event_body(&api, (FROM, 0), &event, now(), Reservation::default());
+    let responses = fill(api.admission.response_memory(FROM, 0));
     let forms = fill(api.admission.request_memory(FROM));
     assert!(respond().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);

@@ -149,7 +149,7 @@ impl V2Watch {
             queue,
             waiting: None,
             reservation: Reservation::default(),
-            memory: admission.response_memory(from),
+            memory: admission.response_memory(from, connection.id),
             is_stream,
             scope,
             shared: Arc::clone(shared),

@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::large::encode_blocking;
 use super::messages::{EncodedResponses, encode, to_json};
-use crate::api::admission::memory::{Reservation, with_reservation};
+use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
 use crate::api::admission::permits::StreamPermit;
 use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::{AccessCheck, worker_refusal};
@@ -339,6 +339,10 @@ impl Caller {
         if self.shared().is_stalled() { Err(GrpcStatus::no_leader()) } else { Ok(()) }
     }
 
+    fn response_memory(&self) -> ClientMemory {
+        self.api.admission.response_memory(self.from, self.connection.id)
+    }
+
     /// Encodes a response for the wire. A large response waits until there is memory for it.
     ///
     /// # Errors
@@ -357,13 +361,13 @@ impl Caller {
             let message = message.clone();
             return Box::pin(encode_blocking(
                 &self.api,
-                self.from,
+                self.response_memory(),
                 bytes,
                 Arc::new(move || caller.serialize(&message)),
             ))
             .await;
         }
-        let reserved = self.api.admission.response_memory(self.from).reserve(bytes).await;
+        let reserved = self.response_memory().reserve(bytes).await;
         Ok(with_reservation(self.serialize(message)?, reserved))
     }
 
@@ -383,7 +387,7 @@ impl Caller {
         // Boxed, so that the futures of small reads stay small.
         Box::pin(encode_blocking(
             &self.api,
-            self.from,
+            self.response_memory(),
             cost.bytes,
             Arc::new(move || cloned_caller.serialize(&load(&cloned_caller)?)),
         ))

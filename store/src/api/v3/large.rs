@@ -1,12 +1,11 @@
 //! Encodes large responses on blocking threads, a few at a time, so that the threads that serve clients stay free.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::task::spawn_blocking;
 
-use crate::api::admission::memory::with_reservation;
+use crate::api::admission::memory::{ClientMemory, with_reservation};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 
@@ -20,11 +19,10 @@ use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 /// `encode` failed, or the member is stopping.
 pub(super) async fn encode_blocking(
     api: &ApiContext,
-    from: SocketAddr,
+    memory: ClientMemory,
     bytes: usize,
     encode: Arc<dyn Fn() -> Result<Bytes, GrpcStatus> + Send + Sync>,
 ) -> Result<Bytes, GrpcStatus> {
-    let memory = api.admission.response_memory(from);
     let mut needed = bytes;
     loop {
         let mut reservation = memory.reserve(needed).await;
