@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use store_client::v3::proto::etcdserverpb::LeaseKeepAliveRequest;
 use weft_tests::cluster::Cluster;
 use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
@@ -11,15 +12,20 @@ use weft_tests::raw::RawConnection;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
-/// The member closes a connection that reads nothing for this long.
+use crate::neighbours::{create_watch, framed};
+
+/// The member resets a stream that is not read for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The default initial window size of HTTP/2.
 const DEFAULT_WINDOW: u32 = 65_535;
+/// The HTTP/2 error code after which etcd's clients resume a watch.
+const INTERNAL_ERROR: u32 = 2;
 
 fn start_single_member(files: Option<u32>) -> Result<(Cluster<'static>, MemberEndpoint<'static>)> {
     let mut cluster = Cluster::standalone()?;
     // With this size limit, an unfinished request can hold its slot for hours.
     cluster.members[0].push_flag("--max-request-bytes=1073741824");
+    cluster.members[0].push_flag("--max-concurrent-streams=4200");
     if let Some(files) = files {
         cluster.members[0].limit_files(files);
     }
@@ -63,15 +69,15 @@ fn streams_and_windows_are_limited_and_stream_resets_are_harmless() -> Result<()
     let advertised =
         settings(&client.wait(TIMEOUT, |frame| frame.kind == h2::SETTINGS && frame.flags == 0)?)?;
     // The identifiers are `MAX_CONCURRENT_STREAMS`, `INITIAL_WINDOW_SIZE` and `MAX_HEADER_LIST_SIZE`.
-    for wanted in [(3, 4096), (4, 256 << 10), (6, 128 << 10)] {
+    for wanted in [(3, 4200), (4, 256 << 10), (6, 128 << 10)] {
         ensure!(advertised.contains(&wanted), "{wanted:?} in {advertised:?}");
     }
     let window_update = client.wait(TIMEOUT, |frame| frame.is(h2::WINDOW_UPDATE, 0))?;
     ensure!(window_update.payload == ((16 << 20) - 65_535_u32).to_be_bytes(), "{window_update:?}");
 
-    let streams: Vec<u32> = (0..4097).map(|_| client.hold_request_slot()).collect::<Result<_>>()?;
+    let streams: Vec<u32> = (0..4201).map(|_| client.hold_request_slot()).collect::<Result<_>>()?;
     let refused = client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?;
-    ensure!((refused.stream, refused.code()?) == (streams[4096], h2::REFUSED_STREAM), "{refused:?}");
+    ensure!((refused.stream, refused.code()?) == (streams[4200], h2::REFUSED_STREAM), "{refused:?}");
     ensure!(endpoint.get("/v2/keys/")?.status == 200, "other connections must still be served");
 
     let mut client = H2::open(endpoint.address, DEFAULT_WINDOW)?;
@@ -146,7 +152,7 @@ fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
     }
     endpoint.set("/event", "v")?;
 
-    // The large response takes the whole budget, so a second one waits until its connection is closed.
+    // The large response takes the whole budget, so a second one waits until its stream is reset.
     // Smaller requests are unaffected.
     let large = Request { target: "/v2/keys/large?recursive=true", ..Request::default() };
     let waiting = std::thread::spawn(move || http::send(None, endpoint.address, &large, TIMEOUT));
@@ -154,15 +160,55 @@ fn unread_responses_time_out_without_blocking_other_clients() -> Result<()> {
     endpoint.set("/other", &"v".repeat(20_000))?;
 
     for (path, mut client) in clients {
+        let reset =
+            client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM).with_context(|| path.clone())?;
+        ensure!(reset.code()? == INTERNAL_ERROR, "{path}: {reset:?}");
+        // These clients also ignore pings, like a hung process.
         let after = client.until_closed(TIMEOUT).with_context(|| path.clone())?;
-        ensure!(after >= STALL_TIMEOUT, "{path}: closed after {after:?}");
+        ensure!(after >= 2 * STALL_TIMEOUT, "{path}: closed after {after:?}");
     }
     let reply = waiting.join().expect("the reader thread panicked")?;
     ensure!(reply.status == 200 && reply.body.len() > 54 << 20, "{}", reply.status);
-    for message in ["it stopped reading its response", "it reads its response too slowly"] {
+    for message in ["it did not read its response", "does not respond to pings"] {
         cluster.members[0].process()?.wait_for_log(message, TIMEOUT)?;
     }
     wait_watchers(&endpoint, 0)
+}
+
+#[test]
+fn a_paused_snapshot_and_lease_renewals_outlive_a_stalled_stream_of_their_connection() -> Result<()> {
+    let (_cluster, endpoint) = start_single_member(None)?;
+    put(&endpoint, "/large", &"v".repeat(200_000))?;
+    let mut client = H2::open(endpoint.address, 1000)?;
+    let renewals = client.begin_call("/etcdserverpb.Lease/LeaseKeepAlive", &[])?;
+    let snapshot = client.call("/etcdserverpb.Maintenance/Snapshot", &framed(&())?)?;
+    client.wait(TIMEOUT, |frame| frame.is(h2::DATA, snapshot))?;
+    let stalled = client.get("/v2/keys/large")?;
+    ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::RST_STREAM)?.stream == stalled);
+
+    client.continue_call(renewals, &framed(&LeaseKeepAliveRequest { id: 1 })?)?;
+    client.wait(TIMEOUT, |frame| frame.is(h2::DATA, renewals))?;
+    [0, snapshot].into_iter().try_for_each(|stream| client.send_window_update(stream, 64 << 20))?;
+    client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, snapshot)).context("the trailers").map(drop)
+}
+
+#[test]
+fn watches_leave_streams_of_their_connection_for_other_calls() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.members[0].push_flag("--max-concurrent-streams=16");
+    cluster.start()?;
+    let mut client = H2::open(cluster.members[0].endpoint().address, DEFAULT_WINDOW)?;
+    for count in 1..=20 {
+        let stream = client.call("/etcdserverpb.Watch/Watch", &framed(&create_watch(b"a".to_vec()))?)?;
+        let head = client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, stream))?;
+        let is_rejected = head.flags & h2::END_STREAM != 0;
+        ensure!(is_rejected == (count > 14), "watch {count}: {head:?}");
+    }
+    for (path, status) in [("/v2/keys/a?wait=true", 503), ("/v2/keys/", 200)] {
+        let stream = client.get(path)?;
+        ensure!(client.wait(TIMEOUT, |frame| frame.stream == stream)?.status()? == status, "{path}");
+    }
+    cluster.members[0].process()?.wait_for_log("raise --max-concurrent-streams", TIMEOUT).map(drop)
 }
 
 /// If a watch from a past index retained its undelivered events, each watch could pin 64 MiB of history. The
@@ -200,6 +246,9 @@ fn unread_watches_do_not_retain_the_history() -> Result<()> {
             if frame.flags & h2::END_STREAM != 0 {
                 break;
             }
+        }
+        if frame.is(h2::RST_STREAM, stream) {
+            break;
         }
     }
     for (version, output) in [(2, taken), (1, raw.until_closed(b"", TIMEOUT)?.received)] {

@@ -25,6 +25,7 @@ mod neighbours;
 mod range_stream;
 mod replace;
 mod revocations;
+mod shutdown;
 mod snapshots;
 mod stalls;
 mod tls_clients;

@@ -204,7 +204,7 @@ fn writes_beyond_the_limit_wait_and_small_ones_pass_large_ones() -> Result<()> {
 }
 
 /// With a single shared queue, the greedy connection's reads would come first, and would hold the memory
-/// until that connection is closed.
+/// until their streams are reset.
 #[test]
 fn connections_that_wait_take_turns() -> Result<()> {
     let mut fixture = Fixture::new()?;
@@ -594,7 +594,7 @@ impl Fixture {
     }
 }
 
-fn create_watch(key: Vec<u8>) -> WatchRequest {
+pub(crate) fn create_watch(key: Vec<u8>) -> WatchRequest {
     let create = WatchCreateRequest { key: key.into(), ..WatchCreateRequest::default() };
     WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
 }
@@ -611,6 +611,6 @@ fn head(line: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: localhost\r\nContent-Type: {FORM}\r\n")
 }
 
-fn request(line: &str, body: &str) -> String {
+pub(crate) fn request(line: &str, body: &str) -> String {
     format!("{}Content-Length: {}\r\n\r\n{body}", head(line), body.len())
 }

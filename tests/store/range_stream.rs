@@ -12,7 +12,7 @@ use store_client::v3::proto::etcdserverpb::{
 use store_client::v3::{Client, Code};
 use tonic::{Status, Streaming};
 use weft_tests::cluster::Cluster;
-use weft_tests::h2::{DATA, H2};
+use weft_tests::h2::{DATA, H2, RST_STREAM};
 use weft_tests::wait::TIMEOUT;
 
 use crate::neighbours::hold_request_memory;
@@ -143,7 +143,7 @@ fn a_stream_stays_at_its_revision_until_that_is_compacted() -> Result<()> {
 }
 
 #[test]
-fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<()> {
+fn clients_that_do_not_read_cost_little_memory_and_lose_their_streams() -> Result<()> {
     let (mut cluster, client) = start_single_member()?;
     run(fill(&client, MANY_KEYS))?;
     let member = &mut cluster.members[0];
@@ -157,7 +157,7 @@ fn clients_that_do_not_read_cost_little_memory_and_are_disconnected() -> Result<
     let grown_kib = member.process()?.resident_kib()?.saturating_sub(before_kib);
     let list_kib = u64::try_from(MANY_KEYS * VALUE_BYTES / 1024)?;
     ensure!(grown_kib < list_kib / 2, "four streams of {list_kib} KiB each take {grown_kib} KiB");
-    connection.until_closed(TIMEOUT)?;
+    connection.wait(TIMEOUT, |frame| frame.kind == RST_STREAM)?;
     Ok(())
 }
 

@@ -4,33 +4,36 @@
 //! reservation and its request permit until the client has read the last byte, and arms a timeout for clients
 //! that stop reading.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http_body_util::BodyExt as _;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::Response;
+use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::HeaderMap;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::admission::memory::with_guard;
 use super::admission::slots::ConnectionState;
 use super::grpc_status::ok;
+use super::request_body::{BodyError, BodySource};
 use crate::os::clock::{now, time_until, within};
 use crate::shared::limits::{MAX_FORM_BYTES, PIECE_BYTES, UNCOUNTED_BYTES, body_timeout};
 
 /// The body of a request. The connection tracks whether it was read to the end, because unread bytes precede
 /// the next request.
 pub(super) struct RequestBody {
-    body: Incoming,
+    body: BodySource,
     state: Arc<ConnectionState>,
 }
 
 impl RequestBody {
     /// Wraps the body of a request that has just arrived on a connection.
-    pub(super) fn new(body: Incoming, state: Arc<ConnectionState>) -> RequestBody {
+    pub(super) fn new(body: BodySource, state: Arc<ConnectionState>) -> RequestBody {
         state.activity.lock().set_has_body(!body.is_end_stream());
         RequestBody { body, state }
     }
@@ -42,12 +45,12 @@ impl RequestBody {
 
 impl Body for RequestBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = BodyError;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if frame.is_none() || self.body.is_end_stream() {
             self.state.activity.lock().set_has_body(false);
@@ -118,13 +121,12 @@ impl ResponseBody {
 }
 
 impl ResponseBody {
-    /// Polls for the next chunk of the body. A large body is split into chunks, so that it is not copied all
-    /// at once.
-    pub(super) fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+    /// Polls for the next chunk of the body. A complete body is split into chunks of `max_bytes`.
+    fn poll_bytes(&mut self, cx: &mut Context<'_>, max_bytes: usize) -> Poll<Option<Bytes>> {
         match self {
             ResponseBody::Full(bytes) | ResponseBody::Message(bytes) => {
                 let Some(rest) = bytes else { return Poll::Ready(None) };
-                let chunk = rest.split_to(rest.len().min(PIECE_BYTES));
+                let chunk = rest.split_to(rest.len().min(max_bytes));
                 if rest.is_empty() {
                     *bytes = None;
                 }
@@ -196,18 +198,23 @@ impl Drop for UnsentData {
     }
 }
 
+/// A pending response. An error resets the stream.
+pub(super) type ResponseFuture = BoxFuture<'static, Result<Response<TrackedBody>, h2::Error>>;
+
+/// Aborts a v2 watch, so that its client fails over. Some clients would mistake a normal end for an event.
+#[derive(Debug, thiserror::Error)]
+#[error("the watch was aborted, because its connection is closing")]
+pub(super) struct WatchAborted;
+
 /// A response body together with the resources that it holds until the client has read it.
 pub(super) struct TrackedBody {
     body: ResponseBody,
     request: ActiveRequest,
-    /// The deadline of a response without a body. An HTTP/2 client can leave a response of any length unread,
-    /// so each one has a deadline.
-    _unsent: Option<UnsentData>,
     /// The trailers to send after the last byte.
     trailers: Option<HeaderMap>,
-    /// The ID under which the connection tracks a response that is sent in chunks.
-    chunked_id: Option<u64>,
-    _permit: Option<OwnedSemaphorePermit>,
+    /// For a v2 watch, a future that completes when the connection is drained.
+    draining: Option<BoxFuture<'static, ()>>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 impl TrackedBody {
@@ -218,37 +225,38 @@ impl TrackedBody {
         request: ActiveRequest,
         permit: Option<OwnedSemaphorePermit>,
     ) -> TrackedBody {
-        let mut unsent = None;
-        let mut chunked_id = None;
-        let mut permit = permit;
         let trailers = matches!(body, ResponseBody::Message(_)).then(ok);
         let body = match body {
             ResponseBody::Message(bytes) => ResponseBody::Full(bytes),
             other => other,
         };
         let body = match body {
-            ResponseBody::Full(Some(bytes)) if bytes.len() > UNCOUNTED_BYTES => {
+            ResponseBody::Full(Some(bytes)) if !request.is_http2 && bytes.len() > UNCOUNTED_BYTES => {
                 let unsent = request.track_unsent(bytes.len());
-                chunked_id = Some(unsent.id);
                 ResponseBody::Full(Some(with_guard(bytes, unsent)))
-            }
-            // An HTTP/2 stream accepts the whole body as soon as its window is non-zero, and buffers the part
-            // that does not fit.
-            ResponseBody::Full(Some(bytes)) if request.is_http2 && !bytes.is_empty() => {
-                let unsent = request.track_unsent(bytes.len());
-                ResponseBody::Full(Some(with_guard(bytes, (unsent, permit.take()))))
-            }
-            ResponseBody::Full(bytes) if request.is_http2 => {
-                unsent = Some(request.track_unsent(0));
-                ResponseBody::Full(bytes)
             }
             other => other,
         };
-        TrackedBody { body, request, _unsent: unsent, trailers, chunked_id, _permit: permit }
+        let draining = matches!(body, ResponseBody::Watch(_)).then(|| {
+            let state = Arc::clone(&request.state);
+            async move { state.draining().await }.fuse().boxed()
+        });
+        TrackedBody { body, request, trailers, draining, permit }
     }
-}
 
-impl TrackedBody {
+    /// Returns whether an HTTP/2 client must read a message of this size in time. A client may stop reading a
+    /// gRPC stream for as long as only one small message is buffered for it.
+    pub(super) fn has_timeout(&self, bytes: usize) -> bool {
+        bytes > UNCOUNTED_BYTES || !matches!(self.body, ResponseBody::Stream(_))
+    }
+
+    /// Starts the timeout within which a piece of an HTTP/2 message must reach the socket. The last piece of
+    /// the body keeps the request's permit until then.
+    pub(super) fn track_piece(&mut self, piece: Bytes, ends_message: bool) -> Bytes {
+        let unsent = self.request.track_unsent(piece.len());
+        with_guard(piece, (unsent, self.permit.take_if(|_| ends_message && self.body.is_end())))
+    }
+
     /// Returns whether the body is a watch that is still waiting for an event.
     pub(super) fn is_waiting_watch(&self) -> bool {
         matches!(&self.body, ResponseBody::Watch(watch) if watch.is_waiting())
@@ -257,29 +265,27 @@ impl TrackedBody {
 
 impl Body for TrackedBody {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = WatchAborted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let is_watch = matches!(self.body, ResponseBody::Watch(_));
-        let Some(bytes) = ready!(self.body.poll_bytes(cx)) else {
+    ) -> Poll<Option<Result<Frame<Bytes>, WatchAborted>>> {
+        let is_streamed = !matches!(self.body, ResponseBody::Full(_));
+        // hyper may copy each chunk. HTTP/2 splits and tracks its messages itself, as flow control requires.
+        let max_bytes = if self.request.is_http2 { usize::MAX } else { PIECE_BYTES };
+        let Poll::Ready(bytes) = self.body.poll_bytes(cx, max_bytes) else {
+            let Some(draining) = &mut self.draining else { return Poll::Pending };
+            return draining.poll_unpin(cx).map(|()| Some(Err(WatchAborted)));
+        };
+        let Some(bytes) = bytes else {
             let trailers = match &mut self.body {
                 ResponseBody::Stream(messages) => messages.take_trailers(),
                 _ => self.trailers.take(),
             };
             return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
         };
-        if let Some(id) = self.chunked_id {
-            // hyper polls for the next chunk only after the client has read the previous one.
-            self.request.state.activity.lock().record_chunk_read(id, now());
-        }
-        // A client may stop reading one of the gRPC streams of its connection. At most one small message is
-        // then buffered for that stream, so only large messages get a deadline.
-        let is_large = bytes.len() > UNCOUNTED_BYTES;
-        let is_stream = matches!(self.body, ResponseBody::Stream(_));
-        let bytes = if is_stream && is_large || is_watch && (is_large || self.request.is_http2) {
+        let bytes = if is_streamed && !self.request.is_http2 && bytes.len() > UNCOUNTED_BYTES {
             let unsent = self.request.track_unsent(bytes.len());
             with_guard(bytes, unsent)
         } else {
@@ -341,18 +347,16 @@ mod tests {
     }
 
     #[test]
-    fn small_response_has_a_deadline_only_over_http2() {
-        for (is_http2, expected) in [(false, None), (true, Some(Timeout::Response))] {
-            let slot = slot();
-            let request = ActiveRequest::new(Arc::clone(&slot.state), is_http2);
-            let mut body = TrackedBody::new(ResponseBody::full("{}"), request, None);
-            assert_eq!(next_timeout(&slot), expected);
-            let bytes = next(&mut body).unwrap();
-            drop(body);
-            // A window of one byte is enough for the stream to accept and buffer the whole body.
-            assert_eq!(next_timeout(&slot), expected.or(Some(Timeout::Idle)));
-            drop(bytes);
-            assert_eq!(next_timeout(&slot), Some(Timeout::Idle));
-        }
+    fn http2_piece_has_a_deadline_until_it_is_sent() {
+        let slot = slot();
+        let request = ActiveRequest::new(Arc::clone(&slot.state), true);
+        let mut body = TrackedBody::new(ResponseBody::full("{}"), request, None);
+        let message = next(&mut body).unwrap();
+        assert_eq!(next_timeout(&slot), None, "waiting for flow control must not close the connection");
+        let piece = body.track_piece(message, true);
+        drop(body);
+        assert_eq!(next_timeout(&slot), Some(Timeout::Response));
+        drop(piece);
+        assert_eq!(next_timeout(&slot), Some(Timeout::Idle));
     }
 }

@@ -1,49 +1,42 @@
 //! Serves one client connection, over TLS or plaintext, with HTTP/1 or HTTP/2.
 //!
 //! The connection ends when the client closes it, when a timeout of [`super::admission::activity`] expires, when a new connection needs its slot, when its
-//! certificate is no longer trusted, or when the member stops.
+//! certificate is no longer trusted, or when it has been drained because the member stops.
 
 use std::future::{pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::header::{CONNECTION, HeaderValue};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
-use tokio::time::{Instant, Sleep, sleep_until, timeout};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::admission::activity::Timeout;
 use super::admission::slots::{ConnectionState, Slot};
-use super::body::{ActiveRequest, RequestBody, TrackedBody};
+use super::body::{ActiveRequest, RequestBody, ResponseFuture, TrackedBody};
 use super::context::ApiContext;
 use super::http2::Http2Stream;
-use super::http2::tasks::{NewRequests, RequestTasks};
+use super::http2::server::Http2Server;
 use super::identity::ClientCertificate;
 use super::parked::{self, ParkedOrEnded, Parking, UntilParked};
+use super::request_body::BodySource;
 use super::request_line::RequestLineEscaper;
 use super::route;
 use super::stream::{ClientStream, send_and_close, tune_client};
 use crate::net::socket::Socket;
 use crate::os::clock::now;
-use crate::shared::limits::{
-    HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, MAX_PENDING_RESETS, tcp_user_timeout,
-};
+use crate::shared::limits::{HEADER_TIMEOUT, IDLE_TIMEOUT, MAX_HEADER_BYTES, tcp_user_timeout};
 use crate::tls::{self, Guarded, ServerTls, TlsStream};
 
-/// How long requests may take to finish when the member stops. Watches never finish on their own, so they are
-/// aborted after this time.
-const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// The number of HTTP/2 response bytes that hyper may buffer.
-const SEND_BUFFER: usize = 64 << 10;
 /// The first byte of every TLS connection (RFC 8446 section 5.1: content type handshake).
 pub(super) const TLS_HANDSHAKE: u8 = 0x16;
 /// The response to a plaintext HTTP request on a TLS port. The text is the same as Go's.
@@ -54,9 +47,6 @@ const PLAIN_ON_TLS: &[u8] =
 const MALFORMED: &str =
     "reset a client that violates the HTTP/2 protocol; --log-level=info,h2=debug shows the violation";
 
-/// A pending response. An error resets the stream.
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response<TrackedBody>, h2::Error>> + Send>>;
-
 /// The reason why this member closed a connection.
 #[derive(Debug)]
 enum ConnectionEnd {
@@ -64,7 +54,6 @@ enum ConnectionEnd {
     TimedOut(Timeout),
     /// A new connection needs its slot.
     Evicted,
-    Stopping,
     Broken(Box<dyn std::error::Error + Send + Sync>),
 }
 
@@ -89,8 +78,6 @@ pub(super) struct ClientConnection {
     /// The client's certificate, if it presented one.
     pub(super) certificate: Option<Arc<ClientCertificate>>,
     pub(super) slot: Slot,
-    /// Becomes true when the member stops.
-    pub(super) stop: watch::Receiver<bool>,
 }
 
 impl ClientConnection {
@@ -202,7 +189,8 @@ impl ClientConnection {
         let mut builder = http1::Builder::new();
         builder.title_case_headers(true).max_buf_size(MAX_HEADER_BYTES).header_read_timeout(None);
         let parking = Parking::default();
-        let service = service_fn(self.service(Some(parking.clone())));
+        let handler = self.service(Some(parking.clone()));
+        let service = service_fn(move |request: Request<Incoming>| handler(request.map(BodySource::Http1)));
         let mut connection = builder.serve_connection(TokioIo::new(stream), service);
         let mut serving = UntilParked { connection: &mut connection, parking: &parking };
         match self.supervise(&mut serving).await {
@@ -211,11 +199,6 @@ impl ClientConnection {
                 let http1::Parts { io, read_buf, .. } = connection.into_parts();
                 // Copied, because hyper's buffer is much larger than the bytes left in it.
                 Ok(Some((io.into_inner(), response, read_buf.to_vec())))
-            }
-            Err(ConnectionEnd::Stopping) => {
-                Pin::new(&mut connection).graceful_shutdown();
-                timeout(SHUTDOWN_GRACE_PERIOD, connection).await.map_err(|_| ConnectionEnd::Stopping)??;
-                Ok(None)
             }
             Err(ConnectionEnd::TimedOut(Timeout::Head)) => {
                 send_and_close(
@@ -233,42 +216,24 @@ impl ClientConnection {
         &mut self,
         stream: S,
     ) -> Result<(), ConnectionEnd> {
-        self.slot.state.activity.lock().set_http2();
-        let (_memory, (stream_window, window)) = self.api.admission.windows();
-        self.slot.state.unread.add_permits((window / 4 * 3) as usize);
-        self.slot.state.stream_window.store(stream_window, Ordering::Relaxed);
-        let new_requests = NewRequests::default();
-        let mut builder = http2::Builder::new(new_requests.clone());
-        builder
-            .max_concurrent_streams(self.api.admission.max_streams())
-            .initial_stream_window_size(stream_window)
-            .initial_connection_window_size(window)
-            .max_header_list_size(u32::try_from(MAX_HEADER_BYTES).unwrap_or(u32::MAX))
-            .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
-            .max_send_buf_size(SEND_BUFFER);
         let admission = Arc::clone(&self.api.admission);
         let from = self.from;
         let stream = Http2Stream::new(stream, move |code| {
             admission.log_client_error(from, MALFORMED, &format!("{code:?}: {code}"));
         });
-        let mut connection =
-            pin!(builder.serve_connection(TokioIo::new(stream), service_fn(self.service(None))));
-        let mut tasks = RequestTasks::new_requests(new_requests);
-        let ended = self.supervise(&mut poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx))).await;
-        match ended {
-            Ok(ended) => Ok(ended?),
+        let server = Http2Server::new(Arc::clone(&self.api.admission), Arc::clone(&self.slot.state), from);
+        let mut serving = pin!(server.serve(stream, self.service(None)));
+        let mut ended = self.supervise(&mut serving).await;
+        if matches!(ended, Err(ConnectionEnd::TimedOut(Timeout::Idle))) {
             // GOAWAY tells the client, which may be about to send a request, to use another connection.
-            Err(end @ (ConnectionEnd::Stopping | ConnectionEnd::TimedOut(Timeout::Idle))) => {
-                connection.as_mut().graceful_shutdown();
-                let rest = poll_fn(|cx| tasks.poll_with(connection.as_mut(), cx));
-                timeout(SHUTDOWN_GRACE_PERIOD, rest).await.map_err(|_| end)?.map_err(ConnectionEnd::from)
-            }
-            Err(end) => Err(end),
+            self.slot.state.drain();
+            ended = self.supervise(&mut serving).await;
         }
+        ended?.map_err(|error| ConnectionEnd::Broken(error.into()))
     }
 
     /// Returns the request handler. With HTTP/1, the handler moves a waiting watch into `parking`.
-    fn service(&self, parking: Option<Parking>) -> impl Fn(Request<Incoming>) -> ResponseFuture + use<> {
+    fn service(&self, parking: Option<Parking>) -> impl Fn(Request<BodySource>) -> ResponseFuture + use<> {
         let is_http2 = parking.is_none();
         let api = Arc::clone(&self.api);
         let state = Arc::clone(&self.slot.state);
@@ -285,10 +250,8 @@ impl ClientConnection {
             let held = if is_http2 { state.activity.lock().held_permits() } else { 0 };
             let active = ActiveRequest::new(Arc::clone(&state), is_http2);
             let body = RequestBody::new(body, Arc::clone(&state));
-            let parking_spot = parking
-                .as_ref()
-                .filter(|_| Parking::can_park(&parts))
-                .map(|parking_spot| (parking_spot.clone(), Arc::clone(&state)));
+            let parking_spot = parking.as_ref().filter(|_| Parking::can_park(&parts)).cloned();
+            let state = Arc::clone(&state);
             Box::pin(async move {
                 let permit = api.admission.requests.take(held);
                 // A refusal in a response would take memory until the client reads it. `REFUSED_STREAM` takes none, and tells the
@@ -298,9 +261,12 @@ impl ClientConnection {
                         .log_limit(from, "stream reset: this member is at its limit of concurrent requests");
                     return Err(h2::Reason::REFUSED_STREAM.into());
                 }
-                let response = route::route(&api, from, &parts, body).await;
+                let mut response = route::route(&api, from, &parts, body).await;
+                if !is_http2 && state.activity.lock().is_draining() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
                 let response = response.map(|response| TrackedBody::new(response, active, permit));
-                if let Some((parking_spot, state)) = parking_spot
+                if let Some(parking_spot) = parking_spot
                     && response.body().is_waiting_watch()
                     && state.activity.lock().has_sent_all()
                 {
@@ -316,7 +282,7 @@ impl ClientConnection {
     async fn supervise<F: Future + Unpin>(&mut self, future: &mut F) -> Result<F::Output, ConnectionEnd> {
         let state = Arc::clone(&self.slot.state);
         let mut evicted = pin!(state.evicted.notified());
-        let mut stopped = pin!(self.stop.wait_for(|&stop| stop));
+        let mut draining = pin!(state.draining().fuse());
         let mut timer = pin!(sleep_until(Instant::from_std(now() + IDLE_TIMEOUT)));
         poll_fn(|cx| {
             if let Poll::Ready(output) = Pin::new(&mut *future).poll(cx) {
@@ -325,10 +291,8 @@ impl ClientConnection {
             if evicted.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Err(ConnectionEnd::Evicted));
             }
-            if stopped.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(Err(ConnectionEnd::Stopping));
-            }
-            // Polled last, because only `future` can bring the deadline forward.
+            // Draining and `future` can both bring the deadline forward, so it is polled last.
+            let _ = draining.as_mut().poll(cx);
             poll_deadline(&state, timer.as_mut(), cx).map(|expired| Err(ConnectionEnd::TimedOut(expired)))
         })
         .await

@@ -7,7 +7,7 @@ use super::*;
 use crate::api::admission::activity::Activity;
 use crate::api::testing;
 use crate::logging::capture::LogCapture;
-use crate::shared::limits::{NARROW_WINDOW_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES};
+use crate::shared::limits::{MIN_DEFAULT_STREAMS, NARROW_WINDOW_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES};
 
 /// The initial flow-control window of every connection (RFC 9113 section 6.9.2).
 const INITIAL_WINDOW_BYTES: u32 = 65_535;
@@ -19,17 +19,15 @@ const WINDOW_UPDATE: u8 = 8;
 /// The client preface, followed by an empty `SETTINGS` frame.
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// An HTTP/2 test client that has sent its preface, with the sender of its connection's stop signal.
+/// An HTTP/2 test client that has sent its preface.
 struct Http2<S = TcpStream> {
     stream: S,
-    _stop_sender: watch::Sender<bool>,
 }
 
-/// Returns the member's side of a connection and the sender of its stop signal.
-fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> (ClientConnection, watch::Sender<bool>) {
+/// Returns the member's side of a connection.
+fn admit(api: &Arc<ApiContext>, from: SocketAddr) -> ClientConnection {
     let (slot, _) = api.admission.slots.take(Activity::plain(now())).unwrap();
-    let (end, stop) = watch::channel(false);
-    (ClientConnection { api: Arc::clone(api), from, certificate: None, slot, stop }, end)
+    ClientConnection { api: Arc::clone(api), from, certificate: None, slot }
 }
 
 impl Http2 {
@@ -37,10 +35,10 @@ impl Http2 {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let (tcp, from) = listener.accept().await.unwrap();
-        let (connection, end) = admit(api, from);
+        let connection = admit(api, from);
         tokio::spawn(connection.serve(Socket::Tcp(tcp), None));
         client.write_all(CLIENT_PREFACE).await.unwrap();
-        Http2 { stream: client, _stop_sender: end }
+        Http2 { stream: client }
     }
 }
 
@@ -122,6 +120,7 @@ async fn reset_of_a_malformed_request_is_logged() {
 /// Uses an in-memory pipe, because TCP does not reliably deliver this many frames in one read.
 #[tokio::test]
 async fn too_many_resets_at_once_end_only_that_connection() {
+    const MAX_PENDING_RESETS: usize = MIN_DEFAULT_STREAMS as usize;
     let (api, _queue) = testing::member(testing::machine());
     let api = Arc::new(api);
     let mut healthy = Http2::connect(&api).await;
@@ -138,9 +137,9 @@ async fn too_many_resets_at_once_end_only_that_connection() {
         }
         let (mut stream, server_side) = duplex(frames.len());
         stream.write_all(&frames).await.unwrap();
-        let (mut connection, end) = admit(&api, healthy.stream.local_addr().unwrap());
+        let mut connection = admit(&api, healthy.stream.local_addr().unwrap());
         tokio::spawn(async move { connection.serve_http2(server_side).await.is_ok() });
-        let (kind, body) = Http2 { stream, _stop_sender: end }.next_of(&[HEADERS, GOAWAY]).await;
+        let (kind, body) = Http2 { stream }.next_of(&[HEADERS, GOAWAY]).await;
         assert_eq!(kind, expected, "after {resets} resets");
         assert!(kind != GOAWAY || body.ends_with(b"too_many_resets"), "{body:?}");
         assert!(healthy.is_answered(next_stream_id, GET_VERSION).await);

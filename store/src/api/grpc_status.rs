@@ -77,6 +77,11 @@ impl GrpcStatus {
         GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: no leader")
     }
 
+    /// Returns the error for a call that ends because the member stops. Clients resume on another member.
+    pub(super) fn stopped() -> GrpcStatus {
+        GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped")
+    }
+
     /// Returns the error for a result that belongs to another kind of request.
     pub(super) fn unexpected_result() -> GrpcStatus {
         GrpcStatus::new(GrpcCode::Internal, "etcdserver: the result does not match the request type")

@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::coop::unconstrained;
 use tokio::time::timeout;
 
 use super::admission::Admission;
@@ -19,7 +21,7 @@ use crate::config::{Scheme, Url};
 use crate::net::host::canonical;
 use crate::net::socket::{Listener, Socket};
 use crate::os::clock::now;
-use crate::shared::limits::{HANDSHAKE_TIMEOUT, MAX_REJECTING_CONNECTIONS};
+use crate::shared::limits::{DRAIN_IDLE_TIMEOUT, HANDSHAKE_TIMEOUT, MAX_REJECTING_CONNECTIONS};
 use crate::tls::ServerTls;
 use crate::wire::v2::ApiError;
 
@@ -29,6 +31,8 @@ const CLOSE_WAIT: Duration = Duration::from_millis(500);
 /// The delay after `accept` fails. Accepting needs a file descriptor, and an immediate retry would not free
 /// one.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// The maximum number of connections that are taken from a listener's backlog when the member stops.
+const MAX_FINAL_ACCEPTS: usize = 1024;
 /// An unencrypted fatal TLS alert, "internal error" (RFC 8446 section 6). A member at its connection limit
 /// sends it instead of the handshake.
 const OVERLOAD_TLS_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];
@@ -90,12 +94,7 @@ impl ClientPort {
 
     /// Chooses the context and the TLS settings for a new connection. Returns `None` if the connection ends
     /// before its protocol is known.
-    async fn choose(
-        self,
-        socket: &Socket,
-        slot: &Slot,
-        stop: &mut watch::Receiver<bool>,
-    ) -> Option<(Arc<ApiContext>, Option<ServerTls>)> {
+    async fn choose(self, socket: &Socket, slot: &Slot) -> Option<(Arc<ApiContext>, Option<ServerTls>)> {
         let (plain, tls, secure) = match self {
             ClientPort::Plain(api) => return Some((api, None)),
             ClientPort::Secure(tls, api) => return Some((api, Some(tls))),
@@ -104,7 +103,7 @@ impl ClientPort {
         let is_tls = tokio::select! {
             asks = starts_tls_handshake(socket) => asks.ok()?,
             () = slot.state.evicted.notified() => return None,
-            _ = stop.wait_for(|&stop| stop) => return None,
+            () = slot.state.draining().then(|()| tokio::time::sleep(DRAIN_IDLE_TIMEOUT)) => return None,
             () = tokio::time::sleep(HANDSHAKE_TIMEOUT) => return None,
         };
         if is_tls {
@@ -123,14 +122,14 @@ async fn starts_tls_handshake(socket: &Socket) -> io::Result<bool> {
     Ok(read == 1 && first[0] == TLS_HANDSHAKE)
 }
 
-/// Accepts clients on one listener until `stop` is set.
+/// Accepts clients on one listener until `stop` is set. It drops `stop` after it has closed the listener.
 pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiver<bool>) {
     let rejections = Arc::new(Semaphore::new(MAX_REJECTING_CONNECTIONS));
     let admission = Arc::clone(port.admission());
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            _ = stop.wait_for(|&stop| stop) => return,
+            _ = stop.wait_for(|&stop| stop) => break,
         };
         let (socket, from) = match accepted {
             Ok(accepted) => accepted,
@@ -142,20 +141,30 @@ pub async fn serve(listener: Listener, port: ClientPort, mut stop: watch::Receiv
                 continue;
             }
         };
-        let from = canonical(from);
-        let port = port.clone();
-        let mut stop = stop.clone();
-        if let Some(slot) = take_slot(&admission, from, port.begins_with_tls()).await {
-            tokio::spawn(async move {
-                if let Some((api, tls)) = port.choose(&socket, &slot, &mut stop).await {
-                    ClientConnection { api, from, certificate: None, slot, stop }.serve(socket, tls).await;
-                }
-            });
-        } else {
-            admission.log_limit(from, "connection rejected: all connections of this member are in use");
-            if let Ok(permit) = Arc::clone(&rejections).try_acquire_owned() {
-                tokio::spawn(reject(socket, port, permit));
+        admit(socket, from, port.clone(), &rejections).await;
+    }
+    // Closing the listener resets the connections in its backlog, whose clients may have sent a request.
+    for _ in 0..MAX_FINAL_ACCEPTS {
+        let Some(Ok((socket, from))) = unconstrained(listener.accept()).now_or_never() else { break };
+        admit(socket, from, port.clone(), &rejections).await;
+    }
+    drop(listener);
+}
+
+/// Starts a task that serves a new connection, or one that rejects it.
+async fn admit(socket: Socket, from: SocketAddr, port: ClientPort, rejections: &Arc<Semaphore>) {
+    let from = canonical(from);
+    let admission = port.admission();
+    if let Some(slot) = take_slot(admission, from, port.begins_with_tls()).await {
+        tokio::spawn(async move {
+            if let Some((api, tls)) = port.choose(&socket, &slot).await {
+                ClientConnection { api, from, certificate: None, slot }.serve(socket, tls).await;
             }
+        });
+    } else {
+        admission.log_limit(from, "connection rejected: all connections of this member are in use");
+        if let Ok(permit) = Arc::clone(rejections).try_acquire_owned() {
+            tokio::spawn(reject(socket, port, permit));
         }
     }
 }

@@ -5,7 +5,8 @@
 //! | [`listen`] | accepts connections; at the limit, closes the one that was idle longest |
 //! | `connection` | speaks TLS, HTTP/1 and HTTP/2; closes connections that time out |
 //! | `request_line` | escapes characters that clients send unescaped in the request line |
-//! | `http2` | accepts any `:authority`; logs malformed requests; runs a connection's requests |
+//! | `http2` | accepts any `:authority`; logs malformed requests; runs a connection's requests; resets stalled streams |
+//! | `request_body` | reads a request's body from either HTTP version |
 //! | `route` | finds the handler of a request, using the table in [`crate::auth::access`] |
 //! | `browser` | refuses requests from web pages of other sites |
 //! | `authorize` | authorizes a request, using the same table |
@@ -21,7 +22,8 @@
 //! These modules use [`context`] (the state that all handlers share) and [`admission`], which keeps the
 //! resources that clients hold within the [limits](crate::shared::limits). Admission control consists of
 //! `slots` for connections, `activity` for timeouts, `memory` for large bodies and pending writes, `permits`
-//! for requests and streams, and `shares` for fairness between hosts. `stream` wraps the socket below TLS,
+//! for requests and streams, and `shares` and `connection_shares` for fairness between clients.
+//! `stream` wraps the socket below TLS,
 //! and `membership` implements membership changes for both APIs.
 //!
 //! On a worker host, [`proxy`] serves the client port instead, and forwards each connection to a member.
@@ -45,6 +47,7 @@ mod membership;
 mod metrics;
 mod parked;
 pub mod proxy;
+mod request_body;
 mod request_line;
 mod response;
 mod revocations;

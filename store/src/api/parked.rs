@@ -16,11 +16,10 @@ use hyper::body::Body;
 use hyper::http::request::Parts;
 use hyper::{Response, Version, header};
 use parking_lot::Mutex;
-use time::OffsetDateTime;
-use time::macros::format_description;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 
 use super::body::TrackedBody;
+use super::response::http_date;
 
 /// How many bytes of the next request are buffered if a client sends them before its watch has ended.
 const MAX_PIPELINED_BYTES: usize = 4096;
@@ -87,10 +86,7 @@ fn head(response: &Response<TrackedBody>) -> Vec<u8> {
         head.extend_from_slice(value.as_bytes());
         head.extend_from_slice(b"\r\n");
     }
-    let date_format = format_description!(
-        "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
-    );
-    let date = OffsetDateTime::now_utc().format(&date_format).unwrap_or_default();
+    let date = http_date();
     head.extend_from_slice(format!("Transfer-Encoding: chunked\r\nDate: {date}\r\n\r\n").as_bytes());
     head
 }
@@ -114,10 +110,7 @@ fn poll_next<S: AsyncRead + Unpin>(
     match body.as_mut().poll_frame(cx) {
         Poll::Ready(None) => return Poll::Ready(Ok(Next::End)),
         Poll::Ready(Some(frame)) => {
-            let frame = match frame {
-                Ok(frame) => frame,
-                Err(never) => match never {},
-            };
+            let frame = frame.map_err(io::Error::other)?;
             return Poll::Ready(Ok(frame.into_data().map_or(Next::End, Next::Event)));
         }
         Poll::Pending => {}
@@ -141,7 +134,7 @@ fn poll_next<S: AsyncRead + Unpin>(
 /// it disconnected.
 ///
 /// # Errors
-/// Fails if the connection broke.
+/// Fails if the connection broke or is being drained.
 pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     stream: &mut S,
     response: Response<TrackedBody>,

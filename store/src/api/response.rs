@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
+use time::OffsetDateTime;
+use time::macros::format_description;
 
 use super::body::ResponseBody;
 use crate::shared::handle::MemberHandle;
@@ -55,4 +57,12 @@ pub(crate) fn set_json_content_type(headers: &mut HeaderMap) {
 pub(crate) fn set_cluster_id(handle: &MemberHandle, headers: &mut HeaderMap) {
     const NAME: HeaderName = HeaderName::from_static("x-etcd-cluster-id");
     headers.insert(NAME, handle.shared().cluster_header.clone());
+}
+
+/// Returns the current time as the value of a `Date` header.
+pub(super) fn http_date() -> String {
+    let date_format = format_description!(
+        "[weekday repr:short], [day] [month repr:short] [year] [hour]:[minute]:[second] GMT"
+    );
+    OffsetDateTime::now_utc().format(&date_format).unwrap_or_default()
 }

@@ -140,6 +140,8 @@ pub struct Config {
     pub stall_timeout: Duration,
     /// The optional features that `--feature-gates` enables.
     pub gates: FeatureGates,
+    /// The stream limit of an HTTP/2 connection, or `None` if the member chooses it.
+    pub max_streams: Option<u32>,
     /// Whether the v2 API is served.
     pub v2: V2Support,
     /// Settings of the v3 API.
@@ -370,6 +372,7 @@ impl Config {
                 .filter(|period| !period.is_zero()),
             stall_timeout: stall_timeout(parsed)?,
             gates: FeatureGates::parse(parsed, &mut notes),
+            max_streams: max_streams(parsed)?,
             v2: v2_support(parsed)?,
             v3: v3(parsed)?,
             mirror: mirror(parsed)?,
@@ -594,6 +597,11 @@ fn stall_timeout(parsed: &Parsed) -> Result<Duration, ConfigError> {
     let timeout = duration(parsed, NAME)?;
     let is_usable = (Duration::from_secs(20)..=Duration::from_secs(3600)).contains(&timeout);
     is_usable.then_some(timeout).ok_or_else(|| invalid_value(NAME, "must be from 20s to 1h".to_owned()))
+}
+
+fn max_streams(parsed: &Parsed) -> Result<Option<u32>, ConfigError> {
+    let streams = number(parsed, "max-concurrent-streams")?;
+    Ok((streams > 0).then(|| u32::try_from(streams).unwrap_or(u32::MAX)))
 }
 
 fn check_timing(heartbeat: Duration, election: Duration) -> Result<(), ConfigError> {

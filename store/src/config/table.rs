@@ -76,6 +76,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("auth-token", Kind::Value, "simple", Full, "Token type: 'simple', or JSON web tokens: jwt,sign-method=RS256,priv-key=FILE,pub-key=FILE,ttl=5m."),
     ("auth-token-ttl", Kind::Value, "300", Full, "Seconds after which an unused token expires."),
     ("max-txn-ops", Kind::Value, "128", Full, "Maximum number of operations in a v3 transaction."),
+    ("max-concurrent-streams", Kind::Value, "0", Full, "Maximum number of HTTP/2 streams on one client \
+        connection. 0 chooses a limit from the available memory."),
     ("stalled-client-timeout", Kind::Value, "20s", Full, "How long a client may pause while reading a \
         response, from 20s to 1h. Apart from pauses, it must read at least 256 KiB/s."),
     ("enable-v2", Kind::Bool, "true", Full, "Serve the v2 API."),
@@ -188,7 +190,6 @@ const WITHOUT_EFFECT: &[(&str, bool)] = &[
     ("enable-log-rotation", false),
     ("initial-corrupt-check", false),
     ("log-rotation-config-json", true),
-    ("max-concurrent-streams", true),
     ("memory-mlock", false),
     ("raft-read-timeout", true),
     ("raft-write-timeout", true),
@@ -370,7 +371,13 @@ pub(super) fn without_ignored(args: &[String]) -> (Vec<String>, Vec<Note>) {
         let Some((takes_value, note)) = ignored(name) else {
             kept.push(if STABILIZED.contains(&name) {
                 arg.replacen(name, &format!("{EXPERIMENTAL_PREFIX}{name}"), 1)
-            } else if ["experimental-v2-deprecation", "experimental-feature-gates"].contains(&name) {
+            } else if [
+                "experimental-v2-deprecation",
+                "experimental-feature-gates",
+                "experimental-max-concurrent-streams",
+            ]
+            .contains(&name)
+            {
                 // Released builds accepted these spellings too.
                 arg.replacen(EXPERIMENTAL_PREFIX, "", 1)
             } else {

@@ -18,6 +18,14 @@ pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of an idle connection. It is longer than the clients' own idle timeouts (90 seconds in Go), so
 /// that no request races with the close.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// The idle timeout of a connection that is being drained. A busy client is about to send its next request, and
+/// would not know the outcome of that request if the connection closed at once.
+pub(crate) const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How much longer than other streams a snapshot download may pause. Backup tools wait for their storage, and
+/// a download holds no memory that other clients wait for.
+pub(crate) const SNAPSHOT_PAUSE: Duration = Duration::from_secs(600);
+/// The number of concurrent downloads that get [`SNAPSHOT_PAUSE`]. Each holds a thread and an old state.
+pub(crate) const MAX_PAUSED_SNAPSHOTS: usize = 4;
 
 /// The maximum size of the request line and headers. The longest key takes 12 KiB with every byte escaped,
 /// and the query may also contain a value.
@@ -55,9 +63,13 @@ pub(crate) const MAX_UNCHUNKED_RANGE_BYTES: usize = 512 << 10;
 /// selected.
 pub(crate) const RANGE_CHUNK: ChunkSize = ChunkSize { keys: 1024, bytes: 256 << 10 };
 
-/// The stream limit of one HTTP/2 connection. A v3 client uses one connection for everything, with a stream for each call and each group of
-/// watches. The limit on requests bounds the streams of all connections together.
-pub(crate) const MAX_STREAMS: u32 = 4096;
+/// By default, an HTTP/2 connection may have one stream for this many bytes of its window. Each stream can then
+/// have one unread small frame (see [`WINDOW_BYTES`]). The limit on requests bounds the streams of all
+/// connections together.
+pub(crate) const WINDOW_BYTES_PER_STREAM: u32 = 512;
+/// The default stream limit of a connection with a narrow window. A v3 client uses one connection for
+/// everything, and some clients open a stream for each watch.
+pub(crate) const MIN_DEFAULT_STREAMS: u32 = 5000;
 /// HTTP/2's flow-control windows: for a stream, and for a connection.
 ///
 /// h2 closes a connection whose unread small frames, counted as 256 bytes each, take more than half of its window. A client may fill a
@@ -70,10 +82,6 @@ pub(crate) const WIDE_WINDOW_FACTOR: u32 = 4;
 /// host's memory.
 pub(crate) const NARROW_WINDOW_BYTES: u32 = 128 << 10;
 const _: () = assert!(WINDOW_BYTES.0 / 8 * (256 - 8) <= WINDOW_BYTES.1 / 2);
-/// The number of streams that an HTTP/2 client may open and reset before the server has handled them. More
-/// closes the connection. The limit is this high because all calls of a well-behaved client can time out
-/// while the member is paused.
-pub(crate) const MAX_PENDING_RESETS: usize = MAX_STREAMS as usize;
 
 /// The maximum number of events queued for one v2 watcher. A watch that lags further behind is closed, as in
 /// etcd.

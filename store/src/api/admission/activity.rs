@@ -9,14 +9,17 @@
 //! | waits for a response | the request's own | |
 //! | does not read what we write | `--stalled-client-timeout`, from the last byte it read | [`Timeout::Stall`] |
 //! | reads responses slowly | [`response_timeout`] for the total size of all unsent responses | [`Timeout::Response`] |
-//! | leaves a response unread (HTTP/2) | [`response_timeout`] for one chunk of each response, from the last chunk read | [`Timeout::Stall`] |
+//! | is being drained, and has sent all responses | [`DRAIN_IDLE_TIMEOUT`] | [`Timeout::Drained`] |
 //!
+//! An HTTP/2 message that waits for flow control has timeouts that reset only its stream.
 //! A request's body has its own timeout where it is read, because there the client can get an error response.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::shared::limits::{HANDSHAKE_TIMEOUT, HEADER_TIMEOUT, IDLE_TIMEOUT, PIECE_BYTES, response_timeout};
+use crate::shared::limits::{
+    DRAIN_IDLE_TIMEOUT, HANDSHAKE_TIMEOUT, HEADER_TIMEOUT, IDLE_TIMEOUT, PIECE_BYTES, response_timeout,
+};
 
 /// The timeout that has expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +34,8 @@ pub(crate) enum Timeout {
     Stall,
     /// The client read a response too slowly.
     Response,
+    /// The connection is being drained, and has no more requests.
+    Drained,
 }
 
 impl Timeout {
@@ -42,12 +47,13 @@ impl Timeout {
             Timeout::Head => "closed: its request headers took too long to arrive",
             Timeout::Stall => "closed: it stopped reading its response",
             Timeout::Response => "closed: it reads its response too slowly",
+            Timeout::Drained => "closed: drained",
         }
     }
 
     /// Returns whether well-behaved clients also run into this timeout.
     pub(crate) const fn is_routine(self) -> bool {
-        matches!(self, Timeout::Idle)
+        matches!(self, Timeout::Idle | Timeout::Drained)
     }
 }
 
@@ -78,6 +84,11 @@ pub(crate) struct Activity {
     /// Responses that are being sent.
     responses: BTreeMap<u64, Unsent>,
     next_id: u64,
+    /// The number of HTTP/2 messages that wait for flow control.
+    blocked_messages: usize,
+    /// The total size of those messages and of `responses`.
+    unsent_bytes: usize,
+    is_draining: bool,
 }
 
 /// A response that is being sent.
@@ -86,8 +97,6 @@ struct Unsent {
     bytes: usize,
     /// When the client must have read the whole response.
     deadline: Instant,
-    /// When the client last read a chunk of the response.
-    last_progress: Instant,
 }
 
 impl Activity {
@@ -104,6 +113,9 @@ impl Activity {
             has_sent_request: false,
             responses: BTreeMap::new(),
             next_id: 0,
+            blocked_messages: 0,
+            unsent_bytes: 0,
+            is_draining: false,
         }
     }
 
@@ -162,28 +174,45 @@ impl Activity {
     pub(crate) fn begin_response(&mut self, now: Instant, bytes: usize) -> u64 {
         let id = self.next_id;
         self.next_id += 1;
-        let other_bytes: usize = self.responses.values().map(|unsent| unsent.bytes).sum();
-        self.responses.insert(
-            id,
-            Unsent {
-                bytes,
-                deadline: now + response_timeout(self.stall_timeout, bytes + other_bytes),
-                last_progress: now,
-            },
-        );
+        self.unsent_bytes += bytes;
+        let deadline = now + response_timeout(self.stall_timeout, self.unsent_bytes);
+        self.responses.insert(id, Unsent { bytes, deadline });
         id
-    }
-
-    /// Records that the client has read another chunk of a response.
-    pub(crate) fn record_chunk_read(&mut self, id: u64, now: Instant) {
-        if let Some(unsent) = self.responses.get_mut(&id) {
-            unsent.last_progress = now;
-        }
     }
 
     /// Stops tracking a response that has been sent.
     pub(crate) fn end_response(&mut self, id: u64) {
-        self.responses.remove(&id);
+        self.unsent_bytes -= self.responses.remove(&id).map_or(0, |unsent| unsent.bytes);
+    }
+
+    /// Counts an HTTP/2 message that waits for flow control, and returns the time allowed for reading it.
+    pub(crate) fn begin_blocked_message(&mut self, bytes: usize) -> Duration {
+        self.blocked_messages += 1;
+        self.unsent_bytes += bytes;
+        response_timeout(self.stall_timeout, self.unsent_bytes)
+    }
+
+    pub(crate) fn end_blocked_message(&mut self, bytes: usize) {
+        self.blocked_messages -= 1;
+        self.unsent_bytes -= bytes;
+    }
+
+    /// Returns the time allowed for reading one piece of each blocked message.
+    pub(crate) fn piece_timeout(&self) -> Duration {
+        response_timeout(self.stall_timeout, PIECE_BYTES * self.blocked_messages)
+    }
+
+    /// Records that the connection must close once its requests have been answered.
+    pub(crate) fn begin_draining(&mut self, now: Instant) {
+        self.is_draining = true;
+        if self.protocol == ConnectionProtocol::Http2 {
+            // The client needs time to receive GOAWAY.
+            self.idle_since = now;
+        }
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining
     }
 
     /// Returns the earliest deadline and its kind, or `None` while the client is waiting for the server.
@@ -200,23 +229,9 @@ impl Activity {
             .map(|unsent| unsent.deadline)
             .min()
             .map(|deadline| (deadline, Timeout::Response));
-        [idle, stall, response, self.stream_stall_deadline()]
-            .into_iter()
-            .flatten()
-            .min_by_key(|(deadline, _)| *deadline)
-    }
-
-    /// Returns the stall deadline of HTTP/2 responses. Flow control can stall one stream while the TCP
-    /// connection still makes progress.
-    fn stream_stall_deadline(&self) -> Option<(Instant, Timeout)> {
-        if self.protocol != ConnectionProtocol::Http2 {
-            return None;
-        }
-        let last_progress = self.responses.values().map(|unsent| unsent.last_progress).min()?;
-        Some((
-            last_progress + response_timeout(self.stall_timeout, PIECE_BYTES * self.responses.len()),
-            Timeout::Stall,
-        ))
+        let drained = (self.is_draining && self.requests == 0 && self.has_sent_all())
+            .then(|| (self.head_started.unwrap_or(self.idle_since) + DRAIN_IDLE_TIMEOUT, Timeout::Drained));
+        [idle, stall, response, drained].into_iter().flatten().min_by_key(|(deadline, _)| *deadline)
     }
 
     /// Records whether part of the last request's body is still unread (HTTP/1).
@@ -336,41 +351,33 @@ mod tests {
     }
 
     #[test]
-    fn stalled_http2_response_times_out_regardless_of_its_size() {
-        let start = now();
-        let at = |second| start + Duration::from_secs(second);
-        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
-        activity.set_http2();
+    fn blocked_messages_extend_each_others_timeouts_and_never_close_the_connection() {
+        let mut activity = Activity::new(now(), false, STALL_TIMEOUT);
         activity.begin_request();
-        let large = activity.begin_response(start, 100 << 20);
-        assert_eq!(next_timeout(&activity, start), Some((STALL_TIMEOUT, Timeout::Stall)));
-        activity.record_chunk_read(large, at(15));
+        let whole = activity.begin_blocked_message(100 << 20);
         assert_eq!(
-            next_timeout(&activity, start),
-            Some((STALL_TIMEOUT + Duration::from_secs(15), Timeout::Stall))
+            (whole, activity.piece_timeout()),
+            (response_timeout(STALL_TIMEOUT, 100 << 20), STALL_TIMEOUT)
         );
-        let small: Vec<u64> = (0..99).map(|_| activity.begin_response(at(15), 1)).collect();
-        let extended = STALL_TIMEOUT + Duration::from_secs(15 + 25);
-        assert_eq!(
-            next_timeout(&activity, start),
-            Some((extended, Timeout::Stall)),
-            "each response must add the time for one chunk"
-        );
-        for id in small {
-            activity.end_response(id);
-        }
-        activity.record_chunk_read(
-            large,
-            response_timeout(STALL_TIMEOUT, 100 << 20)
-                .checked_sub(STALL_TIMEOUT)
-                .map(|by| start + by)
-                .unwrap(),
-        );
-        activity.record_chunk_read(large, start + response_timeout(STALL_TIMEOUT, 100 << 20));
-        assert_eq!(
-            next_timeout(&activity, start),
-            Some((response_timeout(STALL_TIMEOUT, 100 << 20), Timeout::Response))
-        );
+        assert!((0..99).all(|_| activity.begin_blocked_message(1) == whole));
+        assert_eq!(activity.piece_timeout(), STALL_TIMEOUT + Duration::from_secs(25));
+        assert_eq!(activity.deadline(), None);
+        activity.end_blocked_message(100 << 20);
+        assert_eq!(activity.begin_blocked_message(1), STALL_TIMEOUT);
+    }
+
+    #[test]
+    fn draining_connection_closes_only_after_its_responses_are_sent() {
+        let start = now();
+        let mut activity = Activity::new(start, false, STALL_TIMEOUT);
+        activity.begin_request();
+        activity.begin_draining(start);
+        assert_eq!(next_timeout(&activity, start), None);
+        let response_id = activity.begin_response(start, 1);
+        activity.end_request(start);
+        assert_eq!(next_timeout(&activity, start), Some((STALL_TIMEOUT, Timeout::Response)));
+        activity.end_response(response_id);
+        assert_eq!(next_timeout(&activity, start), Some((DRAIN_IDLE_TIMEOUT, Timeout::Drained)));
     }
 
     #[test]

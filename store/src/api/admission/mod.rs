@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::memory::{ClientMemory, MemoryPool, Reservation, UNIT};
-use self::permits::PermitPool;
+use self::permits::{LongPause, PermitPool};
 use self::slots::{ConnectionState, MAX_CLOSING, Slots};
 use crate::consensus::replica::ProposalMemory;
 use crate::consensus::replica::compaction::{CHECKPOINT_BYTES, HELD_BYTES};
@@ -32,9 +32,10 @@ use crate::shared::SharedState;
 use crate::shared::event_queue::UnreadEvents;
 use crate::shared::inputs::INPUT_QUEUE;
 use crate::shared::limits::{
-    LARGE_GETS, MAX_FORM_BYTES, MAX_HEADER_BYTES, MAX_REJECTING_CONNECTIONS, MAX_RENEWALS, MAX_STREAMS,
-    MAX_UNREAD_BYTES, NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES,
-    WIDE_WINDOW_FACTOR, WINDOW_BYTES, WRITE_MEMORY,
+    LARGE_GETS, MAX_FORM_BYTES, MAX_HEADER_BYTES, MAX_PAUSED_SNAPSHOTS, MAX_REJECTING_CONNECTIONS,
+    MAX_RENEWALS, MAX_UNREAD_BYTES, MIN_DEFAULT_STREAMS, NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY,
+    RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES, WINDOW_BYTES_PER_STREAM,
+    WRITE_MEMORY,
 };
 use crate::storage::raft_log::engine::Sizes;
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
@@ -95,6 +96,10 @@ pub struct Admission {
     pub(super) requests: PermitPool,
     /// Permits for v2 watches and v3 streams.
     pub(super) watches: PermitPool,
+    /// The value of `--max-concurrent-streams`, if it is set.
+    max_streams: Option<u32>,
+    /// Permits for snapshot downloads that may pause for a long time.
+    long_pauses: Arc<Semaphore>,
     /// Memory for pending writes.
     writes: Arc<MemoryPool>,
     /// Limits the v3 lease renewals whose clients are waiting. Each renewal takes one unit.
@@ -122,7 +127,7 @@ impl Admission {
     /// Raises the limit on open files to its maximum and derives the connection limit from it. A member that
     /// runs out of file descriptors can no longer write, so clients do not get all of them. `others` is the
     /// number of other members.
-    pub fn for_this_process(others: usize, stall_timeout: Duration) -> Admission {
+    pub fn for_this_process(others: usize, stall_timeout: Duration, max_streams: Option<u32>) -> Admission {
         let descriptors = match raise_file_limit() {
             Ok(limit) => usize::try_from(limit).unwrap_or(usize::MAX),
             Err(error) => {
@@ -146,7 +151,13 @@ impl Admission {
         } else {
             tracing::info!(descriptors, clients, watches, "limits for clients");
         }
-        admission
+        Admission { max_streams, ..admission }
+    }
+
+    /// Tells all clients to use another member, and waits until their accepted requests have been answered.
+    /// The listeners must already be closed.
+    pub async fn drain(&self) {
+        self.slots.drain().await;
     }
 
     /// Creates the admission control for at most `clients` connections.
@@ -162,6 +173,8 @@ impl Admission {
             stall_timeout,
             requests: PermitPool::new(2 * clients),
             watches: PermitPool::new(watch_limit(clients)),
+            max_streams: None,
+            long_pauses: Arc::new(Semaphore::new(MAX_PAUSED_SNAPSHOTS)),
             writes: MemoryPool::counting_from(1, &[(UNCOUNTED_BYTES, eighth), (usize::MAX, 6 * eighth)]),
             renewals: MemoryPool::counting_from(1, &[(UNIT, MAX_RENEWALS * UNIT)]),
             queued_renewals: Arc::new(Semaphore::new(eighth / RENEWAL_BYTES)),
@@ -195,10 +208,17 @@ impl Admission {
         }
     }
 
-    /// Returns the stream limit of an HTTP/2 connection. It is lower than the number of request permits that
-    /// a connection can get, so that the client waits instead of being rejected.
-    pub(super) fn max_streams(&self) -> u32 {
-        u32::try_from(self.requests.capacity() * 2 / 3).unwrap_or(u32::MAX).min(MAX_STREAMS)
+    /// Returns the stream limit of an HTTP/2 connection with this window. It is lower than the number of
+    /// request permits that a connection can get, so that the client waits instead of being rejected.
+    pub(super) fn max_streams(&self, window: u32) -> u32 {
+        let wanted = self.max_streams.unwrap_or((window / WINDOW_BYTES_PER_STREAM).max(MIN_DEFAULT_STREAMS));
+        u32::try_from(self.requests.capacity() * 2 / 3).unwrap_or(u32::MAX).min(wanted)
+    }
+
+    /// Allows a snapshot download to pause for a long time, unless too many others already may.
+    pub(super) fn long_pause(&self) -> Option<LongPause> {
+        let permit = Arc::clone(&self.long_pauses).try_acquire_owned().ok()?;
+        Some(LongPause { _permit: Arc::new(permit) })
     }
 
     /// Reserves memory for a write of `bytes` bytes, waiting in the queue if necessary.
@@ -423,6 +443,18 @@ mod tests {
             admission.windows().1,
             (WIDE_WINDOW_FACTOR * WINDOW_BYTES.0, WIDE_WINDOW_FACTOR * WINDOW_BYTES.1)
         );
+    }
+
+    #[test]
+    fn stream_limit_follows_the_window_unless_it_is_configured() {
+        let limits = |max_streams| {
+            let admission = Admission { max_streams, ..Admission::new(30_000, Duration::ZERO) };
+            [NARROW_WINDOW_BYTES, WINDOW_BYTES.1, WIDE_WINDOW_FACTOR * WINDOW_BYTES.1]
+                .map(|window| admission.max_streams(window))
+        };
+        assert_eq!(limits(None), [5000, 8192, 32_768]);
+        assert_eq!(limits(Some(100)), [100; 3]);
+        assert_eq!(limits(Some(u32::MAX)), [40_000; 3]);
     }
 
     #[test]

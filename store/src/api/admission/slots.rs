@@ -15,6 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use super::activity::Activity;
 use super::permits::StreamCount;
+use crate::os::clock::now;
 
 /// The maximum number of evicted connections that may be closing at the same time.
 pub(super) const MAX_CLOSING: usize = 64;
@@ -36,6 +37,7 @@ pub(crate) struct ConnectionState {
     /// bytes block no other request.
     pub(crate) stream_window: AtomicU32,
     pub(crate) streams: StreamCount,
+    drain_started: Notify,
 }
 
 impl ConnectionState {
@@ -47,7 +49,22 @@ impl ConnectionState {
             unread: Semaphore::new(0),
             stream_window: AtomicU32::new(0),
             streams: StreamCount::default(),
+            drain_started: Notify::new(),
         })
+    }
+
+    /// Makes the connection send its client elsewhere, answer the accepted requests, and close.
+    pub(crate) fn drain(&self) {
+        self.activity.lock().begin_draining(now());
+        self.drain_started.notify_waiters();
+    }
+
+    /// Returns once [`ConnectionState::drain`] has been called. A request that could wait forever must then end.
+    pub(crate) async fn draining(&self) {
+        let started = self.drain_started.notified();
+        if !self.activity.lock().is_draining() {
+            started.await;
+        }
     }
 }
 
@@ -97,6 +114,18 @@ impl Slots {
     pub(crate) async fn slot_freed(&self) {
         let freed = self.freed.notified();
         if !self.inner.lock().closing.is_empty() {
+            freed.await;
+        }
+    }
+
+    /// Drains all connections, and waits until they have closed.
+    pub(super) async fn drain(&self) {
+        self.inner.lock().open.values().for_each(|state| state.drain());
+        loop {
+            let freed = self.freed.notified();
+            if self.inner.lock().open.is_empty() {
+                return;
+            }
             freed.await;
         }
     }
@@ -157,7 +186,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::os::clock::now;
 
     /// Fills all slots. Connection n has been idle for n seconds less than the first.
     fn full(capacity: usize) -> (Arc<Slots>, Vec<Slot>) {

@@ -1,4 +1,4 @@
-//! Filters the bytes between a client connection and the HTTP/2 library (`h2`).
+//! Serves HTTP/2, and filters the bytes between a client connection and the HTTP/2 library (`h2`).
 //!
 //! The library resets every request whose `:authority` is not a host with a port, without telling its caller. etcd ignores that field,
 //! and its clients put all sorts of text there: `#initially=[ENDPOINTS]`, a URL, a list of addresses.
@@ -8,12 +8,16 @@
 //! | `requests` | finds the header blocks in the client's frames |
 //! | `hpack` | replaces an `:authority` that the library would refuse |
 //! | `resets` | finds the protocol errors in the frames that the library sends, for the log |
+//! | `server` | sets the connection's limits, and accepts its streams |
+//! | `respond` | sends a response, and resets its stream if the client does not read it |
 //! | `tasks` | runs the requests in the connection's task |
 
 mod hpack;
 mod requests;
 mod resets;
-pub(super) mod tasks;
+mod respond;
+pub(super) mod server;
+mod tasks;
 
 use std::io;
 use std::pin::Pin;

@@ -13,7 +13,6 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use futures_util::task::AtomicWaker;
-use hyper::rt::Executor;
 use parking_lot::Mutex;
 
 /// How many times the requests and the connection are polled before the task yields to other connections.
@@ -28,13 +27,12 @@ const CONNECTION: u8 = 4;
 
 type RequestFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// An executor that collects new requests from the HTTP/2 library, which calls it only while the connection
-/// is polled.
+/// Collects the requests that are accepted while the connection is polled.
 #[derive(Clone, Default)]
-pub(in crate::api) struct NewRequests(Arc<Mutex<Vec<RequestFuture>>>);
+pub(super) struct NewRequests(Arc<Mutex<Vec<RequestFuture>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> Executor<F> for NewRequests {
-    fn execute(&self, request: F) {
+impl NewRequests {
+    pub(super) fn spawn(&self, request: impl Future<Output = ()> + Send + 'static) {
         self.0.lock().push(Box::pin(request));
     }
 }
@@ -64,7 +62,7 @@ impl Wake for BitWaker {
 }
 
 /// The requests in progress on a connection. Dropping this cancels them.
-pub(in crate::api) struct RequestTasks {
+pub(super) struct RequestTasks {
     new_requests: NewRequests,
     running: FuturesUnordered<RequestFuture>,
     wakeups: Arc<Wakeups>,
@@ -74,7 +72,7 @@ pub(in crate::api) struct RequestTasks {
 
 impl RequestTasks {
     /// Creates an empty set that runs the futures which are spawned on `new_requests`.
-    pub(in crate::api) fn new_requests(new_requests: NewRequests) -> RequestTasks {
+    pub(super) fn new_requests(new_requests: NewRequests) -> RequestTasks {
         let wakeups = Arc::<Wakeups>::default();
         let [requests_waker, connection_waker] =
             [REQUESTS, CONNECTION].map(|bit| Waker::from(Arc::new(BitWaker(Arc::clone(&wakeups), bit))));
@@ -88,7 +86,7 @@ impl RequestTasks {
     }
 
     /// Polls the requests and their connection until the connection ends.
-    pub(in crate::api) fn poll_with<C: Future>(
+    pub(super) fn poll_with<C: Future>(
         &mut self,
         mut connection: Pin<&mut C>,
         cx: &mut Context<'_>,
@@ -150,8 +148,8 @@ mod tests {
         let (applied, outcome) = oneshot::channel();
         let mut connection = pin!(async {
             let (sender, receiver) = oneshot::channel();
-            new.execute(std::future::pending());
-            new.execute(async move { sender.send(outcome.await.unwrap()).unwrap() });
+            new.spawn(std::future::pending());
+            new.spawn(async move { sender.send(outcome.await.unwrap()).unwrap() });
             receiver.await.unwrap()
         });
         let waker = Waker::from(Arc::clone(&wakes));

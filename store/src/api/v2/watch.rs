@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use crate::api::admission::Admission;
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
-use crate::api::admission::permits::StreamPermit;
+use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
 use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::AccessScope;
 use crate::api::body::WatchBody;
@@ -118,9 +118,12 @@ impl V2Watch {
     ) -> Result<V2Watch, ApiError> {
         let shared = api.handle.shared();
         let admission = &api.admission;
-        let permit = connection.streams.take(&admission.watches).ok_or_else(|| {
-            let what = format!("this member serves at most {} watches", admission.watches.capacity());
-            ApiError::busy_with("watches", what)
+        let permit = connection.streams.take(&admission.watches).map_err(|limit| match limit {
+            StreamLimit::Connection => ApiError::busy(CONNECTION_FULL),
+            StreamLimit::Member => {
+                let what = format!("this member serves at most {} watches", admission.watches.capacity());
+                ApiError::busy_with("watches", what)
+            }
         })?;
         let machine = shared.machine.read();
         let index = machine.tree.index();

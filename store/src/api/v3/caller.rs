@@ -4,12 +4,13 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_proto::etcdserverpb::ResponseHeader;
-use futures_util::StreamExt;
-use futures_util::stream::unfold;
+use futures_util::stream::{poll_fn, unfold};
+use futures_util::{FutureExt, StreamExt};
 use hyper::http::request::Parts;
 use prost::Message;
 use prost_reflect::MessageDescriptor;
@@ -18,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::large::encode_blocking;
 use super::messages::{EncodedResponses, encode, to_json};
 use crate::api::admission::memory::{ClientMemory, Reservation, with_reservation};
-use crate::api::admission::permits::StreamPermit;
+use crate::api::admission::permits::{CONNECTION_FULL, StreamLimit, StreamPermit};
 use crate::api::admission::slots::ConnectionState;
 use crate::api::authorize::{AccessCheck, worker_refusal};
 use crate::api::context::ApiContext;
@@ -127,11 +128,14 @@ impl Caller {
     /// leaves capacity for other requests.
     ///
     /// # Errors
-    /// The member has too many streams.
+    /// The member or the connection has too many streams.
     pub(super) fn take_stream(&self) -> Result<StreamPermit, GrpcStatus> {
         let admission = &self.api.admission;
-        self.connection.streams.take(&admission.watches).ok_or_else(|| {
-            let limit = "too many requests: this member cannot serve more streams and watches";
+        self.connection.streams.take(&admission.watches).map_err(|limit| {
+            let limit = match limit {
+                StreamLimit::Connection => CONNECTION_FULL,
+                StreamLimit::Member => "too many requests: this member cannot serve more streams and watches",
+            };
             admission.log_limit(self.from, limit);
             GrpcStatus::new(GrpcCode::ResourceExhausted, format!("etcdserver: {limit}"))
         })
@@ -160,6 +164,16 @@ impl Caller {
                 () = &mut lost => Err(GrpcStatus::no_leader()),
             };
             Some((message, (messages, lost)))
+        }))
+    }
+
+    /// Makes an endless response stream fail when the member stops, even if it has more messages to send.
+    pub(super) fn fail_when_draining(&self, mut messages: EncodedResponses) -> EncodedResponses {
+        let connection = Arc::clone(&self.connection);
+        let mut draining = Box::pin(async move { connection.draining().await }.fuse());
+        Box::pin(poll_fn(move |cx| match draining.poll_unpin(cx) {
+            Poll::Ready(()) => Poll::Ready(Some(Err(GrpcStatus::stopped()))),
+            Poll::Pending => messages.poll_next_unpin(cx),
         }))
     }
 
@@ -461,8 +475,6 @@ async fn leader_lost(shared: &SharedState, grace_period: Duration) {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
     use crate::api::testing;
 

@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use super::caller::Caller;
 use super::messages::{MessageStream, UnaryResponse};
 use super::requests::{CallRequests, RequestFrames};
-use super::services;
+use super::{services, snapshot};
 use crate::api::body::{RequestBody, ResponseBody};
 use crate::api::context::ApiContext;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
@@ -63,6 +63,11 @@ pub(in crate::api) async fn serve(
         Err(status) => (ResponseBody::Full(None), Some(status)),
     };
     let mut response = Response::new(body);
+    if label == snapshot::PATH
+        && let Some(pause) = api.admission.long_pause()
+    {
+        response.extensions_mut().insert(pause);
+    }
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
     if let Some(status) = failed {

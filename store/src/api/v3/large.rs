@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use crate::api::admission::memory::{ClientMemory, with_reservation};
 use crate::api::context::ApiContext;
-use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::api::grpc_status::GrpcStatus;
 
 /// Runs `encode` on a blocking thread to encode a response whose estimated size is `bytes`.
 ///
@@ -34,8 +34,7 @@ pub(super) async fn encode_blocking(
             encode()
         });
         // The task is cancelled only when this member stops.
-        let stopped = |_| GrpcStatus::new(GrpcCode::Unavailable, "etcdserver: server stopped");
-        let encoded = task.await.map_err(stopped)??;
+        let encoded = task.await.map_err(|_| GrpcStatus::stopped())??;
         if memory.grow(&mut reservation, encoded.len()) {
             return Ok(with_reservation(encoded, reservation));
         }

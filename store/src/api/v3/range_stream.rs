@@ -2,7 +2,7 @@
 //! and a large `KV.Range` sends its single message incrementally.
 //!
 //! A chunk is built only when the connection polls for it, and counts against the response memory. A client
-//! that does not read it loses its connection, as with any large response.
+//! that does not read it loses its stream, as with any large response.
 
 use std::sync::{Arc, OnceLock};
 

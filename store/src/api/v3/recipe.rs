@@ -77,7 +77,20 @@ impl QueuedKey {
     }
 
     /// Waits until all older keys have been deleted.
-    pub(super) async fn wait(&self) -> Result<(), GrpcStatus> {
+    ///
+    /// If the member stops first, the key stays in the queue. The client repeats its call on another member and
+    /// finds the key there, so a late delete could take away a lock that the client has since acquired.
+    pub(super) async fn wait(&mut self) -> Result<(), GrpcStatus> {
+        tokio::select! {
+            biased;
+            result = self.wait_for_predecessors() => return result,
+            () = self.caller.connection.draining() => {}
+        }
+        self.keep();
+        Err(GrpcStatus::stopped())
+    }
+
+    async fn wait_for_predecessors(&self) -> Result<(), GrpcStatus> {
         loop {
             let (revision, predecessor) = {
                 let found = self.local_range(&RangeRequest {

@@ -14,6 +14,7 @@ use crate::api::admission::Admission;
 use crate::api::admission::memory::Reservation;
 use crate::api::body::RequestBody;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
+use crate::api::request_body::BodyError;
 use crate::metrics::calls::CallTraffic;
 use crate::os::clock::{now, time_until, within};
 use crate::shared::limits::{GRPC_OVERHEAD_BYTES, UNCOUNTED_BYTES, body_timeout};
@@ -46,7 +47,8 @@ impl CallRequests {
 }
 
 /// Decodes a request of a stream. An unreadable request ends the stream. Unless the client disconnected or
-/// timed out, the failure is counted under `api`, which is etcd's metrics label for the stream.
+/// timed out, or the member is stopping, the failure is counted under `api`, which is etcd's
+/// metrics label for the stream.
 pub(super) fn decode_stream_request<M: prost::Message + Default>(
     caller: &Caller,
     api: &str,
@@ -54,7 +56,7 @@ pub(super) fn decode_stream_request<M: prost::Message + Default>(
 ) -> Result<Option<M>, GrpcStatus> {
     let read = request.and_then(|request| request.map(decode).transpose());
     read.inspect_err(|status| {
-        if ![GrpcCode::Cancelled, GrpcCode::DeadlineExceeded].contains(&status.code) {
+        if ![GrpcCode::Cancelled, GrpcCode::DeadlineExceeded, GrpcCode::Unavailable].contains(&status.code) {
             caller.shared().metrics.calls.receive_failed(api);
         }
     })
@@ -120,7 +122,12 @@ impl RequestFrames {
                 |_| GrpcStatus::new(GrpcCode::DeadlineExceeded, "grpc: the request did not arrive in time");
             let frame = if self.is_stream && buffered_bytes == 0 {
                 // No timeout: a stream may be idle for hours.
-                let frame = self.body.frame().await;
+                let connection = self.body.connection();
+                let frame = tokio::select! {
+                    biased;
+                    frame = self.body.frame() => frame,
+                    () = connection.draining() => return Err(GrpcStatus::stopped()),
+                };
                 // The time limit of a message starts with its first byte.
                 started_at = now();
                 frame
@@ -133,7 +140,7 @@ impl RequestFrames {
                     || GrpcStatus::new(GrpcCode::Internal, "grpc: the request ends within a message");
                 return if buffered_bytes == 0 { Ok(None) } else { Err(truncated()) };
             };
-            let disconnected = |error: hyper::Error| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
+            let disconnected = |error: BodyError| GrpcStatus::new(GrpcCode::Cancelled, error.to_string());
             if let Ok(data) = frame.map_err(disconnected)?.into_data() {
                 self.add(data);
             }

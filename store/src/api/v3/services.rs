@@ -23,7 +23,12 @@ pub(super) fn stream(
     rpc: &Rpc,
     requests: CallRequests,
 ) -> Result<EncodedResponses, GrpcStatus> {
-    Ok(caller.fail_without_leader(open(caller, rpc.path, requests)?, rpc.path == lease::KEEP_ALIVE))
+    let mut messages = open(caller, rpc.path, requests)?;
+    // Downloads may finish while the member stops. Lease renewals end after the received ones are answered.
+    if ![range_stream::PATH, snapshot::PATH, lease::KEEP_ALIVE].contains(&rpc.path) {
+        messages = caller.fail_when_draining(messages);
+    }
+    Ok(caller.fail_without_leader(messages, rpc.path == lease::KEEP_ALIVE))
 }
 
 fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedResponses, GrpcStatus> {
@@ -38,7 +43,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedRe
         range_stream::PATH => Ok(range_stream::range_stream(caller, requests)),
         "/etcdserverpb.Watch/Watch" => watch::watch(caller, requests),
         lease::KEEP_ALIVE => lease::keep_alive(caller, requests),
-        "/etcdserverpb.Maintenance/Snapshot" => snapshot::snapshot(caller),
+        snapshot::PATH => snapshot::snapshot(caller),
         "/v3electionpb.Election/Observe" => election::observe(caller, requests),
         _ => Err(unknown(path)),
     }

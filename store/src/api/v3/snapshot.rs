@@ -13,12 +13,13 @@ use super::messages::{EncodedResponses, encode};
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::storage::backup;
 
+pub(super) const PATH: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// The number of backup bytes in each response.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of responses that are buffered ahead of the client.
 const BUFFERED_CHUNKS: usize = 4;
 
-/// Streams a backup. Generating it stops if the connection closes.
+/// Streams a backup. Generating it stops if the stream ends.
 pub(super) fn snapshot(caller: &Caller) -> Result<EncodedResponses, GrpcStatus> {
     let permit = caller.take_stream()?;
     let (sender, receiver) = channel(BUFFERED_CHUNKS);

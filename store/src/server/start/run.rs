@@ -6,8 +6,8 @@
 //! 4. The threads start, and the member publishes its name and client URLs.
 //! 5. Clients are served, and the service manager is notified.
 //!
-//! On SIGTERM or SIGINT, the member transfers leadership, stops serving clients, syncs the checkpoint and
-//! exits.
+//! On SIGTERM or SIGINT, the member transfers leadership, closes its listeners, and answers the requests that
+//! it has accepted. Only then does it stop Raft, sync the checkpoint and exit.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 use raft::eraftpb::HardState;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::discovery;
 use super::registered::Discovered;
@@ -139,10 +140,9 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let (inputs, input_queue) = sync_channel(INPUT_QUEUE);
     let table = Arc::new(PeerTable::new(me));
     let links = table.update(&members);
-    let admission =
-        Admission::for_this_process(links.len().max(MIN_RESERVED_PEERS), config.stall_timeout).into();
     let dialler =
         Dialler { cluster: identity.cluster_id, me, ..Dialler::for_member(&config, peer_client_tls) };
+    let admission = new_admission(&config, links.len());
     let mut shared = SharedState::new(identity, config.name.clone(), machine);
     shared.watches.set_progress_interval(config.v3.progress);
     shared.revoked = revoked;
@@ -178,7 +178,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     clients.spawn(listen::run_idle_timer());
     let serve = move |listener, port| drop(clients.spawn(listen::serve(listener, port, stop.clone())));
     let authenticator = Authenticator::new(config.v3.bcrypt_cost, config.v3.token_ttl, token_keys);
-    let api = new_api(&config, handle, table, admission, authenticator);
+    let api = new_api(&config, handle, table, Arc::clone(&admission), authenticator);
     for (listener, urls) in metrics_listeners {
         let api = Arc::new(ApiContext { is_metrics_only: true, ..api.clone() });
         serve(listener, ClientPort::new(&urls, client_tls.as_ref(), |_| Arc::clone(&api)));
@@ -190,9 +190,10 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
 
     announce_shutdown(reason);
     transfer_leadership(&shared, &inputs, config.election).await;
-    let _ = stop_serving.send(true);
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    drain_clients(&stop_serving, &admission).await;
     shared.disk.stop();
-    stop_threads(threads, &inputs).await;
+    stop_threads(threads, &inputs, deadline).await;
     match failures.try_recv() {
         Ok((thread, error)) => bail!("{error:#} (in the {thread} thread, while stopping)"),
         Err(_) => Ok(reason),
@@ -297,12 +298,25 @@ fn start_background_tasks(config: &Config, handle: &MemberHandle) {
     }
 }
 
-async fn stop_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>) {
+/// Stops accepting clients, and waits up to [`DRAIN_TIMEOUT`] until the accepted requests have been answered.
+async fn drain_clients(stop_listeners: &watch::Sender<bool>, admission: &Admission) {
+    let drained = async {
+        // Close the listeners first, so that the clients of drained connections cannot reconnect here.
+        stop_listeners.send_replace(true);
+        stop_listeners.closed().await;
+        admission.drain().await;
+    };
+    if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
+        tracing::warn!(waited = ?DRAIN_TIMEOUT, "stopping although some client requests have not finished");
+    }
+}
+
+async fn stop_threads(threads: Vec<thread::JoinHandle<()>>, inputs: &SyncSender<Input>, deadline: Instant) {
     let joined = async {
         peers::send_reliably(inputs, Input::Stop).await;
         tokio::task::spawn_blocking(move || threads.into_iter().for_each(|thread| drop(thread.join()))).await
     };
-    if tokio::time::timeout(STOP_TIMEOUT, joined).await.is_err() {
+    if tokio::time::timeout_at(deadline, joined).await.is_err() {
         tracing::warn!(
             "exiting before all threads have stopped; nothing is lost, because the raft log has everything"
         );
@@ -315,6 +329,11 @@ async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<
         return Ok(None);
     }
     Ok(Some(peers::join(config, &Dialler::for_member(config, tls)).await?))
+}
+
+fn new_admission(config: &Config, peers: usize) -> Arc<Admission> {
+    Admission::for_this_process(peers.max(MIN_RESERVED_PEERS), config.stall_timeout, config.max_streams)
+        .into()
 }
 
 fn new_api(
@@ -406,7 +425,10 @@ type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 const MIN_RESERVED_PEERS: usize = 2;
 /// How long a member with data waits for a quorum before it serves reads without one.
 const QUORUM_WAIT: Duration = Duration::from_secs(5);
-/// How long shutdown waits for the threads after it has stopped serving clients.
+/// How long shutdown waits for client requests. It exceeds the default request timeout, so that requests get
+/// a response even without a quorum, and is less than the 10 seconds after which Docker kills a container.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long shutdown waits for the clients and the threads together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The opened storage, until it is passed to the threads that own it.
