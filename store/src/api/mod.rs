@@ -23,8 +23,7 @@
 //! resources that clients hold within the [limits](crate::shared::limits). Admission control consists of
 //! `slots` for connections, `activity` for timeouts, `memory` for large bodies and pending writes, `permits`
 //! for requests and streams, and `shares` and `connection_shares` for fairness between clients.
-//! `stream` wraps the socket below TLS,
-//! and `membership` implements membership changes for both APIs.
+//! `stream` wraps the socket below TLS, and `membership` implements membership changes for both APIs.
 //!
 //! On a worker host, [`proxy`] serves the client port instead, and forwards each connection to a member.
 //!

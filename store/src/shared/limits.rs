@@ -98,6 +98,8 @@ pub(crate) const MAX_WATCH_INBOX_BYTES: usize = 32 << 20;
 pub(crate) const STREAM_NOTIFICATION_BYTES: usize = 4 << 20;
 /// The maximum size of the notifications queued for all v3 watch streams together.
 pub(crate) const MAX_NOTIFICATION_BYTES: usize = 256 << 20;
+/// The size up to which an empty queue always accepts a notification.
+pub(crate) const SMALL_NOTIFICATION_BYTES: usize = 2 * UNCOUNTED_BYTES;
 /// By how much a gRPC message may exceed the largest request, as in etcd.
 pub(crate) const GRPC_OVERHEAD_BYTES: usize = 512 << 10;
 

@@ -2,8 +2,9 @@
 //!
 //! Request handlers propose commands and read keys through the [`handle`], within the [`limits`]. [`disk_space`] measures the free space.
 //! [`disk_status`] holds the disk alarm. [`event_queue`] queues the events for v2 watches, and
-//! [`watch_inbox`] those for v3 watches. [`stats`] and [`watch_totals`] hold counters. [`inputs`] defines the
-//! messages to the Raft thread, and [`read_group`] batches linearizable reads into one such message.
+//! [`watch_inbox`] and [`watch_outbox`] those for v3 watches. [`stats`] and [`watch_totals`] hold counters.
+//! [`inputs`] defines the messages to the Raft thread, and [`read_group`] batches linearizable reads into one
+//! such message.
 
 pub mod disk_space;
 pub mod disk_status;
@@ -14,6 +15,7 @@ pub(crate) mod limits;
 pub mod read_group;
 pub mod stats;
 pub mod watch_inbox;
+pub mod watch_outbox;
 pub mod watch_totals;
 
 use std::collections::HashMap;

@@ -1,4 +1,4 @@
-//! The queues of the watch thread: its inbox, and the outbox of each v3 watch stream.
+//! The inbox of the watch thread, and the handle through which a v3 watch stream talks to that thread.
 //!
 //! The apply thread puts changes into the [`WatchInbox`], and client streams put in their requests. The watch
 //! thread (`threads::watching`) responds with notifications in the [`StreamOutbox`] of each stream. The task
@@ -10,23 +10,19 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use etcd_proto::etcdserverpb::WatchCreateRequest;
 use parking_lot::{Condvar, Mutex};
 
+use super::watch_outbox::{CHANGE_BYTES, StreamOutbox, WatchConnection};
 use super::watch_totals::WatchTotals;
 use crate::keyspace::v3::request::V3Change;
-use crate::keyspace::v3::watch::{Notification, NotificationContent, NotificationSink};
+use crate::keyspace::v3::watch::Notification;
 use crate::os::clock::time_until;
 use crate::os::host_memory;
-use crate::shared::limits::{MAX_NOTIFICATION_BYTES, MAX_WATCH_INBOX_BYTES, STREAM_NOTIFICATION_BYTES};
-
-/// The memory of a queued change, without its key and value.
-const CHANGE_BYTES: usize = 128;
-/// The share of the outboxes that watches may fill while they catch up.
-const BACKLOG_PERCENT: usize = 75;
+use crate::shared::limits::MAX_WATCH_INBOX_BYTES;
 
 /// An input of the watch thread.
 #[derive(Debug)]
@@ -197,14 +193,9 @@ pub(crate) struct WatchStream {
 }
 
 impl WatchStream {
-    /// The connection ID of the store's internal streams.
-    pub(crate) const INTERNAL_CONNECTION: u64 = u64::MAX;
-
     /// Opens a stream without watches on the given connection.
-    pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: u64) -> WatchStream {
-        let outbox =
-            Arc::new(StreamOutbox { connection, queue: Mutex::default(), totals: Arc::clone(&inbox.totals) });
-        inbox.totals.streams.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn open(inbox: &Arc<WatchInbox>, connection: &WatchConnection) -> WatchStream {
+        let outbox = StreamOutbox::new(connection, &inbox.totals);
         let number = {
             let mut inner = inbox.inner.lock();
             if !inner.is_watched {
@@ -241,142 +232,18 @@ impl WatchStream {
         self.inbox.send_request(self.number, StreamRequest::Progress);
     }
 
-    /// Polls for the next notification.
+    /// Polls for the next notification. The previous one counts against the memory limit until this call.
     pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Notification> {
-        let (notification, has_space) = {
-            let mut queue = self.outbox.queue.lock();
-            let Some((notification, bytes)) = queue.notifications.pop_front() else {
-                queue.reader = Some(cx.waker().clone());
-                return Poll::Pending;
-            };
-            queue.bytes -= bytes;
-            self.outbox.totals.record_dequeued(bytes, event_count(&notification));
-            let has_space = queue.is_full && queue.bytes <= STREAM_NOTIFICATION_BYTES / 2;
-            queue.is_full &= !has_space;
-            (notification, has_space)
-        };
+        let (notification, has_space) = self.outbox.poll_next(cx);
         if has_space {
             self.inbox.send_request(self.number, StreamRequest::Resume);
         }
-        Poll::Ready(notification)
+        notification
     }
 }
 
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.inbox.send_request(self.number, StreamRequest::Close);
-    }
-}
-
-/// The notifications queued for one stream.
-#[derive(Debug)]
-pub(crate) struct StreamOutbox {
-    connection: u64,
-    queue: Mutex<NotificationQueue>,
-    /// Counts the notifications of all clients.
-    totals: Arc<WatchTotals>,
-}
-
-#[derive(Debug, Default)]
-struct NotificationQueue {
-    /// The notifications, each with the number of bytes that it adds to `bytes`.
-    notifications: VecDeque<(Notification, usize)>,
-    bytes: usize,
-    /// Whether a notification was rejected because the queue was full.
-    is_full: bool,
-    reader: Option<Waker>,
-}
-
-impl NotificationQueue {
-    /// Drops the trailing events of a canceled watch, so that they do not delay the client's other watches.
-    /// Events before a progress notification are kept, because that notification promises that they have been
-    /// sent.
-    fn drop_events(&mut self, id: i64, totals: &WatchTotals) {
-        let is_barrier = |(notification, _): &(Notification, usize)| match notification.content {
-            NotificationContent::Events { .. } => false,
-            NotificationContent::Progress => true,
-            _ => notification.id == id,
-        };
-        let first = self.notifications.iter().rposition(is_barrier).map_or(0, |barrier| barrier + 1);
-        for (notification, bytes) in self.notifications.split_off(first) {
-            if notification.id == id {
-                self.bytes -= bytes;
-                totals.record_dequeued(bytes, event_count(&notification));
-            } else {
-                self.notifications.push_back((notification, bytes));
-            }
-        }
-    }
-
-    /// Returns the memory that a notification adds. Events that it shares with the previous notification are
-    /// not counted again.
-    fn weight(&self, notification: &Notification) -> usize {
-        let NotificationContent::Events { events, options } = &notification.content else {
-            return CHANGE_BYTES;
-        };
-        let is_shared = self.notifications.back().is_some_and(|(last, _)| match &last.content {
-            NotificationContent::Events { events: others, .. } => {
-                others.first().zip(events.first()).is_some_and(|(one, other)| Arc::ptr_eq(one, other))
-            }
-            _ => false,
-        });
-        let values: usize = events.iter().map(|event| event.bytes(*options)).sum();
-        CHANGE_BYTES + if is_shared { size_of::<usize>() * events.len() } else { values }
-    }
-}
-
-fn event_count(notification: &Notification) -> usize {
-    if let NotificationContent::Events { events, .. } = &notification.content { events.len() } else { 0 }
-}
-
-impl NotificationSink for Arc<StreamOutbox> {
-    fn connection(&self) -> u64 {
-        self.connection
-    }
-
-    fn send(&self, notification: Notification) -> bool {
-        self.send_within(notification, 100)
-    }
-
-    fn send_backlog(&self, notification: Notification) -> bool {
-        self.send_within(notification, BACKLOG_PERCENT)
-    }
-}
-
-impl StreamOutbox {
-    /// Queues a notification, unless its events would exceed `percent` of the stream's or the member's limit.
-    fn send_within(&self, notification: Notification, percent: usize) -> bool {
-        let mut queue = self.queue.lock();
-        if matches!(notification.content, NotificationContent::Canceled(0))
-            && queue.bytes > STREAM_NOTIFICATION_BYTES / 4
-        {
-            queue.drop_events(notification.id, &self.totals);
-        }
-        let bytes = queue.weight(&notification);
-        let is_event = matches!(notification.content, NotificationContent::Events { .. });
-        let exceeds_limit = queue.bytes + bytes > STREAM_NOTIFICATION_BYTES / 100 * percent
-            || self.totals.bytes.load(Ordering::Relaxed) + bytes
-                > host_memory::cap_budget(MAX_NOTIFICATION_BYTES) / 100 * percent;
-        if is_event && exceeds_limit && !queue.notifications.is_empty() {
-            queue.is_full = true;
-            return false;
-        }
-        queue.bytes += bytes;
-        self.totals.record_enqueued(bytes, event_count(&notification));
-        queue.notifications.push_back((notification, bytes));
-        if let Some(reader) = queue.reader.take() {
-            reader.wake();
-        }
-        true
-    }
-}
-
-impl Drop for StreamOutbox {
-    fn drop(&mut self) {
-        let queue = self.queue.get_mut();
-        let unsent_events =
-            queue.notifications.iter().map(|(notification, _)| event_count(notification)).sum();
-        self.totals.record_dequeued(queue.bytes, unsent_events);
-        self.totals.streams.fetch_sub(1, Ordering::Relaxed);
     }
 }

@@ -16,6 +16,7 @@ use tokio::sync::{Notify, Semaphore};
 use super::activity::Activity;
 use super::permits::StreamCount;
 use crate::os::clock::now;
+use crate::shared::watch_outbox::WatchConnection;
 
 /// The maximum number of evicted connections that may be closing at the same time.
 pub(super) const MAX_CLOSING: usize = 64;
@@ -37,6 +38,7 @@ pub(crate) struct ConnectionState {
     /// bytes block no other request.
     pub(crate) stream_window: AtomicU32,
     pub(crate) streams: StreamCount,
+    pub(crate) watches: WatchConnection,
     drain_started: Notify,
 }
 
@@ -49,6 +51,7 @@ impl ConnectionState {
             unread: Semaphore::new(0),
             stream_window: AtomicU32::new(0),
             streams: StreamCount::default(),
+            watches: WatchConnection::new(id),
             drain_started: Notify::new(),
         })
     }

@@ -93,7 +93,7 @@ impl Http2Server {
             .max_header_list_size(u32::try_from(MAX_HEADER_BYTES).unwrap_or(u32::MAX))
             // All calls of a well-behaved client can time out and be reset while the member is paused.
             .max_pending_accept_reset_streams(max_streams.max(MIN_DEFAULT_STREAMS) as usize)
-            .max_send_buffer_size(2 * PIECE_BYTES);
+            .max_send_buffer_size(PIECE_BYTES);
         builder
     }
 

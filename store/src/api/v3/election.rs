@@ -152,7 +152,7 @@ impl ObservedElection {
     fn follow(&mut self, leader: Option<&Bytes>, revision: i64) {
         let all = oldest(&self.prefix);
         let (key, range_end) = leader.map_or((all.key, all.range_end), |key| (key.clone(), Bytes::new()));
-        let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
+        let stream = WatchStream::open(&self.caller.shared().watches, &self.caller.connection.watches);
         stream.create(WatchCreateRequest {
             key,
             range_end,

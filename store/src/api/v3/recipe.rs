@@ -107,7 +107,7 @@ impl QueuedKey {
                 filters: vec![FilterType::Noput as i32],
                 ..WatchCreateRequest::default()
             };
-            let stream = WatchStream::open(&self.caller.shared().watches, self.caller.connection.id);
+            let stream = WatchStream::open(&self.caller.shared().watches, &self.caller.connection.watches);
             stream.create(watch);
             loop {
                 match poll_fn(|cx| stream.poll_next(cx)).await.content {

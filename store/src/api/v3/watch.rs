@@ -55,7 +55,7 @@ pub(super) fn watch(caller: &Caller, requests: CallRequests) -> Result<EncodedRe
         has_ended: false,
         ahead: 0,
         has_user: caller.current_user(false).is_ok_and(|user| !user.is_empty()),
-        stream: WatchStream::open(&caller.shared().watches, caller.connection.id),
+        stream: WatchStream::open(&caller.shared().watches, &caller.connection.watches),
         parts: Vec::new().into_iter(),
         _permit: caller.take_stream()?,
     };

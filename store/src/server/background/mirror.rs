@@ -24,6 +24,7 @@ use crate::shared::event_queue::{EventQueue, EventSender, NextEvent, UnreadEvent
 use crate::shared::handle::MemberHandle;
 use crate::shared::limits::WATCHER_BACKLOG_BYTES;
 use crate::shared::watch_inbox::WatchStream;
+use crate::shared::watch_outbox::WatchConnection;
 use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::mirror::{
     DeleteReason, MirrorStep, MirrorWrite, OverlayKeys, OverlaySelection, Prefix, mirror_lease_id,
@@ -198,7 +199,7 @@ impl PrefixWatch {
         let sender = EventSender::new(&queue, &Arc::new(UnreadEvents::new(WATCHER_BACKLOG_BYTES)));
         let request = WatchRequest { path: path.clone(), recursive: true, stream: true, since: 0 };
         let id = shared.hub.lock().add(request, sender);
-        let stream = WatchStream::open(&shared.watches, WatchStream::INTERNAL_CONNECTION);
+        let stream = WatchStream::open(&shared.watches, &WatchConnection::internal());
         let (key, range_end) = prefix.v3_range();
         stream.create(WatchCreateRequest { key, range_end, ..WatchCreateRequest::default() });
         PrefixWatch { shared: Arc::clone(shared), path, id, queue, stream }

@@ -14,7 +14,8 @@ use crate::keyspace::v3::watch::Watches;
 use crate::os::clock::now;
 use crate::os::host_memory;
 use crate::shared::limits::MAX_V3_WATCH_BYTES;
-use crate::shared::watch_inbox::{InboxItem, StreamOutbox, StreamRequest, WatchInbox};
+use crate::shared::watch_inbox::{InboxItem, StreamRequest, WatchInbox};
+use crate::shared::watch_outbox::StreamOutbox;
 use crate::state_machine::Machine;
 
 /// The interval of progress notifications when they are disabled, which effectively means never.

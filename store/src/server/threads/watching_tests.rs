@@ -12,8 +12,9 @@ use weft_test_support::wait::{TIMEOUT, eventually};
 use super::*;
 use crate::keyspace::v3::request::{V3Op, V3Request};
 use crate::keyspace::v3::watch::NotificationContent;
-use crate::shared::limits::STREAM_NOTIFICATION_BYTES;
+use crate::shared::limits::{MAX_NOTIFICATION_BYTES, STREAM_NOTIFICATION_BYTES};
 use crate::shared::watch_inbox::WatchStream;
+use crate::shared::watch_outbox::WatchConnection;
 use crate::state_machine::membership::{Member, Membership};
 
 struct TestWatchThread {
@@ -53,7 +54,7 @@ impl TestWatchThread {
     }
 
     fn watch(&self, start_revision: i64) -> WatchStream {
-        let stream = WatchStream::open(&self.inbox, WatchStream::INTERNAL_CONNECTION);
+        let stream = WatchStream::open(&self.inbox, &WatchConnection::internal());
         stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
         stream
     }
@@ -113,6 +114,20 @@ async fn old_watches_leave_space_in_the_queue_for_a_synced_watch() {
     received_revisions(&other, 42).await;
     let received = received_revisions(&stream, 42).await;
     assert!(received.len() * value.len() < STREAM_NOTIFICATION_BYTES, "{received:?}");
+}
+
+#[tokio::test]
+async fn all_streams_of_a_connection_get_their_events_while_the_common_limit_is_exhausted() {
+    let fixture = TestWatchThread::start();
+    fixture.inbox.totals().record_enqueued(MAX_NOTIFICATION_BYTES, 0);
+    (0..30).for_each(|n| fixture.put(&vec![b'v'; n % 3 * 30_000], true));
+    let connection = WatchConnection::new(1);
+    let read_from = async |start_revision| {
+        let stream = WatchStream::open(&fixture.inbox, &connection);
+        stream.create(WatchCreateRequest { key: "k".into(), start_revision, ..Default::default() });
+        assert_eq!(received_revisions(&stream, 31).await, (start_revision..=31).collect::<Vec<_>>());
+    };
+    futures_util::future::join_all((2..22).map(read_from)).await;
 }
 
 #[tokio::test]

@@ -78,7 +78,7 @@ pub struct EventOptions {
 pub trait NotificationSink {
     /// Queues a notification. Returns `false` if the queue is too full for its events, in which case
     /// [`Watches::resume`](super::Watches::resume) must be called once there is space. Notifications without
-    /// events are always accepted, and so are events if no others are queued.
+    /// events are always accepted.
     fn send(&self, notification: Notification) -> bool;
 
     /// Works like [`Self::send`], for the events of a watch that is still behind after them. A sink can reject
