@@ -110,6 +110,10 @@ fn kernel_and_store_state_match_flannel() {
     assert_eq!(hosts.exec(1, &["iptables", "-t", "nat", "-S", "POSTROUTING"]), "-P POSTROUTING ACCEPT\n");
 
     // Check the health endpoints.
+    assert_eq!(
+        hosts.exec(0, &["curl", "-s", "--noproxy", "*", "http://[::1]:8089/healthz"]),
+        "flanneld is running"
+    );
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/healthz"]), "flanneld is running");
     assert_eq!(hosts.exec(0, &["curl", "-s", "http://127.0.0.1:8089/readyz"]), "flanneld is ready");
 

@@ -162,18 +162,21 @@ fn gateway_forwards_to_reachable_members() -> Result<()> {
     let address = SocketAddr::from((IPV6, 23790));
     let endpoints: Vec<String> =
         cluster.members.iter().map(|member| member.endpoint().address.to_string()).collect();
-    let mut gateway = ns.command(programs::ours("store")?)?;
-    gateway.args(["gateway", "start", &format!("--listen-addr={address}")]);
-    gateway.arg(format!("--endpoints={}", endpoints.join(",")));
-    let dir = tempfile::tempdir()?;
-    let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
-    gateway.wait_for_log("forwarding clients", TIMEOUT)?;
     cluster.members[0].kill9()?;
-    let endpoint = MemberEndpoint { ns: Some(&ns), address };
-    for _ in 0..6 {
-        ensure!(endpoint.value("/a", false)? == "1");
+    // As in etcd, a wildcard address accepts both address families.
+    for listen in [address.to_string().as_str(), "0.0.0.0:23790", ":23790"] {
+        let mut gateway = ns.command(programs::ours("store")?)?;
+        gateway.args(["gateway", "start", &format!("--listen-addr={listen}")]);
+        gateway.arg(format!("--endpoints={}", endpoints.join(",")));
+        let dir = tempfile::tempdir()?;
+        let mut gateway = Process::spawn("gateway", gateway, &dir.path().join("log"))?;
+        gateway.wait_for_log("forwarding clients", TIMEOUT)?;
+        let endpoint = MemberEndpoint { ns: Some(&ns), address };
+        for _ in 0..6 {
+            ensure!(endpoint.value("/a", false)? == "1");
+        }
+        gateway.terminate(TIMEOUT)?;
     }
-    gateway.terminate(TIMEOUT)?;
     Ok(())
 }
 

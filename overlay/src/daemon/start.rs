@@ -112,7 +112,7 @@ pub(super) async fn start(
     let (status_tx, status_rx) = watch::channel(None);
     let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
-        let health = Health::bind(address).await.map_err(|error| DaemonError::Health { address, error })?;
+        let health = Health::bind(address).map_err(|error| DaemonError::Health { address, error })?;
         tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();

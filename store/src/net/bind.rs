@@ -16,7 +16,7 @@ use crate::net::socket::Listener;
 const BACKLOG: i32 = 4096;
 
 /// Binds a TCP listener. As in Go, `0.0.0.0` gives a dual-stack listener if the host supports that.
-async fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
+pub(crate) async fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
     if address.ip() == Ipv4Addr::UNSPECIFIED {
         let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), address.port());
         match TcpListener::bind(all).await {

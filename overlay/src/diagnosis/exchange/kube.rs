@@ -5,8 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
 use std::collections::{BTreeMap, VecDeque};
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -17,8 +16,6 @@ use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 use overlay_api::wire::mesh::{self, TTL_S};
 use overlay_api::wire::problem::Code;
 use overlay_kube::mailbox::{ANNOTATION, Answer, NodeRequest, PORT};
-use socket2::{Domain, Socket, Type};
-use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc};
 
 use super::Request;
@@ -138,10 +135,7 @@ impl Mailbox {
     async fn serve(&self) {
         let mut problems = Problems::new(Code::PortTaken);
         let listener = loop {
-            // Fall back to IPv4 on a kernel without IPv6.
-            match listen((Ipv6Addr::UNSPECIFIED, PORT).into())
-                .or_else(|_| listen((Ipv4Addr::UNSPECIFIED, PORT).into()))
-            {
+            match crate::host::system::http::listen((Ipv4Addr::UNSPECIFIED, PORT).into()) {
                 Ok(listener) => break listener,
                 Err(error) => problems.warn(&format!(
                     "`cli health` and `cli ping-mesh` get no reports from this Node, because its TCP port \
@@ -158,19 +152,6 @@ impl Mailbox {
         };
         crate::host::system::http::serve(listener, "report server", respond).await;
     }
-}
-
-/// Listens at `address`. An IPv6 socket is dual-stack, because the API server may reach the node over either
-/// family.
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_reuse_address(true)?;
-    socket.bind(&address.into())?;
-    socket.listen(128)?;
-    TcpListener::from_std(socket.into())
 }
 
 fn response(answer: &Answer) -> Response<Full<Bytes>> {

@@ -34,8 +34,8 @@ impl Health {
     ///
     /// # Errors
     /// Fails if the address is in use, or does not belong to this host.
-    pub(crate) async fn bind(address: SocketAddr) -> io::Result<Self> {
-        Ok(Self { listener: TcpListener::bind(address).await? })
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Self> {
+        Ok(Self { listener: crate::host::system::http::listen(address)? })
     }
 
     /// Serves until the task is aborted. `datapath` and `reporter` are set once the daemon has started; `netlink` reads the

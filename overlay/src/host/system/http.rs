@@ -1,6 +1,8 @@
 //! A minimal HTTP/1 server for endpoints such as `/metrics`, whose response depends only on the request path.
 
 use std::convert::Infallible;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use overlay_api::wire::problem::Code;
+use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tracing::debug;
@@ -19,6 +22,27 @@ use crate::problem::Problems;
 
 /// The maximum number of concurrent connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
+
+/// Listens at `address`. As in Go, `0.0.0.0` and `::` accept both address families, because the kubelet and the
+/// API server may use either.
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    if address.ip() == Ipv4Addr::UNSPECIFIED {
+        // Fall back to IPv4 on a kernel without IPv6.
+        return bind((Ipv6Addr::UNSPECIFIED, address.port()).into()).or_else(|_| bind(address));
+    }
+    bind(address)
+}
+
+fn bind(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), None)?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(128)?;
+    TcpListener::from_std(socket.into())
+}
 
 /// Serves requests until the task is aborted. `respond` receives each request's path, and `name` identifies
 /// the server in the log.

@@ -1,6 +1,7 @@
 //! Implements `store gateway`, a TCP proxy like `etcd gateway`. It forwards connections to the members
 //! without terminating TLS.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +14,7 @@ use weft_common::url::{self, HostPort, HostPortError};
 use super::forward::{ProxyAccess, ProxyTarget, Targets};
 use crate::api::admission::process_connection_limit;
 use crate::api::proxy;
+use crate::net::bind::listen_at;
 use crate::net::dns;
 use crate::net::socket::Listener;
 use crate::os::signals::Signals;
@@ -58,7 +60,11 @@ impl Gateway {
             let listen = || format!("--listen-addr: cannot listen on {}", self.listen);
             let address = HostPort::parse(&self.listen).with_context(listen)?;
             let port = address.port().ok_or(HostPortError::NoPort).with_context(listen)?;
-            let listener = TcpListener::bind((address.host(), port)).await.with_context(listen)?;
+            let listener = match address.host() {
+                "" | "0.0.0.0" => listen_at((Ipv4Addr::UNSPECIFIED, port).into()).await,
+                host => TcpListener::bind((host, port)).await,
+            };
+            let listener = listener.with_context(listen)?;
             tracing::info!(listen = self.listen, members = ?self.endpoints, "forwarding clients");
             let upstreams = Targets::new(None, DIAL_TIMEOUT, self.retry);
             upstreams.set(targets);
