@@ -11,7 +11,7 @@ use anyhow::{Context, Result, ensure};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use weft_tests::command;
-use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ping};
+use weft_tests::fabric::{Container, Fabric, HOSTS, Host, ROUTER, ping};
 use weft_tests::fast_path::{in_a_second, through, wait_taken};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::stamped::{StampedFlow, wait_for_arrivals};
@@ -154,6 +154,36 @@ fn accept_rules_are_inserted_before_a_final_reject() -> Result<()> {
     ensure!(fix == format!("until the next boot, run: iptables -I FORWARD 1 {ACCEPT_OVERLAY}"), "{fix}");
     apply_fix(&mut nodes[1], &fix)?;
     wait_reachable(&containers)
+}
+
+/// An `iptables` that fails as it does on RHEL 10 without `kernel-modules-extra`, until `$0.modules` exists.
+const WITHOUT_MODULES: &str = r#"#!/bin/sh
+[ -e "$0.modules" ] || case "$*" in *" -"[AI]" "*" -m "* | *" -"[AI]" "*MASQUERADE*)
+    echo "Warning: Extension MASQUERADE revision 0 not supported, missing kernel module?" >&2; exit 4;; esac
+exec /usr/sbin/iptables "$@"
+"#;
+
+#[test]
+fn nftables_masquerades_while_iptables_lacks_its_modules() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    fs::write(overlay.file("iptables"), WITHOUT_MODULES)?;
+    fs::set_permissions(overlay.file("iptables"), fs::metadata("/bin/sh")?.permissions())?;
+    let path = format!("PATH={}:/usr/bin:/bin", overlay.file("").display());
+    let (mut nodes, containers) = start(&overlay, [&[&path, "-iptables-resync=1"], &[]])?;
+    let wait_for_egress =
+        || wait_for("an echo from outside", TIMEOUT, || ping(&containers[0].ns, ROUTER, 56));
+    nodes[0].process()?.wait_for_log("using nftables, because iptables lacks a kernel module", TIMEOUT)?;
+    wait_for_egress()?;
+    // The policy of FORWARD is DROP, so this needs the rules that iptables can still install.
+    wait_reachable(&containers)?;
+
+    fs::write(overlay.file("iptables.modules"), "")?;
+    wait_for("the table to be removed", TIMEOUT, || {
+        ensure!(!fabric.hosts[0].ns.run("nft", "list tables")?.ok()?.contains("flannel-ipv4"));
+        Ok(())
+    })?;
+    wait_for_egress()
 }
 
 /// Runs `start` in a mount namespace in which the second path of each pair is bind-mounted over the first.

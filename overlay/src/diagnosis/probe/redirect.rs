@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use overlay_api::wire::mesh::Fault;
-use overlay_types::{Encapsulation, Family};
+use overlay_types::Encapsulation;
 use tokio::task::spawn_blocking;
 
 use super::{Prober, rule_lookup};
@@ -28,6 +28,6 @@ impl Prober {
                 && entry.destination().is_some_and(|destination| tunnel.contains(&destination))
         };
         let target = spawn_blocking(move || conntrack::list(is_redirected)).await.ok()?.ok()?.first()?.server;
-        Some(redirect::fault(port, target, &rule_lookup::nat_rules(Family::of(target.ip())).await))
+        Some(redirect::fault(port, target, &rule_lookup::nat_rules(target.ip()).await))
     }
 }

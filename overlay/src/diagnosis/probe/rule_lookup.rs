@@ -11,12 +11,14 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::getegid;
 use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
 use overlay_api::wire::problem::Code;
 use overlay_types::Family;
+use tokio::task::spawn_blocking;
 use tracing::debug;
 
 use crate::diagnosis::explain::legacy;
@@ -154,22 +156,36 @@ async fn iptables_rule(
     })
 }
 
-/// Lists the NAT rules of `iptables`, followed by all rules of `nft`, as far as these programs are installed.
-pub(crate) async fn nat_rules(family: Family) -> String {
-    let [iptables, ..] = names(family).programs;
+/// Lists the chains that may redirect packets to `target`, as far as their tools are installed. A listing of all
+/// of kube-proxy's rules could exceed the memory limit of overlayd's pod.
+pub(crate) async fn nat_rules(target: IpAddr) -> String {
+    const MAX_CHAINS: usize = 16;
+    let [default_name, ..] = names(Family::of(target)).programs;
+    let chains = spawn_blocking(move || nftables::chains_redirecting_to(target).ok()).await;
+    let chains = chains.ok().flatten().unwrap_or_default();
+    let mut commands: Vec<(&str, Vec<&str>)> = Vec::new();
+    // The legacy variant loads the whole table for any command.
+    if iptables(Family::of(target), Variant::Legacy).await.is_some_and(|(name, _)| name == default_name) {
+        commands.push((default_name, vec!["--wait", "-t", "nat", "-S"]));
+    }
+    for [family, table, chain] in chains.iter().take(MAX_CHAINS) {
+        if table == "nat" {
+            commands.push((default_name, vec!["--wait", "-t", "nat", "-S", chain]));
+        }
+        commands.push(("nft", vec!["-s", "list", "chain", family, table, chain]));
+    }
     let mut listing = String::new();
-    for (program, args) in
-        [(iptables, &["--wait", "-t", "nat", "-S"][..]), ("nft", &["-s", "list", "ruleset"])]
-    {
+    for (program, args) in commands {
         if let Some(path) = find(program) {
-            listing += &run(&path, args, None).await.unwrap_or_default();
+            listing += &run(&path, &args, None).await.unwrap_or_default();
             listing.push('\n');
         }
     }
     listing
 }
 
-/// Returns the output of `iptables-legacy-save -c`, or an empty string if there are no legacy tables.
+/// Returns the output of `iptables-legacy-save -c`, or an empty string if there are no legacy tables. It omits
+/// the table `nat`, which drops nothing and can be very large.
 ///
 /// # Errors
 /// Returns the fault to report if legacy rules may exist but cannot be read.
@@ -184,15 +200,15 @@ pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
         is_guess: prefix.contains("may"),
         ..Fault::default()
     };
-    match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
-        Ok(names) if !names.trim().is_empty() => {}
+    let tables = match fs::read_to_string(format!("/proc/thread-self/net/{legacy_tables}")) {
+        Ok(names) if !names.trim().is_empty() => names,
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let fix = format!("{UNTIL_BOOT}run: chgrp {} /proc/net/{legacy_tables}", getegid());
             return Err(unreadable_fault("this host may have", fix));
         }
         // Without that file the kernel knows only nftables.
         _ => return Ok(String::new()),
-    }
+    };
     let Some((_, program)) = iptables(family, Variant::Legacy).await else {
         return Err(unreadable_fault(
             "this host has",
@@ -201,6 +217,11 @@ pub(crate) async fn legacy_counters(family: Family) -> Result<String, Fault> {
     };
     let name = program.file_name().map(|name| format!("{}-save", name.to_string_lossy()));
     let save = program.with_file_name(name.unwrap_or_default());
-    let saved = run(&save, &["-c"], None).await;
-    saved.map_err(|error| unreadable_fault("this host has", format!("make {legacy}-save work ({error})")))
+    let mut saved = String::new();
+    for table in tables.lines().filter(|table| *table != "nat") {
+        saved += &run(&save, &["-c", "-t", table], None).await.map_err(|error| {
+            unreadable_fault("this host has", format!("make {legacy}-save work ({error})"))
+        })?;
+    }
+    Ok(saved)
 }

@@ -6,34 +6,27 @@ use std::path::Path;
 
 use overlay_types::Family;
 
+use crate::host::kernel::nftables::table::NetlinkTable;
 use crate::host::kernel::sysctl;
 use crate::netfilter::reconciler::program::run;
-use crate::netfilter::rules::nftables;
 use crate::problem::Problems;
 
 /// Whether the host has the rules of kube-proxy, in any of its modes.
-async fn has_rules(family: Family, iptables: Option<&Path>, nft: Option<&Path>) -> bool {
-    let table = ["list", "table", nftables::family(family), "kube-proxy"];
-    let chain = ["--wait", "-t", "nat", "-S", "KUBE-POSTROUTING"];
-    for (program, args) in [(nft, &table[..]), (iptables, &chain[..])] {
-        if let Some(program) = program
-            && run(program, args, None).await.is_ok_and(|listing| !listing.is_empty())
-        {
-            return true;
-        }
+async fn has_rules(family: Family, iptables: Option<&Path>) -> bool {
+    // Do not list the table, which grows with the number of Services.
+    let table = NetlinkTable::open(family, "kube-proxy".to_owned()).and_then(|table| table.is_active());
+    if matches!(table, Ok(Some(_))) {
+        return true;
     }
-    false
+    let Some(iptables) = iptables else { return false };
+    let listing = run(iptables, &["--wait", "-t", "nat", "-S", "KUBE-POSTROUTING"], None).await;
+    listing.is_ok_and(|listing| !listing.is_empty())
 }
 
 /// Raises or resolves the warning.
-pub(super) async fn check(
-    warning: &mut Problems,
-    family: Family,
-    iptables: Option<&Path>,
-    nft: Option<&Path>,
-) {
+pub(super) async fn check(warning: &mut Problems, family: Family, iptables: Option<&Path>) {
     let (parameter, is_on) = sysctl::bridges_call_filter(family);
-    if is_on == Some(true) || !has_rules(family, iptables, nft).await {
+    if is_on == Some(true) || !has_rules(family, iptables).await {
         warning.resolve();
         return;
     }

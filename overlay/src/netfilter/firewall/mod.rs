@@ -37,6 +37,9 @@ pub(crate) struct Firewall {
     /// Whether `nft` rather than `iptables` installs the rules. The other tool is used to remove the rules of
     /// an earlier run.
     uses_nft: bool,
+    /// Whether our nftables table may exist although `iptables` is preferred: from an earlier run, or as the
+    /// fallback for missing kernel modules.
+    may_have_table: bool,
     table: Installer,
     docker_table: Installer,
     wanted: FirewallConfig,
@@ -83,8 +86,7 @@ impl Reconcile for FirewallReconciler {
         // While the warning is active, check every time, so that a fix is noticed immediately.
         if is_due || self.bridges.is_active() {
             let iptables = firewall.iptables.as_deref();
-            let nft = firewall.nft.as_deref();
-            kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables, nft).await;
+            kube_proxy::check(&mut self.bridges, firewall.wanted.network.family(), iptables).await;
         }
         if is_due {
             let docker_result = firewall.reconcile_docker_table().await;
@@ -132,7 +134,16 @@ impl Firewall {
             return None;
         }
         let (table, docker_table) = Default::default();
-        Some(Self { uses_nft: chosen_nft.is_some(), iptables, nft, table, docker_table, wanted, previous })
+        Some(Self {
+            uses_nft: chosen_nft.is_some(),
+            may_have_table: true,
+            iptables,
+            nft,
+            table,
+            docker_table,
+            wanted,
+            previous,
+        })
     }
 
     /// Removes the rules that a previous run installed with the other tool, then reconciles our rules at this
@@ -169,13 +180,41 @@ impl Firewall {
     /// # Errors
     /// Fails if the tool cannot be run or fails.
     async fn check(&mut self, were_in_sync: bool) -> Result<Outcome, FirewallError> {
-        if let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) {
-            return Ok(match check_iptables(path, &self.wanted, self.previous, !were_in_sync).await? {
-                0 => Outcome::Unchanged,
-                _ if were_in_sync => Outcome::Repaired,
-                _ => Outcome::Written,
-            });
+        let Some(path) = self.iptables.as_ref().filter(|_| !self.uses_nft) else {
+            return self.ensure_table().await;
+        };
+        let changes = match check_iptables(path, &self.wanted, self.previous, !were_in_sync).await {
+            Err(error) if error.lacks_module() => return self.fall_back_to_nft(error).await,
+            checked => checked?,
+        };
+        // Remove the table only now, so that a restart does not interrupt a host that depends on it.
+        if std::mem::take(&mut self.may_have_table) {
+            remove_table(&nftables::table(&self.wanted)).await;
+            self.table = Installer::default();
         }
+        Ok(match changes {
+            0 => Outcome::Unchanged,
+            _ if were_in_sync => Outcome::Repaired,
+            _ => Outcome::Written,
+        })
+    }
+
+    /// Installs the rules with `nft`, after `iptables` has failed for lack of a kernel module. The rules that
+    /// `iptables` has accepted stay, because only they can override a DROP in its own chains.
+    async fn fall_back_to_nft(&mut self, cause: FirewallError) -> Result<Outcome, FirewallError> {
+        self.may_have_table = true;
+        match self.ensure_table().await {
+            Ok(Outcome::Written) => {
+                info!("using nftables, because iptables lacks a kernel module: {cause}");
+                Ok(Outcome::Written)
+            }
+            Ok(outcome) => Ok(outcome),
+            Err(FirewallError::NoProgram) => Err(FirewallError::NoModules(cause.into())),
+            Err(error) => Err(FirewallError::Both(cause.into(), error.into())),
+        }
+    }
+
+    async fn ensure_table(&mut self) -> Result<Outcome, FirewallError> {
         let table = nftables::table(&self.wanted);
         let outcome = self.table.ensure(&table).await?;
         if outcome != Outcome::Unchanged {
@@ -219,7 +258,7 @@ impl Firewall {
         }
     }
 
-    /// Removes this network's rules from the tool that is not in use, and from the default network's table,
+    /// Removes this network's rules from `iptables` if it is not in use, and from the default network's table,
     /// where earlier versions put them.
     async fn remove_leftover_rules(&self) {
         let shared = nftables::table(&FirewallConfig { vni: Vni::DEFAULT, ..self.disabled_config() });
@@ -230,8 +269,6 @@ impl Firewall {
         }
         if self.uses_nft {
             self.clean_iptables().await;
-        } else {
-            remove_table(&nftables::table(&self.wanted)).await;
         }
     }
 

@@ -93,7 +93,7 @@ pub(in crate::netfilter) async fn remove(table: &Table, is_expected: bool) -> Re
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Tool {
     Nft(PathBuf),
-    Iptables { save: PathBuf, restore: PathBuf },
+    Iptables { iptables: Option<PathBuf>, save: PathBuf, restore: PathBuf },
 }
 
 impl Tool {
@@ -103,12 +103,24 @@ impl Tool {
         let iptables = ["", "-legacy"].into_iter().find_map(|variant| {
             table.in_mangle().next()?;
             let [save, restore] = ["save", "restore"].map(|verb| find(&format!("{name}{variant}-{verb}")));
-            Some(Self::Iptables { save: save?, restore: restore? })
+            Some(Self::Iptables {
+                iptables: find(&format!("{name}{variant}")),
+                save: save?,
+                restore: restore?,
+            })
         });
         find("nft").map(Self::Nft).into_iter().chain(iptables).collect()
     }
 
-    async fn list(&self, Table { family, name, .. }: &Table) -> Result<String, FirewallError> {
+    async fn list(&self, table: &Table) -> Result<String, FirewallError> {
+        let Table { family, name, .. } = table;
+        // `iptables-nft-save` loads all tables, including kube-proxy's, so avoid it if our chains are absent.
+        if let Self::Iptables { iptables: Some(iptables), .. } = self
+            && let Ok(mangle) = run(iptables, &["-t", "mangle", "-S"], None).await
+            && !table.in_mangle().any(|(_, chain, _)| mangle.contains(chain))
+        {
+            return Ok(String::new());
+        }
         match self {
             Self::Nft(nft) => run(nft, &["list", "table", nftables::family(*family), name], None).await,
             Self::Iptables { save, .. } => match run(save, &["-c", "-t", "mangle"], None).await {

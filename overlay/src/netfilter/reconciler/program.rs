@@ -24,7 +24,11 @@ pub enum FirewallError {
     NoProgram,
     #[error("another program removes the table as soon as it is written")]
     Removed,
-    /// Both `nft` and the fallback to `iptables` failed.
+    #[error(
+        "{0}; install nftables, or the kernel modules of iptables (kernel-modules-extra in the Red Hat family)"
+    )]
+    NoModules(Box<Self>),
+    /// Both the preferred tool and the fallback failed.
     #[error("{0}; {1}")]
     Both(Box<Self>, Box<Self>),
 }
@@ -33,6 +37,14 @@ impl FirewallError {
     /// Returns whether `iptables` exited with status 3, which means that the kernel does not have the table.
     pub(crate) fn lacks_table(&self) -> bool {
         matches!(self, Self::Failed { status, .. } if status.code() == Some(3))
+    }
+
+    /// Returns whether `iptables` failed because the kernel lacks the module of a table, match or target.
+    pub(crate) fn lacks_module(&self) -> bool {
+        // The wording depends on the version of iptables.
+        let signs = ["missing kernel module", "Couldn't load match", "Couldn't load target"];
+        self.lacks_table()
+            || matches!(self, Self::Failed { stderr, .. } if signs.iter().any(|sign| stderr.contains(sign)))
     }
 }
 

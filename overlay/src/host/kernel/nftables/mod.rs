@@ -13,6 +13,7 @@ pub(crate) mod layout;
 pub(crate) mod table;
 
 use std::io;
+use std::net::IpAddr;
 
 use netlink_sys::Socket;
 
@@ -60,6 +61,31 @@ pub(crate) fn rule_position(family: &str, table: &str, chain: &str, handle: u64)
     rules.ok()?.iter().position(|rule| *rule == handle).map(|before| before + 1)
 }
 
+/// Returns the family, table and name of each chain with a rule that may redirect packets to `target`. The rules
+/// are read as a stream, so the memory use does not depend on their number.
+pub(crate) fn chains_redirecting_to(target: IpAddr) -> io::Result<Vec<[String; 3]>> {
+    let address = match target {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    };
+    let mut chains = list(GET_RULE, 0, |rule| {
+        // `NFTA_RULE_EXPRESSIONS` has the names and operands of both native expressions and iptables targets.
+        let expressions = attribute(rule, 4, 4)?;
+        let has = |bytes: &[u8]| expressions.windows(bytes.len()).any(|window| window == bytes);
+        let is_dnat = has(&address) && (has(b"nat\0") || has(b"DNAT\0"));
+        if !(is_dnat || has(b"redir\0") || has(b"REDIRECT\0")) {
+            return None;
+        }
+        Some([
+            family_name(*rule.first()?)?.to_owned(),
+            text(attribute(rule, 4, TABLE)?),
+            text(attribute(rule, 4, 2)?),
+        ])
+    })?;
+    chains.dedup();
+    Ok(chains)
+}
+
 /// Returns the name that `nft` uses for a family.
 pub(crate) fn family_name(family: u8) -> Option<&'static str> {
     Some(match family {
@@ -100,6 +126,28 @@ mod tests {
     use nix::libc;
 
     use super::*;
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn only_chains_that_may_redirect_to_the_target_are_found() {
+        let script = "iptables-nft -t nat -A PREROUTING -j DNAT --to 10.1.1.1
+            iptables-nft -t nat -A OUTPUT -j DNAT --to 10.1.1.2
+            nft 'table inet t { chain a { dnat ip to 10.1.1.1; }; chain b { ip daddr 10.1.1.1 drop; }; chain c { redirect; }; }'";
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a namespace");
+                assert!(
+                    std::process::Command::new("sh")
+                        .args(["-ec", script])
+                        .status()
+                        .expect("a shell")
+                        .success()
+                );
+                let chains = chains_redirecting_to([10, 1, 1, 1].into()).expect("the rules");
+                assert_eq!(chains, [["ip", "nat", "PREROUTING"], ["inet", "t", "a"], ["inet", "t", "c"]]);
+            });
+        });
+    }
 
     #[test]
     fn failed_dump_is_not_an_empty_ruleset() {
