@@ -35,6 +35,10 @@ echo '{"cniVersion": "0.3.1"}' | CNI_COMMAND=VERSION host/flannel | grep support
 echo list >host/from
 run weft /opt/bin/install-conf /host/from /host/10-flannel.conflist
 cmp host/from host/10-flannel.conflist
+run weft cp /etc/ssl/certs/ca-certificates.crt /host
+openssl crl2pkcs7 -nocrl -certfile host/ca-certificates.crt | openssl pkcs7 -print_certs -noout >cas
+grep "Amazon Root CA 1" cas
+grep "GTS Root R1" cas
 run weft nft add table ip from-the-image
 nft list table ip from-the-image
 
@@ -43,8 +47,19 @@ accepts() { # KIND NETWORK: a rule that the image adds is in that kind of iptabl
     "iptables-$1" -S FORWARD | grep "$2"
 }
 accepts nft 10.1.0.0/16
+[ -z "$(iptables-legacy-save)" ]
 iptables-legacy -t mangle -N KUBE-IPTABLES-HINT
 accepts legacy 10.2.0.0/16
+iptables-legacy -t mangle -X KUBE-IPTABLES-HINT
+iptables-legacy -P FORWARD DROP
+accepts legacy 10.3.0.0/16
+
+# The memory use must not grow with the rules of kube-proxy.
+iptables-nft -t mangle -N KUBE-IPTABLES-HINT
+{ echo '*nat'; echo ':KUBE-SERVICES -'; seq -f '-A KUBE-SERVICES -p tcp --dport %g -j DNAT --to 10.0.0.1' 40000; echo COMMIT; } |
+    iptables-nft-restore --noflush
+run weft sh -c 'ulimit -d 8192; iptables --wait -A FORWARD -s 10.4.0.0/16 -j ACCEPT'
+iptables-nft -S FORWARD | grep 10.4.0.0/16
 "#;
 
 fn build_image(out: &Path) -> Result<PathBuf> {
