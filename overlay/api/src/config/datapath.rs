@@ -32,6 +32,11 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         source_check: parsed.bool("datapath-source-check"),
         fast_path: parsed.bool("datapath-fast-path"),
         fast_path_external: parsed.bool("datapath-fast-path-external"),
+        without_cap_bpf: if parsed.bool("kube-subnet-mgr") {
+            DatapathChoice::Kernel
+        } else {
+            DatapathChoice::Rust
+        },
         obsolete_flags: OBSOLETE_FLAGS.into_iter().filter(|name| parsed.source(name).is_some()).collect(),
     })
 }
@@ -115,6 +120,9 @@ pub struct DatapathOptions {
     /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
     /// outside the overlay.
     pub fast_path_external: bool,
+    /// The data path that replaces `rust` if overlayd may not load eBPF programs. `Rust` then runs in user space.
+    /// Kubernetes gets `Kernel`, because an upgrade of flannel's chart removes the capability from all Nodes.
+    pub without_cap_bpf: DatapathChoice,
     /// Flags that were given and have no effect any more.
     pub obsolete_flags: Vec<&'static str>,
 }
@@ -130,6 +138,7 @@ impl Default for DatapathOptions {
             source_check: true,
             fast_path: true,
             fast_path_external: false,
+            without_cap_bpf: DatapathChoice::Rust,
             obsolete_flags: Vec::new(),
         }
     }

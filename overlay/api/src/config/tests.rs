@@ -142,6 +142,7 @@ fn the_data_path_is_chosen_and_tuned_by_flags() {
         cpus: vec![0, 2],
         source_check: false,
         fast_path: true,
+        without_cap_bpf: DatapathChoice::Rust,
         obsolete_flags: vec!["datapath-inject"],
     };
     assert_eq!(c.datapath, expected);

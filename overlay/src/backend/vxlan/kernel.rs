@@ -42,6 +42,11 @@ use crate::problem::{log_info, should_log};
 
 pub(super) const NO_DEVICES: &str = "the kernel has no VXLAN devices (module vxlan missing?)";
 
+/// The error of a process that may not load eBPF programs.
+#[derive(Debug, thiserror::Error)]
+#[error("BPF: {0}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")]
+pub(super) struct BpfDenied(std::io::Error);
+
 /// A `flannel.<VNI>` device with its routes and entries.
 pub struct KernelVxlan {
     device: Device,
@@ -132,9 +137,7 @@ impl KernelVxlan {
     pub async fn load_programs(context: &BackendContext) -> anyhow::Result<TunnelCounters> {
         ensure!(context.netlink.has_vxlan().await?, NO_DEVICES);
         TunnelCounters::load().map_err(|error| match error.kind() {
-            std::io::ErrorKind::PermissionDenied => {
-                anyhow!("BPF: {error}; run overlayd as root or with CAP_BPF, and before Linux 5.11 with `ulimit -l unlimited`")
-            }
+            std::io::ErrorKind::PermissionDenied => BpfDenied(error).into(),
             _ => anyhow!("BPF: {error}"),
         })
     }

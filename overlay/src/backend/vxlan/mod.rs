@@ -24,7 +24,7 @@ use overlay_datapath::kernel::tunnel::TunnelCounters;
 use overlay_types::{DatapathChoice, Family, HostId, Mtu, Vni, VtepMac};
 use tracing::{info, warn};
 
-use self::kernel::KernelVxlan;
+use self::kernel::{BpfDenied, KernelVxlan};
 use self::userspace::{HostOptions, UserspaceVxlan};
 use super::routed::{RouteMode, Routed};
 use super::{Backend, BackendContext, DataPath, DeviceError, DualStackPaths, HostSetup, open_each};
@@ -184,7 +184,17 @@ async fn choose_datapath(
     let programs = match wanted {
         DatapathChoice::Kernel => None,
         DatapathChoice::Rust => match (KernelVxlan::load_programs(context).await, tap::usable()) {
-            // This happens in a pod that has only the capabilities from flannel's manifest.
+            (Err(why), _)
+                if why.is::<BpfDenied>()
+                    && host_options.options.without_cap_bpf == DatapathChoice::Kernel =>
+            {
+                let text = format!(
+                    "using the kernel data path, although rust was requested: {why}. `cli kube install` adds \
+                     that capability to the DaemonSet"
+                );
+                log_persistent(Code::SlowPath, &text);
+                None
+            }
             (Err(why), Err(error)) if context.netlink.has_vxlan().await? => {
                 let text = format!(
                     "using the kernel data path, although rust was requested: {why}. The user-space data \
