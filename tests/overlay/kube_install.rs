@@ -183,6 +183,32 @@ fn cli_kube_changes_only_the_images_of_every_installation() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn cli_kube_changes_nothing_if_pod_security_forbids_the_pods() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let api = ApiServer::new(&fabric)?;
+    let install = |code, texts: &[&str]| {
+        let args = "kube install --image weft:1 --network 10.244.0.0/16 --no-wait --yes";
+        check_output(command::run(&mut cli(&fabric, &api, args)?)?, code, texts)
+    };
+    let labels = json!({"pod-security.kubernetes.io/enforce": "baseline"});
+    // This namespace has no default service account, so only its label shows the level.
+    api.request("PATCH", "/api/v1/namespaces/kube-flannel", &json!({"metadata": {"labels": labels}}))?;
+    install(3, &["no pod network", "level of the namespace kube-flannel forbids"])?;
+
+    api.add_namespace("net", &labels)?;
+    add_flannel(&api, "net", FlannelInstall::Release, &NET_CONF.replace("vxlan", "aws-vpc"))?;
+    let refused = install(3, &["over aws-vpc", "level of the namespace net forbids"])?;
+    let (_, fix) = refused.stderr.split_once("run: ").context("no fix")?;
+    in_source(&fabric, &api, fix.trim())?;
+    wait_for("admission to see the new label", TIMEOUT, || install(0, &["The DaemonSet is written"]))?;
+    ensure!(
+        api.request("GET", "/api/v1/pods", &Value::Null)?["items"] == json!([]),
+        "the check has left a pod"
+    );
+    Ok(())
+}
+
 /// Runs a command of `kubectl` or `helm` in the source directory.
 pub(crate) fn in_source(fabric: &Fabric, api: &ApiServer<'_>, line: &str) -> Result<()> {
     let (program, args) = line.split_once(' ').context("a command")?;

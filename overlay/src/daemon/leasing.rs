@@ -96,9 +96,7 @@ impl Startup<'_> {
                 .flatten()
                 .find_map(HostNetworks::unrouted_store_member);
             if let Some(address) = shadowed_store {
-                // `udp` leases have no `BackendType`.
-                let name = Some(backend.lease_type()).filter(|name| !name.is_empty()).unwrap_or("udp");
-                return Err(DaemonError::StoreHidden { address, backend: name });
+                return Err(DaemonError::StoreHidden { address, backend: backend.name() });
             }
         }
         let context = BackendContext {

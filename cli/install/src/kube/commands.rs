@@ -25,7 +25,7 @@ use super::{
     CommonArgs, InstallArgs, collection,
     detect::{self, KubeNode, Manager, containers, full_name, string_list},
     edit::{DATAPATH, NETWORK_POLICY, State},
-    manifest, name, path,
+    manifest, name, path, pod_security,
     probe::{Outcome, Probes},
     protection,
     rollout::{Baseline, MAX_CONCURRENCY, Rollout},
@@ -310,8 +310,7 @@ impl Session<'_> {
         let (network, _) = network_config(text(&config_map["data"][key]))
             .map_err(|error| anyhow!("overlayd does not accept {key} of the ConfigMap {map}: {error}"))?;
         let ranges: Vec<String> = network.networks().map(|it| it.to_string()).collect();
-        let backend = Some(network.backend.lease_type()).filter(|it| !it.is_empty()).unwrap_or("udp");
-        self.print(&format!("  network {} over {backend}", ranges.join(" and ")));
+        self.print(&format!("  network {} over {}", ranges.join(" and "), network.backend.name()));
         Ok(Some(network))
     }
 
@@ -346,6 +345,17 @@ impl Session<'_> {
             }
         }
         Ok(false)
+    }
+
+    /// Fails for this reason. A dry run only prints it.
+    fn refuse(&self, reason: &str) -> Result<()> {
+        ensure!(self.args.dry_run, "{reason}");
+        self.print(reason);
+        Ok(())
+    }
+
+    async fn check_pod_security(&self, set: &Value) -> Result<()> {
+        pod_security::violation(self.api, set).await?.map_or(Ok(()), |reason| self.refuse(&reason))
     }
 
     /// Shows the plan and asks for confirmation. In a dry run, prints the `objects` and returns `false`.
@@ -428,9 +438,9 @@ impl Session<'_> {
                 plan.join("\n  "),
                 values.join("\n  ")
             );
-            ensure!(self.args.dry_run, text);
-            self.print(&text);
+            self.refuse(&text)?;
         }
+        self.check_pod_security(&wanted.applied_to(daemon_set, None)).await?;
         let order = if self.args.no_wait { Vec::new() } else { self.switch_order(rollout, nodes).await? };
         let role = if wanted.record.has_role { installed.role(wanted) } else { Vec::new() };
         plan.extend(match (current.record.has_role, wanted.record.has_role) {
@@ -546,9 +556,10 @@ impl Session<'_> {
                  helm upgrade {release} CHART -n {namespace} --reuse-values --set-string {}",
                 values.join(",")
             ));
-            if wanted.has_bpf(installed.daemon_index) && !installed.current.has_bpf(installed.daemon_index) {
+            if wanted.has_added_bpf() {
                 self.screen.print(
-                    "flannel's chart has no value for CAP_BPF: after each upgrade, run this command again.",
+                    "flannel's chart has no value for CAP_BPF, so each Helm upgrade turns the eBPF fast path off, and \
+                     the Nodes use the kernel data path. Run `cli kube install` again afterwards.",
                 );
             }
         }
@@ -660,6 +671,7 @@ impl Session<'_> {
                 plan.push(format!("create the {} {}", text(&object["kind"]), name(object)));
             }
         }
+        self.check_pod_security(objects.last().context("the manifest has no DaemonSet")?).await?;
         if !self.confirm(&plan, objects.clone())? {
             return Ok(());
         }

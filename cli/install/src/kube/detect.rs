@@ -37,6 +37,15 @@ const CONTROLLERS: [(&str, &str); 7] = [
     ("config.k8s.io/owning-inventory", "the tool that has applied it, such as Talos or kpt"),
 ];
 
+/// The names under which such controllers appear in `managedFields`. Argo CD before 3.0 leaves no other reliable
+/// trace, because many charts also set its label `app.kubernetes.io/instance`.
+const FIELD_MANAGERS: [(&str, &str); 4] = [
+    ("argocd-controller", "Argo CD"),
+    ("argocd-application-controller", "Argo CD"),
+    ("kustomize-controller", "Flux"),
+    ("helm-controller", "Flux"),
+];
+
 /// The properties of a Node that the installer needs.
 #[derive(Debug, Clone, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are independent properties of a Node")]
@@ -100,12 +109,62 @@ pub(super) fn containers(template: &Value) -> &[Value] {
     items(&template["spec"]["containers"])
 }
 
-/// Returns the index of the container that runs flanneld or overlayd.
+/// Returns the name of a container's image, without its registry, tag and digest.
+pub(super) fn image_name(container: &Value) -> &str {
+    base_name(text(&container["image"])).split([':', '@']).next().unwrap_or_default()
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit_once('/').map_or(path, |(_, name)| name)
+}
+
+fn is_daemon(program: &str) -> bool {
+    matches!(base_name(program), "flanneld" | "overlayd")
+}
+
+/// Returns the name of the flag in an argument such as `--name=value`.
+fn flag_name(argument: &str) -> Option<&str> {
+    argument.strip_prefix('-')?.trim_start_matches('-').split('=').next()
+}
+
+/// Returns the index of the container that runs flanneld or overlayd. It is not enough that a container mentions
+/// them, as log collectors and exporters do.
 pub(super) fn daemon_index(template: &Value) -> Option<usize> {
-    containers(template).iter().position(|container| {
+    let has_image = |container: &Value| matches!(image_name(container), "flannel" | "weft");
+    let runs_directly = |container: &Value| match container["command"][0].as_str() {
+        Some(program) => is_daemon(program),
+        None => {
+            has_image(container)
+                || string_list(&container["args"]).iter().any(|it| flag_name(it) == Some("kube-subnet-mgr"))
+        }
+    };
+    let runs_through_wrapper = |container: &Value| {
         let line = [string_list(&container["command"]), string_list(&container["args"])].concat().join(" ");
-        ["flanneld", "overlayd", "-kube-subnet-mgr"].iter().any(|word| line.contains(word))
-    })
+        let words = || line.split([' ', '\t', '\n', ';']);
+        let has_flag = words().any(|word| matches!(flag_name(word), Some("kube-subnet-mgr" | "ip-masq")));
+        // Two of the three signs must agree.
+        let signs = [has_image(container), words().any(is_daemon), has_flag];
+        signs.into_iter().filter(|sign| *sign).count() >= 2
+    };
+    let all = containers(template);
+    all.iter().position(runs_directly).or_else(|| all.iter().position(runs_through_wrapper))
+}
+
+/// Returns whether a DaemonSet's pods run only on Windows.
+fn is_for_windows(set: &Value) -> bool {
+    let spec = &set["spec"]["template"]["spec"];
+    let labels = ["kubernetes.io/os", "beta.kubernetes.io/os"];
+    let required = &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
+    let terms = items(&required["nodeSelectorTerms"]);
+    let selects_windows = |it: &Value| {
+        labels.contains(&text(&it["key"]))
+            && it["operator"] == "In"
+            && string_list(&it["values"]) == ["windows"]
+    };
+    spec["os"]["name"] == "windows"
+        || labels.into_iter().any(|label| spec["nodeSelector"][label] == "windows")
+        || !terms.is_empty()
+            && terms.iter().all(|term| items(&term["matchExpressions"]).iter().any(selects_windows))
 }
 
 /// Returns the DaemonSet of flannel or Weft, or `None` if the cluster has no pod network. `chosen` is the
@@ -124,12 +183,13 @@ pub(super) fn daemon_set<'a>(
     };
     let other_network = |set: &'a Value| {
         let has = |wanted: &str| containers(template(set)).iter().any(|it| it["name"] == wanted);
+        // Any workload may have such a name, but a pod network also needs the host's network namespace.
+        let is_active = template(set)["spec"]["hostNetwork"] == true && !is_idle(set);
         OTHER_NETWORKS
             .into_iter()
-            .find(|(container, _)| has(container) && !is_idle(set))
+            .find(|(container, _)| is_active && has(container))
             .map(|(_, network)| (set, network))
     };
-    let is_for_windows = |set: &Value| name(set).contains("windows");
     let mut candidates: Vec<&Value> =
         sets.iter().filter(|set| daemon_index(template(set)).is_some() && !is_for_windows(set)).collect();
     if let Some(chosen) = chosen {
@@ -200,8 +260,7 @@ fn check_no_host_flannel(nodes: &[KubeNode]) -> Result<()> {
 /// Fails if overlayd would not start with these settings.
 pub(super) fn settings(container: &Value) -> Result<Box<Config>> {
     let command = string_list(&container["command"]);
-    if let Some(program) = command.first().filter(|it| !it.ends_with("flanneld") && !it.ends_with("overlayd"))
-    {
+    if let Some(program) = command.first().filter(|it| !is_daemon(it)) {
         bail!(
             "it starts flanneld through {program:?}, so its flags are unknown: make /opt/bin/flanneld the container's command"
         );
@@ -267,7 +326,11 @@ impl Manager {
             CONTROLLERS.into_iter().find(|(key, _)| label_or_annotation(key).is_some()).map(|(_, name)| name);
         let addons = (label_or_annotation("addonmanager.kubernetes.io/mode") == Some("Reconcile"))
             .then_some("the addon manager");
-        if let Some(controller) = owner.or(known.or(addons).map(str::to_owned)) {
+        let writer = FIELD_MANAGERS
+            .into_iter()
+            .find(|(manager, _)| items(&metadata["managedFields"]).iter().any(|it| it["manager"] == *manager))
+            .map(|(manager, name)| format!("{name} (the field manager {manager})"));
+        if let Some(controller) = owner.or(known.or(addons).map(str::to_owned)).or(writer) {
             return Self::Controller(controller);
         }
         match label_or_annotation("meta.helm.sh/release-namespace")

@@ -11,7 +11,7 @@ use cli_common::kube::{items, text};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::detect::{containers, string_list};
+use super::detect::{containers, image_name, string_list};
 
 /// The DaemonSet annotation that holds the [`ChangeRecord`].
 pub(super) const RECORD_ANNOTATION: &str = "weft/changes";
@@ -95,7 +95,7 @@ impl State {
         let container = &containers(&self.template)[daemon];
         let image = text(&container["image"]);
         image == self.record.image
-            || image.rsplit('/').next().is_some_and(|name| name.starts_with("weft"))
+            || image_name(container).starts_with("weft")
             || string_list(&container["args"]).iter().any(|word| word.contains("-saved-subnet-file"))
     }
 
@@ -106,8 +106,7 @@ impl State {
         let spec = &mut self.template["spec"];
         let old = spec["containers"][daemon]["image"].clone();
         let is_flannel_installer = |container: &Value| {
-            let has_flannel_image =
-                container["image"] == old || text(&container["image"]).contains("flannel");
+            let has_flannel_image = container["image"] == old || image_name(container).contains("flannel");
             has_flannel_image && INSTALLERS.contains(&text(&container["command"][0]))
         };
         let mut replace = |container: &mut Value| {
@@ -147,9 +146,14 @@ impl State {
     }
 
     /// Returns whether the daemon's container may load eBPF programs.
-    pub(super) fn has_bpf(&self, daemon: usize) -> bool {
+    fn has_bpf(&self, daemon: usize) -> bool {
         let security = &containers(&self.template)[daemon]["securityContext"];
         security["privileged"] == true || items(&security["capabilities"]["add"]).contains(&json!("BPF"))
+    }
+
+    /// Returns whether this or an earlier `install` has added `CAP_BPF`.
+    pub(super) fn has_added_bpf(&self) -> bool {
+        self.record.added.iter().any(|(_, item)| item == "BPF")
     }
 
     /// Adds the capability and the mounts that the Rust data path needs, where they are missing.

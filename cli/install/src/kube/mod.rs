@@ -8,6 +8,7 @@
 //! | [`detect`] | detects what is installed, and who manages it |
 //! | [`edit`] | changes flannel's pod template, and reverts the changes |
 //! | [`manifest`] | builds the objects for a cluster without a network |
+//! | [`pod_security`] | checks that the namespace allows the DaemonSet's pods |
 //! | [`rollout`] | replaces the DaemonSet's pods, and rolls back on failure |
 //! | [`protection`] | acknowledges that a protection has ended |
 //! | [`probe`] | runs pods that test pod-to-pod connectivity |
@@ -18,6 +19,7 @@ mod commands;
 mod detect;
 mod edit;
 mod manifest;
+mod pod_security;
 mod probe;
 mod protection;
 mod rollout;

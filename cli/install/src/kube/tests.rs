@@ -14,7 +14,7 @@ use super::{
 fn daemon_set(name: &str, containers: &Value) -> Value {
     let plugin = json!({"name": "install-cni-plugin", "image": "flannel-cni-plugin:1", "command": ["cp"]});
     let own = json!({"name": "own", "image": "flannel:1", "command": ["ethtool"]});
-    let spec = json!({"initContainers": [plugin, own], "containers": containers});
+    let spec = json!({"hostNetwork": true, "initContainers": [plugin, own], "containers": containers});
     json!({"metadata": {"name": name, "namespace": "n"}, "spec": {"template": {"spec": spec}}})
 }
 
@@ -57,6 +57,10 @@ fn unsupported_pod_networks_are_rejected_with_a_reason() {
     let flannel = |name| daemon_set(name, &json!([flanneld(&[])]));
     let mut idle = flannel("arm");
     idle["status"] = json!({"observedGeneration": 1, "desiredNumberScheduled": 0});
+    let mut windows = flannel("w");
+    windows["spec"]["template"]["spec"]["nodeSelector"] = json!({"kubernetes.io/os": "windows"});
+    let mut application = daemon_set("shop", &json!([{"name": "weave"}]));
+    application["spec"]["template"]["spec"]["hostNetwork"] = false.into();
     let k3s =
         |line: &str| KubeNode { k3s: Some(line.split(' ').map(Into::into).collect()), ..announced_node() };
     let verdict = |sets: &[Value], nodes: &[KubeNode], chosen| match detect::daemon_set(sets, nodes, chosen) {
@@ -64,7 +68,9 @@ fn unsupported_pod_networks_are_rejected_with_a_reason() {
         Err(error) => error.to_string(),
     };
     for (sets, nodes, expected) in [
-        (vec![idle, flannel("a"), flannel("a-windows")], vec![announced_node()], "n/a"),
+        (vec![idle, flannel("a"), windows], vec![announced_node()], "n/a"),
+        (vec![flannel("not-windows")], vec![], "n/not-windows"),
+        (vec![application], vec![], "none"),
         (vec![flannel("a"), flannel("b")], vec![], "several DaemonSets run flannel: n/a, n/b"),
         (
             vec![daemon_set("canal", &json!([{"name": "calico-node"}, flanneld(&[])]))],
@@ -80,6 +86,34 @@ fn unsupported_pod_networks_are_rejected_with_a_reason() {
         assert!(if expected.len() < 5 { actual == expected } else { actual.contains(expected) }, "{actual}");
     }
     assert_eq!(verdict(&[flannel("a"), flannel("b")], &[], Some("n/b")), "n/b");
+}
+
+#[test]
+fn containers_that_only_mention_flannel_are_not_the_daemon() {
+    for (image, command, args, expected) in [
+        ("mirror/net:1", &["/opt/bin/flanneld"][..], &[][..], true),
+        ("mirror/net:1", &[], &["--kube-subnet-mgr=true"], true),
+        ("r:5000/flannel@sha256:ab", &[], &[], true),
+        ("mirror/net:1", &["sh", "-c"], &["set -e;exec /opt/bin/flanneld --ip-masq"], true),
+        ("flannel:1", &["/start.sh"], &["--kube-subnet-mgr"], true),
+        ("flannel:1", &["sleep", "infinity"], &[], false),
+        ("flannel/exporter:1", &[], &["--procnames", "flanneld"], false),
+        ("logs:1", &["tail", "-f", "/var/log/flanneld.log"], &[], false),
+        ("logs:1", &["sh", "-c", "journalctl -u flanneld -f"], &[], false),
+        ("docker:dind", &[], &["--ip-masq=false"], false),
+        ("storage:1", &["/bin/fuse-overlayd"], &["--overlaydir=/data"], false),
+    ] {
+        let template = json!({"spec": {"containers": [{"image": image, "command": command, "args": args}]}});
+        assert_eq!(detect::daemon_index(&template).is_some(), expected, "{template}");
+    }
+}
+
+#[test]
+fn argo_cd_is_recognized_by_its_field_manager_and_not_by_the_common_label() {
+    let mut set = json!({"metadata": {"labels": {"app.kubernetes.io/instance": "flannel"}}});
+    assert_eq!(Manager::detect(&set), Manager::Unmanaged);
+    set["metadata"]["managedFields"] = json!([{"manager": "kubectl"}, {"manager": "argocd-controller"}]);
+    assert!(matches!(Manager::detect(&set), Manager::Controller(name) if name.starts_with("Argo CD")));
 }
 
 fn announced_node() -> KubeNode {

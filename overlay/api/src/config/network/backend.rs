@@ -108,6 +108,16 @@ impl BackendConfig {
         Ok(Self::Udp { port: if port == 0 { UDP_PORT } else { port } })
     }
 
+    /// Returns the value of `Backend.Type` that selects this backend.
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::Vxlan(_) | Self::WireGuard(_) | Self::HostGw | Self::IpIp { .. } => self.lease_type(),
+            Self::Udp { .. } => "udp",
+            Self::Alloc => "alloc",
+            Self::Cloud(cloud) => cloud.name(),
+        }
+    }
+
     /// Returns the `BackendType` that hosts with this backend write in their leases.
     pub fn lease_type(&self) -> &'static str {
         match self {
