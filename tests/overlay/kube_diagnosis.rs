@@ -5,7 +5,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use weft_tests::command::{self, Output};
 use weft_tests::fabric::{Fabric, HOSTS};
@@ -119,6 +119,39 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
         &["2 Nodes, no problems", "hosts: 1 of 2 report", "node-b: status unknown: it runs flanneld"],
     )?;
     Ok(())
+}
+
+/// After an upgrade of flannel's chart, the pod keeps `-datapath=rust` and `/dev/net/tun`, but loses `CAP_BPF`.
+#[test]
+fn cli_in_a_pod_reports_the_kernel_data_path_of_a_daemon_without_cap_bpf() -> Result<()> {
+    const ROLE: &str = "/apis/rbac.authorization.k8s.io/v1/clusterroles/flannel";
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let api = ApiServer::new(&fabric)?;
+    let config = json!({"metadata": {"name": "kube-flannel-cfg"}, "data": {"net-conf.json": NET_CONF}});
+    api.request("POST", "/api/v1/namespaces/kube-flannel/configmaps", &config)?;
+    let mut role = api.request("GET", ROLE, &Value::Null)?;
+    role["rules"].as_array_mut().context("no rules")?.extend([
+        json!({"apiGroups": [""], "resources": ["pods", "events"], "verbs": ["list"]}),
+        json!({"apiGroups": [""], "resources": ["nodes/proxy", "configmaps"], "verbs": ["get"]}),
+    ]);
+    api.request("PUT", ROLE, &role)?;
+    api.add_node("a", HOSTS[0], &["10.244.0.0/24"])?;
+    let pod = api.pod(0, "a", NET_CONF)?;
+    let mut daemon = pod.command(Path::new("sh"))?;
+    daemon.args(["-ec", r#"mknod /dev/net/tun c 10 200; exec "$@""#, "sh"]).arg(programs::ours("overlayd")?);
+    daemon
+        .args(["--kube-subnet-mgr", "--datapath=rust", "--net-config-path"])
+        .arg(pod.dir.join("net-conf.json"));
+    let _daemon = Process::spawn("overlayd", daemon, &api.file("overlayd.log"))?;
+    let check_health = |kubeconfig: &str, text: &str| {
+        let mut cli = pod.command(&programs::ours("cli")?)?;
+        let out =
+            command::run(cli.args(["health", "--kube"]).env("HOME", &pod.dir).env("KUBECONFIG", kubeconfig))?;
+        ensure!(out.stdout.contains(text) || out.stderr.contains(text), "{out}");
+        Ok(())
+    };
+    wait_for("the Node's report", TIMEOUT, || check_health("", "using the kernel data path, although rust"))?;
+    check_health("/misspelt", "there is no kubeconfig at /misspelt")
 }
 
 /// A fake OIDC provider that accepts each refresh token once, and issues the ID token in the file `$1`.

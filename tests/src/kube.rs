@@ -9,6 +9,7 @@
 use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
@@ -16,6 +17,7 @@ use tempfile::TempDir;
 
 use crate::cluster::{Cluster, Server};
 use crate::fabric::{Fabric, Host, ROUTER};
+use crate::nodes::is_variable;
 use crate::process::Process;
 use crate::tutorial_hosts::SubnetEnv;
 use crate::wait::{LONG, SOON, wait_for};
@@ -297,7 +299,8 @@ pub struct Pod<'f> {
 }
 
 impl Pod<'_> {
-    /// Starts overlayd with the manifest's flags and `flags`. Does not wait.
+    /// Starts overlayd with the manifest's flags and `flags`. A flag of the form `NAME=VALUE` sets an
+    /// environment variable. Does not wait.
     ///
     /// # Errors
     /// Fails if it cannot be started.
@@ -310,13 +313,24 @@ impl Pod<'_> {
     /// # Errors
     /// See [`Self::start`].
     pub fn start_program(&self, program: &Path, flags: &[&str]) -> Result<Process> {
+        let (variables, flags): (Vec<&str>, Vec<&str>) = flags.iter().partition(|flag| is_variable(flag));
+        let mut command = self.command(program)?;
+        command.envs(variables.iter().filter_map(|it| it.split_once('=')));
+        command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--net-config-path"]);
+        command.arg(self.dir.join("net-conf.json")).args(flags);
+        Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
+    }
+
+    /// Builds a command that runs `program` with the pod's mounts, capabilities and environment.
+    ///
+    /// # Errors
+    /// Fails if a tool is missing.
+    pub fn command(&self, program: &Path) -> Result<Command> {
         let mut command = self.host.ns.command(programs::tool("unshare")?)?;
         command
             .args(["--mount", "--propagation", "private", "sh", "-c", MOUNTS])
             .args([&self.dir, &self.account]);
         command.arg(programs::tool("setpriv")?).args(["--bounding-set", CAPABILITIES]).arg(program);
-        command.args(["--ip-masq", "--kube-subnet-mgr", "--healthz-port=8081", "--net-config-path"]);
-        command.arg(self.dir.join("net-conf.json")).args(flags);
         command
             .env("KUBERNETES_SERVICE_HOST", ROUTER.to_string())
             .env("KUBERNETES_SERVICE_PORT", PORT.to_string());
@@ -325,7 +339,7 @@ impl Pod<'_> {
             .env("POD_NAMESPACE", "kube-flannel")
             .env("EVENT_QUEUE_DEPTH", "5000");
         command.env_remove("NODE_NAME");
-        Process::spawn(&self.name, command, &self.dir.join("overlayd.log"))
+        Ok(command)
     }
 
     /// Starts overlayd with the eBPF fast path. The manifest's capabilities do not allow that, so it runs

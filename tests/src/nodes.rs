@@ -250,7 +250,7 @@ fn start_and_wait(
     Ok((process, SubnetEnv::read(&dir.join("subnet.env"))?))
 }
 
-fn is_variable(flag: &str) -> bool {
+pub(crate) fn is_variable(flag: &str) -> bool {
     flag.starts_with(|first: char| first.is_ascii_uppercase()) && flag.contains('=')
 }
 

@@ -10,6 +10,7 @@ use std::{
 };
 
 use hyper::Method;
+use overlay_api::config::kube::in_cluster_url;
 use overlay_kube::{Access, AccessError, ApiError, Client, Search, escape};
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -69,7 +70,7 @@ pub struct Api {
 
 impl Api {
     /// Creates a client and logs in. Without `kubeconfig`, uses the existing files in `KUBECONFIG`, or
-    /// `~/.kube/config` if that variable is unset.
+    /// `~/.kube/config` if that variable is unset. A pod without either uses its service account.
     pub async fn open(
         kubeconfig: Option<&Path>,
         context: Option<&str>,
@@ -80,9 +81,14 @@ impl Api {
         search.files.extend(kubeconfig.map(PathBuf::from));
         if search.files.is_empty() {
             let default_path = || env::home_dir().unwrap_or_default().join(".kube/config").into();
-            let list = env::var_os("KUBECONFIG").filter(|list| !list.is_empty()).unwrap_or_else(default_path);
+            let variable = env::var_os("KUBECONFIG").filter(|list| !list.is_empty());
+            // A user who names a file or a context may mean another cluster than the pod's.
+            if variable.is_none() && context.is_none() {
+                search.in_cluster = in_cluster_url(&|name| env::var(name).ok());
+            }
+            let list = variable.unwrap_or_else(default_path);
             search.files.extend(env::split_paths(&list).filter(|file| file.exists()));
-            if search.files.is_empty() {
+            if search.files.is_empty() && search.in_cluster.is_none() {
                 return Err(KubeError::NoKubeconfig(list.to_string_lossy().into_owned()));
             }
         }
