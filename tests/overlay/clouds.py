@@ -1,28 +1,35 @@
 """A fake cloud for clouds.rs, run in the router's namespace: metadata service, API, and a router that follows the route table.
 
-    clouds.py aws-vpc|gce DIRECTORY ROUTER HOST...
+    clouds.py aws-vpc|gce DIRECTORY ADDRESS=NAMESPACE_FILE...
 
 EC2 is moto, which checks signatures and permissions. This file adds what moto lacks: tokens of the metadata service, expiry,
 conflicts, the limit of routes, blackholes and pagination. Requests to GCE are checked against Google's discovery document.
-Port 8080 has HTTP and 8443 has TLS, with the certificate DIRECTORY/cloud.pem. POST /test/NAME calls the method NAME with a JSON list.
+It listens only on 127.0.0.1: with HTTP on port 8080 of the router and of each host, and with TLS on port 8443 of the router, whose
+certificate is DIRECTORY/cloud.pem. POST /test/NAME calls the method NAME with a JSON list.
 """
 
+import ctypes
 import json
 import logging
 import os
 import re
+import socket
 import subprocess
 import sys
 import threading
 import time
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from io import BytesIO
 
 from werkzeug.serving import make_server
 from werkzeug.wrappers import Request, Response
 
-kind, directory, router, *hosts = sys.argv[1:]
-URL = f"http://{router}:8080"
+kind, directory, *arguments = sys.argv[1:]
+namespaces = dict(argument.split("=") for argument in arguments)
+hosts = list(namespaces)
+LOOPBACK = "127.0.0.1"
+URL = f"http://{LOOPBACK}:8080"
 
 
 def run(*words):
@@ -334,13 +341,30 @@ class Gce(Cloud):
         return {"name": operation, "status": "PENDING"}
 
 
+def serve_host(host):
+    """Serves the cloud on a host's loopback interface. The listener tells which instance is asking."""
+
+    def listen():
+        with open(namespaces[host]) as namespace:
+            assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+        return socket.create_server((LOOPBACK, 8080))
+
+    # Only this short-lived thread enters the host's namespace.
+    with ThreadPoolExecutor(1) as thread:
+        listener = thread.submit(listen).result()
+    app = lambda environ, start: cloud({**environ, "REMOTE_ADDR": host}, start)
+    threading.Thread(target=make_server(LOOPBACK, 8080, app, threaded=True, fd=listener.detach()).serve_forever, daemon=True).start()
+
+
 logging.getLogger("werkzeug").setLevel(logging.ERROR)
 os.environ.update(AWS_EC2_METADATA_DISABLED="true", MOTO_EC2_LOAD_DEFAULT_AMIS="false", NO_PROXY="*", no_proxy="*")
 cloud = {"aws-vpc": Aws, "gce": Gce}[kind]()
 files = (f"{directory}/cloud.pem", f"{directory}/cloud-key.pem")
 run("openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", "/CN=cloud", "-out", files[0], "-keyout", files[1],
-    "-addext", f"subjectAltName=IP:{router}", "-addext", "basicConstraints=CA:FALSE")
-threading.Thread(target=make_server(router, 8443, cloud, threaded=True, ssl_context=files).serve_forever, daemon=True).start()
-server = make_server(router, 8080, cloud, threaded=True)
+    "-addext", f"subjectAltName=IP:{LOOPBACK}", "-addext", "basicConstraints=CA:FALSE")
+threading.Thread(target=make_server(LOOPBACK, 8443, cloud, threaded=True, ssl_context=files).serve_forever, daemon=True).start()
+for address in hosts:
+    serve_host(address)
+server = make_server(LOOPBACK, 8080, cloud, threaded=True)
 print("the cloud is ready", flush=True)
 server.serve_forever()

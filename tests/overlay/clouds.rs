@@ -1,12 +1,13 @@
 //! Tests the `aws-vpc` and `gce` backends against the fake cloud APIs of `clouds.py`. The namespaces have no
-//! external connectivity, and every overlayd is configured with the addresses of the fake servers.
+//! external connectivity, and every overlayd is configured with the loopback addresses of the fake servers.
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Context, Result, ensure};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER, ping_with_long_timeout, tcp_exchange};
+use weft_tests::kube::ApiServer;
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::process::Process;
 use weft_tests::wait::{SOON, TIMEOUT, wait_for};
@@ -14,12 +15,13 @@ use weft_tests::{fast_path, http, prepared, programs};
 
 use crate::mesh_pair::{A, B, ContainerPair};
 
+const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
 /// A cloud instance that does not run overlayd.
 const FOREIGN_INSTANCE: &str = "192.168.31.200";
 /// Another instance without overlayd, which a test terminates.
 const TERMINATED: &str = "192.168.31.201";
 
-/// A running `clouds.py`, which serves the metadata and route APIs on the test network's router.
+/// A running `clouds.py`, which serves the metadata and route APIs, and programs the test network's router.
 struct FakeCloud<'f> {
     backend: &'static str,
     fabric: &'f Fabric,
@@ -38,7 +40,8 @@ impl<'f> FakeCloud<'f> {
         let dir = tempfile::tempdir()?;
         let mut command = fabric.outside.command(prepared::python("clouds")?)?;
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clouds.py")).arg(backend).arg(dir.path());
-        command.arg(ROUTER.to_string()).args(fabric.hosts.iter().map(|host| host.address.to_string()));
+        command
+            .args(fabric.hosts.iter().map(|host| format!("{}={}", host.address, host.ns.path().display())));
         let mut server = Process::spawn("cloud", command, &dir.path().join("log"))?;
         server.wait_for_log("the cloud is ready", TIMEOUT)?;
         Ok(Self { backend, fabric, dir, server })
@@ -55,7 +58,7 @@ impl<'f> FakeCloud<'f> {
             ..Default::default()
         };
         let reply =
-            http::send(Some(&self.fabric.outside), SocketAddr::from((ROUTER, 8080)), &request, TIMEOUT)?;
+            http::send(Some(&self.fabric.outside), SocketAddr::from((LOOPBACK, 8080)), &request, TIMEOUT)?;
         reply.json().with_context(|| self.server.log_tail())
     }
 
@@ -80,10 +83,10 @@ impl<'f> FakeCloud<'f> {
         let mut flags = vec!["-cloud-resync=1".to_owned(), "-v=5".to_owned(), "NO_PROXY=*".to_owned()];
         flags.extend([
             format!("HOME={}", self.dir.path().display()),
-            format!("AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{ROUTER}:8080/"),
-            format!("AWS_ENDPOINT_URL_EC2=http://{ROUTER}:8080"),
-            format!("GCE_METADATA_HOST={ROUTER}:8080"),
-            format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=http://{ROUTER}:8080/compute/v1/"),
+            format!("AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{LOOPBACK}:8080/"),
+            format!("AWS_ENDPOINT_URL_EC2=http://{LOOPBACK}:8080"),
+            format!("GCE_METADATA_HOST={LOOPBACK}:8080"),
+            format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=http://{LOOPBACK}:8080/compute/v1/"),
         ]);
         let inherited =
             ["AWS_ACCESS_KEY_ID", "AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE", "AWS_EC2_METADATA_DISABLED"];
@@ -123,6 +126,16 @@ impl<'f> FakeCloud<'f> {
 
 fn subnet(node: &Node<'_>) -> String {
     format!("{}/24", node.env.base)
+}
+
+/// Waits until overlayd has begun and finished a check of the cloud's routes.
+fn wait_for_whole_check(node: &mut Node<'_>) -> Result<()> {
+    let mut checks = || anyhow::Ok(node.process()?.log().matches("checked the cloud's routes").count());
+    let before = checks()?;
+    wait_for("two checks", TIMEOUT, || {
+        ensure!(checks()? >= before + 2);
+        Ok(())
+    })
 }
 
 const NO_PROBLEMS: &str = "hosts: 2 of 2 report, no problems";
@@ -173,20 +186,14 @@ fn routes_follow_the_leases(backend: &'static str) -> Result<()> {
     // A stopped daemon keeps its route, until its lease is gone. Another cluster's route stays.
     pair.nodes[1].stop()?;
     // The first host must see the second host's route while the lease still exists.
-    let checks =
-        |node: &mut Node<'_>| anyhow::Ok(node.process()?.log().matches("checked the cloud's routes").count());
-    let before = checks(&mut pair.nodes[0])?;
-    wait_for("two checks", TIMEOUT, || {
-        ensure!(checks(&mut pair.nodes[0])? >= before + 2);
-        Ok(())
-    })?;
+    wait_for_whole_check(&mut pair.nodes[0])?;
     ping_with_long_timeout(&pair.containers[0].ns, pair.containers[1].address, 56)?;
     pair.cli(&["rm", &format!("/coreos.com/network/subnets/{}", second.replace('/', "-"))])?.ok()?;
     cloud.wait_route(&second, Value::Null)?;
-    cloud.call("route", &json!(["172.17.9.0/24", FOREIGN_INSTANCE]))?;
-    pair.wait_health_contains("without a lease, such as 172.17.9.0/24")?;
     cloud.call("route", &json!([second, TERMINATED]))?;
     cloud.wait_route(&second, Value::Null)?;
+    cloud.call("route", &json!(["172.17.9.0/24", FOREIGN_INSTANCE]))?;
+    pair.wait_health_contains("without a lease, such as 172.17.9.0/24")?;
     let remaining =
         foreign.into_iter().chain([("172.17.9.0/24", FOREIGN_INSTANCE), (&first, A)]).collect::<Value>();
     ensure!(cloud.state("routes")? == remaining, "{}", cloud.state("routes")?);
@@ -201,6 +208,73 @@ fn aws_routes_follow_the_leases() -> Result<()> {
 #[test]
 fn gce_routes_follow_the_leases() -> Result<()> {
     routes_follow_the_leases("gce")
+}
+
+#[test]
+fn host_releases_its_old_route_unless_it_still_reaches_that_subnet() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let cloud = FakeCloud::start(&fabric, "aws-vpc")?;
+    for to in ["172.17.1.0/24", "172.17.2.0/24", "172.17.3.0/24"] {
+        cloud.call("route", &json!([to, A]))?;
+    }
+    // The first host is a gateway to whichever subnet the second one will lease.
+    let gateway = &fabric.hosts[0].ns;
+    gateway.ip(&format!("route add 172.17.0.0/22 via {FOREIGN_INSTANCE}"))?;
+    let mut pair = cloud.pair(json!({}), &[])?;
+    pair.wait_health_contains("so overlayd leaves it alone")?;
+    wait_for_whole_check(&mut pair.nodes[0])?;
+    ensure!(cloud.state("writes")? == json!([]), "{}", cloud.state("writes")?);
+    gateway.ip("route delete 172.17.0.0/22")?;
+    cloud.wait_route(&subnet(&pair.nodes[1]), B)?;
+    pair.wait_complete()?;
+    pair.wait_health_contains(NO_PROBLEMS)?;
+    cloud.wait_route("172.17.3.0/24", A)
+}
+
+#[test]
+fn node_has_its_network_only_with_its_route() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let cloud = FakeCloud::start(&fabric, "gce")?;
+    let api = ApiServer::new(&fabric)?;
+    api.add_node("a", HOSTS[0], &["10.244.0.0/24"])?;
+    let pod = api.pod(0, "a", r#"{"Network": "10.244.0.0/16", "Backend": {"Type": "gce"}}"#)?;
+    let flags = cloud.flags();
+    let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
+    let wait_for_status = |unavailable: &str, is_ready| {
+        wait_for(&format!("NetworkUnavailable={unavailable}"), TIMEOUT, || {
+            let node = api.request("GET", "/api/v1/nodes/a", &Value::Null)?;
+            let mut conditions = node["status"]["conditions"].as_array().into_iter().flatten();
+            ensure!(
+                conditions.any(|it| it["type"] == "NetworkUnavailable" && it["status"] == unavailable),
+                "{node}"
+            );
+            pod.check_readiness(is_ready)
+        })
+    };
+    cloud.set("fault", "away")?;
+    let mut daemon = pod.start(&flags)?;
+    wait_for_status("True", false)?;
+    cloud.set("fault", Value::Null)?;
+    wait_for_status("False", true)?;
+
+    // An outage of the API does not show that the route is gone, even after a restart.
+    cloud.set("fault", "throttle")?;
+    daemon.wait_for_log("interval); existing routes keep working", TIMEOUT)?;
+    wait_for_status("False", true)?;
+    daemon.terminate(TIMEOUT)?;
+    cloud.set("fault", "odd")?;
+    daemon = pod.start(&flags)?;
+    daemon.wait_for_log("GCE returned HTTP 400", TIMEOUT)?;
+    wait_for_status("False", false)?;
+
+    cloud.set("limit", 0)?;
+    cloud.call("route", &json!(["10.244.0.0/24", null]))?;
+    cloud.set("fault", Value::Null)?;
+    wait_for_status("True", false)?;
+    cloud.set("limit", 1)?;
+    wait_for_status("False", true)?;
+    cloud.set("forbidden", ["canIpForward"])?;
+    wait_for_status("True", false)
 }
 
 /// Checks that `cli health` reports each cloud failure. `forbidden` lists the actions that are forbidden at
@@ -223,8 +297,8 @@ fn problems_are_reported_with_fixes(backend: &'static str, forbidden: [(&str, &s
         format!("AWS_SHARED_CREDENTIALS_FILE={}", file("key")),
         format!("GOOGLE_APPLICATION_CREDENTIALS={}", file("key")),
         format!("SSL_CERT_FILE={}", file("cloud.pem")),
-        format!("AWS_ENDPOINT_URL_EC2=https://{ROUTER}:8443"),
-        format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=https://{ROUTER}:8443/compute/v1/"),
+        format!("AWS_ENDPOINT_URL_EC2=https://{LOOPBACK}:8443"),
+        format!("CLOUDSDK_API_ENDPOINT_OVERRIDES_COMPUTE=https://{LOOPBACK}:8443/compute/v1/"),
         format!("HTTPS_PROXY=http://me:word@{ROUTER}:3128"),
         format!("HTTP_PROXY=http://me:word@{ROUTER}:3128"),
         "NO_PROXY=localhost".to_owned(),
@@ -246,7 +320,7 @@ fn problems_are_reported_with_fixes(backend: &'static str, forbidden: [(&str, &s
     pair.wait_health_contains(", remove hosts that no longer exist")?;
     cloud.set("limit", 50)?;
     pair.wait_complete()?;
-    proxy.wait_for_log(&format!("CONNECT {ROUTER}:8443"), SOON)?;
+    proxy.wait_for_log(&format!("CONNECT {LOOPBACK}:8443"), SOON)?;
 
     for (fault, expected) in [("throttle", "is throttling requests"), ("odd", "(hidden)")] {
         cloud.set("fault", fault)?;
@@ -282,11 +356,12 @@ fn gce_problems_are_reported_with_fixes() -> Result<()> {
 }
 
 #[test]
-fn aws_maintains_several_route_tables_with_flannels_permissions() -> Result<()> {
+fn aws_maintains_several_route_tables_without_the_permission_to_replace() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let cloud = FakeCloud::start(&fabric, "aws-vpc")?;
     cloud.set("forbidden", ["ReplaceRoute"])?;
-    cloud.call("route", &json!(["172.17.1.0/24", FOREIGN_INSTANCE]))?;
+    cloud.call("route", &json!(["172.17.1.0/24", TERMINATED]))?;
+    cloud.call("terminate", &json!([TERMINATED]))?;
     let tables = cloud.call("tables", &json!([]))?;
     let mut pair = cloud.pair(json!({"RouteTableID": [tables[0], tables[1], "rtb-0"]}), &[])?;
     pair.wait_health_contains("the VPC route table rtb-0 does not exist")?;

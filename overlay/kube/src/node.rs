@@ -26,6 +26,8 @@ pub struct Node {
     pub internal_ips: Vec<IpAddr>,
     /// Whether the Node's kubelet has stopped reporting, so that its `Ready` condition is `Unknown`.
     pub is_silent: bool,
+    /// Whether the Node's `NetworkUnavailable` condition is `False`.
+    pub has_network: bool,
 }
 
 impl Node {
@@ -140,6 +142,11 @@ impl From<Object> for Node {
                 .filter(|all| !all.is_empty())
                 .unwrap_or_else(|| Vec::from_iter(single_cidr)),
             internal_ips: values(status.addresses, "InternalIP").filter_map(|it| it.parse().ok()).collect(),
+            has_network: status
+                .conditions
+                .iter()
+                .flatten()
+                .any(|it| it.r#type == "NetworkUnavailable" && it.value == "False"),
             is_silent: values(status.conditions, "Ready").any(|status| status == "Unknown"),
         }
     }

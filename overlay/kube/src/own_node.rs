@@ -205,16 +205,24 @@ pub fn left_by_flanneld(
         .collect()
 }
 
-/// Returns the patch that tells the scheduler that a Node's pod network is ready, with flanneld's reason and
-/// message. `now_s` is a Unix timestamp in seconds.
-pub fn network_available(now_s: u64) -> Value {
+/// The reason of a `NetworkUnavailable` condition that overlayd has set to `True`.
+pub const NO_CLOUD_ROUTE: &str = "WeftHasNoCloudRoute";
+
+/// Returns the patch that tells the scheduler whether a Node's pod network is ready. A Node that `is_routed`
+/// gets flanneld's reason and message. `now_s` is a Unix timestamp in seconds.
+pub fn network_condition(is_routed: bool, now_s: u64) -> Value {
+    let (status, reason, message) = if is_routed {
+        ("False", "FlannelIsUp", "Flannel is running on this node")
+    } else {
+        ("True", NO_CLOUD_ROUTE, "The cloud does not route this node's podCIDR: see the log of overlayd")
+    };
     let now = i64::try_from(now_s).ok().and_then(|now_s| OffsetDateTime::from_unix_timestamp(now_s).ok());
     let now = now.and_then(|now| now.format(&Rfc3339).ok());
     json!({ "status": { "conditions": [{
         "type": "NetworkUnavailable",
-        "status": "False",
-        "reason": "FlannelIsUp",
-        "message": "Flannel is running on this node",
+        "status": status,
+        "reason": reason,
+        "message": message,
         "lastHeartbeatTime": now,
         "lastTransitionTime": now,
     }] } })

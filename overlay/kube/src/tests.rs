@@ -16,7 +16,7 @@ use super::*;
 use crate::access::{Credential, Server, proxy_for};
 use crate::kubeconfig::Kubeconfig;
 use crate::own_node::{
-    Announced, NoSubnet, NodeAction, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_available,
+    Announced, NoSubnet, NodeAction, OwnNode, SHARED_ADDRESS, left_by_flanneld, network_condition,
 };
 use crate::table::NodeTable;
 
@@ -332,7 +332,7 @@ fn own_node_state_selects_wait_patch_or_restart() {
         (NodeAction::Nothing, 1)
     );
     assert_eq!(
-        network_available(60)["status"]["conditions"][0]["lastTransitionTime"],
+        network_condition(true, 60)["status"]["conditions"][0]["lastTransitionTime"],
         "1970-01-01T00:01:00Z"
     );
 }

@@ -2,7 +2,7 @@
 //! `docs/guides/clouds.md`.
 //!
 //! The reconciler runs in rounds: it reads the routes, lets [`plan`] compute the changes, and applies them.
-//! No other task waits for it, so the host keeps working while the cloud's API is unreachable.
+//! Only readiness waits for it, so the host keeps working while the cloud's API is unreachable.
 //!
 //! | file | contents |
 //! |---|---|
@@ -26,8 +26,14 @@ use overlay_types::Subnet;
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use self::plan::{Change, CloudState, Planner, Route};
+use self::plan::{Change, CloudState, Hop, Leased, Planner, Route};
+use crate::host::CloudRoute;
+use crate::host::kernel::netlink::Netlink;
 use crate::problem::{Problems, stats};
+
+/// The advice for a credentials file that cannot be read.
+const CREDENTIALS_FILE_HINT: &str = "The systemd service cannot see /root or /home: put the file in /etc/weft, \
+                                     and let the user weft-overlay read it";
 
 /// The route tables of a cloud, as one host uses them.
 trait Cloud: Send {
@@ -70,6 +76,18 @@ pub(crate) struct CloudHost {
     pub leases: watch::Receiver<Option<Vec<ProbeTarget>>>,
     /// The shortest time between two rounds that find nothing to do.
     pub resync: Duration,
+    pub netlink: Netlink,
+    /// Publishes the status of this host's route.
+    pub route: watch::Sender<CloudRoute>,
+}
+
+/// The result of a round that could read the routes.
+struct Round {
+    errors: Vec<CloudError>,
+    /// Whether the cloud now delivers the packets for this host's subnet.
+    is_routed: bool,
+    /// See [`plan::Plan::leftovers`].
+    leftovers: BTreeSet<Subnet>,
 }
 
 /// Reconciles the cloud's routes until the task is aborted. This host's route is left in place afterwards.
@@ -90,47 +108,65 @@ async fn reconcile_loop(mut cloud: impl Cloud, mut host: CloudHost) {
     let mut reported = Problems::new(Code::CloudRoutes);
     let mut permanent = Vec::new();
     let mut failures = 0;
+    let mut logged_leftovers = BTreeSet::new();
     loop {
         let mut problems = Vec::new();
         let mut transient = Vec::new();
-        let outcome = round(&mut cloud, &mut planner, &host).await;
-        let has_read = outcome.is_ok();
-        for error in outcome.unwrap_or_else(|error| vec![with_context("cannot read the VPC routes", error)]) {
+        let (errors, is_routed, leftovers) = match round(&mut cloud, &mut planner, &host).await {
+            Ok(Round { errors, is_routed, leftovers }) => (errors, Some(is_routed), leftovers),
+            Err(error) => (vec![with_context("cannot read the VPC routes", error)], None, BTreeSet::new()),
+        };
+        for subnet in leftovers.iter().filter(|subnet| logged_leftovers.insert(**subnet)) {
+            warn!(
+                "the VPC route to {subnet} points to this host, but has no lease. If an earlier cluster has \
+                 left it, you can delete it"
+            );
+        }
+        for error in errors {
             match error {
                 CloudError::Transient(text) => transient.push(text),
                 CloudError::Permanent(text) => problems.push(text),
             }
         }
         // A round that could not read the routes does not show that a problem is resolved.
-        if has_read || transient.is_empty() {
+        if is_routed.is_some() || transient.is_empty() {
             permanent = problems;
         }
         failures = if transient.is_empty() { 0 } else { failures + 1 };
+        // A stale read can omit a new route, so retry after a transient error before giving up readiness.
+        let is_retrying = (1..plan::FAILURES_BEFORE_REPORT).contains(&failures);
+        if let Some(is_routed) = is_routed.filter(|is_routed| *is_routed || !is_retrying) {
+            let status = if is_routed { CloudRoute::Ready } else { CloudRoute::Broken };
+            host.route.send_if_modified(|old| std::mem::replace(old, status) != status);
+        }
         debug!(failures, "checked the cloud's routes: {transient:?}");
         let warnings = transient.iter().filter(|_| failures >= plan::FAILURES_BEFORE_REPORT);
         let warnings =
             warnings.map(|text| format!("{text}; existing routes keep working, and overlayd will retry"));
         reported.set(permanent.iter().cloned().chain(warnings));
         let hosts = host.leases.borrow().as_ref().map_or(0, Vec::len) + 1;
-        tokio::time::sleep(plan::next_delay(host.resync, hosts, failures, rand::random())).await;
+        let delay = plan::next_delay(host.resync, hosts, failures, rand::random());
+        // A peer that leases the subnet of a leftover route is cut off until this host releases the route.
+        let needed =
+            host.leases.wait_for(|leases| leases.iter().flatten().any(|it| leftovers.contains(&it.subnet)));
+        if matches!(tokio::time::timeout(delay, needed).await, Ok(Err(_))) {
+            return;
+        }
     }
 }
 
-/// Runs one reconciliation round and returns the remaining problems. Fails if the routes cannot be read.
-async fn round(
-    cloud: &mut impl Cloud,
-    planner: &mut Planner,
-    host: &CloudHost,
-) -> Result<Vec<CloudError>, CloudError> {
+/// Runs one reconciliation round. Fails if the routes cannot be read.
+async fn round(cloud: &mut impl Cloud, planner: &mut Planner, host: &CloudHost) -> Result<Round, CloudError> {
     let state = cloud.prepare_and_read().await?;
     // Read the leases after the routes, because a host acquires its lease before it creates its route.
-    let leased: BTreeSet<Subnet> = host.leases.borrow().iter().flatten().map(|lease| lease.subnet).collect();
+    let leased = read_leases(host, &state).await?;
     let plan = planner.plan(&state, &leased);
+    let mut tables_without_route = plan.tables_without_route;
     let mut errors: Vec<_> =
         state.problems.iter().chain(&plan.problems).cloned().map(CloudError::Permanent).collect();
     if plan.is_waiting {
         errors.push(CloudError::Transient(format!(
-            "not replacing the VPC route to {} yet: waiting for the other hosts' leases",
+            "waiting for another instance to release the VPC route to {}",
             host.own
         )));
     }
@@ -146,8 +182,9 @@ async fn round(
                     (Ok(()), None) => info!("created the route to {} in {table}", host.own),
                     (Err(_), _) => {}
                 }
-                if let (Ok(()), Some(old)) = (&outcome, old) {
-                    planner.record_replaced(old);
+                if outcome.is_ok() {
+                    planner.record_set(table, old);
+                    tables_without_route -= 1;
                 }
                 if is_repair && outcome.is_ok() {
                     stats::count_repair("route");
@@ -159,6 +196,16 @@ async fn round(
                     ),
                     outcome,
                 )
+            }
+            Change::Release(route) => {
+                let outcome = cloud.delete_route(route).await;
+                if outcome.is_ok() {
+                    info!(
+                        "deleted the route to {} in {}: another host has leased that subnet",
+                        route.to, route.table
+                    );
+                }
+                (format!("cannot delete the outdated VPC route to {} in {}", route.to, route.table), outcome)
             }
             Change::Delete(route) => {
                 let outcome = cloud.delete_route(route).await;
@@ -177,7 +224,34 @@ async fn round(
             }
         }
     }
-    Ok(errors)
+    let is_routed = tables_without_route == 0 && !state.tables.is_empty() && !state.blocks_forwarding;
+    Ok(Round { errors, is_routed, leftovers: plan.leftovers })
+}
+
+/// Returns the peers' subnets, and asks the kernel which of those that the cloud routes to this host are unused
+/// here.
+async fn read_leases(host: &CloudHost, state: &CloudState) -> Result<Leased, CloudError> {
+    let routed_here: BTreeSet<Subnet> =
+        state.routes.iter().filter(|route| route.hop == Hop::ThisHost).map(|route| route.to).collect();
+    let mut leased = Leased::default();
+    for lease in host.leases.borrow().iter().flatten() {
+        leased.all.insert(lease.subnet);
+        if lease.skip.is_none() && routed_here.contains(&lease.subnet) {
+            leased.releasable.insert(lease.subnet);
+        }
+    }
+    if !leased.releasable.is_empty() {
+        let local = host.netlink.host_state(None, Some(host.network)).await;
+        let local = local.map_err(|error| {
+            CloudError::Transient(format!("cannot compare them with the kernel's: {error}"))
+        })?;
+        // A route that covers the whole overlay network, such as the default route, leads back to the cloud.
+        let reachable = local.networks.iter().chain(&local.policy_routes);
+        for reached in reachable.filter(|it| !it.network.contains_subnet(host.network)) {
+            leased.releasable.retain(|subnet| !reached.network.overlaps(*subnet));
+        }
+    }
+    Ok(leased)
 }
 
 fn with_context(what: &str, error: CloudError) -> CloudError {

@@ -2,12 +2,16 @@
 //! round. This module performs no I/O.
 //!
 //! A route does not record who created it, and the table is shared with other clusters and operators. A route
-//! to another subnet is therefore deleted only if that subnet has no lease, and one of these conditions
-//! holds:
+//! to another subnet is therefore deleted only in these cases:
 //!
-//! - The route's instance is stopped or deleted.
-//! - This host has seen a lease for the route before, and nothing suggests that another cluster uses the
-//!   table.
+//! - The subnet has no lease, this host has seen the route serve one, and its instance is stopped or deleted.
+//! - The subnet has no lease, only one of the other two conditions holds, and nothing suggests that the route
+//!   is someone else's.
+//! - The route points to this host, but the subnet is a peer's and this host does not use it, as after the
+//!   cluster was rebuilt.
+//!
+//! A host does not take its subnet's route from another running instance, except to undo a redirection of its
+//! own route. Only that instance can tell whether it still uses the route.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,6 +28,9 @@ const ROUNDS_WITHOUT_LEASE: u32 = 2;
 /// The number of rounds after which a lease's route is reported as missing. A host creates its route shortly
 /// after its lease.
 const ROUNDS_WITHOUT_ROUTE: u32 = 3;
+/// For how many quick rounds a host waits for another instance to release its route, before it reports a
+/// problem.
+const ROUNDS_UNTIL_RELEASE: u32 = FAILURES_BEFORE_REPORT - 1;
 /// The interval between rounds is at least this long per host, because all hosts share one API quota.
 const INTERVAL_PER_HOST: Duration = Duration::from_millis(500);
 
@@ -43,6 +50,8 @@ pub(super) struct Route {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hop {
     ThisHost,
+    /// A NIC of this instance that does not carry the overlay, for example since `-iface` has changed.
+    OtherNic,
     /// Another running instance.
     Running,
     /// An instance that is stopped or deleted.
@@ -57,35 +66,54 @@ pub(super) struct CloudState {
     /// The tables that need this host's route.
     pub tables: Vec<String>,
     pub routes: Vec<Route>,
+    /// Whether the cloud drops the packets that this instance forwards. `problems` then has the fix.
+    pub blocks_forwarding: bool,
     /// Other problems found while reading, each with its fix.
     pub problems: Vec<String>,
+}
+
+/// The subnets that the other hosts have leased.
+#[derive(Debug, Default)]
+pub(super) struct Leased {
+    pub all: BTreeSet<Subnet>,
+    /// The subnets whose routes this host may give up, because it has no interface or route of its own for them,
+    /// as the gateway of a VPN would.
+    pub releasable: BTreeSet<Subnet>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Change<'a> {
     /// Creates this host's route, replacing `old`. `is_repair` is set if the route was correct in an earlier
     /// round.
-    Set {
-        table: &'a str,
-        old: Option<&'a Route>,
-        is_repair: bool,
-    },
+    Set { table: &'a str, old: Option<&'a Route>, is_repair: bool },
+    /// Deletes a route to this host, so that the peer that has leased its subnet can create its own.
+    Release(&'a Route),
+    /// Deletes a route whose lease has ended.
     Delete(&'a Route),
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Plan<'a> {
-    /// This host's routes come first.
+    /// The changes in the order in which to apply them.
     pub changes: Vec<Change<'a>>,
     pub problems: Vec<String>,
     /// Whether the decision about this host's route is deferred to the next round.
     pub is_waiting: bool,
+    /// The number of tables that lack this host's route before the changes.
+    pub tables_without_route: usize,
+    /// The subnets without a lease whose routes point to this host. An earlier cluster may have left these
+    /// routes, but so may an operator, so they stay until a peer needs the subnet.
+    pub leftovers: BTreeSet<Subnet>,
 }
 
 /// A route's lease history over the earlier rounds.
 #[derive(Debug, Default, Clone, Copy)]
 struct History {
+    /// Whether the route has served a lease of this cluster.
     had_lease: bool,
+    /// Whether the route has led to a running instance without ever having had a lease. Neither a later lease nor
+    /// stopping the instance makes it ours.
+    was_unclaimed: bool,
     rounds_without_lease: u32,
 }
 
@@ -105,59 +133,85 @@ pub(super) struct Planner {
     replaced: BTreeSet<(String, String)>,
     /// For how many rounds a table has lacked the route of a lease.
     missing: BTreeMap<(String, Subnet), u32>,
+    /// The number of rounds so far.
+    rounds: u32,
 }
 
 impl Planner {
     pub(super) fn new(network: Subnet, own_subnet: Subnet, range: RangeInclusive<IpAddr>) -> Self {
         let (history, was_correct, replaced, missing) = Default::default();
-        Self { network, own_subnet, range, history, was_correct, replaced, missing }
+        Self { network, own_subnet, range, history, was_correct, replaced, missing, rounds: 0 }
     }
 
-    /// Records that this host's route has replaced `route`.
-    pub(super) fn record_replaced(&mut self, route: &Route) {
-        self.replaced.insert((route.table.clone(), route.target.clone()));
+    /// Records that this host has set its route in `table`, in place of `old`.
+    pub(super) fn record_set(&mut self, table: &str, old: Option<&Route>) {
+        self.was_correct.insert(table.to_owned());
+        self.replaced.extend(old.map(|route| (table.to_owned(), route.target.clone())));
     }
 
-    /// Plans one round. `leased` contains the other hosts' subnets.
-    pub(super) fn plan<'a>(&mut self, state: &'a CloudState, leased: &BTreeSet<Subnet>) -> Plan<'a> {
+    /// Plans one round.
+    pub(super) fn plan<'a>(&mut self, state: &'a CloudState, leased: &Leased) -> Plan<'a> {
+        self.rounds = self.rounds.saturating_add(1);
+        let mut plan = Plan::default();
+        for table in &state.tables {
+            self.plan_own_route(table, state, &mut plan);
+        }
+        let Self { network, own_subnet, .. } = *self;
+        let routes = state.routes.iter().filter(|route| {
+            route.to != own_subnet && route.hop != Hop::NotAnInstance && network.contains_subnet(route.to)
+        });
+        // The instances to which leased subnets are routed count as this cluster's hosts.
+        let mut hosts: BTreeMap<&str, BTreeSet<Subnet>> = BTreeMap::new();
+        for route in routes.clone().filter(|route| leased.all.contains(&route.to)) {
+            hosts.entry(&route.target).or_default().insert(route.to);
+        }
         let earlier = std::mem::take(&mut self.history);
         let mut expired = Vec::new();
         let mut foreign_routes = Vec::new();
-        let targets_instance =
-            |route: &&Route| route.to != self.own_subnet && route.hop != Hop::NotAnInstance;
-        for route in
-            state.routes.iter().filter(targets_instance).filter(|it| self.network.contains_subnet(it.to))
-        {
+        for route in routes {
             let key = (route.table.clone(), route.to, route.target.clone());
             let mut history = earlier.get(&key).copied().unwrap_or_default();
-            if leased.contains(&route.to) {
-                history = History { had_lease: true, rounds_without_lease: 0 };
-            } else if history.had_lease || route.to.len() == self.own_subnet.len() {
+            let leases_of_target = hosts.get(route.target.as_str()).map_or(0, BTreeSet::len);
+            if leased.all.contains(&route.to) {
+                // A host has one subnet. If several are routed to it, any of them may be an operator's.
+                let is_holder = matches!(route.hop, Hop::Running | Hop::Dead) && leases_of_target == 1;
+                history.had_lease |= is_holder && !history.was_unclaimed;
+                history.rounds_without_lease = 0;
+                if route.hop == Hop::ThisHost && leased.releasable.contains(&route.to) {
+                    // Release it first, because a full table has no room for this host's route until then.
+                    plan.changes.insert(0, Change::Release(route));
+                }
+            } else if history.had_lease || route.to.len() == own_subnet.len() {
                 history.rounds_without_lease = history.rounds_without_lease.saturating_add(1);
                 let is_confirmed = history.rounds_without_lease >= ROUNDS_WITHOUT_LEASE;
-                if history.had_lease || route.hop == Hop::Dead && self.range.contains(&route.to.base()) {
-                    expired.extend(is_confirmed.then_some(route));
-                } else if route.hop == Hop::Running {
+                history.was_unclaimed |= is_confirmed && !history.had_lease && route.hop != Hop::Dead;
+                let is_abandoned = route.hop == Hop::Dead && !history.was_unclaimed;
+                if history.had_lease || is_abandoned && self.range.contains(&route.to.base()) {
+                    expired.extend(is_confirmed.then_some((route, history.had_lease && is_abandoned)));
+                } else if route.hop == Hop::ThisHost {
+                    plan.leftovers.insert(route.to);
+                } else if route.hop == Hop::Running && leases_of_target == 0 {
                     foreign_routes.push((route, is_confirmed));
                 }
             }
             self.history.insert(key, history);
         }
-        let mut plan = Plan::default();
-        for table in &state.tables {
-            let foreign = foreign_routes
-                .iter()
-                .filter(|(it, _)| it.table == *table)
-                .max_by_key(|(_, certain)| *certain);
-            self.plan_own_route(table, state, foreign.copied(), &mut plan);
-        }
+        plan.problems.extend(state.tables.iter().filter_map(|table| {
+            let (foreign, _) =
+                foreign_routes.iter().find(|(route, is_confirmed)| *is_confirmed && route.table == *table)?;
+            Some(format!(
+                "{table} has VPC routes into {network} without a lease, such as {} to {}. If another \
+                 cluster created them, give one of the two clusters a different Network; otherwise delete \
+                 them",
+                foreign.to, foreign.target
+            ))
+        }));
         // If another cluster shares the table, one of our expired leases may have had the same subnet as one
-        // of its hosts.
+        // of its hosts, and a stopped instance may be one of its hosts.
         let is_shared = |route: &Route| foreign_routes.iter().any(|(it, _)| it.table == route.table);
-        plan.changes.extend(
-            expired.into_iter().filter(|it| it.hop == Hop::Dead || !is_shared(it)).map(Change::Delete),
-        );
-        plan.problems.extend(self.missing_routes(state, leased));
+        expired.retain(|(route, is_certain)| *is_certain || !is_shared(route));
+        plan.changes.extend(expired.into_iter().map(|(route, _)| Change::Delete(route)));
+        plan.problems.extend(self.missing_routes(state, &leased.all));
         plan
     }
 
@@ -183,49 +237,32 @@ impl Planner {
         state.tables.iter().filter_map(&mut check_table).collect()
     }
 
-    /// Plans this host's route in `table`. `foreign` is a route in that table to a running instance without a
-    /// lease, and whether enough rounds have confirmed that.
-    fn plan_own_route<'a>(
-        &mut self,
-        table: &'a str,
-        state: &'a CloudState,
-        foreign: Option<(&Route, bool)>,
-        plan: &mut Plan<'a>,
-    ) {
-        let network = self.network;
+    /// Plans this host's route in `table`.
+    fn plan_own_route<'a>(&mut self, table: &'a str, state: &'a CloudState, plan: &mut Plan<'a>) {
         let own = self.own_subnet;
         let old = state.routes.iter().filter(|route| route.table == table && route.to == own);
         let old = old.max_by_key(|route| route.hop == Hop::ThisHost);
-        let is_repair = self.was_correct.contains(table);
-        if let Some((foreign, true)) = foreign {
-            plan.problems.push(format!(
-                "{table} has VPC routes into {network} without a lease, such as {} to {}. If another \
-                 cluster created them, give one of the two clusters a different Network; otherwise delete \
-                 them",
-                foreign.to, foreign.target
-            ));
+        if old.is_some_and(|route| route.hop == Hop::ThisHost) {
+            self.was_correct.insert(table.to_owned());
+            return;
         }
-        match old {
-            Some(Route { hop: Hop::ThisHost, .. }) => drop(self.was_correct.insert(table.to_owned())),
-            // Wait, because replacing the route could disconnect a host of another cluster.
-            Some(Route { hop: Hop::Running, .. })
-                if !is_repair && foreign.is_some_and(|(_, certain)| !certain) =>
-            {
+        plan.tables_without_route += 1;
+        let is_repair = self.was_correct.contains(table);
+        let may_replace = |route: &Route| match route.hop {
+            Hop::ThisHost | Hop::OtherNic | Hop::Dead => true,
+            Hop::Running => is_repair && !self.replaced.contains(&(table.to_owned(), route.target.clone())),
+            Hop::NotAnInstance => false,
+        };
+        match old.filter(|route| !may_replace(route)) {
+            None => plan.changes.push(Change::Set { table, old, is_repair }),
+            Some(Route { hop: Hop::Running, .. }) if self.rounds <= ROUNDS_UNTIL_RELEASE => {
                 plan.is_waiting = true;
             }
-            Some(Route { hop, target, .. })
-                if *hop == Hop::NotAnInstance
-                    || *hop == Hop::Running
-                        && (!is_repair && foreign.is_some()
-                            || self.replaced.contains(&(table.to_owned(), target.clone()))) =>
-            {
-                plan.problems.push(format!(
-                    "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this \
-                     host's containers. It may belong to someone else, so overlayd leaves it alone: delete \
-                     it, or choose a different Network"
-                ));
-            }
-            old => plan.changes.push(Change::Set { table, old, is_repair }),
+            Some(Route { target, .. }) => plan.problems.push(format!(
+                "the VPC route to {own} in {table} points to {target}, so other hosts cannot reach this \
+                 host's containers. It may belong to someone else, so overlayd leaves it alone: delete it, or \
+                 choose a different Network"
+            )),
         }
     }
 }
@@ -240,132 +277,5 @@ pub(super) fn next_delay(resync: Duration, hosts: usize, failures: u32, random: 
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    fn subnet(third: u8) -> Subnet {
-        format!("10.5.{third}.0/24").parse().unwrap()
-    }
-
-    fn route(to: Subnet, target: &str, hop: Hop) -> Route {
-        Route { table: "t".to_owned(), name: to.to_string(), to, target: target.to_owned(), hop }
-    }
-
-    fn planner() -> Planner {
-        Planner::new("10.5.0.0/16".parse().unwrap(), subnet(1), subnet(1).base()..=subnet(99).base())
-    }
-
-    /// Plans one round and describes the result as strings.
-    fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
-        let state =
-            CloudState { tables: vec!["t".to_owned()], routes: routes.to_vec(), problems: Vec::new() };
-        let plan = planner.plan(&state, &leased.iter().copied().map(subnet).collect());
-        let actions = plan.changes.iter().map(|change| match change {
-            Change::Set { old: None, .. } => "create".to_owned(),
-            Change::Set { old: Some(old), .. } => format!("replace {}", old.target),
-            Change::Delete(route) => format!("delete {}", route.target),
-        });
-        let problems = plan.problems.iter().map(|_| "problem".to_owned());
-        actions.chain(problems).chain(plan.is_waiting.then(|| "wait".to_owned())).collect()
-    }
-
-    #[test]
-    fn own_route_is_created_replaced_or_left_alone() {
-        let first_round = |hop| round(&mut planner(), &[route(subnet(1), "x", hop)], &[]);
-        assert_eq!(round(&mut planner(), &[], &[]), ["create"]);
-        assert!(first_round(Hop::ThisHost).is_empty());
-        assert_eq!(first_round(Hop::Dead), ["replace x"]);
-        assert_eq!(first_round(Hop::Running), ["replace x"]);
-        assert_eq!(first_round(Hop::NotAnInstance), ["problem"]);
-    }
-
-    #[test]
-    fn route_is_deleted_after_its_lease_unless_the_lease_returns_or_the_route_changes() {
-        let routes = |target| [route(subnet(1), "me", Hop::ThisHost), route(subnet(2), target, Hop::Running)];
-        let mut planner = planner();
-        for leased in [&[2][..], &[], &[2], &[]] {
-            assert!(round(&mut planner, &routes("b"), leased).is_empty());
-        }
-        assert_eq!(round(&mut planner, &routes("b"), &[]), ["delete b"]);
-        assert!(round(&mut planner, &routes("c"), &[]).is_empty());
-        assert_eq!(round(&mut planner, &routes("c"), &[]), ["problem"]);
-    }
-
-    #[test]
-    fn second_cluster_with_the_same_network_does_not_replace_routes() {
-        let routes = [route(subnet(1), "a", Hop::Running), route(subnet(2), "b", Hop::Running)];
-        let mut second = planner();
-        assert_eq!(round(&mut second, &routes, &[]), ["wait"]);
-        assert_eq!(round(&mut second, &routes, &[]), ["problem", "problem"]);
-        // Once the delayed lease arrives, the other route no longer looks like another cluster's.
-        assert_eq!(round(&mut second, &routes, &[2]), ["replace a"]);
-    }
-
-    #[test]
-    fn expired_lease_does_not_delete_another_clusters_route() {
-        let routes = [(1, Hop::ThisHost), (2, Hop::Running), (3, Hop::Running), (200, Hop::Dead)];
-        let routes = routes.map(|(third, hop)| route(subnet(third), "x", hop));
-        let mut planner = planner();
-        for leased in [&[2][..], &[], &[], &[]] {
-            assert!(round(&mut planner, &routes, leased).iter().all(|it| it == "problem"));
-        }
-    }
-
-    #[test]
-    fn reclaimed_route_is_not_replaced_again() {
-        let routes = [route(subnet(1), "a", Hop::Running)];
-        let mut planner = planner();
-        assert_eq!(round(&mut planner, &routes, &[]), ["replace a"]);
-        planner.record_replaced(&routes[0]);
-        assert_eq!(round(&mut planner, &routes, &[]), ["problem"]);
-    }
-
-    #[test]
-    fn a_lease_that_gets_no_route_in_this_table_is_a_problem() {
-        let routes = [route(subnet(1), "me", Hop::ThisHost)];
-        let mut planner = planner();
-        assert_eq!([(); 3].map(|()| round(&mut planner, &routes, &[2]).len()), [0, 0, 1]);
-    }
-
-    #[test]
-    fn many_hosts_share_the_quota_and_back_off() {
-        let seconds = |hosts, failures| next_delay(Duration::from_secs(30), hosts, failures, 0.0).as_secs();
-        assert_eq!([seconds(3, 0), seconds(1000, 0)], [30, 500]);
-        assert_eq!([1, 2, 3, 7, 8, u32::MAX].map(|failures| seconds(3, failures)), [1, 2, 4, 64, 120, 120]);
-    }
-
-    proptest! {
-        #[test]
-        fn only_routes_of_lost_leases_and_dead_hosts_are_deleted(
-            rounds in prop::collection::vec(
-                (prop::collection::vec((0..3_u8, 1..5_u8, 0..3_usize), 0..6), prop::collection::btree_set(2..5_u8, 0..3)),
-                1..12,
-            ),
-        ) {
-            let mut planner = planner();
-            let mut with_lease = BTreeSet::new();
-            for (routes, leased) in rounds {
-                let leased: BTreeSet<Subnet> = leased.into_iter().map(subnet).collect();
-                let routes = routes.into_iter().map(|(form, third, hop)| {
-                    let to = match form {
-                        0 => format!("10.6.{third}.0/24").parse().unwrap(),
-                        1 => format!("10.5.{third}.0/25").parse().unwrap(),
-                        _ => subnet(third),
-                    };
-                    route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NotAnInstance][hop])
-                });
-                let view = CloudState { tables: vec!["t".to_owned()], routes: routes.collect(), problems: Vec::new() };
-                for change in planner.plan(&view, &leased).changes {
-                    let (Change::Delete(route) | Change::Set { old: Some(route), .. }) = change else { continue };
-                    prop_assert!(route.hop != Hop::NotAnInstance && !leased.contains(&route.to));
-                    prop_assert!((1..5).any(|third| route.to == subnet(third)));
-                    let was_ours = route.to == subnet(1) || with_lease.contains(&(route.to, route.target.clone()));
-                    prop_assert!(route.hop == Hop::Dead || was_ours);
-                }
-                with_lease.extend(view.routes.into_iter().filter(|it| leased.contains(&it.to)).map(|it| (it.to, it.target)));
-            }
-        }
-    }
-}
+#[path = "plan_tests.rs"]
+mod tests;

@@ -12,6 +12,7 @@ use tracing::{info, warn};
 
 use super::DaemonError;
 use super::stack::{PeerChange, RECONCILE_RETRY, Stack};
+use crate::host::CloudRoute;
 use crate::host::system::service_manager::notify;
 use crate::leases::LeaseSaver;
 use crate::leases::registry::Update;
@@ -34,6 +35,7 @@ pub(super) struct MainLoop {
     pub(super) stacks: Vec<Stack>,
     pub(super) updates: mpsc::Receiver<Update>,
     pub(super) ready: watch::Sender<bool>,
+    pub(super) cloud_route: watch::Receiver<CloudRoute>,
     /// Notified when another program changes one of our devices.
     pub(super) device_changes: mpsc::Receiver<()>,
     /// Saves the lease to disk, for after a reboot.
@@ -84,6 +86,7 @@ impl MainLoop {
                         self.publish_readiness();
                     }
                 }
+                Ok(()) = self.cloud_route.changed() => self.publish_readiness(),
                 Some(()) = self.device_changes.recv() => {
                     for stack in &mut self.stacks {
                         stack.host_watch.invalidate();
@@ -155,7 +158,9 @@ impl MainLoop {
     }
 
     fn is_ready(&self) -> bool {
-        self.maintainer.is_ready() && self.stacks.iter().all(|stack| stack.is_ready)
+        self.maintainer.is_ready()
+            && self.stacks.iter().all(|stack| stack.is_ready)
+            && *self.cloud_route.borrow() == CloudRoute::Ready
     }
 
     fn publish_readiness(&self) {

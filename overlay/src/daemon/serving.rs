@@ -30,6 +30,7 @@ use crate::daemon::leftovers;
 use crate::diagnosis::Reporter;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
 use crate::dns::DnsService;
+use crate::host::CloudRoute;
 use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
@@ -50,6 +51,7 @@ pub(super) struct ConfiguredHost {
     stacks: Vec<Stack>,
     /// The context for connectivity probes, one for each stack.
     probe_contexts: Vec<ProbeContext>,
+    cloud_route: watch::Receiver<CloudRoute>,
     /// The contents of `subnet.env`.
     env: SubnetEnv,
     /// The source of the status that the status socket and `/metrics` report.
@@ -87,7 +89,8 @@ impl Startup<'_> {
             min_prefix_len: self.leases.shortest_prefix(overlay),
             networks: HostNetworks::default(),
         };
-        let setup = StackSetup { config, network, previous_env };
+        let (cloud_route_tx, cloud_route) = watch::channel(CloudRoute::Ready);
+        let setup = StackSetup { config, network, previous_env, cloud_route: &cloud_route_tx };
         let (stack, probe_contexts) =
             setup.stack(this_host(&name, id, network.network), datapath, host_watch, tasks).await?;
         for other in
@@ -124,7 +127,7 @@ impl Startup<'_> {
         let mtu = self.leases.containers_mtu(primary_mtu, ipv6_mtu);
         let env =
             SubnetEnv { network: network.network, subnet: name.subnet, ipv6, mtu, ip_masq: config.ip_masq };
-        Ok(ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source })
+        Ok(ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, cloud_route, env, source })
     }
 
     /// Installs the network isolation rules, before any container can start.
@@ -172,9 +175,10 @@ impl Startup<'_> {
     ) -> Result<MainLoop, DaemonError> {
         let Self { config, leases, .. } = self;
         let identities = self.identities(&host, bridge);
-        let ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, env, source } = host;
+        let ConfiguredHost { endpoint, maintainer, name, stacks, probe_contexts, cloud_route, env, source } =
+            host;
         let (updates, updates_rx) = mpsc::channel(UPDATE_QUEUE_CAPACITY);
-        tasks.spawn(leases.watch(updates).boxed());
+        tasks.spawn(leases.watch(updates, cloud_route.clone()).boxed());
 
         let mut probers: Vec<Arc<Prober>> = Vec::new();
         for (identity, context) in identities.iter().zip(probe_contexts) {
@@ -227,6 +231,7 @@ impl Startup<'_> {
             stacks,
             updates: updates_rx,
             ready,
+            cloud_route,
             device_changes,
             saver,
             is_listed: false,

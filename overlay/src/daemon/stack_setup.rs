@@ -22,6 +22,7 @@ use crate::backend::DataPath;
 use crate::backend::fast_path::{self, FamilyConfig, FastPathSupport};
 use crate::cloud::{self, CloudHost};
 use crate::diagnosis::probe::ProbeContext;
+use crate::host::CloudRoute;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
@@ -35,6 +36,7 @@ pub(super) struct StackSetup<'a> {
     pub(super) network: &'a NetworkConfig,
     /// The `subnet.env` of the previous run.
     pub(super) previous_env: &'a str,
+    pub(super) cloud_route: &'a watch::Sender<CloudRoute>,
 }
 
 impl StackSetup<'_> {
@@ -46,7 +48,7 @@ impl StackSetup<'_> {
         host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
-        let Self { config, network, previous_env } = *self;
+        let Self { config, network, previous_env, cloud_route } = *self;
         let own = this_host.name.subnet;
         let family = this_host.network.family();
         let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
@@ -89,6 +91,7 @@ impl StackSetup<'_> {
         }
         let external = &host_watch.endpoint().external;
         if let BackendConfig::Cloud(cloud) = &network.backend {
+            cloud_route.send_replace(CloudRoute::Unknown);
             let address = external.address;
             let leases = targets_rx.clone();
             let resync = config.cloud_resync;
@@ -102,6 +105,8 @@ impl StackSetup<'_> {
                         address,
                         leases,
                         resync,
+                        netlink: Netlink::open()?.for_family(family),
+                        route: cloud_route.clone(),
                     },
                 )
                 .boxed(),

@@ -8,10 +8,12 @@
 //! | [`kernel`] | reads and changes devices, routes and settings | `state`, `traced` |
 //! | [`watch`] | passes the kernel's state to `underlay`, and acts on its verdict | |
 //! | [`claim`] | keeps two networks on one host from using the same VNI | |
+//! | `cloud_route` | the status of this host's route in AWS or GCE | yes |
 //! | [`cni`], [`saved_subnet`], [`saved_config`] | manage the files for container runtimes and for the next start | |
 //! | [`system`] | files, locks, name lookups, systemd | |
 
 pub(crate) mod claim;
+mod cloud_route;
 pub(crate) mod cni;
 mod error;
 pub(crate) mod kernel;
@@ -21,4 +23,5 @@ pub(crate) mod system;
 pub(crate) mod underlay;
 pub(crate) mod watch;
 
+pub(crate) use self::cloud_route::CloudRoute;
 pub(crate) use self::error::HostError;

@@ -15,6 +15,7 @@ use overlay_api::{
 use overlay_kube::{
     Families, Node,
     annotations::{self, AnnotationError},
+    own_node::NO_CLOUD_ROUTE,
 };
 use overlay_types::{Family, Subnet};
 use serde::Deserialize as _;
@@ -67,6 +68,11 @@ impl ListedNode {
         let not_ready = (!ready.is_null() && ready["status"] != "True")
             .then(|| format!("not ready: {}", quoted(text(&ready["message"]))));
         let unavailable = (network["status"] == "True").then(|| {
+            if network["reason"] == NO_CLOUD_ROUTE {
+                return "no pods are scheduled there, because the cloud does not route its podCIDR: fix the \
+                        problem cloud-routes that its overlayd reports"
+                    .to_owned();
+            }
             format!(
                 "no pods are scheduled there, because another program has set its condition \
                  NetworkUnavailable ({}): prevent that, for example with the controller manager's \

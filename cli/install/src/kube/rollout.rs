@@ -19,6 +19,7 @@ use cli_common::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream};
 use hyper::Method;
+use overlay_kube::own_node::NO_CLOUD_ROUTE;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -391,9 +392,11 @@ impl Rollout<'_> {
     }
 
     /// Returns the time at which a daemon last updated the Node's `NetworkUnavailable` condition, which it
-    /// does at startup.
-    async fn last_start(&self, node: &str) -> Result<Value> {
-        Ok(condition(&self.node(node).await?, "NetworkUnavailable")["lastHeartbeatTime"].clone())
+    /// does at startup. Returns `None` if there is no condition, or the Node still lacks its cloud route.
+    async fn last_start(&self, node: &str) -> Result<Option<Value>> {
+        let node = self.node(node).await?;
+        let network = condition(&node, "NetworkUnavailable");
+        Ok(network.get("lastHeartbeatTime").filter(|_| network["reason"] != NO_CLOUD_ROUTE).cloned())
     }
 
     /// Deletes the Node's pod unless it already has `revision`, and waits for the new daemon to start.
@@ -401,7 +404,7 @@ impl Rollout<'_> {
     async fn replace(&self, node: &str, revision: &str) -> Result<Option<String>> {
         let deadline = Instant::now() + self.pod_timeout;
         let on_node = format!("spec.nodeName={node}");
-        let mut earlier_start = Value::Null;
+        let mut earlier_start = None;
         let mut is_replaced = false;
         loop {
             let mut why = "Kubernetes has not created its pod".to_owned();
@@ -420,7 +423,11 @@ impl Rollout<'_> {
                 } else {
                     match progress(&pod, &self.container, is_replaced) {
                         Progress::Ready
-                            if !self.sets_condition || self.last_start(node).await? != earlier_start =>
+                            if !self.sets_condition
+                                || self
+                                    .last_start(node)
+                                    .await?
+                                    .is_some_and(|start| Some(start) != earlier_start) =>
                         {
                             return Ok(None);
                         }

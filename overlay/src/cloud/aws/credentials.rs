@@ -10,7 +10,7 @@ use time::{Duration, OffsetDateTime};
 
 use super::sign::Credentials;
 use crate::cloud::http::{Endpoint, is_safe_name};
-use crate::cloud::{CloudError, env_var, now};
+use crate::cloud::{CREDENTIALS_FILE_HINT, CloudError, env_var, now};
 
 /// How long before their expiry credentials are refreshed. AWS provides new ones five minutes ahead.
 const REFRESH_MARGIN: Duration = Duration::minutes(4);
@@ -81,7 +81,7 @@ fn from_file() -> Result<Option<(Credentials, String)>, CloudError> {
         Ok(Some(credentials)) => return Ok(Some((credentials, origin))),
         _ if !is_explicit => return Ok(None),
         Ok(None) => "it lacks aws_access_key_id or aws_secret_access_key".to_owned(),
-        Err(error) => error.to_string(),
+        Err(error) => format!("{error}. {CREDENTIALS_FILE_HINT}"),
     };
     Err(CloudError::Permanent(format!("{origin} cannot be used: {why}")))
 }
@@ -111,7 +111,8 @@ async fn fetch_role_credentials() -> Result<(Credentials, OffsetDateTime), Cloud
     let role =
         metadata.get("iam/security-credentials/").await?.filter(|role| is_safe_name(role)).ok_or_else(
             || {
-                let fix = "attach an IAM role to it, or set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+                let fix = "attach an IAM role to it, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or set \
+                           AWS_SHARED_CREDENTIALS_FILE to a file outside /root and /home";
                 CloudError::Permanent(format!("this instance has no credentials: {fix}"))
             },
         )?;

@@ -29,6 +29,22 @@ const NON_INSTANCE_HOP_FIELDS: [&str; 8] = [
     "egressOnlyInternetGatewayId",
 ];
 
+/// The region prefix and the domain of each AWS partition that does not use `amazonaws.com`.
+const PARTITIONS: [(&str, &str); 6] = [
+    ("cn-", "amazonaws.com.cn"),
+    ("eusc-", "amazonaws.eu"),
+    ("us-iso-", "c2s.ic.gov"),
+    ("us-isob-", "sc2s.sgov.gov"),
+    ("us-isof-", "csp.hci.ic.gov"),
+    ("eu-isoe-", "cloud.adc-e.uk"),
+];
+
+/// Returns the URL of the EC2 API in a region.
+fn default_url(region: &str) -> String {
+    let partition = PARTITIONS.into_iter().find(|(prefix, _)| region.starts_with(prefix));
+    format!("https://ec2.{region}.{}", partition.map_or("amazonaws.com", |(_, domain)| domain))
+}
+
 /// An EC2 API client that manages the VPC routes of this instance.
 pub(super) struct Aws {
     /// The route table IDs from `Backend.RouteTableID`. If there are none, the route table of the NIC's VPC
@@ -99,11 +115,7 @@ impl Aws {
     /// Calls an EC2 action and returns the response body, which is valid XML.
     async fn call(&mut self, action: &str, params: &[(&str, &str)]) -> Result<String, Ec2Error> {
         let (_, region) = self.identity().await?;
-        let default_url = format!(
-            "https://ec2.{region}.amazonaws.com{}",
-            if region.starts_with("cn-") { ".cn" } else { "" }
-        );
-        let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &default_url)?;
+        let api = Endpoint::api(&["AWS_ENDPOINT_URL_EC2", "AWS_ENDPOINT_URL"], &default_url(&region))?;
         let uri: Uri = format!("{}/", api.url).parse().map_err(|_| api.invalid_response("URL"))?;
         let (credentials, credentials_source) = self.credentials_provider.credentials().await?;
         let body = form_urlencoded::Serializer::new(String::new())
@@ -204,13 +216,14 @@ impl Aws {
                 (1..).zip(*values).map(|(m, value)| (format!("Filter.{n}.Value.{m}"), value.as_str())),
             );
         }
+        let (instance, _) = self.identity().await?;
         let mut next_token: Option<String> = None;
         for _ in 0..MAX_PAGES {
             let token_param = next_token.as_deref().map(|token| ("NextToken", token));
             let params: Vec<_> =
                 params.iter().map(|(name, value)| (name.as_str(), *value)).chain(token_param).collect();
             let response = self.call("DescribeRouteTables", &params).await?;
-            next_token = add_tables(&response, &self.nic_id, state);
+            next_token = add_tables(&response, &instance, &self.nic_id, state);
             if next_token.is_none() {
                 return Ok(());
             }
@@ -223,7 +236,11 @@ impl Cloud for Aws {
     async fn prepare_and_read(&mut self) -> Result<CloudState, CloudError> {
         let (nic, problem) = self.prepare_nic().await?;
         self.nic_id = nic.id;
-        let mut state = CloudState { problems: Vec::from_iter(problem), ..CloudState::default() };
+        let mut state = CloudState {
+            blocks_forwarding: problem.is_some(),
+            problems: Vec::from_iter(problem),
+            ..CloudState::default()
+        };
         let configured = self.tables.clone();
         if configured.is_empty() {
             self.read_tables(&[("association.subnet-id", &[nic.subnet_id])], &mut state).await?;
@@ -263,7 +280,7 @@ impl Cloud for Aws {
             [("RouteTableId", table), ("DestinationCidrBlock", &subnet), ("NetworkInterfaceId", &nic)];
         if let Some(old) = old {
             match self.call("ReplaceRoute", &params).await {
-                // flannel's IAM policy does not allow `ReplaceRoute`, so delete and recreate the route.
+                // A policy that was written for flannel may lack `ReplaceRoute`, so delete and recreate the route.
                 Err(ec2_error) if is_forbidden(&ec2_error.code) => self.delete_route(old).await?,
                 outcome => return Ok(outcome.map(drop)?),
             }
@@ -318,7 +335,7 @@ fn find_nic(response: &str, address: IpAddr) -> Option<Nic> {
 
 /// Adds the tables and routes of a `DescribeRouteTables` response to `state`. Returns the token of the next
 /// page, if there is one.
-fn add_tables(response: &str, own_nic: &str, state: &mut CloudState) -> Option<String> {
+fn add_tables(response: &str, own_instance: &str, own_nic: &str, state: &mut CloudState) -> Option<String> {
     let document = Document::parse(response).ok()?;
     for node in list_items(document.root(), "routeTableSet") {
         let Some(table) = child_text(node, "routeTableId").map(|id| sanitize(id, &[])) else { continue };
@@ -337,6 +354,9 @@ fn add_tables(response: &str, own_nic: &str, state: &mut CloudState) -> Option<S
             ) {
                 (None, Some(nic)) if nic == own_nic => (nic, Hop::ThisHost),
                 (None, Some(nic)) if child_text(route, "state") == Some("blackhole") => (nic, Hop::Dead),
+                (None, Some(nic)) if child_text(route, "instanceId") == Some(own_instance) => {
+                    (nic, Hop::OtherNic)
+                }
                 (None, Some(nic)) => (nic, Hop::Running),
                 (non_instance_hop, _) => {
                     (non_instance_hop.unwrap_or("a target that is not an instance"), Hop::NotAnInstance)
@@ -360,6 +380,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn api_is_in_the_domain_of_the_regions_partition() {
+        for (region, domain) in [
+            ("eu-west-1", "amazonaws.com"),
+            ("us-gov-west-1", "amazonaws.com"),
+            ("cn-north-1", "amazonaws.com.cn"),
+            ("eusc-de-east-1", "amazonaws.eu"),
+            ("us-iso-east-1", "c2s.ic.gov"),
+            ("us-isob-east-1", "sc2s.sgov.gov"),
+        ] {
+            assert_eq!(default_url(region), format!("https://ec2.{region}.{domain}"));
+        }
+    }
+
+    #[test]
     fn routes_without_a_cidr_are_skipped_and_next_hops_are_classified() {
         let route = |fields: &str| {
             format!("<item><destinationCidrBlock>10.5.1.0/24</destinationCidrBlock>{fields}</item>")
@@ -368,6 +402,7 @@ mod tests {
             "<item><destinationPrefixListId>pl-1</destinationPrefixListId></item>".to_owned(),
             route("<gatewayId>vgw-1</gatewayId><origin>EnableVgwRoutePropagation</origin>"),
             route("<networkInterfaceId>eni-me</networkInterfaceId><instanceId>i-1</instanceId><gatewayId/>"),
+            route("<networkInterfaceId>eni-1</networkInterfaceId><instanceId>i-1</instanceId>"),
             route("<networkInterfaceId>eni-2</networkInterfaceId><state>blackhole</state>"),
             route(
                 "<natGatewayId>nat-1</natGatewayId><networkInterfaceId>eni-3</networkInterfaceId><state>blackhole</state>",
@@ -379,9 +414,17 @@ mod tests {
             routes.concat()
         );
         let mut state = CloudState::default();
-        assert_eq!(add_tables(&response, "eni-me", &mut state).as_deref(), Some("n"));
+        assert_eq!(add_tables(&response, "i-1", "eni-me", &mut state).as_deref(), Some("n"));
         let hops: Vec<_> = state.routes.iter().map(|route| (route.target.as_str(), route.hop)).collect();
-        assert_eq!(hops, [("eni-me", Hop::ThisHost), ("eni-2", Hop::Dead), ("nat-1", Hop::NotAnInstance)]);
+        assert_eq!(
+            hops,
+            [
+                ("eni-me", Hop::ThisHost),
+                ("eni-1", Hop::OtherNic),
+                ("eni-2", Hop::Dead),
+                ("nat-1", Hop::NotAnInstance)
+            ]
+        );
     }
 
     #[test]

@@ -221,6 +221,7 @@ impl Cloud for Gce {
         let (instance, problem) = self.read_instance().await?;
         let mut state = CloudState {
             tables: vec![self.table().to_owned()],
+            blocks_forwarding: problem.is_some(),
             problems: Vec::from_iter(problem),
             routes: Vec::new(),
         };

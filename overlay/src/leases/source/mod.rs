@@ -24,7 +24,7 @@ use overlay_api::leases::peers::Skipped;
 use overlay_api::wire::lease::LeaseName;
 use overlay_types::{Family, Mtu, Subnet, VtepMac};
 use store_client::v3::Client;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
@@ -32,6 +32,7 @@ pub(crate) use self::protection::ProtectionMonitor;
 pub(crate) use self::store::StoredNetwork;
 use super::lease::{HeldLease, LeaseSettings};
 use super::registry::Update;
+use crate::host::CloudRoute;
 use crate::host::kernel::netlink::Netlink;
 
 /// Returns the source that the flags select. Does not connect yet.
@@ -137,8 +138,12 @@ pub(crate) trait Leases: Send + Sync {
     fn monitor_protection(&self, monitor: ProtectionMonitor) -> BoxFuture<'static, ()>;
 
     /// Sends a listing of all leases, then their changes, and a new listing after missed events. Start it once containers
-    /// can start.
-    fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()>;
+    /// can start. In Kubernetes, it also maintains the Node's condition, which depends on `cloud_route`.
+    fn watch(
+        &self,
+        updates: mpsc::Sender<Update>,
+        cloud_route: watch::Receiver<CloudRoute>,
+    ) -> BoxFuture<'static, ()>;
 }
 
 /// Renews this host's lease, and notices when it is lost.

@@ -8,13 +8,14 @@ use overlay_api::keys::Keys;
 use overlay_api::leases::peers;
 use overlay_types::Subnet;
 use store_client::v3::Client;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tracing::info;
 
 use super::duplicate::{self, Claim, DuplicateError};
 use super::network_config::{client, compare_config, difference, wait_for_config};
 use super::store_maintainer::StoreMaintainer;
 use super::{Acquired, Connected, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError};
+use crate::host::CloudRoute;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_subnet;
 use crate::leases::lease::LeaseSettings;
@@ -113,7 +114,7 @@ impl Leases for StoredNetwork {
         Box::pin(monitor.follow_store(self.registry.clone(), self.in_use.clone()))
     }
 
-    fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
+    fn watch(&self, updates: mpsc::Sender<Update>, _: watch::Receiver<CloudRoute>) -> BoxFuture<'static, ()> {
         let registry = self.registry.clone();
         let in_use = self.in_use.clone();
         Box::pin(async move {

@@ -44,6 +44,7 @@ use super::duplicate::Claim;
 use super::{
     Acquired, Connected, LeaseMaintainer, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError,
 };
+use crate::host::CloudRoute;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::saved_subnet;
@@ -442,13 +443,17 @@ impl Leases for Nodes {
         Box::pin(monitor.follow_node(client.clone(), node.subscribe(), self.network.clone()))
     }
 
-    fn watch(&self, updates: mpsc::Sender<Update>) -> BoxFuture<'static, ()> {
+    fn watch(
+        &self,
+        updates: mpsc::Sender<Update>,
+        cloud_route: watch::Receiver<CloudRoute>,
+    ) -> BoxFuture<'static, ()> {
         let cluster = Arc::clone(&self.cluster);
         let listed = lock(&self.listed).take();
         let announced = lock(&self.announced).take();
         Box::pin(async move {
             let Some((listed, announced)) = listed.zip(announced) else { return };
-            tokio::join!(cluster.follow(listed, updates), cluster.maintain_node(&announced));
+            tokio::join!(cluster.follow(listed, updates), cluster.maintain_node(&announced, cloud_route));
         })
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use overlay_api::leases::peers::Skipped;
 use overlay_api::wire::problem::Code;
-use overlay_kube::own_node::{Announced, NodeAction, SHARED_ADDRESS, foreign_address, network_available};
+use overlay_kube::own_node::{Announced, NodeAction, SHARED_ADDRESS, foreign_address, network_condition};
 use overlay_kube::{ApiError, Node, annotations};
 use overlay_types::Subnet;
 use tokio::sync::watch;
@@ -23,6 +23,7 @@ use tokio::time::sleep;
 use super::Cluster;
 use super::host::{has_address, interface_of_foreign_address};
 use super::retry::Retry;
+use crate::host::CloudRoute;
 use crate::leases::lease::{HeldLease, LeaseLoss};
 use crate::leases::source::{LeaseMaintainer, SourceError};
 use crate::problem::{Problems, log_warn};
@@ -48,6 +49,13 @@ struct AnnotationChecks {
     valid: BTreeSet<IpAddr>,
 }
 
+/// The `NetworkUnavailable` condition that this run has last written.
+#[derive(PartialEq, Eq)]
+struct WrittenCondition {
+    node_uid: String,
+    is_routed: bool,
+}
+
 impl Cluster {
     /// Reads the Node and patches its annotations if needed. Returns the required action and the updated
     /// Node.
@@ -60,17 +68,22 @@ impl Cluster {
     }
 
     /// Checks the Node whenever the watch reports it, until the daemon must restart.
-    pub(super) async fn maintain_node(&self, announced: &Announced) {
+    pub(super) async fn maintain_node(
+        &self,
+        announced: &Announced,
+        mut cloud_route: watch::Receiver<CloudRoute>,
+    ) {
         let mut reported = self.node.subscribe();
         let mut retry = Retry::default();
         let mut missing = Problems::new(Code::NoLease);
         let mut checks =
             AnnotationChecks { problems: Problems::new(Code::NodeAnnotation), valid: BTreeSet::new() };
-        // The uid of the Node on which the condition was set.
-        let mut condition_uid = None;
+        let mut condition = None;
         loop {
             let node = reported.borrow_and_update().clone();
-            let action = match self.reconcile_node(node, announced, &mut condition_uid, &mut checks).await {
+            let route = *cloud_route.borrow_and_update();
+            let action = match self.reconcile_node(node, announced, route, &mut condition, &mut checks).await
+            {
                 Ok(action) => action,
                 Err(error) => {
                     retry.after_error("this host's Node cannot be updated", &error).await;
@@ -101,8 +114,10 @@ impl Cluster {
                     sleep(MIN_REPAIR_INTERVAL).await;
                 }
             }
-            if reported.changed().await.is_err() {
-                return;
+            tokio::select! {
+                Ok(()) = reported.changed() => {}
+                Ok(()) = cloud_route.changed() => {}
+                else => return,
             }
         }
     }
@@ -132,7 +147,8 @@ impl Cluster {
         &self,
         node: Option<Node>,
         announced: &Announced,
-        condition_uid: &mut Option<String>,
+        route: CloudRoute,
+        written: &mut Option<WrittenCondition>,
         checks: &mut AnnotationChecks,
     ) -> Result<NodeAction, ApiError> {
         let (action, node) = match self.own.required_action(node.as_ref(), announced) {
@@ -160,10 +176,13 @@ impl Cluster {
             }
         }
         checks.problems.set(problems);
-        if self.sets_condition && condition_uid.as_ref() != Some(&node.uid) {
+        // A restart during an outage of the cloud's API must not take a working Node out of service.
+        let keeps_condition = route == CloudRoute::Unknown && node.has_network;
+        let wanted = WrittenCondition { node_uid: node.uid, is_routed: route == CloudRoute::Ready };
+        if self.sets_condition && !keeps_condition && written.as_ref() != Some(&wanted) {
             let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-            self.client.patch_node(&node.name, &network_available(now.as_secs())).await?;
-            *condition_uid = Some(node.uid);
+            self.client.patch_node(&node.name, &network_condition(wanted.is_routed, now.as_secs())).await?;
+            *written = Some(wanted);
         }
         Ok(action)
     }
