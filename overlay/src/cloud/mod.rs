@@ -200,6 +200,7 @@ async fn round(cloud: &mut impl Cloud, planner: &mut Planner, host: &CloudHost) 
             Change::Release(route) => {
                 let outcome = cloud.delete_route(route).await;
                 if outcome.is_ok() {
+                    planner.record_released(route);
                     info!(
                         "deleted the route to {} in {}: another host has leased that subnet",
                         route.to, route.table
@@ -236,15 +237,15 @@ async fn read_leases(host: &CloudHost, state: &CloudState) -> Result<Leased, Clo
     let mut leased = Leased::default();
     for lease in host.leases.borrow().iter().flatten() {
         leased.all.insert(lease.subnet);
+        leased.holders.insert(lease.subnet, lease.public_ip);
         if lease.skip.is_none() && routed_here.contains(&lease.subnet) {
             leased.releasable.insert(lease.subnet);
         }
     }
     if !leased.releasable.is_empty() {
         let local = host.netlink.host_state(None, Some(host.network)).await;
-        let local = local.map_err(|error| {
-            CloudError::Transient(format!("cannot compare them with the kernel's: {error}"))
-        })?;
+        let local = local
+            .map_err(|error| CloudError::Transient(format!("cannot read this host's routes: {error}")))?;
         // A route that covers the whole overlay network, such as the default route, leads back to the cloud.
         let reachable = local.networks.iter().chain(&local.policy_routes);
         for reached in reachable.filter(|it| !it.network.contains_subnet(host.network)) {

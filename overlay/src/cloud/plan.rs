@@ -7,6 +7,7 @@
 //! - The subnet has no lease, this host has seen the route serve one, and its instance is stopped or deleted.
 //! - The subnet has no lease, only one of the other two conditions holds, and nothing suggests that the route
 //!   is someone else's.
+//! - The route has served a lease that has passed to another host, and the table does not seem to be shared.
 //! - The route points to this host, but the subnet is a peer's and this host does not use it, as after the
 //!   cluster was rebuilt.
 //!
@@ -76,6 +77,8 @@ pub(super) struct CloudState {
 #[derive(Debug, Default)]
 pub(super) struct Leased {
     pub all: BTreeSet<Subnet>,
+    /// The public address of each lease's holder.
+    pub holders: BTreeMap<Subnet, IpAddr>,
     /// The subnets whose routes this host may give up, because it has no interface or route of its own for them,
     /// as the gateway of a VPN would.
     pub releasable: BTreeSet<Subnet>,
@@ -111,6 +114,10 @@ pub(super) struct Plan<'a> {
 struct History {
     /// Whether the route has served a lease of this cluster.
     had_lease: bool,
+    /// The public address in the subnet's latest lease.
+    holder: Option<IpAddr>,
+    /// The round in which this host last released the route.
+    released_in: Option<u32>,
     /// Whether the route has led to a running instance without ever having had a lease. Neither a later lease nor
     /// stopping the instance makes it ours.
     was_unclaimed: bool,
@@ -149,6 +156,12 @@ impl Planner {
         self.replaced.extend(old.map(|route| (table.to_owned(), route.target.clone())));
     }
 
+    /// Records that this host has released `route`.
+    pub(super) fn record_released(&mut self, route: &Route) {
+        let key = (route.table.clone(), route.to, route.target.clone());
+        self.history.entry(key).or_default().released_in = Some(self.rounds);
+    }
+
     /// Plans one round.
     pub(super) fn plan<'a>(&mut self, state: &'a CloudState, leased: &Leased) -> Plan<'a> {
         self.rounds = self.rounds.saturating_add(1);
@@ -173,11 +186,20 @@ impl Planner {
             let mut history = earlier.get(&key).copied().unwrap_or_default();
             let leases_of_target = hosts.get(route.target.as_str()).map_or(0, BTreeSet::len);
             if leased.all.contains(&route.to) {
+                let earlier_holder =
+                    std::mem::replace(&mut history.holder, leased.holders.get(&route.to).copied());
+                // The new holder replaces a route to a stopped instance itself.
+                if history.had_lease && history.holder != earlier_holder && route.hop == Hop::Running {
+                    expired.push((route, false));
+                }
                 // A host has one subnet. If several are routed to it, any of them may be an operator's.
                 let is_holder = matches!(route.hop, Hop::Running | Hop::Dead) && leases_of_target == 1;
                 history.had_lease |= is_holder && !history.was_unclaimed;
                 history.rounds_without_lease = 0;
-                if route.hop == Hop::ThisHost && leased.releasable.contains(&route.to) {
+                // EC2 deletes by destination, so a second release after a stale read would hit the peer's new route.
+                let may_be_stale =
+                    history.released_in.is_some_and(|round| self.rounds - round <= ROUNDS_UNTIL_RELEASE);
+                if route.hop == Hop::ThisHost && !may_be_stale && leased.releasable.contains(&route.to) {
                     // Release it first, because a full table has no room for this host's route until then.
                     plan.changes.insert(0, Change::Release(route));
                 }

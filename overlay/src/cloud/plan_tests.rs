@@ -24,7 +24,7 @@ fn table(routes: &[Route]) -> CloudState {
 fn round(planner: &mut Planner, routes: &[Route], leased: &[u8]) -> Vec<String> {
     let state = table(routes);
     let all: BTreeSet<Subnet> = leased.iter().copied().map(subnet).collect();
-    let plan = planner.plan(&state, &Leased { releasable: all.clone(), all });
+    let plan = planner.plan(&state, &Leased { releasable: all.clone(), all, ..Leased::default() });
     let actions = plan.changes.iter().map(|change| match change {
         Change::Set { old: None, .. } => "create".to_owned(),
         Change::Set { old: Some(old), .. } => format!("replace {}", old.target),
@@ -87,6 +87,26 @@ fn foreign_route_stays_when_its_instance_is_stopped() {
         let routes = [route(subnet(1), "me", Hop::ThisHost), route(subnet(2), "b", hop)];
         assert!(round(&mut planner, &routes, &[]).iter().all(|it| it == "problem"));
     }
+}
+
+#[test]
+fn route_is_deleted_when_its_lease_passes_to_another_host() {
+    let state = table(&[route(subnet(1), "me", Hop::ThisHost), route(subnet(2), "b", Hop::Running)]);
+    let mut planner = planner();
+    let changes = [7, 7, 8].map(|host| {
+        let holders = [(subnet(2), IpAddr::from([192, 0, 2, host]))].into();
+        planner.plan(&state, &Leased { all: [subnet(2)].into(), holders, ..Leased::default() }).changes
+    });
+    assert_eq!(changes, [vec![], vec![], vec![Change::Delete(&state.routes[1])]]);
+}
+
+#[test]
+fn stale_read_does_not_repeat_a_release() {
+    let routes = [1, 2].map(|third| route(subnet(third), "me", Hop::ThisHost));
+    let mut planner = planner();
+    assert_eq!(round(&mut planner, &routes, &[2]), ["release 10.5.2.0/24"]);
+    planner.record_released(&routes[1]);
+    assert!(round(&mut planner, &routes, &[2]).is_empty());
 }
 
 #[test]
@@ -164,7 +184,7 @@ proptest! {
             started.insert(new[host]);
             let all: BTreeSet<Subnet> = started.iter().copied().filter(|it| *it != new[host]).collect();
             let releasable = all.iter().copied().filter(|it| vpn != Some((*it, host))).collect();
-            problems[host] = apply_round(&mut planners[host], host, &mut routes, &Leased { all, releasable });
+            problems[host] = apply_round(&mut planners[host], host, &mut routes, &Leased { all, releasable, ..Leased::default() });
             prop_assert!(protected.iter().all(|(to, target)| routes.get(to) == Some(target)));
         }
         let has_conflict = has_neighbour || new[..3].iter().any(|it| protected.contains_key(it));
@@ -195,7 +215,7 @@ proptest! {
                 route(to, &hop.to_string(), [Hop::Running, Hop::Dead, Hop::NotAnInstance][hop])
             });
             let view = table(&routes.collect::<Vec<_>>());
-            for change in planner.plan(&view, &Leased { all: leased.clone(), releasable: leased.clone() }).changes {
+            for change in planner.plan(&view, &Leased { all: leased.clone(), ..Leased::default() }).changes {
                 let (Change::Delete(route) | Change::Set { old: Some(route), .. }) = change else { continue };
                 prop_assert!(route.hop != Hop::NotAnInstance && !leased.contains(&route.to));
                 prop_assert!((1..5).any(|third| route.to == subnet(third)));
