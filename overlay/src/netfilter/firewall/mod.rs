@@ -204,6 +204,7 @@ impl Firewall {
     async fn fall_back_to_nft(&mut self, cause: FirewallError) -> Result<Outcome, FirewallError> {
         self.may_have_table = true;
         match self.ensure_table().await {
+            Ok(_) if !cause.is_fixed_by_nft() => Err(cause),
             Ok(Outcome::Written) => {
                 info!("using nftables, because iptables lacks a kernel module: {cause}");
                 Ok(Outcome::Written)
@@ -304,8 +305,9 @@ async fn check_iptables(
 ) -> Result<usize, FirewallError> {
     let mut total = 0;
     let mut added_docker_rule = false;
-    let mut failure = None;
+    let mut failures = Vec::new();
     let filter = run(program, &["--wait", "-t", "filter", "-S"], None).await?;
+    let has_drops = filter.split_whitespace().any(|word| matches!(word, "DROP" | "REJECT"));
     let filter = RuleListing::parse(&filter);
     for chain in chains(wanted, previous, &filter) {
         match check_chain(program, &chain, &filter, log_changes).await {
@@ -316,7 +318,10 @@ async fn check_iptables(
             Err(error) if error.lacks_table() && !chain.needs_table() => {
                 debug!("{error}: there is no rule to bypass or to remove");
             }
-            Err(error) => failure = failure.or(Some(error)),
+            Err(error) if error.lacks_module() && has_drops && chain.table != "nat" => {
+                failures.push(FirewallError::NoBypass(error.into()));
+            }
+            Err(error) => failures.push(error),
         }
     }
     if added_docker_rule && dockerd_drops(&filter) && should_log("dockerd drops") {
@@ -326,7 +331,10 @@ async fn check_iptables(
             wanted.device, wanted.network, wanted.subnet
         );
     }
-    failure.map_or(Ok(total), Err)
+    failures
+        .into_iter()
+        .reduce(|first, next| FirewallError::Both(first.into(), next.into()))
+        .map_or(Ok(total), Err)
 }
 
 /// Reconciles one chain. Returns the number of changes, and whether a rule was added.
@@ -378,6 +386,20 @@ mod tests {
         let mut shell = std::process::Command::new("/bin/sh");
         shell.args(["-c", write, "sh", script]).arg(&path).status()?;
         Ok(path)
+    }
+
+    #[tokio::test]
+    async fn nftables_cannot_replace_a_rule_that_bypasses_a_drop() -> Result<(), Box<dyn std::error::Error>> {
+        let dir = tempfile::tempdir()?;
+        let wanted = crate::netfilter::rules::tests::wanted("172.17.71.0/24");
+        for (policy, is_fixed) in [("ACCEPT", true), ("DROP", false)] {
+            let script = format!(
+                "case \"$*\" in *' -S'*) echo '-P FORWARD {policy}';; *) echo 'missing kernel module?' >&2; exit 4;; esac"
+            );
+            let checked = check_iptables(&program(dir.path(), policy, &script)?, &wanted, None, true).await;
+            assert!(checked.is_err_and(|error| error.lacks_module() && error.is_fixed_by_nft() == is_fixed));
+        }
+        Ok(())
     }
 
     /// Kernels for small machines often lack the table `raw`.

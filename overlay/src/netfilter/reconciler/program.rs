@@ -28,7 +28,10 @@ pub enum FirewallError {
         "{0}; install nftables, or the kernel modules of iptables (kernel-modules-extra in the Red Hat family)"
     )]
     NoModules(Box<Self>),
-    /// Both the preferred tool and the fallback failed.
+    /// A rule that must bypass a DROP of `iptables` lacks a module. No other table can replace that rule.
+    #[error("{0}; install the kernel modules of iptables (kernel-modules-extra in the Red Hat family)")]
+    NoBypass(Box<Self>),
+    /// Two steps failed, such as the preferred tool and its fallback.
     #[error("{0}; {1}")]
     Both(Box<Self>, Box<Self>),
 }
@@ -43,8 +46,21 @@ impl FirewallError {
     pub(crate) fn lacks_module(&self) -> bool {
         // The wording depends on the version of iptables.
         let signs = ["missing kernel module", "Couldn't load match", "Couldn't load target"];
-        self.lacks_table()
-            || matches!(self, Self::Failed { stderr, .. } if signs.iter().any(|sign| stderr.contains(sign)))
+        match self {
+            Self::Failed { stderr, .. } => {
+                self.lacks_table() || signs.iter().any(|sign| stderr.contains(sign))
+            }
+            Self::Both(first, second) => first.lacks_module() || second.lacks_module(),
+            _ => matches!(self, Self::NoBypass(_)),
+        }
+    }
+
+    /// Returns whether a table of nftables makes up for everything that `iptables` has failed to do.
+    pub(crate) fn is_fixed_by_nft(&self) -> bool {
+        match self {
+            Self::Both(first, second) => first.is_fixed_by_nft() && second.is_fixed_by_nft(),
+            _ => matches!(self, Self::Failed { .. }) && self.lacks_module(),
+        }
     }
 }
 
