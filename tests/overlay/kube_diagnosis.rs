@@ -151,6 +151,7 @@ fn cli_in_a_pod_reports_the_kernel_data_path_of_a_daemon_without_cap_bpf() -> Re
         Ok(())
     };
     wait_for("the Node's report", TIMEOUT, || check_health("", "using the kernel data path, although rust"))?;
+    pod.host.ns.run("nft", "list table ip overlayd-sources-1")?.ok()?;
     check_health("/misspelt", "there is no kubeconfig at /misspelt")
 }
 

@@ -130,6 +130,11 @@ impl KernelVxlan {
         Self::open_inner(netlink, config, external, mac_seed, tunnel, Kind::Kernel).await
     }
 
+    /// Turns the source check on or off. It needs nftables, but no eBPF program.
+    pub(super) fn with_source_check(self, checks_source: bool) -> Self {
+        Self { checks_source, ..self }
+    }
+
     /// Loads the eBPF programs for [`Self::open_with`].
     ///
     /// # Errors

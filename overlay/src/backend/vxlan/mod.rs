@@ -167,7 +167,13 @@ pub async fn open(
             let options = &host_options.options;
             ("rust", KernelVxlan::open_with(programs, netlink, config, external, mac_seed, options).await?)
         }
-        _ => ("kernel", KernelVxlan::open(netlink, config, external, mac_seed).await?),
+        _ => {
+            // Keep the source check on a host whose user-space data path would have performed it.
+            let checks_source =
+                wanted == DatapathChoice::Rust && host_options.options.source_check && tap::usable().is_ok();
+            let vxlan = KernelVxlan::open(netlink, config, external, mac_seed).await?;
+            ("kernel", vxlan.with_source_check(checks_source))
+        }
     };
     info!(device = vxlan.device(), "using the {name} data path (requested: {wanted})");
     Ok(Box::new(vxlan))
@@ -190,7 +196,7 @@ async fn choose_datapath(
             {
                 let text = format!(
                     "using the kernel data path, although rust was requested: {why}. `cli kube install` adds \
-                     that capability to the DaemonSet"
+                     that capability if the DaemonSet lacks it"
                 );
                 log_persistent(Code::SlowPath, &text);
                 None
