@@ -434,7 +434,8 @@ impl Session<'_> {
         let values = detect::helm_values(daemon_set, &wanted.template);
         if let Manager::Controller(controller) = manager {
             let text = format!(
-                "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}",
+                "{controller} would undo the change, so make it there:\n  {}\nFor a chart, these are the values:\n  {}\n\
+                 If that tool no longer manages the DaemonSet, see `cli help kubernetes`.",
                 plan.join("\n  "),
                 values.join("\n  ")
             );
