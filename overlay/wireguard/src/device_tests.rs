@@ -202,6 +202,25 @@ fn a_clock_that_is_set_forward_restarts_a_pending_handshake() {
 }
 
 #[test]
+fn a_handshake_moves_the_endpoint_only_when_it_is_confirmed() {
+    let [mut a, mut b] = [1, 2].map(Host::new);
+    let elsewhere = SocketAddr::from(([192, 0, 2, 9], 1));
+    a.send(1);
+    let initiation = a.take();
+    b.receive(a.address, &initiation);
+    b.take();
+    // After the clock step, the same initiation is accepted again.
+    b.advance(1, 3600);
+    b.receive(elsewhere, &initiation);
+    assert_eq!(b.out.iter().map(|(to, _)| to.remote).collect::<Vec<_>>(), [elsewhere]);
+    assert_eq!(b.peer_status().endpoint, Some(a.address));
+    a.address = elsewhere;
+    exchange(&mut a, &mut b);
+    assert_eq!(b.peer_status().endpoint, Some(elsewhere));
+    assert_eq!(b.delivered, [1]);
+}
+
+#[test]
 fn a_restarted_device_reconnects_when_its_peer_uses_the_old_session() {
     let [mut a, _] = connected();
     let mut b = Host::new(2);

@@ -198,7 +198,12 @@ impl Peer {
     }
 
     fn transmit(&mut self, message: WgKind, local: &mut Local, out: &mut Datagrams) {
-        let Some(endpoint) = &mut self.endpoint else { return };
+        if let Some(endpoint) = self.endpoint {
+            self.transmit_to(endpoint, message, local, out);
+        }
+    }
+
+    fn transmit_to(&mut self, to: Endpoint, message: WgKind, local: &mut Local, out: &mut Datagrams) {
         let receiver = Receiver { peer: self.key, is_retired: false };
         match &message {
             WgKind::HandshakeInit(initiation) => {
@@ -212,8 +217,8 @@ impl Peer {
         let is_initiation = matches!(message, WgKind::HandshakeInit(_));
         let datagram = Packet::from(message);
         self.sent_bytes += datagram.len() as u64;
-        out.push(*endpoint, &[&datagram]);
-        if is_initiation {
+        out.push(to, &[&datagram]);
+        if is_initiation && let Some(endpoint) = &mut self.endpoint {
             // If no response arrives, the source address may be the cause, so the kernel chooses the next one.
             endpoint.local = None;
         }
@@ -232,7 +237,8 @@ impl Peer {
             if let WgKind::Data(data) = &message { Some(data.header.receiver_idx.get()) } else { None };
         let sessions =
             if is_retired { index.and(self.retired.as_deref_mut())? } else { self.sessions(local)? };
-        if matches!(message, WgKind::HandshakeInit(_)) {
+        let is_initiation = matches!(message, WgKind::HandshakeInit(_));
+        if is_initiation {
             sessions.is_confirmed = sessions.can_send();
         }
         let (reply, packet, completes_handshake) = match sessions.tunn.handle_incoming_packet(message) {
@@ -249,10 +255,14 @@ impl Peer {
             }
         };
         sessions.is_confirmed |= completes_handshake;
-        self.endpoint = Some(from);
+        // An initiation may be a replay, because a restart or a clock step erases the peer's latest timestamp.
+        // The endpoint therefore changes only when the peer confirms the session.
+        if !is_initiation {
+            self.endpoint = Some(from);
+        }
         self.received_bytes += length as u64;
         if let Some(reply) = reply {
-            self.transmit(reply, local, out);
+            self.transmit_to(from, reply, local, out);
         }
         if completes_handshake {
             self.handshake = Some(local.now.monotonic);
