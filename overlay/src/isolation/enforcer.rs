@@ -67,6 +67,8 @@ pub(super) struct Enforcer {
     endpoints: BridgeEndpoints,
     /// Whether the bridge endpoints have to be read again.
     pub(super) links_changed: bool,
+    /// The addresses of the pod that is being admitted. Their bridge endpoints have just been read.
+    admitting: Vec<IpAddr>,
     /// The addresses and endpoint IDs of containers that were running before any rules existed. They stay
     /// unrestricted until they are identified.
     preexisting: BTreeMap<IpAddr, u32>,
@@ -99,6 +101,7 @@ impl Enforcer {
             rules: None,
             endpoints: BridgeEndpoints::default(),
             links_changed: true,
+            admitting: Vec::new(),
             preexisting: BTreeMap::new(),
             stale_flows,
             is_provisional: false,
@@ -133,10 +136,12 @@ impl Enforcer {
     pub(super) fn admit(&mut self, pod: NewPod) -> bool {
         let (Source::Pods(pods), Some(scope)) = (&self.source, &self.scope) else { return true };
         let scanned = BridgeEndpoints::read(&scope.own, &self.endpoints).map(|it| self.endpoints = it);
+        self.admitting.clone_from(&pod.addresses);
         pods.announce(pod, scanned.is_ok().then_some(&self.endpoints));
         // After a failure, the check scans again, and reports the error.
         self.links_changed = scanned.is_err();
         self.check();
+        self.admitting.clear();
         self.rules.is_some() || self.caveat.is_none()
     }
 
@@ -339,8 +344,10 @@ impl Enforcer {
                 let Some(mut cluster) = cluster else { return (rules, scanned) };
                 let rules = pods.compile(&mut cluster, scanned.is_ok().then_some(&self.endpoints), rules);
                 drop(cluster);
-                let holders =
-                    |rules: &Rules| rules.local().map(|it| (it, rules.holders[&it])).collect::<Vec<_>>();
+                let holders = |rules: &Rules| {
+                    let others = rules.local().filter(|it| !self.admitting.contains(it));
+                    others.map(|it| (it, rules.holders[&it])).collect::<Vec<_>>()
+                };
                 let scanned =
                     scan(&mut self.endpoints, self.rules.as_ref().map(holders) != Some(holders(&rules)));
                 (rules, scanned)
