@@ -291,6 +291,32 @@ fn a_second_host_with_the_same_public_address_is_refused() -> Result<()> {
     Ok(())
 }
 
+#[test]
+fn a_stalled_host_reclaims_its_lease_and_a_dead_host_is_replaced() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let flag = "-public-ip=203.0.113.7";
+    let mut first = overlay.node(A, &[flag])?;
+    let key = format!("/v2/keys{SUBNETS}/{}-24", first.env.base);
+    let stored = || anyhow::Ok(overlay.store().get(&key)?.json()?["node"]["value"].clone());
+    let before = stored()?;
+    let is_ready = format!(": ready subnet={}/24", first.env.base);
+
+    first.process()?.signal(Signal::SIGSTOP)?;
+    let mut second = overlayd(&overlay, &fabric.hosts[B].ns, "second", &[flag])?;
+    second.wait_for_log(&is_ready, SOON)?;
+    first.process()?.signal(Signal::SIGCONT)?;
+    let status = second.wait_exit(SOON)?;
+    let log = second.log();
+    ensure!(status.code() == Some(1) && log.contains("was there first and keeps it"), "{status}\n{log}");
+    ensure!(!overlay.file("second/subnet.env").exists(), "the second host must give up the subnet");
+    ensure!(first.process()?.is_running()? && stored()? == before, "{}", first.process()?.log());
+
+    first.kill9()?;
+    let mut replacement = overlayd(&overlay, &fabric.hosts[B].ns, "replacement", &[flag])?;
+    replacement.wait_for_log(&is_ready, SOON).map(drop)
+}
+
 /// The first host cannot respond through the store, as happens when two machines in one LAN receive each
 /// other's packets.
 #[test]

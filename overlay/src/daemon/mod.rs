@@ -10,7 +10,8 @@
 //! 6. program the peers, then tell systemd that the service is ready
 //!
 //! The daemon goes through these steps again, in the same process, when the host's underlay address changes, when a new
-//! network overlaps its subnet before any container uses the subnet, or when it needs a new WireGuard key.
+//! network overlaps its subnet before any container uses the subnet, when another host reclaims its lease, or when it
+//! needs a new WireGuard key.
 //!
 //! This module connects the subsystems that do not import each other: a `Stack` for each address family
 //! passes the peers from `leases` to `backend`, `netfilter` and `dns`.
@@ -52,6 +53,7 @@ use crate::diagnosis::last_report;
 use crate::dns::{DnsService, Role};
 use crate::host::system::service_manager::notify;
 use crate::host::{HostError, saved_subnet};
+use crate::leases::lease::LeaseLoss;
 use crate::leases::source::{self, SourceError};
 pub use crate::netfilter::tunnel_filter::set_saved_filter;
 use crate::problem;
@@ -175,6 +177,13 @@ async fn run_with_restarts(
                 saved_subnet::remove_files(config);
                 warn!("{overlap}, and no containers use the subnet: leasing a different one");
                 has_moved = true;
+            }
+            Err(DaemonError::Source(SourceError::Lost(loss @ LeaseLoss::Reclaimed { .. }))) => {
+                // With `subnet.env`, the next start would take the lease over without asking its holder.
+                saved_subnet::remove_files(config);
+                warn!(
+                    "{loss}: restarting without that subnet. Restart the container runtime once this host has another"
+                );
             }
             Err(error @ DaemonError::ClockSetBack { key, .. }) => {
                 warn!("{error}: restarting with a new key");

@@ -9,7 +9,10 @@ use overlay_api::wire::lease::{Lease, LeaseName, TTL_S};
 use overlay_types::{HostId, Subnet};
 use tracing::{info, warn};
 
-use super::{Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, MAX_ROUNDS, Reply, alloc};
+use super::{
+    Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, MAX_ROUNDS, RECLAIM_PERIOD, Reply,
+    alloc,
+};
 
 impl LeaseMachine {
     /// Handles a reply while this host has no lease.
@@ -49,6 +52,7 @@ impl LeaseMachine {
                     self.pending = Some(LeaseRequest::List);
                     return Ok(());
                 }
+                self.provisional_until = Some(now + RECLAIM_PERIOD);
                 self.adopt(subnet, modified_index, ttl_s, now);
                 self.sync_address(self.had_address);
             }
@@ -149,6 +153,10 @@ impl LeaseMachine {
         let prev_index = lease.modified_index;
         let ttl_s = lease.ttl_s.map(|_| TTL_S);
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
+        let is_certainly_ours = self.settings.has_moved && self.has_our_id(&lease.value);
+        if let Some(host) = self.duplicate_host(&lease.value).filter(|_| !is_certainly_ours) {
+            self.displaced.insert(host, prev_index);
+        }
         Ok(if lease.name() == self.name(subnet) {
             LeaseRequest::Update { subnet, prev_index, ttl_s }
         } else {

@@ -132,6 +132,9 @@ pub enum LeaseLoss {
          hosts advertise the same one: give each its own with -iface or -public-ip"
     )]
     Taken { subnet: Subnet, public_ip: std::net::IpAddr, data: String },
+    /// The host whose lease we had overwritten is alive.
+    #[error("another host at {public_ip} also claims the lease {subnet}, and has written it again")]
+    Reclaimed { subnet: Subnet, public_ip: std::net::IpAddr },
     /// An older lease has our public address. `cleanup` is the request that deletes our lease.
     #[error(
         "another host advertises this host's public address {public_ip} too, and leased {subnet} a moment before this one got \

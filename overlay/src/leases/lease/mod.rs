@@ -18,6 +18,8 @@
 //! | held | the renew margin before expiry is reached | `Update`, on condition that the key has not changed |
 //! | held | conflict, or the store's index is below that of our last write | `Read`; the lease is kept if the key holds our value, and is lost otherwise |
 //! | held | the store does not answer | retry after 1 s, 2 s, ... 60 s; forwarding goes on |
+//! | held | a host with our public address or our ID has taken the lease over, because we did not respond | `Update`, to reclaim the lease |
+//! | held | a host whose lease we have recently overwritten writes it again | lost; the daemon restarts without its subnet |
 //! | held | the key is deleted, expired or another host's | lost; the daemon exits with an error |
 //! | held | an older lease has our VTEP address | lost; the daemon exits with an error |
 //! | any | a host that started at the same moment has our public address, and was faster | lost; the daemon exits with an error |
@@ -33,6 +35,8 @@ pub(crate) mod alloc;
 mod messages;
 mod renewal;
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use overlay_api::config::network::Range;
@@ -47,6 +51,9 @@ use crate::problem::LogThrottle;
 /// How many races for a subnet this host may lose before it gives up. A nearly full network takes many
 /// rounds.
 pub(crate) const MAX_ROUNDS: u32 = 100;
+
+/// How long a displaced host can reclaim its lease. After that, our own containers probably depend on the subnet.
+const RECLAIM_PERIOD: Duration = Duration::from_secs(600);
 
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
@@ -123,6 +130,11 @@ pub(crate) struct LeaseMachine {
     checked_index: Option<u64>,
     /// The index at which we created our lease; 0 if it existed already.
     created_index: u64,
+    /// The hosts whose lease we have overwritten or are about to, each with the index of its last write. We
+    /// displace a host only once, so that two live hosts cannot take a lease from each other forever.
+    displaced: BTreeMap<(IpAddr, HostId), u64>,
+    /// The time at which `displaced` is forgotten.
+    provisional_until: Option<Instant>,
 }
 
 impl LeaseMachine {
@@ -143,6 +155,8 @@ impl LeaseMachine {
             had_address: true,
             checked_index: None,
             created_index: 0,
+            displaced: BTreeMap::new(),
+            provisional_until: None,
         }
     }
 
@@ -212,7 +226,7 @@ impl LeaseMachine {
     /// Fails if there is no subnet for us. A lease that is lost after it was held is not an error here, see
     /// [`LeaseMachine::lost`].
     pub(crate) fn handle_reply(&mut self, reply: Reply, now: Instant) -> Result<(), LeaseError> {
-        let Some(request) = self.in_flight.take() else { return Ok(()) };
+        let Some(request) = self.in_flight.take().filter(|_| self.lost.is_none()) else { return Ok(()) };
         if self.held.is_some() {
             self.handle_held_reply(&request, reply, now);
             return Ok(());
@@ -256,6 +270,15 @@ impl LeaseMachine {
     fn is_ours(&self, value: &LeaseValue) -> bool {
         let public_ip = value.public_ip;
         self.has_our_id(value) && (public_ip == self.settings.value.public_ip || public_ip.is_unspecified())
+    }
+
+    /// Returns the address and ID in `value` if exactly one of the two is ours. Such a host cannot tell our
+    /// lease from an earlier one of its own, except by asking us.
+    fn duplicate_host(&self, value: &LeaseValue) -> Option<(IpAddr, HostId)> {
+        let own = &self.settings.value;
+        let id = value.host_id().ok().filter(|id| *id != HostId::Address)?;
+        let shares_one = (value.public_ip == own.public_ip) != (id == self.settings.id);
+        (shares_one && value.backend_type == own.backend_type).then_some((value.public_ip, id))
     }
 
     fn has_our_id(&self, value: &LeaseValue) -> bool {

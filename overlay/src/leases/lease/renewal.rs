@@ -8,7 +8,8 @@ use overlay_types::{Subnet, non_host_address_kind};
 use tracing::{info, warn};
 
 use super::{
-    HeldLease, LeaseLoss, LeaseMachine, LeaseRequest, OwnLeaseEvent, RETRY_FIRST, Reply, update_request,
+    HeldLease, LeaseLoss, LeaseMachine, LeaseRequest, OwnLeaseEvent, RECLAIM_PERIOD, RETRY_FIRST, Reply,
+    update_request,
 };
 
 impl LeaseMachine {
@@ -34,7 +35,7 @@ impl LeaseMachine {
                 self.write_again(held, index, &why, now);
             }
             OwnLeaseEvent::Put(lease) if lease.modified_index > held.modified_index => {
-                self.adopt_or_lose(lease, now);
+                self.handle_stored_lease(held, lease, now);
             }
             // A restore has raised the revision, and brought back our lease from before a change of the backend.
             // The peers ignore that lease, so overwrite it. If the event was merely late, the comparison fails.
@@ -74,7 +75,7 @@ impl LeaseMachine {
                 }
                 info!(%subnet, "Lease renewed, new expiration: in {} s", ttl_s.unwrap_or_default());
             }
-            Reply::Found(lease) => self.adopt_or_lose(lease, now),
+            Reply::Found(lease) => self.handle_stored_lease(held, lease, now),
             Reply::Conflict => self.pending = Some(LeaseRequest::Read(subnet)),
             // The watch has reported a newer write than the one that this request was based on: read the key.
             Reply::NotFound if matches!(request, LeaseRequest::Update { prev_index, .. } if *prev_index != held.modified_index) =>
@@ -93,16 +94,32 @@ impl LeaseMachine {
         }
     }
 
-    /// Handles the `lease` that our key now holds: adopts it if it is ours, and otherwise marks our lease as
-    /// lost.
-    fn adopt_or_lose(&mut self, lease: Lease, now: Instant) {
-        if self.is_ours(&lease.value) {
-            self.adopt(lease.subnet, lease.modified_index, lease.ttl_s, now);
-            self.sync_address(!lease.value.has_no_address());
-        } else {
-            let data = lease.value.backend_data.map(|d| d.to_string()).unwrap_or_default();
-            self.lose(LeaseLoss::Taken { subnet: lease.subnet, public_ip: lease.value.public_ip, data });
+    /// Handles the `lease` that our key now holds: adopts it, reclaims it, or marks our lease as lost.
+    fn handle_stored_lease(&mut self, held: HeldLease, lease: Lease, now: Instant) {
+        let Lease { subnet, value, modified_index, ttl_s, .. } = lease;
+        if self.is_ours(&value) {
+            self.adopt(subnet, modified_index, ttl_s, now);
+            return self.sync_address(!value.has_no_address());
         }
+        let public_ip = value.public_ip;
+        // A lower index means that the store was restored. If our address is gone, it may belong to our replacement,
+        // or `cli cluster` may have moved the lease.
+        let is_takeover = modified_index > held.modified_index
+            && held.expires.is_none_or(|expires| now < expires)
+            && self.has_address;
+        let Some(host) = self.duplicate_host(&value).filter(|_| is_takeover) else {
+            let data = value.backend_data.map(|d| d.to_string()).unwrap_or_default();
+            return self.lose(LeaseLoss::Taken { subnet, public_ip, data });
+        };
+        if self.provisional_until.replace(now + RECLAIM_PERIOD).is_some_and(|until| until <= now) {
+            self.displaced.clear();
+        }
+        if self.displaced.insert(host, modified_index).is_some_and(|index| index < held.modified_index) {
+            return self.lose(LeaseLoss::Reclaimed { subnet, public_ip });
+        }
+        let shared = if self.has_our_id(&value) { self.settings.id.kind() } else { "public address" };
+        let why = format!("by another host at {public_ip}, which has the same {shared}");
+        self.write_again(held, modified_index, &why, now);
     }
 
     /// Records the lease as held from `now` on, and schedules its renewal for `renew_margin` before it
@@ -117,7 +134,10 @@ impl LeaseMachine {
         let is_known = self.held.as_ref().is_some_and(|held| held.subnet == subnet && is_same(held));
         self.held = Some(HeldLease { subnet, modified_index, expires });
         self.retry_delay = RETRY_FIRST;
-        self.pending = None;
+        // A reply can arrive after the watch has reported a later write, which must still be overwritten.
+        self.pending = self.pending.take().filter(
+            |it| matches!(it, LeaseRequest::Update { prev_index, .. } if *prev_index > modified_index),
+        );
         // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every TTL
         // does not cause a loop of writes.
         let renew =

@@ -578,24 +578,31 @@ fn store_rollback_triggers_a_read_of_our_key() {
 }
 
 #[test]
-fn two_hosts_with_one_address_are_told_apart_by_their_mac() {
-    let mut machine = holding(Instant::now(), Some(TTL_S));
-    let mut twin = lease(5, 1, 12);
-    twin.value = LeaseValue::vxlan(twin.value.public_ip, mac(99));
-    machine.handle_own_event(OwnLeaseEvent::Put(twin), Instant::now());
-    let text = machine.lost().unwrap().to_string();
-    assert!(text.contains("-public-ip") && text.contains("02:00:00:00:00:63"), "{text}");
+fn a_lease_that_has_expired_or_was_restored_or_moved_is_not_reclaimed() {
+    let now = Instant::now();
+    let same_address = LeaseValue::vxlan(value(1).public_ip, mac(99));
+    let same_id = LeaseValue::vxlan(value(99).public_ip, mac(1));
+    for (value, index, at, has_address) in
+        [(&same_address, 12, now + DAY, true), (&same_address, 3, now, true), (&same_id, 12, now, false)]
+    {
+        let mut machine = holding(now, Some(TTL_S));
+        machine.handle_address(has_address);
+        machine.handle_own_event(OwnLeaseEvent::Listed { index: 3 }, at);
+        machine.poll_request();
+        machine.handle_reply(Reply::Found(Lease { value: value.clone(), ..lease(5, 1, index) }), at).unwrap();
+        assert!(matches!(machine.lost(), Some(LeaseLoss::Taken { .. })), "{machine:?}");
+    }
 }
 
 #[test]
-fn lease_is_lost_to_a_clone_with_another_address() {
-    let mut machine = holding(Instant::now(), Some(TTL_S));
-    let mut copy = lease(5, 1, 12);
-    copy.value.public_ip = [10, 99, 0, 200].into();
-    machine.handle_own_event(OwnLeaseEvent::Put(copy.clone()), Instant::now());
-    assert!(
-        matches!(machine.lost(), Some(LeaseLoss::Taken { public_ip, .. }) if *public_ip == copy.value.public_ip)
-    );
+fn a_late_reply_does_not_revive_a_lost_lease() {
+    let now = Instant::now();
+    let mut machine = holding(now, Some(TTL_S));
+    machine.handle_timeout(now + DAY);
+    machine.poll_request();
+    machine.handle_own_event(OwnLeaseEvent::Removed { index: 12 }, now + DAY);
+    machine.handle_reply(Reply::Written { modified_index: 11, ttl_s: Some(TTL_S) }, now + DAY).unwrap();
+    assert_eq!(machine.held(), None);
 }
 
 #[test]
@@ -769,7 +776,65 @@ impl Model {
     }
 }
 
+/// Starts a host, and runs it until it holds a lease.
+fn acquire(store: &mut Model, settings: LeaseSettings, now: Instant) -> LeaseMachine {
+    let mut machine = LeaseMachine::new(settings);
+    while let Some(request) = machine.poll_request() {
+        let reply = store.perform(&request, &machine);
+        machine.handle_reply(reply, now).unwrap();
+    }
+    machine
+}
+
 proptest! {
+    /// A newcomer takes over the lease of a stalled host. Whatever the order of events and replies, exactly one
+    /// of the two keeps the lease. That is the stalled host, unless it is late or the newcomer has restarted.
+    #[test]
+    fn a_stalled_host_reclaims_its_lease(
+        schedule in prop::collection::vec((0usize..2, 0u8..4), 0..40), is_clone: bool, has_restarted: bool,
+        is_late: bool,
+    ) {
+        let mut store = Model::default();
+        let mut now = Instant::now();
+        let first = LeaseSettings { previous: Some(subnet(5)), ..settings(1) };
+        let (address, id) = if is_clone { (2, 1) } else { (1, 2) };
+        let value = LeaseValue::vxlan(value(address).public_ip, mac(id));
+        let second = LeaseSettings { value, id: HostId::Vtep(mac(id)), ..first.clone() };
+        let mut hosts = [first, second.clone()].map(|it| (acquire(&mut store, it, now), None, 0));
+        if has_restarted {
+            hosts[1].0 = acquire(&mut store, second, now);
+        }
+        if is_late {
+            now += RECLAIM_PERIOD;
+        }
+        let stored = |store: &Model| store.leases[&subnet(5).into()].clone();
+        let mut events = vec![stored(&store)];
+        // Step 0 delivers an event, 1 performs a request, 2 delivers its reply, and 3 loses the reply.
+        let loses_replies = schedule.iter().any(|(_, step)| *step == 3);
+        let without_faults = (0..2).flat_map(|host| (0..3).map(move |step| (host, step))).cycle().take(120);
+        for (host, step) in schedule.into_iter().chain(without_faults) {
+            now += Duration::from_secs(3);
+            let (machine, reply, seen) = &mut hosts[host];
+            machine.handle_timeout(now);
+            if step == 0 && *seen < events.len() {
+                machine.handle_own_event(OwnLeaseEvent::Put(events[*seen].clone()), now);
+                *seen += 1;
+            } else if step == 1 && let Some(request) = machine.poll_request() {
+                *reply = Some(store.perform(&request, machine));
+                events.push(stored(&store));
+                events.dedup();
+            } else if step >= 2 && let Some(reply) = reply.take() {
+                machine.handle_reply(if step == 2 { reply } else { Reply::Unavailable("lost".into()) }, now).unwrap();
+            }
+        }
+        let winner = hosts.iter().position(|(machine, ..)| machine.held().is_some()).unwrap();
+        // After a lost reply, the stalled host may not know that it has written already, and writes once more.
+        prop_assert!(winner == usize::from(has_restarted || is_late) || winner == 0 && loses_replies);
+        prop_assert_eq!(stored(&store).value, hosts[winner].0.value());
+        let loss = hosts[1 - winner].0.lost();
+        prop_assert!(matches!(loss, Some(LeaseLoss::Reclaimed { .. })), "{loss:?}");
+    }
+
     /// Runs several hosts with arbitrarily interleaved requests and replies, and loses some replies and
     /// addresses. No two hosts ever hold overlapping subnets. Each held lease is in the store under its name,
     /// and eventually has the host's current address.

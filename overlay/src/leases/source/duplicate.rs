@@ -16,6 +16,9 @@
 //! | our VTEP address, and is our previous subnet | does not answer | takes the lease over: only our public address has changed |
 //! | our VTEP address | otherwise | gives its device a new VTEP address |
 //!
+//! A missing answer does not prove that the holder is gone, so a takeover is provisional: a holder that was only
+//! stalled reclaims its lease ([`crate::leases::lease`]), and this check then runs again.
+//!
 //! flanneld cannot answer, so the lease of a flanneld in another LAN is taken over, as flanneld itself would do. A holder is
 //! asked twice: if DHCP has just given its address to this host, it registers its new address in between.
 
