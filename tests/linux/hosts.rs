@@ -214,6 +214,35 @@ fn a_subnet_outlives_a_reboot_without_the_store() {
 }
 
 #[test]
+fn containers_start_after_a_reboot_without_the_address_in_the_flags() {
+    for flag in ["-iface=10.99.0.3", "-public-ip=10.99.0.3"] {
+        let hosts = Hosts::new(VXLAN_CONFIG);
+        let saved = format!("-saved-subnet-file={}/kept/", hosts.dir.path().display());
+        let (daemon, subnet) = hosts.ready(1, &[&saved, flag]);
+        let lease = || hosts.get(&format!("subnets/{subnet}-24"));
+        let before = lease();
+        stop(daemon);
+        hosts.ip(1, &["link", "del", "flannel.1"]);
+        std::fs::remove_dir_all(hosts.env_file(1).parent().unwrap()).unwrap();
+        hosts.ip(1, &["addr", "del", "10.99.0.3/24", "dev", "eth0"]);
+        hosts.ip(1, &["addr", "add", "10.99.0.33/24", "dev", "eth0"]);
+        hosts.ip(1, &["route", "add", "default", "via", "10.99.0.1"]);
+
+        let daemon = hosts.overlayd(1, &[&saved, flag, "-ip-masq"], &[]);
+        wait_for_log(&daemon, "run `cli cluster up root@NEW`");
+        assert_eq!(hosts.subnet(1), subnet);
+        eventually("masquerading without the address", SOON, || {
+            let rules = hosts.exec(1, &["iptables", "--wait", "-t", "nat", "-S", "POSTROUTING"]);
+            rules.contains("! -d 224.0.0.0/4 -j MASQUERADE").then_some(())
+        });
+        assert_eq!(lease(), before, "the host may be a clone, so it must not change the lease");
+
+        hosts.ip(1, &["addr", "add", "10.99.0.3/24", "dev", "eth0"]);
+        wait_for_log(&daemon, &format!(": ready subnet={subnet}/24"));
+    }
+}
+
+#[test]
 fn startup_fails_with_a_fix_when_the_overlay_equals_the_host_network() {
     let hosts = Hosts::new(r#"{"Network":"10.99.0.0/24","Backend":{"Type":"vxlan"}}"#);
     let mut daemon = hosts.overlayd(0, &[], &[]);

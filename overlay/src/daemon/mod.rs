@@ -1,7 +1,8 @@
 //! Starts the daemon's parts in flannel's order, then runs the main loop until a signal or a failure. `start.rs` calls a
 //! function for each step:
 //!
-//! 1. restore the tunnel filter if the network was encrypted in the previous run; choose the external interface and address
+//! 1. restore the tunnel filter if the network was encrypted in the previous run; choose the external interface and address;
+//!    if the address in the flags is missing after a reboot, restore `subnet.env` and wait for it
 //! 2. resume the user-space data path, if an earlier run used it
 //! 3. wait for the network config; if the store is unreachable after a reboot and the saved lease is still
 //!    valid, restore `subnet.env` and the firewall rules
@@ -28,6 +29,7 @@ mod key_clock;
 mod leasing;
 pub(crate) mod leftovers;
 mod main_loop;
+mod missing_address;
 mod serving;
 pub(crate) mod source_check;
 mod stack;
@@ -182,7 +184,7 @@ async fn run_with_restarts(
                 // With `subnet.env`, the next start would take the lease over without asking its holder.
                 saved_subnet::remove_files(config);
                 warn!(
-                    "{loss}: restarting without that subnet. Restart the container runtime once this host has another"
+                    "{loss}: restarting without that subnet. Restart the container runtime once this host has a new lease"
                 );
             }
             Err(error @ DaemonError::ClockSetBack { key, .. }) => {

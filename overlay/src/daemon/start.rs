@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::key_clock::{self, Timestamps};
-use super::{DaemonError, leftovers};
+use super::{DaemonError, leftovers, missing_address};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{self, Backend, vxlan};
@@ -95,6 +95,8 @@ pub(super) async fn start(
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
     let config = &source.apply_overrides(config).await;
+    let isolation = Isolation::start(config, dns, source.kubernetes(), tasks);
+    Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
     let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, fd_stores, tasks).await;
 
@@ -103,7 +105,6 @@ pub(super) async fn start(
         .as_ref()
         .map_or_else(|| read_previous_env(&config.subnet_file), |saved| saved.subnet_env.clone());
     protect_host_routes(&netlink, &host_watch, &previous_env).await;
-    let isolation = Isolation::start(config, dns, source.kubernetes(), tasks);
     if let Some(saved_config) = &saved_config {
         // Containers may start before the store answers.
         isolation.configure(saved_config, &previous_env).await;
@@ -269,7 +270,7 @@ async fn wait_for_store(
     // These tasks end when the store answers.
     let mut interim_tasks = JoinSet::new();
     if let Some(saved) = saved {
-        saved_subnet::restore(config, saved, host_watch, netlink).await;
+        saved_subnet::restore(config, saved, host_watch, netlink, "the store does not answer").await;
         after_reboot::maintain_rules(config, saved, host_watch, netlink, &mut interim_tasks).await;
     }
     cni::restore(config);

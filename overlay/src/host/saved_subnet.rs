@@ -63,11 +63,24 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
     saved
 }
 
-/// Writes `subnet.env` as it was before the reboot. Called when the store does not respond.
+/// Returns the subnet that was saved before a reboot if its lease has not expired, whichever address this host
+/// has now.
+pub(crate) fn unexpired(config: &Config) -> Option<SavedSubnet> {
+    let file = config.saved_subnet_file.as_deref().filter(|_| !config.subnet_file.exists())?;
+    read(file).filter(|saved| saved.belongs_to(saved.public_ip, now_s()))
+}
+
+/// Writes `subnet.env` as it was before the reboot. `why` is the reason why the lease cannot be confirmed.
 ///
 /// Containers wait for the store instead if the subnet overlaps a host network, if another machine has this
 /// host's address, or if packets could leave unencrypted.
-pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &HostWatch, netlink: &Netlink) {
+pub(crate) async fn restore(
+    config: &Config,
+    saved: &SavedSubnet,
+    host_watch: &HostWatch,
+    netlink: &Netlink,
+    why: &str,
+) {
     let previous = Previous::parse(&saved.subnet_env);
     if let Some(reached) = host_watch.shadowed_by(&previous).await {
         warn!(
@@ -100,7 +113,7 @@ pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, host_watch: &H
     }
     match write_subnet_env(config, &saved.subnet_env) {
         Ok(()) => info!(
-            "Wrote subnet file to {} as before the reboot: the store does not answer, and the lease is still valid",
+            "Wrote subnet file to {} as before the reboot: {why}, and the lease is still valid",
             config.subnet_file.display()
         ),
         Err(error) => warn!("-subnet-file {}: {error}", config.subnet_file.display()),

@@ -1,0 +1,68 @@
+//! Lets containers start on a host that has booted without the address in `-iface` or `-public-ip`, for example
+//! because DHCP has assigned another one. The host cannot join the overlay, but Docker waits for `subnet.env`.
+//!
+//! The host may also be a clone of the lease's holder, so it opens no tunnel and writes nothing to the store.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use overlay_api::config::{Config, InterfaceChoice};
+use overlay_api::wire::problem::Code;
+use overlay_types::Family;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::host::kernel::netlink::Netlink;
+use crate::host::saved_config::read_config;
+use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
+use crate::host::underlay::iface::InterfaceError;
+use crate::host::watch::HostWatch;
+use crate::host::{cni, saved_subnet};
+use crate::isolation::Isolation;
+use crate::netfilter::after_reboot;
+use crate::problem::Problems;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Serves the subnet from before the reboot until the host has the address that its flags specify. Returns
+/// immediately if the host has that address, has no valid saved lease, or has no default route yet.
+pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isolation: &Isolation) {
+    let Some(saved) = saved_subnet::unexpired(config).filter(|_| config.kube.is_none()) else { return };
+    let family = Family::of(saved.public_ip);
+    let flags =
+        EndpointFlags { interface: config.interface.clone(), public_ip: config.public_ip(family), family };
+    // Without an address in the flags, overlayd uses whichever the host gets, and may lease another subnet.
+    let specifies_address =
+        flags.public_ip.is_some() || flags.interface.names.iter().any(|name| name.parse::<IpAddr>().is_ok());
+    if !specifies_address || mismatch(&flags, netlink).await.is_none() {
+        return;
+    }
+    let mut local_config = config.clone();
+    local_config.interface = InterfaceChoice::default();
+    // The default route's interface may be a public one, so it must get no access to Docker's containers.
+    local_config.docker_forward_rules = false;
+    let config = &local_config;
+    let Ok((host_watch, _)) = HostWatch::new(netlink, config, family).await else { return };
+    if let Some(network) = read_config(&config.persistent_file("config.json")) {
+        isolation.configure(&network, &saved.subnet_env).await;
+    }
+    saved_subnet::restore(config, &saved, &host_watch, netlink, "this host's address is missing").await;
+    let mut tasks = JoinSet::new();
+    after_reboot::maintain_rules(config, &saved, &host_watch, netlink, &mut tasks).await;
+    cni::restore(config);
+    let mut problem = Problems::new(Code::HostAddress);
+    while let Some(error) = mismatch(&flags, netlink).await {
+        problem.warn(&format!(
+            "containers cannot reach other hosts: {error}. Restore the address, or run `cli cluster up root@NEW` \
+             with the new one. On a manually installed host, correct the flag, and restart overlayd and then the \
+             container runtime, because the subnet may change"
+        ));
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the reason why the flags do not fit the host. The next start-up step reports netlink errors.
+async fn mismatch(flags: &EndpointFlags, netlink: &Netlink) -> Option<InterfaceError> {
+    let host = netlink.for_family(flags.family).host_state(flags.interface.can_reach, None).await.ok()?;
+    choose(flags, &host).and_then(|endpoint| check(flags, &endpoint, &host)).err()
+}
