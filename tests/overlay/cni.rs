@@ -114,6 +114,41 @@ fn containers_without_docker_reach_each_other() -> Result<()> {
     })
 }
 
+#[test]
+fn a_subnet_that_docker_uses_is_reported_and_gets_no_cni_containers() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..1])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let mut node =
+        overlay.node(0, &[&format!("-cni-conf={}", overlay.file("10-weft.conflist").display())])?;
+    let pod = Pod::new(overlay.file("flannel"), node.host)?;
+    let config = pod.flannel_config(&overlay);
+    let conflict = "docker0 and the CNI bridge cni0 both use the subnet";
+    let check_conflict = || {
+        let refused = pod.call("ADD", &config)?;
+        ensure!(refused.exits(1)?.contains(conflict), "{refused}");
+        wait_for("the conflict in `cli health`", TIMEOUT, || {
+            let mut cli = fabric.outside.command(programs::ours("cli")?)?;
+            let health = command::run(cli.args(["health", &format!("--endpoints=http://{ROUTER}:2379")]))?;
+            ensure!(health.stdout.contains(conflict), "{health}");
+            Ok(())
+        })
+    };
+    check_conflict()?;
+    // An idle Docker with a larger network is no conflict.
+    node.host.ns.ip("address flush dev docker0")?;
+    node.host.ns.ip(&format!("address add {} dev docker0", node.env.bip.replace("/24", "/16")))?;
+    pod.add(&config)?;
+    pod.call("DEL", &config)?.ok()?;
+    node.host.ns.ip("link delete docker0")?;
+
+    // Docker starts after the CNI runtime, of which overlayd now knows only the bridge.
+    node.stop()?;
+    node.start_with(&[])?;
+    node.host.add_docker0(&node.env.bip, node.env.mtu)?;
+    let _container = node.container("box")?;
+    check_conflict()
+}
+
 /// Stopping overlayd is enough to fail CHECK only with `udp`. With the other backends the kernel keeps
 /// forwarding.
 #[test]

@@ -106,6 +106,18 @@ impl Reporter {
         Ok(containers.map(|containers| ContainerBridge { name, ..containers }))
     }
 
+    /// Returns a problem message if a CNI runtime shares this host's subnet with another runtime.
+    async fn cni_conflict(&self) -> Result<Option<String>, NetlinkError> {
+        let bridges = self.netlink.bridges().await?;
+        let in_use = bridges.iter().filter(|bridge| bridge.addresses.contains(&self.me.subnet.first_host()));
+        // With `-cni-conf`, the conflict is known before the first container creates the bridge.
+        let mut names = in_use.map(|bridge| &bridge.name).chain([&self.me.bridge]);
+        let Some(name) = names.find(|name| Runtime::from_bridge(name) == Runtime::Cni) else {
+            return Ok(None);
+        };
+        Ok(self.netlink.bridge_conflict(name, self.me.subnet).await?.map(|conflict| conflict.to_string()))
+    }
+
     /// Returns a problem message if this host has an IPv6 subnet but its containers have no IPv6.
     async fn without_ipv6(
         &self,
@@ -149,6 +161,7 @@ impl Reporter {
         let without_ipv6 =
             self.without_ipv6(bridge.as_ref()).await.map_or_else(error_messages, Vec::from_iter);
         problems.extend(without_ipv6.into_iter().map(|text| (Code::NoIpv6, text)));
+        problems.extend(self.cni_conflict().await.unwrap_or_default().map(|text| (Code::Cni, text)));
         let named_network_faults = self.faults_of_named_networks(bridge.as_ref()).await;
         problems.extend(
             named_network_faults.unwrap_or_else(|error| vec![(Code::BridgeAddress, error.to_string())]),

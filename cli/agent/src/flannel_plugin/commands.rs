@@ -284,10 +284,16 @@ impl Network {
     }
 }
 
-/// Fails if the bridge cannot take new containers because containers of a previous subnet still use it. If
-/// `remove` is set, deletes such a bridge once they have all left.
+/// Fails if the bridge cannot take new containers because another bridge has its subnet, or because containers
+/// of a previous subnet still use it. If `remove` is set, deletes the bridge once those have all left.
 fn prepare_bridge(delegate: &Value, remove: bool) -> Result<(), Failure> {
     let Some(bridge) = gateway_bridge(delegate) else { return Ok(()) };
+    if let Some(&subnet) = subnets(delegate).first() {
+        let conflict = with_netlink(bridge, async |netlink| netlink.bridge_conflict(bridge, subnet).await)?;
+        if let Some(conflict) = conflict.filter(|conflict| conflict.blocks_new_containers) {
+            return Err(Failure::new(TRY_LATER, conflict.to_string()));
+        }
+    }
     let stale = with_netlink(bridge, async |netlink| {
         if remove {
             netlink.remove_stale_bridge(bridge, &subnets(delegate)).await

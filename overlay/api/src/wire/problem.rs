@@ -81,7 +81,7 @@ codes! {
     BridgeAddress Error "A container bridge is not configured with the host's subnet." => "Restart the container runtime with the options that `cli docker-opts` generates.",
     ContainerMtu Error "Containers have a larger MTU than the overlay, so large packets can be lost." => "Configure the container runtime with the overlay's MTU, and recreate the containers.",
     NoIpv6 Error "The network is dual-stack, but a host or its containers have no IPv6 address." => "Restart overlayd on that host, and then restart its containers.",
-    Cni Error "The CNI config file is missing or incorrect, or the CNI bridge still has an address from a previous subnet." => "Restart overlayd. If the bridge has an old address, stop the containers that are attached to it.",
+    Cni Error "The CNI config file is missing or incorrect, the CNI bridge still has an address from a previous subnet, or another bridge uses the same subnet." => "Restart overlayd. If the bridge has an old address, stop the containers that are attached to it. If two runtimes share the subnet, disable one of them.",
     PacketFilter Error "A firewall rule of another program drops overlay traffic." => "Unless the rule is intentional, run the command in the message to allow the traffic.",
     OwnRules Error "overlayd cannot install or save its own firewall rules." => "Fix the iptables, nftables or file error shown in the message.",
     NoPacketFilter Warning "Neither `iptables` nor `nft` is installed on a host." => "Install iptables or nftables.",
