@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
 use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::Instant;
 
 use overlay_datapath::kernel::socket::SocketError;
 use overlay_datapath::kernel::tap::{self, TapError};
@@ -16,6 +18,8 @@ use super::repairs;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::state::{Change, KindSpec, KindState, LinkSpec, LinkState, Observed};
 use crate::host::kernel::sysctl;
+use crate::host::system::backoff::Backoff;
+use crate::host::system::mutex::lock;
 use crate::host::system::retry::retry_while_taken;
 use crate::host::underlay::iface::External;
 use crate::problem::should_log;
@@ -98,6 +102,11 @@ pub enum DeviceError {
         "another program keeps changing {device}: after {MAX_PASSES} attempts overlayd still has to {left}"
     )]
     NotReconciled { device: String, left: String },
+    #[error(
+        "{device} still has other settings ({why}) after an attempt to recreate it, which overlayd repeats at \
+         increasing intervals: stop the program that changes the device, and restart overlayd"
+    )]
+    NotRecreated { device: String, why: String },
 }
 
 /// A network device that is reconciled with its desired state over netlink.
@@ -108,13 +117,15 @@ pub(super) struct Device {
     cached: Option<Box<Observed>>,
     /// Whether the last sync completed, so that all desired peers are programmed.
     is_synced: bool,
+    /// Limits how often the device is recreated, which interrupts all traffic.
+    recreation: Mutex<Backoff>,
 }
 
 impl Device {
     /// Returns a device whose desired state has no address and no peers. Changes nothing in the kernel.
     pub(super) fn new(netlink: Netlink, link: LinkSpec) -> Self {
         let desired = Desired { link, address: None, network: None, peers: BTreeMap::new() };
-        Self { netlink, desired, cached: None, is_synced: false }
+        Self { netlink, desired, cached: None, is_synced: false, recreation: Mutex::default() }
     }
 
     /// Opens the device that an earlier run left, or creates one, and gives it the MAC and MTU of `link`. An existing
@@ -258,6 +269,7 @@ impl Device {
             let observed = self.netlink.observe(self.name()).await?;
             let changes = plan(&self.desired, &observed).into_iter().filter(wanted);
             let (changes, entries): (Vec<Change>, Vec<Change>) = changes.partition(Change::is_device_change);
+            self.limit_recreation(&changes)?;
             if changes.is_empty() && entries.is_empty() {
                 // Count the repairs only now, because readers of the counters assume that they are complete.
                 repairs::count_repairs(&repaired);
@@ -310,6 +322,20 @@ impl Device {
                 },
             }),
         }
+    }
+
+    /// Fails if `changes` would recreate the device too soon after an attempt that did not help.
+    #[expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
+    fn limit_recreation(&self, changes: &[Change]) -> Result<(), DeviceError> {
+        let mut backoff = lock(&self.recreation);
+        let Some(Change::DeleteLink(why)) = changes.first() else {
+            backoff.reset();
+            return Ok(());
+        };
+        if backoff.try_start(Instant::now()) {
+            return Ok(());
+        }
+        Err(DeviceError::NotRecreated { device: self.name().to_owned(), why: why.clone() })
     }
 
     async fn apply(&self, index: u32, change: &Change) -> Result<(), DeviceError> {

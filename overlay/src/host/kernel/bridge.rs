@@ -98,14 +98,14 @@ impl Netlink {
     }
 
     /// Ensures that the bridge `name` exists and has the first host address of `subnet`. It is not meant for
-    /// containers, so it is recreated if it has other addresses.
+    /// containers, so it is recreated if it lacks that address.
     ///
     /// # Errors
     /// Fails if the kernel rejects the request.
     pub async fn ensure_empty_bridge(&self, name: &str, subnet: Subnet) -> Result<(), NetlinkError> {
         let address = subnet.first_host();
         match self.bridges().await?.iter().find(|bridge| bridge.name == name) {
-            Some(bridge) if bridge.addresses == [address] => return Ok(()),
+            Some(bridge) if bridge.addresses.contains(&address) => return Ok(()),
             Some(_) => self.delete_link(name).await?,
             None => {}
         }

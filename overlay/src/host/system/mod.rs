@@ -1,6 +1,7 @@
 //! Small operating system helpers for overlayd: safe file access, locks, retries, CPU time, name lookups, an
 //! HTTP server, and systemd notifications.
 
+pub(crate) mod backoff;
 pub(crate) mod cpu_time;
 pub(crate) mod file;
 pub(crate) mod file_watch;
