@@ -111,6 +111,18 @@ fn containers_behind_the_newest_dockerd_reach_each_other() -> Result<()> {
     Ok(())
 }
 
+/// The `daemon-json` script describes the steps.
+#[test]
+fn daemon_json_settings_are_preserved_with_the_newest_dockerd() -> Result<()> {
+    let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/daemon-json"));
+    command
+        .arg(prepared::directory("newest-docker")?)
+        .env(programs::BIN_DIR_VARIABLE, programs::directory()?);
+    let out = command::run_with(&mut command, b"", LONG)?;
+    ensure!(out.ok()?.contains("other settings leave the network unchanged"), "{out}");
+    Ok(())
+}
+
 /// Tests Compose, docker0 and podman on two hosts. The `compose` script describes the steps.
 #[test]
 fn an_application_is_reached_by_name() -> Result<()> {

@@ -6,7 +6,7 @@ use std::{
     fs::{self, File},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -16,9 +16,10 @@ use cli_common::{
 };
 use cli_install::cluster::protocol::settings::Layout;
 use nix::fcntl::{Flock, FlockArg};
+use overlay::exports::host::Backoff;
 use overlay_api::containers::RESOLV_CONF;
 use overlay_types::Subnet;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     NAME, STATUS_HINT,
@@ -34,6 +35,8 @@ use crate::runtime_api::{
 const MOVE_JOURNAL: &str = "/var/lib/weft/network/moving.json";
 /// The lock file that serializes changes to the network between the reconciler and `cli cluster`.
 const LOCK: &str = "/run/weft-network.lock";
+const RETRY_HINT: &str =
+    "Weft retries at increasing intervals, or at once after `systemctl restart weft-containers`";
 /// The query for all containers in the network, including stopped ones. The filter is `{"network":["weft"]}`.
 const MEMBERS_QUERY: &str = "all=1&filters=%7B%22network%22%3A%5B%22weft%22%5D%7D";
 
@@ -91,6 +94,10 @@ async fn desired_and_actual(
 /// Verifies that the network is up to date and that its MTU fits the overlay, and returns its settings.
 pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     ensure!(dockerd_proc_dir().is_some(), "it is not running: see `systemctl status docker`");
+    ensure!(
+        Path::new(SOCKET).exists(),
+        "it does not listen on {SOCKET}: if daemon.json sets \"hosts\", add \"unix://{SOCKET}\" and restart Docker"
+    );
     match desired_and_actual(&Docker::connect(Path::new(SOCKET)).await?, layout).await? {
         (desired, Some(actual)) if desired.matches(&actual) => {
             ensure!(
@@ -116,12 +123,50 @@ async fn disconnect(docker: &Docker<'_>, member: &Member) {
     let _ = docker.post(&format!("networks/{NAME}/disconnect"), Some(&body)).await;
 }
 
-/// Creates the network, or replaces an outdated one and moves its containers to the new one.
-pub(super) async fn apply(layout: &Layout, socket: &Path) -> Result<()> {
+/// The network is outdated, but it is too early to disconnect its containers again.
+#[derive(Debug, thiserror::Error)]
+#[error("the last attempt to replace the network {NAME} has failed")]
+pub(super) struct Postponed;
+
+/// Creates the network, or replaces an outdated one and moves its containers to the new one. `backoff` limits
+/// the replacements until one succeeds.
+#[expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
+pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff) -> Result<()> {
     let docker = Docker::connect(socket).await?;
     let _lock = lock().await?;
     let (desired, actual) = desired_and_actual(&docker, layout).await?;
-    reconcile(&docker, &desired, actual.as_ref()).await
+    let is_outdated = |actual: Option<&Network>| actual.is_some_and(|actual| !desired.matches(actual));
+    // After an interrupted move, the containers are already disconnected and must not wait.
+    let is_disruptive = is_outdated(actual.as_ref()) && !Path::new(MOVE_JOURNAL).exists();
+    if is_disruptive && !backoff.try_start(Instant::now()) {
+        return Err(Postponed.into());
+    }
+    reconcile(&docker, &desired, actual.as_ref()).await?;
+    ensure!(
+        !is_outdated(network(&docker, NAME).await?.as_ref()),
+        "the new network {NAME} does not have the requested subnets and MTU: compare `docker network inspect \
+         {NAME}` with \"default-network-opts\" in daemon.json. {RETRY_HINT}"
+    );
+    backoff.reset();
+    Ok(())
+}
+
+/// Warns of containers that will lose a fixed MAC address. Newer versions of Docker store it with the endpoint,
+/// but ignore it in a request to connect. Only Docker's files distinguish it from a generated address.
+async fn warn_of_fixed_macs(docker: &Docker<'_>, members: &[Member]) {
+    let info: Value = docker.get("info").await.unwrap_or_default();
+    let Some(root) = info["DockerRootDir"].as_str() else { return };
+    for member in members {
+        let saved = fs::read(format!("{root}/containers/{}/config.v2.json", member.id)).unwrap_or_default();
+        let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
+        let mac = saved["NetworkSettings"]["Networks"][NAME]["DesiredMacAddress"].as_str();
+        if mac.is_some_and(|mac| !mac.is_empty()) {
+            print_stderr(format_args!(
+                "Docker: {} loses its fixed MAC address when it is reconnected to {NAME}, so recreate it",
+                name(&member.name)
+            ));
+        }
+    }
 }
 
 /// Makes the network match `desired`, and reconnects its containers. Stopped containers are moved too, because
@@ -134,19 +179,27 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
     let mut leaving = members(&docker.containers(MEMBERS_QUERY).await?);
     leaving.retain(|member| current_id.is_none_or(|id| member.has_stale_network(id)));
     if !leaving.is_empty() {
+        warn_of_fixed_macs(docker, &leaving).await;
         moving.retain(|earlier| !leaving.iter().any(|member| member.id == earlier.id));
         moving.extend(leaving.iter().cloned());
         fs::create_dir_all(Path::new(MOVE_JOURNAL).with_file_name(""))?;
         replace(Path::new(MOVE_JOURNAL), &serde_json::to_string(&moving)?).context(MOVE_JOURNAL)?;
     }
     if current_id.is_none() {
-        if actual.is_some() {
+        if let Some(actual) = actual {
             for member in leaving.drain(..) {
                 disconnect(docker, &member).await;
             }
-            docker.delete(&format!("networks/{NAME}")).await?;
+            match docker.delete(&format!("networks/{NAME}")).await {
+                Err(ApiError::Failed(why)) if network(docker, NAME).await?.is_some() => {
+                    // An outdated network is better for the containers than none.
+                    reconnect(docker, &moving, &actual.subnets(), "old").await?;
+                    bail!("the outdated network {NAME} cannot be deleted: {why}. {RETRY_HINT}");
+                }
+                deleted => deleted?,
+            }
         }
-        docker.post("networks/create", Some(&desired.create_request())).await?;
+        docker.post("networks/create", Some(&desired.create_request(actual))).await?;
         let subnets: Vec<String> = desired.slices.iter().map(|slice| slice.subnet.to_string()).collect();
         print_stderr(format_args!(
             "Docker: created the network {NAME} with {}, MTU {}",
@@ -157,13 +210,19 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
     for member in &leaving {
         disconnect(docker, member).await;
     }
-    for member in &moving {
+    reconnect(docker, &moving, &desired.subnets(), "new").await
+}
+
+/// Connects the containers to the network, which has these `subnets`, and deletes the journal. `which` describes
+/// the network in the log.
+async fn reconnect(docker: &Docker<'_>, moving: &[Member], subnets: &[Subnet], which: &str) -> Result<()> {
+    for member in moving {
         let container = name(member.name.trim_start_matches('/'));
-        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(desired))).await {
-            Ok(()) => print_stderr(format_args!("Docker: moved {container} to the new network {NAME}")),
+        match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(subnets))).await {
+            Ok(()) => print_stderr(format_args!("Docker: moved {container} to the {which} network {NAME}")),
             Err(error) if dockerd_proc_dir().is_none() => return Err(error.into()),
             Err(error) => print_stderr(format_args!(
-                "Docker: {container} was not moved to the new network {NAME}, so recreate it: {error}"
+                "Docker: {container} was not moved to the {which} network {NAME}, so recreate it: {error}"
             )),
         }
     }

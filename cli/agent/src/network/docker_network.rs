@@ -1,5 +1,8 @@
 //! Models the actual and the desired state of the Docker network `weft`, and builds the API requests that
 //! create it and connect containers to it. This module performs no I/O; [`super::docker`] sends the requests.
+//!
+//! Only the settings that Weft chooses are compared. All others, such as those from dockerd's
+//! `default-network-opts`, are copied when the network is replaced.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -18,6 +21,26 @@ const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 const MASQUERADE_OPTION: &str = "com.docker.network.bridge.enable_ip_masquerade";
 /// The host address on which `-p` publishes ports. dockerd's `--ip` sets it for docker0.
 const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+/// The options that depend on Weft's request, and so are never copied to a new network.
+const OWN_OPTIONS: [&str; 5] = [
+    BRIDGE_OPTION,
+    MTU_OPTION,
+    MASQUERADE_OPTION,
+    "com.docker.network.enable_ipv4",
+    "com.docker.network.enable_ipv6",
+];
+/// The fields of [`Endpoint::other`] that Docker assigns when it connects a container.
+const ASSIGNED_FIELDS: [&str; 7] = [
+    "EndpointID",
+    "MacAddress",
+    "IPPrefixLen",
+    "IPv6Gateway",
+    "GlobalIPv6Address",
+    "GlobalIPv6PrefixLen",
+    "DNSNames",
+];
+/// The label that records the [`BINDING_OPTION`] that Weft requested. If it is empty, that option is Docker's.
+const BINDING_LABEL: &str = "weft.host-binding";
 /// The label of the host-local network that replaces the overlay network when the host leaves the overlay.
 const OUTSIDE_LABEL: &str = "weft.outside-overlay";
 /// Docker's MTU if [`MTU_OPTION`] is not set.
@@ -73,6 +96,14 @@ impl Network {
         self.option(BRIDGE_OPTION) == Some(NAMED_BRIDGE) || self.is_outside()
     }
 
+    /// Returns the options that Weft has not chosen.
+    fn foreign_options(&self) -> BTreeMap<&str, String> {
+        let is_own =
+            |name: &str| OWN_OPTIONS.contains(&name) || name == BINDING_OPTION && self.binding().is_some();
+        let all = self.options.iter().flatten().map(|(name, value)| (name.as_str(), value.clone()));
+        all.filter(|(name, _)| !is_own(name)).collect()
+    }
+
     fn is_outside(&self) -> bool {
         self.labels.as_ref().is_some_and(|labels| labels.contains_key(OUTSIDE_LABEL))
     }
@@ -86,8 +117,16 @@ impl Network {
         Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
     }
 
+    /// Returns the host address for published ports, unless it comes from `default-network-opts`. docker0 and the
+    /// networks of release 0.3.0 have no label.
     fn binding(&self) -> Option<IpAddr> {
-        self.option(BINDING_OPTION)?.parse().ok().filter(|address: &IpAddr| !address.is_unspecified())
+        let label = self.labels.as_ref().and_then(|labels| labels.get(BINDING_LABEL));
+        label
+            .map(String::as_str)
+            .or(self.option(BINDING_OPTION))?
+            .parse()
+            .ok()
+            .filter(|address: &IpAddr| !address.is_unspecified())
     }
 }
 
@@ -127,16 +166,22 @@ impl DesiredNetwork {
 
     pub(super) fn matches(&self, actual: &Network) -> bool {
         actual.mtu() == self.mtu
-            && actual.subnets().into_iter().eq(self.slices.iter().map(|slice| slice.subnet))
+            && actual.subnets() == self.subnets()
             && actual.binding() == self.binding
             && actual.is_outside() == self.is_outside
     }
 
-    /// Returns the body of the request that creates the network.
-    pub(super) fn create_request(&self) -> Value {
+    /// Returns the body of the request that creates the network, with the other options and labels of the
+    /// network that it replaces.
+    pub(super) fn create_request(&self, replaced: Option<&Network>) -> Value {
         let pool =
             |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
-        let mut options = BTreeMap::from([(MTU_OPTION, self.mtu.to_string())]);
+        let mut labels = replaced.and_then(|it| it.labels.clone()).unwrap_or_default();
+        labels.remove(OUTSIDE_LABEL);
+        labels.extend(self.is_outside.then(|| (OUTSIDE_LABEL.to_owned(), String::new())));
+        labels.insert(BINDING_LABEL.to_owned(), self.binding.map(|it| it.to_string()).unwrap_or_default());
+        let mut options = replaced.map(Network::foreign_options).unwrap_or_default();
+        options.insert(MTU_OPTION, self.mtu.to_string());
         options.extend(self.binding.map(|address| (BINDING_OPTION, address.to_string())));
         if !self.is_outside {
             // Turn off Docker's masquerading, because overlayd does it.
@@ -150,18 +195,19 @@ impl DesiredNetwork {
             "EnableIPv6": self.slices.iter().any(|slice| slice.gateway().is_ipv6()),
             "IPAM": {"Driver": "default", "Config": self.slices.iter().map(pool).collect::<Vec<_>>()},
             "Options": options,
-            "Labels": BTreeMap::from_iter(self.is_outside.then_some((OUTSIDE_LABEL, ""))),
+            "Labels": labels,
         })
     }
 
-    /// Translates a fixed address from a previous network into this one, keeping its host bits.
-    fn translate_address(&self, fixed: &str) -> Option<IpAddr> {
-        let fixed: IpAddr = fixed.parse().ok()?;
-        Some(with_host_bits(
-            fixed,
-            self.slices.iter().find(|it| it.gateway().is_ipv4() == fixed.is_ipv4())?.subnet,
-        ))
+    pub(super) fn subnets(&self) -> Vec<Subnet> {
+        self.slices.iter().map(|slice| slice.subnet).collect()
     }
+}
+
+/// Translates a fixed address from a previous network into one of `subnets`, keeping its host bits.
+fn translate_address(fixed: &str, subnets: &[Subnet]) -> Option<IpAddr> {
+    let fixed: IpAddr = fixed.parse().ok()?;
+    Some(with_host_bits(fixed, *subnets.iter().find(|it| it.base().is_ipv4() == fixed.is_ipv4())?))
 }
 
 /// Returns the address in `subnet` that has the same host bits as `address`.
@@ -189,13 +235,19 @@ impl Member {
         !self.endpoint.network.is_empty() && self.endpoint.network != id
     }
 
-    /// Returns the body of the request that connects the container, with its aliases and fixed addresses.
-    pub(super) fn connect_request(&self, desired: &DesiredNetwork) -> Value {
-        let fixed =
-            self.endpoint.fixed.iter().flat_map(|it| [("IPv4Address", &it.ipv4), ("IPv6Address", &it.ipv6)]);
-        let fixed: BTreeMap<_, _> =
-            fixed.filter_map(|(key, old)| Some((key, desired.translate_address(old)?))).collect();
-        json!({"Container": self.id, "EndpointConfig": {"Aliases": self.endpoint.aliases, "IPAMConfig": fixed}})
+    /// Returns the body of the request that connects the container to a network with these `subnets`, with all
+    /// of its settings.
+    pub(super) fn connect_request(&self, subnets: &[Subnet]) -> Value {
+        let mut config = self.endpoint.other.clone();
+        config.retain(|name, _| !ASSIGNED_FIELDS.contains(&name.as_str()));
+        if let Some(fixed) = &self.endpoint.fixed {
+            let mut ipam = fixed.other.clone();
+            for (name, old) in [("IPv4Address", &fixed.ipv4), ("IPv6Address", &fixed.ipv6)] {
+                ipam.extend(translate_address(old, subnets).map(|new| (name.to_owned(), json!(new))));
+            }
+            config.insert("IPAMConfig".to_owned(), ipam.into());
+        }
+        json!({"Container": self.id, "EndpointConfig": config})
     }
 }
 
@@ -243,6 +295,42 @@ mod tests {
         }
     }
 
+    /// Returns the network that Docker creates for `request`, given its `default-network-opts`.
+    fn create(mut request: Value, defaults: &[(&str, &str)]) -> Network {
+        for (name, value) in defaults {
+            request["Options"].as_object_mut().unwrap().entry(*name).or_insert(json!(value));
+        }
+        serde_json::from_value(request).unwrap()
+    }
+
+    #[test]
+    fn dockers_default_options_are_accepted_and_outlive_the_network() {
+        let plain = desired_network(&network("10.1.9.1/25", "1400")).unwrap();
+        let defaults = [(BINDING_OPTION, "127.0.0.1"), (MTU_OPTION, "9000"), ("unknown", "x")];
+        let first = create(plain.create_request(None), &defaults);
+        assert!(plain.matches(&first));
+        assert_eq!(create(plain.create_request(Some(&first)), &[]).options, first.options);
+
+        // The network follows dockerd's `ip` when it is set, and when it is removed.
+        let bound = DesiredNetwork { binding: "192.0.2.1".parse().ok(), ..plain.clone() };
+        let second = create(bound.create_request(Some(&first)), &defaults);
+        assert!(!bound.matches(&first) && bound.matches(&second) && !plain.matches(&second));
+        assert_eq!(second.option(BINDING_OPTION), Some("192.0.2.1"));
+        assert_eq!(create(plain.create_request(Some(&second)), &[]).option(BINDING_OPTION), None);
+    }
+
+    #[test]
+    fn moved_container_keeps_all_that_docker_has_not_assigned() {
+        let expected =
+            json!({"Links": ["db:database"], "New": 1, "IPAMConfig": {"LinkLocalIPs": ["fe80::7"]}});
+        let mut endpoint = json!({"NetworkID": "old", "EndpointID": "e", "IPAddress": "10.1.8.130"});
+        endpoint.as_object_mut().unwrap().extend(expected.as_object().unwrap().clone());
+        let member: Member =
+            serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
+        let from_journal: Member = serde_json::from_value(json!(member)).unwrap();
+        assert_eq!(from_journal.connect_request(&[])["EndpointConfig"], expected);
+    }
+
     #[test]
     fn moved_container_keeps_its_aliases_and_host_bits() {
         let endpoint =
@@ -254,7 +342,7 @@ mod tests {
         for (network, address) in networks.iter().zip(["10.1.9.200", "172.18.8.200"]) {
             let expected = json!({"Aliases": ["--db"], "IPAMConfig": {"IPv4Address": address}});
             assert_eq!(
-                member.connect_request(network),
+                member.connect_request(&network.subnets()),
                 json!({"Container": "1f", "EndpointConfig": expected})
             );
         }

@@ -32,7 +32,7 @@ use cli_common::{
 };
 use cli_install::cluster::protocol::settings::{self, Layout, Settings};
 use nix::unistd::geteuid;
-use overlay::exports::host::Netlink;
+use overlay::exports::host::{Backoff, Netlink};
 use overlay_api::runtimes::slices::Slice;
 use overlay_types::Subnet;
 use serde_json::json;
@@ -188,7 +188,11 @@ async fn show(layout: &Layout, format: TextOrJson, out: &mut dyn Write) -> Resul
 pub(crate) async fn apply_to_docker() -> Result<()> {
     let layout = read_layout()?;
     resolv_conf::apply(layout.dns())?;
-    if layout.settings.network.docker { docker::apply(&layout, Path::new(SOCKET)).await } else { Ok(()) }
+    if layout.settings.network.docker {
+        docker::apply(&layout, Path::new(SOCKET), &mut Backoff::default()).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Removes the `weft` networks. The reconciler must be stopped first, or it recreates them. If a `spare`

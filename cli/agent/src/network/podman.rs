@@ -28,7 +28,7 @@ const ID: &str = "7765667430c1a94be2d86f3517a0c4e9b85d2f61730ea9c84d1b6f0e52a7c3
 /// Weft's nftables table for podman, in the `inet` family.
 const TABLE: &str = "weft-podman";
 
-/// Returns the desired contents of [`FILE`]. podman's DNS server resolves this host's containers, and
+/// Returns Weft's settings in [`FILE`]. podman's DNS server resolves this host's containers, and
 /// forwards all other queries to overlayd.
 fn definition(layout: &Layout) -> Value {
     let subnet = |slice: Slice| {
@@ -48,6 +48,20 @@ fn definition(layout: &Layout) -> Value {
         "options": {"mtu": layout.mtu.to_string()},
         "ipam_options": {"driver": "host-local"},
     })
+}
+
+/// Returns `actual` with the settings of `own`. Other fields, which podman or the operator has added, are kept.
+fn merge(actual: Value, own: Value) -> Value {
+    match (actual, own) {
+        (Value::Object(mut actual), Value::Object(own)) => {
+            for (name, value) in own {
+                let field = actual.entry(name).or_insert(Value::Null);
+                *field = merge(field.take(), value);
+            }
+            actual.into()
+        }
+        (_, own) => own,
+    }
 }
 
 /// Returns the nftables rules that exempt overlay traffic from masquerading.
@@ -90,7 +104,7 @@ fn read() -> Result<Option<Value>> {
 /// Returns whether the file is missing or outdated. Fails if it is outdated but the network is still in use.
 async fn needs_write(layout: &Layout, netlink: &Netlink) -> Result<bool> {
     let Some(actual) = read()? else { return Ok(true) };
-    let is_outdated = actual != definition(layout);
+    let is_outdated = actual != merge(actual.clone(), definition(layout));
     // The file must not change while containers run, because podman reads it again to clean up after them.
     ensure!(
         !is_outdated || netlink.link(PODMAN_BRIDGE).await?.is_none(),
@@ -124,7 +138,8 @@ pub(super) async fn apply(layout: &Layout, netlink: &Netlink) -> Result<()> {
     }
     if needs_write(layout, netlink).await? {
         fs::create_dir_all(Path::new(FILE).with_file_name(""))?;
-        replace(Path::new(FILE), &format!("{:#}\n", definition(layout))).context(FILE)?;
+        let merged = merge(read()?.unwrap_or_default(), definition(layout));
+        replace(Path::new(FILE), &format!("{merged:#}\n")).context(FILE)?;
         print_stderr(format_args!("podman: wrote the network {NAME} to {FILE}"));
     }
     // Without nft no rules are needed: netavark then uses an iptables chain in which overlayd's rules come
@@ -164,4 +179,20 @@ pub(super) async fn remove(netlink: &Netlink) -> Result<()> {
     // Ignore failure, because the table or nft itself may be missing.
     try_stdout(&["nft", "delete", "table", "inet", TABLE]).await;
     remove_dns_bridge(netlink).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_wefts_settings_are_replaced() {
+        let actual =
+            json!({"labels": {"a": "b"}, "subnets": [1, 2], "options": {"mtu": "1450", "metric": "7"}});
+        let merged = merge(actual, json!({"subnets": [3], "options": {"mtu": "1400"}}));
+        assert_eq!(
+            merged,
+            json!({"labels": {"a": "b"}, "subnets": [3], "options": {"mtu": "1400", "metric": "7"}})
+        );
+    }
 }

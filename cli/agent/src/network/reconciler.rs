@@ -12,7 +12,7 @@ use std::{
 use anyhow::Result;
 use cli_common::output::{print_stderr, with_causes};
 use cli_install::cluster::protocol::settings::Layout;
-use overlay::exports::host::Netlink;
+use overlay::exports::host::{Backoff, Netlink};
 use overlay_api::runtimes::slices::{DNS_BRIDGE, DOCKER_BRIDGE, NAMED_BRIDGE, PODMAN_BRIDGE};
 
 use super::{docker, podman, read_layout, resolv_conf};
@@ -88,6 +88,7 @@ pub(super) async fn reconcile(netlink: &Netlink, socket: &Path, is_on: impl Fn()
     let [mut settings, mut dns_state, mut docker_state, mut podman_state] =
         std::array::from_fn(|_| ResourceState::default());
     let mut dockerd: Option<PathBuf> = None;
+    let mut backoff = Backoff::default();
     for round in (0..POLLS_PER_RETRY).cycle().take_while(|_| is_on()) {
         let is_retry_round = round == 0;
         if let Some(layout) = settings.record("waiting", read_layout()) {
@@ -96,14 +97,20 @@ pub(super) async fn reconcile(netlink: &Netlink, socket: &Path, is_on: impl Fn()
             if layout.settings.network.docker && markers.bridges[0].is_some() {
                 // Scanning /proc is expensive, so do it only on every fourth poll.
                 let search = || (round % 4 == 0).then(docker::dockerd_proc_dir).flatten();
-                dockerd = dockerd.filter(|process| docker::is_dockerd(process)).or_else(search);
+                if dockerd.as_ref().is_none_or(|process| !docker::is_dockerd(process)) {
+                    // The next dockerd may have other settings.
+                    backoff.reset();
+                    dockerd = search();
+                }
                 if dockerd.is_some()
                     && docker_state
                         .is_due(ChangeMarkers { process: dockerd.clone(), ..markers }, is_retry_round)
                 {
-                    match docker::apply(&layout, socket).await {
+                    match docker::apply(&layout, socket, &mut backoff).await {
                         // Docker is still starting, so try again on the next poll.
                         Err(error) if docker::is_stopped(&error) => docker_state.markers = None,
+                        // The last failure names the cause, and triggers the retries.
+                        Err(error) if error.is::<docker::Postponed>() && docker_state.failure.is_some() => {}
                         outcome => drop(docker_state.record("Docker", outcome)),
                     }
                 }

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use hyper::{Method, StatusCode};
 use overlay_api::containers::engine::{self, ApiVersion, FullId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use super::{Api, ApiError};
 
@@ -63,10 +63,11 @@ pub(crate) struct Endpoint {
     address: String,
     #[serde(rename = "Gateway", default)]
     pub(crate) gateway: String,
-    #[serde(rename = "Aliases")]
-    pub(crate) aliases: Option<Vec<String>>,
     #[serde(rename = "IPAMConfig")]
     pub(crate) fixed: Option<FixedAddresses>,
+    /// All other fields, such as aliases, links and driver options.
+    #[serde(flatten)]
+    pub(crate) other: Map<String, Value>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -75,6 +76,8 @@ pub(crate) struct FixedAddresses {
     pub(crate) ipv4: String,
     #[serde(rename = "IPv6Address", default)]
     pub(crate) ipv6: String,
+    #[serde(flatten)]
+    pub(crate) other: Map<String, Value>,
 }
 
 impl Container {

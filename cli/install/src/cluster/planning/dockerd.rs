@@ -26,8 +26,8 @@ pub(crate) const DNS: &str = " $DOCKER_DNS";
 
 /// Options that would give containers addresses outside the host's subnet.
 const ADDRESS_OPTIONS: [&str; 4] = ["bip", "bridge", "fixed-cidr", "default-gateway"];
-/// Options that Weft sets on a dual-stack host.
-const IPV6_OPTIONS: [&str; 3] = ["ipv6", "fixed-cidr-v6", "bip6"];
+/// Options that conflict with the IPv6 subnet of a dual-stack host.
+const IPV6_OPTIONS: [&str; 4] = ["ipv6", "fixed-cidr-v6", "bip6", "default-gateway-v6"];
 /// Options that the first drop-in sets, but whose value is kept if the operator has already set them.
 const PRESERVED_OPTIONS: [&str; 3] = ["mtu", "ip-masq", "containerd"];
 /// The overlay's MTU over Ethernet.
