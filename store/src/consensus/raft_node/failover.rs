@@ -58,6 +58,9 @@ impl<L: LogStore> RaftNode<L> {
     pub fn report_stopped(&mut self, id: u64) {
         if id == self.raw.raft.leader_id {
             self.give_up_on_leader("it refuses connections");
+        } else if self.raw.raft.lead_transferee == Some(id) {
+            // Raft would accept no proposal until the transfer has timed out.
+            self.raw.raft.abort_leader_transfer();
         }
     }
 

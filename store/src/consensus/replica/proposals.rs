@@ -297,7 +297,7 @@ impl Proposals {
         if lost.is_empty() {
             return false;
         }
-        tracing::info!(count = lost.len(), "repeating the writes that were lost with the previous leader");
+        tracing::info!(count = lost.len(), "retrying the writes that were lost with the previous leader");
         // The waiting client holds the memory reservation.
         let waiting = lost.into_iter().map(|Attempt { number, entry, deadline }| WaitingEntry {
             entry,

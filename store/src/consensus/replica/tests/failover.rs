@@ -1,4 +1,4 @@
-//! Tests what a follower does with its clients' requests when the leader changes.
+//! Tests what a member does with its clients' requests when the leader changes.
 
 use super::*;
 
@@ -87,6 +87,18 @@ fn a_pending_read_is_repeated_as_soon_as_the_new_leader_can_answer() {
     commit_in_next_term(&mut fixture, START);
     let requests = fixture.take_sent(MessageType::MsgReadIndex);
     assert_eq!(requests.iter().map(|request| request.to).collect::<Vec<_>>(), [3]);
+}
+
+#[test]
+fn a_transfer_to_a_member_that_has_stopped_does_not_hold_up_writes() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    fixture.become_leader();
+    fixture.replica.transfer_leadership(Some(&[3]));
+    fixture.replica.report_stopped(3);
+    let last = fixture.replica.log().last_index();
+    fixture.propose(1, 5000);
+    fixture.round();
+    assert_eq!(fixture.replica.log().last_index(), last + 1);
 }
 
 #[test]
