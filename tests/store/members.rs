@@ -17,6 +17,7 @@ use weft_tests::history;
 use weft_tests::http::{Reply, Request};
 use weft_tests::load::{DIRECTORY, Load};
 use weft_tests::pki;
+use weft_tests::ports::free_addresses;
 use weft_tests::programs;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
@@ -527,5 +528,23 @@ fn force_new_cluster_recovers_all_data_from_the_last_member() -> Result<()> {
     cluster.members[other].start()?;
     let status = cluster.members[other].process()?.wait_exit(TIMEOUT)?;
     ensure!(status.success(), "a removed member must exit successfully: {status}");
+    Ok(())
+}
+
+#[test]
+fn extra_peer_urls_restore_the_quorum_after_all_members_have_moved() -> Result<()> {
+    let mut cluster = Cluster::on_loopback(Server::Weft, 3)?;
+    cluster.start()?;
+    cluster.members[0].endpoint().set("/x", "1")?;
+    let urls = free_addresses::<3>()?.map(|address| format!("http://{address}"));
+    let named: Vec<String> =
+        cluster.members.iter().zip(&urls).map(|(it, url)| format!("{}={url}", it.name)).collect();
+    for (member, url) in cluster.members.iter_mut().zip(&urls) {
+        member.kill9()?;
+        member.set_flag("listen-peer-urls", url)?;
+        member.push_flag(&format!("--extra-peer-urls={}", named.join(",")));
+    }
+    cluster.start()?;
+    ensure!(cluster.members[2].endpoint().value("/x", true)? == "1");
     Ok(())
 }

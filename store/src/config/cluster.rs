@@ -59,16 +59,21 @@ pub(super) fn discovery(parsed: &Parsed, notes: &mut Vec<Note>) -> Result<Option
 /// # Errors
 /// Fails if an entry is not `name=url` with a valid URL.
 pub fn parse_cluster(text: &str) -> Result<BTreeMap<String, Vec<Url>>, ConfigError> {
+    parse_named_urls("initial-cluster", text)
+}
+
+/// Parses the value of `flag`, which has the form `name=url,name=url`.
+pub(super) fn parse_named_urls(
+    flag: &'static str,
+    text: &str,
+) -> Result<BTreeMap<String, Vec<Url>>, ConfigError> {
     let mut cluster: BTreeMap<String, Vec<Url>> = BTreeMap::new();
     for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
         // A member that was added and has not started has no name yet.
         let Some((name, url)) = part.split_once('=').filter(|(_, url)| !url.is_empty()) else {
-            return Err(invalid_value(
-                "initial-cluster",
-                format!("\"{part}\" does not have the form name=url"),
-            ));
+            return Err(invalid_value(flag, format!("\"{part}\" does not have the form name=url")));
         };
-        let url = Url::parse(url).map_err(|error| invalid_value("initial-cluster", error.to_string()))?;
+        let url = Url::parse(url).map_err(|error| invalid_value(flag, error.to_string()))?;
         cluster.entry(name.to_owned()).or_default().push(url);
     }
     for urls in cluster.values_mut() {

@@ -128,6 +128,8 @@ pub struct Config {
     pub existing: bool,
     /// Whether this member starts a one-member cluster with its existing data.
     pub force_new_cluster: bool,
+    /// Peer URLs that the member list does not have yet, by member name.
+    pub extra_peer_urls: BTreeMap<String, Vec<Url>>,
     /// Time between a leader's heartbeats; also raft's tick.
     pub heartbeat: Duration,
     /// Time without a leader before an election.
@@ -365,6 +367,7 @@ impl Config {
             token: text("initial-cluster-token"),
             existing,
             force_new_cluster: parsed.bool("force-new-cluster"),
+            extra_peer_urls: cluster::parse_named_urls("extra-peer-urls", &text("extra-peer-urls"))?,
             heartbeat,
             election,
             snapshot_count,

@@ -146,6 +146,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("proxy-write-timeout", Kind::Value, "5000", NoEffect("unresponsive members are detected at the TCP level"), ""),
     ("proxy-read-timeout", Kind::Value, "0", NoEffect("watches may wait indefinitely"), ""),
     ("enable-pprof", Kind::Bool, "false", NoEffect("this store has no Go profiler; use perf"), ""),
+    ("extra-peer-urls", Kind::Value, "", Full, "Peer URLs to try before those in the member list, as name=url,name=url. \
+        Use it to regain quorum after most members have changed their addresses."),
     ("force-new-cluster", Kind::Bool, "false", Full, "Recover from quorum loss by making this member the only one, with all its data. Use it for one start only."),
     ("config-file", Kind::Value, "", Full, "YAML configuration file. If it is set, other flags and the environment are ignored."),
 ];

@@ -98,7 +98,8 @@ impl Acceptor {
         let member_list = self.shared.members.borrow();
         let member = member_list.members.iter().find(|member| member.id == hello.from);
         let urls = member.map_or(&[][..], |member| &member.peer_urls);
-        let urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        let mut urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+        urls.extend(member.into_iter().flat_map(|member| self.members.extra_urls(member)).cloned());
         tls::belongs_to(certificate, &urls)
     }
 

@@ -22,6 +22,8 @@ const MAX_PER_MEMBER: usize = 8;
 /// The connection state of all other members, by member ID.
 pub struct PeerTable {
     me: u64,
+    /// The value of `--extra-peer-urls`.
+    extra_urls: BTreeMap<String, Vec<Url>>,
     peers: RwLock<BTreeMap<u64, Arc<PeerConnections>>>,
     pub(super) handshakes: Arc<Mutex<Handshakes>>,
 }
@@ -44,7 +46,19 @@ impl PeerTable {
     /// Creates an empty table for the member `me`.
     pub fn new(me: u64) -> PeerTable {
         let handshakes = Arc::new(Mutex::new(Handshakes::new(BTreeMap::new())));
-        PeerTable { me, peers: RwLock::default(), handshakes }
+        PeerTable { me, extra_urls: BTreeMap::new(), peers: RwLock::default(), handshakes }
+    }
+
+    /// Adds peer URLs by member name. Changing the member list needs a quorum, so most members could otherwise
+    /// never move at the same time. A wrong URL does no harm, because each hello names its recipient.
+    #[must_use]
+    pub fn with_extra_urls(self, extra_urls: BTreeMap<String, Vec<Url>>) -> PeerTable {
+        PeerTable { extra_urls, ..self }
+    }
+
+    /// Returns the URLs that a member has in addition to those in the member list.
+    pub(super) fn extra_urls(&self, member: &Member) -> &[Url] {
+        self.extra_urls.get(&member.name).map_or(&[], Vec::as_slice)
     }
 
     /// Updates the table from the member list. Returns the peers that this member should connect to.
@@ -65,7 +79,8 @@ impl PeerTable {
                     has_left: AtomicBool::new(false),
                 })
             });
-            PeerLink { id: member.id, urls: urls(member), stats: Arc::clone(&peer.stats) }
+            let urls = [self.extra_urls(member), &urls(member)].concat();
+            PeerLink { id: member.id, urls, stats: Arc::clone(&peer.stats) }
         };
         others.iter().map(link).filter(|link| !link.urls.is_empty()).collect()
     }

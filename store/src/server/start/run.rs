@@ -138,7 +138,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let start = machine.applied;
     log_start(&config, identity, members.len(), start.index);
     let (inputs, input_queue) = sync_channel(INPUT_QUEUE);
-    let table = Arc::new(PeerTable::new(me));
+    let table = Arc::new(PeerTable::new(me).with_extra_urls(config.extra_peer_urls.clone()));
     let links = table.update(&members);
     let dialler =
         Dialler { cluster: identity.cluster_id, me, ..Dialler::for_member(&config, peer_client_tls) };
