@@ -109,6 +109,7 @@ pub(super) async fn start(
         // Containers may start before the store answers.
         isolation.configure(saved_config, &previous_env).await;
     }
+    let previous_env = saved_subnet::or_expired(previous_env, config, endpoint.public_ip);
     let (ready, ready_rx) = watch::channel(false);
     let (status_tx, status_rx) = watch::channel(None);
     let (reporter_tx, reporter) = watch::channel(None);

@@ -120,6 +120,14 @@ pub(crate) async fn restore(
     }
 }
 
+/// Returns `previous_env`, or if that is empty, the `subnet.env` of an expired lease of this host. Containers must
+/// not use that subnet, but the host asks for it again if it is free.
+pub(crate) fn or_expired(previous_env: String, config: &Config, public_ip: IpAddr) -> String {
+    let file = config.saved_subnet_file.as_deref().filter(|_| previous_env.is_empty());
+    let saved = file.and_then(read).filter(|saved| saved.public_ip == public_ip);
+    saved.map_or(previous_env, |saved| saved.subnet_env)
+}
+
 /// Removes the files from which containers get their subnet, because this host will have another subnet or none.
 pub(crate) fn remove_files(config: &Config) {
     for file in [Some(&config.subnet_file), config.saved_subnet_file.as_ref()].into_iter().flatten() {
