@@ -1,5 +1,5 @@
 //! Handles the requests of `cli cluster` that restore a backup or take this host out of a cluster. The store
-//! member's data and the cluster's other files are never deleted: they are renamed with a timestamp suffix.
+//! member's data and the cluster's other files are never deleted: they are moved [`aside`].
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -10,6 +10,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use cli_common::{
     backup::rotation,
+    replace::write_durably,
     run::{stdout, try_stdout},
 };
 use cli_install::cluster::protocol::{
@@ -17,49 +18,40 @@ use cli_install::cluster::protocol::{
     wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };
 use overlay::exports::{host::Netlink, leftovers};
-use overlay_api::containers::RESOLV_CONF;
+use overlay_api::{containers::RESOLV_CONF, wire::saved_subnet::SavedSubnet};
 use overlay_types::{Family, Vni};
 use time::OffsetDateTime;
 
 use super::{
-    docker,
+    aside::{self, Mounts},
+    docker, prefix,
     services::{self, systemctl},
     system,
 };
 
-/// Where restored data is kept until it is used.
-const STAGED: &str = "/var/lib/weft/restored";
-
-/// Appends `stamp` to the name of a file or directory. Returns the new path, or `None` if `path` does not
-/// exist.
-fn put_aside(path: &str, stamp: &str) -> Result<Option<String>> {
-    if fs::symlink_metadata(path).is_err() {
-        return Ok(None);
-    }
-    let aside = format!("{path}.{stamp}");
-    fs::rename(path, &aside).with_context(|| format!("cannot rename {path} to {aside}"))?;
-    Ok(Some(aside))
-}
-
-/// Stops the member and renames its data directory, which the unit recreates. Returns the new path, or `None`
-/// if there was no data.
-pub(super) async fn put_data_aside() -> Result<Option<String>> {
+/// Stops the member and moves its data aside. Returns the new path, or `None` if there was no data.
+pub(super) async fn put_data_aside() -> Result<Option<PathBuf>> {
     services::stop_member().await?;
-    let has_data = fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some());
-    if has_data { put_aside(files::DATA, &files::stamp(OffsetDateTime::now_utc())) } else { Ok(None) }
+    Mounts::read()?.put_data_aside(Path::new(files::DATA), &files::stamp(OffsetDateTime::now_utc()))
 }
 
 /// Restores [`files::RESTORE`] into a staging directory, as the data of a single member. The revision is
 /// increased by `bump`.
 pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) -> Result<()> {
-    let _ = fs::remove_dir_all(STAGED);
-    DirBuilder::new().mode(0o700).create(STAGED).context(STAGED)?;
-    stdout(&["chown", "weft-store:", STAGED], STEP_TIMEOUT).await?;
+    let staged = Mounts::read()?.staging_dir(Path::new(files::DATA)).display().to_string();
+    let _ = fs::remove_dir_all(&staged);
+    DirBuilder::new().mode(0o700).create(&staged).with_context(|| staged.clone())?;
+    stdout(&["chown", "-h", "weft-store:", staged.as_str()], STEP_TIMEOUT).await?;
+    if Path::new(&staged).starts_with(files::DATA) {
+        // A new disk belongs to root until the unit has started with it.
+        stdout(&["chown", "weft-store:", files::DATA], STEP_TIMEOUT).await?;
+    }
+    let [store, ..] = prefix::binaries();
     let command = [
-        files::BINARIES[0],
+        store.as_str(),
         "restore",
         files::RESTORE,
-        &format!("--data-dir={STAGED}"),
+        &format!("--data-dir={staged}"),
         &format!("--name={name}"),
         &format!("--initial-advertise-peer-urls={url}"),
         &format!("--initial-cluster={name}={url}"),
@@ -72,10 +64,18 @@ pub(super) async fn stage_backup(name: &str, url: &str, token: &str, bump: i64) 
     restored.map(drop)
 }
 
-/// Makes the staged backup the member's data directory. Fails if that directory is not empty.
+/// Makes the staged backup the member's data. Fails if the member still has data.
 pub(super) fn use_backup() -> Result<()> {
-    fs::rename(STAGED, files::DATA).context(files::DATA)?;
-    Ok(File::open(Path::new(files::DATA).with_file_name(""))?.sync_all()?)
+    let data = Path::new(files::DATA);
+    let staged = Mounts::read()?.staging_dir(data);
+    if data.exists() {
+        aside::rename(&staged.join("member"), &data.join("member"))?;
+        let _ = fs::remove_dir(&staged);
+    } else {
+        aside::rename(&staged, data)?;
+    }
+    File::open(data)?.sync_all()?;
+    Ok(File::open(data.with_file_name(""))?.sync_all()?)
 }
 
 /// Stops the services, removes the network, and renames all of the cluster's files.
@@ -103,11 +103,21 @@ pub(super) async fn put_all_aside() -> Result<PartialFailures> {
         fs::rename(&saved.path, aside.join(saved.path.strip_prefix(backup_dir)?))
             .context(rotation::BACKUP_DIR)?;
     }
-    for path in [files::CNI_CONF[1], files::CLI_ENV, "/var/lib/weft"] {
-        put_aside(path, &stamp)?;
+    let lease = SavedSubnet::parse(&fs::read_to_string(files::SAVED_LEASE).unwrap_or_default());
+    Mounts::read()?.put_state_aside(Path::new(files::DATA), &stamp)?;
+    for path in [files::CNI_CONF[1], files::CLI_ENV] {
+        aside::put_aside(Path::new(path), &stamp)?;
+    }
+    if let Some(lease) = lease {
+        // If the host joins again, overlayd asks for the subnet of this expired lease. A full disk must not keep
+        // the host from leaving.
+        let expired = SavedSubnet { expires_s: Some(0), ..lease }.render();
+        let _ = fs::create_dir("/var/lib/weft")
+            .and_then(|()| fs::set_permissions("/var/lib/weft", fs::Permissions::from_mode(0o755)));
+        let _ = write_durably(Path::new(files::SAVED_LEASE), 0o644, expired.as_bytes());
     }
     // Rename `/etc/weft` last, because it identifies the cluster.
-    let settings = put_aside("/etc/weft", &stamp)?.map(PathBuf::from);
+    let settings = aside::put_aside(Path::new("/etc/weft"), &stamp)?;
     // `resolv.conf` still exists if containers mount it, and must then stay at its path.
     if let Some(mounted) = settings.map(|aside| aside.join("resolv.conf")).filter(|file| file.is_file()) {
         fs::create_dir("/etc/weft")?;

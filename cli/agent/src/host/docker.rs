@@ -31,14 +31,15 @@ use serde_json::Value;
 use super::{
     containers::{self, RunningContainers},
     dns::{self, set_settings},
+    prefix,
     system::{self, remove},
 };
-use crate::network;
+use crate::{network, runtime_api};
 
 const BRIDGE: &str = "docker0";
 const DAEMON_JSON: &str = "/etc/docker/daemon.json";
-/// Docker's database of networks. It remembers docker0's address until Docker is given another.
-const NETWORK_DB: &str = "/var/lib/docker/network/files/local-kv.db";
+/// Docker's database of networks, below its data root. It remembers docker0's address until Docker is given another.
+const NETWORK_DB: &str = "network/files/local-kv.db";
 const SNAP: &str = "snap.docker.dockerd";
 /// The timeout for starting or stopping Docker or its containers.
 const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -101,7 +102,7 @@ impl Unit {
 }
 
 fn is_linked() -> bool {
-    fs::read_link(DROP_IN).is_ok_and(|target| target == Path::new(files::DOCKER_CONF))
+    fs::read_link(DROP_IN).is_ok_and(|target| target == Path::new(&prefix::path(files::DOCKER_CONF)))
 }
 
 /// Returns the last `ExecStart` command in a unit file.
@@ -222,7 +223,7 @@ async fn set_drop_ins(link: bool, command_drop_in: &str) -> Result<()> {
     }
     if link && !is_linked() {
         fs::create_dir_all(Path::new(DROP_IN).with_file_name(""))?;
-        symlink(files::DOCKER_CONF, DROP_IN).context(DROP_IN)?;
+        symlink(prefix::path(files::DOCKER_CONF), DROP_IN).context(DROP_IN)?;
     } else if !link && is_linked() {
         remove(DROP_IN)?;
     }
@@ -346,9 +347,11 @@ pub(super) async fn release() -> Result<PartialFailures> {
     let docker = inspect().await.filter(|docker| docker.is_running && docker.other_unit.is_none());
     if let Some(docker) = &docker {
         stop_if_live_restore(docker, &running).await;
-        if network::docker::has_custom_networks().await.is_ok_and(|has| !has) {
+        if network::docker::has_custom_networks().await.is_ok_and(|has| !has)
+            && let Ok(data_root) = data_root().await
+        {
             run_checked(&["systemctl", "stop", "docker"]).await?;
-            remove(NETWORK_DB)?;
+            remove(&format!("{data_root}/{NETWORK_DB}"))?;
         } else if let Some(free) = free_networks(&netlink).await.first() {
             // The database also holds the operator's networks, so it cannot be deleted. Instead Docker is started once with another
             // address, which it remembers.
@@ -372,6 +375,13 @@ pub(super) async fn release() -> Result<PartialFailures> {
         restart().await?;
     }
     Ok(PartialFailures(running.restore().await))
+}
+
+/// Asks Docker for its data directory, which depends on `data-root` and `userns-remap`.
+async fn data_root() -> Result<String> {
+    let docker = runtime_api::docker::Docker::connect(Path::new(runtime_api::docker::SOCKET)).await?;
+    let info: Value = docker.get("info").await?;
+    Ok(info["DockerRootDir"].as_str().context("`docker info` shows no root directory")?.to_owned())
 }
 
 /// Returns the networks of Docker's default pool that the host does not use for anything else.

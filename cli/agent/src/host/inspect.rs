@@ -13,12 +13,13 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context as _, Result};
+use anyhow::Result;
 use cli_common::run::{SUBPROCESS_TIMEOUT, output, try_stdout};
 use cli_install::cluster::{
     planning::ports,
     protocol::{
-        files::{self, INSPECTED, sha256},
+        files::{self, INSPECTED, SAVED_LEASE, sha256},
+        packages::PackageManager,
         settings,
         wire::{Address, Facts, Firewall, Installed, Tunnel},
     },
@@ -38,14 +39,15 @@ use overlay_types::{Family, Subnet};
 use weft_common::host::hostname;
 
 use super::{
-    dns, docker,
-    system::{active, environ_value, is_deleted, keeps_failing, port_owner, proc_dir, read_trimmed},
+    aside, dns, docker, prefix,
+    system::{
+        active, environ_value, existing_ancestor, is_deleted, keeps_failing, port_owner, proc_dir,
+        read_trimmed,
+    },
 };
 
 /// The VXLAN device of a network that `cli cluster` configured.
 const VXLAN_DEVICE: &str = "flannel.1";
-/// Where the unit lets overlayd keep a copy of its lease.
-const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
 /// Services that conflict with Weft, because they do part of its job.
 const CONFLICTING_SERVICES: [&str; 7] =
     ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
@@ -84,11 +86,15 @@ pub(super) async fn facts() -> Result<Facts> {
     let is_global_ipv6 = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_unicast_link_local());
     let with_ipv6 =
         state.interfaces.iter().filter(|interface| interface.addresses.iter().any(is_global_ipv6));
+    // The store's data may have its own disk.
+    let data_disk = existing_ancestor(Path::new(files::DATA));
     Ok(Facts {
         name: hostname(),
         machine_id: read_trimmed("/etc/machine-id"),
         machine: std::env::consts::ARCH.to_owned(),
         system: system_name(&read_trimmed("/etc/os-release")).to_owned(),
+        package_manager: PackageManager::detect(|path| Path::new(path).exists()),
+        read_only_dir: prefix::read_only_dir(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
@@ -101,10 +107,9 @@ pub(super) async fn facts() -> Result<Facts> {
         firewall: firewall().await,
         opened: super::firewall::opened().unwrap_or_default().into_iter().map(|(_, rule)| rule).collect(),
         mislabeled: mislabeled().await,
-        free: statvfs("/var/lib")
-            .map(|stats| stats.blocks_available() * stats.fragment_size())
-            .context("/var/lib")?,
-        save_us: fsync_latency_us(Path::new("/var/lib")).context("/var/lib")?,
+        free: statvfs(data_disk).map_or(0, |stats| stats.blocks_available() * stats.fragment_size()),
+        // A full or failed disk must not prevent the commands that repair it.
+        save_us: fsync_latency_us(data_disk).unwrap_or_default(),
         networks: networks.collect(),
         ports_in_use: ports::ALL
             .into_iter()
@@ -170,7 +175,9 @@ fn systemd_version(text: &str) -> Option<u32> {
 
 /// Returns whether overlayd can encrypt without the kernel's module. Weft 0.3.0 needs wireguard-go for that.
 async fn has_user_space_wireguard(weft: &Installed) -> bool {
-    let has_flag = try_stdout(&[files::BINARIES[1], "-wireguard-implementation=built-in", "-version"]);
+    let [_, overlayd, _] = prefix::binaries();
+    let command = [overlayd.as_str(), "-wireguard-implementation=built-in", "-version"];
+    let has_flag = try_stdout(&command);
     tap::check().is_ok() && (weft.needs_binaries() || has_program("wireguard-go") || has_flag.await.is_some())
 }
 
@@ -194,11 +201,13 @@ async fn mislabeled() -> Vec<String> {
     if read_trimmed("/sys/fs/selinux/enforce") != "1" {
         return Vec::new();
     }
+    let binaries = prefix::binaries();
+    let binaries = binaries.each_ref().map(String::as_str);
     // This is a dry run, which lists the files that would be relabelled.
-    let command = [&["restorecon", "-inv"][..], &files::BINARIES].concat();
+    let command = [&["restorecon", "-inv"][..], &binaries].concat();
     let dry_run_output = try_stdout(&command).await.unwrap_or_default();
     let is_listed = |binary: &&str| dry_run_output.split_whitespace().any(|word| word == *binary);
-    files::BINARIES.into_iter().filter(is_listed).map(str::to_owned).collect()
+    binaries.into_iter().filter(is_listed).map(str::to_owned).collect()
 }
 
 /// Measures the average time of a small write with fsync, in microseconds.
@@ -217,10 +226,12 @@ fn fsync_latency_us(dir: &Path) -> std::io::Result<u64> {
 }
 
 async fn installed() -> Installed {
-    let has_all_binaries = files::BINARIES.iter().all(|program| Path::new(program).exists());
-    let version = if has_all_binaries { try_stdout(&[files::CLI, "--version"]).await } else { None };
+    let binaries = prefix::binaries();
+    let [store, _, cli] = binaries.each_ref().map(String::as_str);
+    let has_all_binaries = binaries.iter().all(|program| Path::new(program).exists());
+    let version = if has_all_binaries { try_stdout(&[cli, "--version"]).await } else { None };
     let read = |path: &&str| Some(((*path).to_owned(), fs::read_to_string(path).ok()?));
-    let package = try_stdout(&["dpkg-query", "--search", files::BINARIES[0]]).await;
+    let package = try_stdout(&["dpkg-query", "--search", store]).await;
     let mut running = Vec::new();
     let mut outdated = Vec::new();
     let mut in_force = BTreeMap::new();
@@ -246,18 +257,20 @@ async fn installed() -> Installed {
         .unwrap_or_default()
         .stdout;
     Installed {
-        sums: files::BINARIES.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
+        sums: binaries.iter().filter_map(|program| sha256(Path::new(program)).ok()).collect(),
         package: package.and_then(|text| Some(text.split_once(':')?.0.to_owned())),
         // Omit the commit, because `sums` already distinguishes builds of the same version.
         version: version.and_then(|text| Some(text.split('(').next()?.trim().to_owned())),
         files: INSPECTED.iter().filter_map(read).collect::<BTreeMap<_, _>>(),
-        has_data: fs::read_dir(files::DATA).is_ok_and(|mut entries| entries.next().is_some()),
+        has_data: aside::has_data(Path::new(files::DATA)),
         running,
         outdated,
         in_force,
         backup_timer: Some(timer.trim().to_owned())
             .filter(|state| !["", "not-found"].contains(&state.as_str())),
-        supports_dns: read_trimmed(files::DOCKER_CONF).contains(settings::FILE),
+        supports_dns: read_trimmed(&prefix::path(files::DOCKER_CONF)).contains(settings::FILE),
+        supports_extra_peer_urls: has_all_binaries
+            && try_stdout(&[store, "--extra-peer-urls=", "--version"]).await.is_some(),
     }
 }
 

@@ -2,6 +2,7 @@
 //! JSON request per line from standard input and writes each response to standard output, until the input
 //! ends. A request that has started runs to completion even if the connection is lost.
 
+mod aside;
 mod containers;
 mod data;
 mod dns;
@@ -9,6 +10,7 @@ mod docker;
 mod firewall;
 mod inspect;
 mod port_probe;
+mod prefix;
 mod services;
 mod store;
 mod system;
@@ -27,10 +29,10 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::{Args, Subcommand};
-use cli_common::{exit::Exit, output::OutputFormat, replace::write_durably, runtime::with_runtime};
+use cli_common::{exit::Exit, output::OutputFormat, runtime::with_runtime};
 use cli_install::cluster::{
     host_key::signing_request,
-    protocol::wire::{BACKUP_TIMEOUT, READY, Request, Response},
+    protocol::wire::{BACKUP_TIMEOUT, LOCK, LOCKED, READY, Request, Response},
     screen::Screen,
 };
 use nix::{
@@ -45,8 +47,6 @@ use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
 };
 
-/// The lock file that allows only one `cli cluster` command on this host at a time.
-const LOCK: &str = "/run/weft-cluster.lock";
 /// How long to wait for an earlier command to release the lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -137,7 +137,7 @@ async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
-            Err((_, Errno::EWOULDBLOCK)) => bail!("another `cli cluster` command is running on this host"),
+            Err((_, Errno::EWOULDBLOCK)) => bail!(LOCKED),
             Err((_, error)) => bail!(error),
         }
     }
@@ -159,7 +159,7 @@ async fn handle_request(
             // Read the contents first, so that the next request is found even if the write fails.
             let mut contents = vec![0; usize::try_from(size)?];
             input.read_exact(&mut contents).await?;
-            json(write_durably(&path, mode, &contents).with_context(|| path.display().to_string())?)
+            json(prefix::write(&path, mode, &contents)?)
         }
         Request::Delete { path } => json(system::remove(&path)?),
         Request::CompleteInstallation { systemd, sums } => {

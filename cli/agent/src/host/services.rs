@@ -17,7 +17,10 @@ use cli_install::cluster::{
     },
 };
 
-use super::system::{active, last_log_line};
+use super::{
+    prefix,
+    system::{active, last_log_line},
+};
 
 pub(super) async fn systemctl(args: &[&str]) -> Result<()> {
     stdout(&[&["systemctl"], args].concat(), STEP_TIMEOUT).await.map(drop)
@@ -44,18 +47,21 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
         }
         stdout(&["install", "-d", "-m", "0750", "-g", "weft-store", "/etc/weft/ssl"], STEP_TIMEOUT).await?;
     }
-    let link = Path::new("/usr/bin/cli");
-    if !link.exists() {
-        let _ = fs::remove_file(link);
-        symlink("weft-cli", link).context("/usr/bin/cli")?;
+    prefix::publish()?;
+    let [store, overlayd, cli] = &prefix::binaries();
+    let link = prefix::path("/usr/bin/cli");
+    if !Path::new(&link).exists() {
+        let _ = fs::remove_file(&link);
+        symlink("weft-cli", &link).context(link)?;
     }
     // Ignore failure, because only hosts with SELinux have `restorecon`.
-    try_stdout(&["restorecon", "-R", files::BINARIES[0], files::BINARIES[1], "/etc/weft"]).await;
+    try_stdout(&["restorecon", "-R", "-i", store.as_str(), overlayd.as_str(), "/opt/weft", "/etc/weft"])
+        .await;
     systemctl(&["daemon-reload"]).await?;
-    write_durably(Path::new(files::CLI), 0o755, &fs::read("/proc/self/exe")?).context(files::CLI)?;
-    for (path, sum) in files::BINARIES.into_iter().zip(sums) {
+    write_durably(Path::new(cli), 0o755, &fs::read("/proc/self/exe")?).with_context(|| cli.clone())?;
+    for (path, sum) in [store, overlayd, cli].into_iter().zip(sums) {
         ensure!(
-            files::sha256(Path::new(path)).context(path)? == *sum,
+            files::sha256(Path::new(path)).with_context(|| path.clone())? == *sum,
             "{path} differs from the binary that was sent"
         );
     }

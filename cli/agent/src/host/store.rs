@@ -66,9 +66,10 @@ pub(super) async fn diagnose(endpoints: &[String], diagnosis: Diagnosis) -> Resu
         }
     };
     let settings = files::cli_settings(endpoints.join(",")).map(|(name, value)| format!("{name}={value}"));
+    let cli = super::prefix::path(files::CLI);
     let mut command = vec!["/usr/bin/env"];
     command.extend(settings.iter().map(String::as_str));
-    command.extend([&[files::CLI], args, &["-o", if is_json { "json" } else { "simple" }]].concat());
+    command.extend([&[cli.as_str()], args, &["-o", if is_json { "json" } else { "simple" }]].concat());
     run::output(&command, STEP_TIMEOUT).await
 }
 

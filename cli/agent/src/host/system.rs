@@ -16,6 +16,11 @@ pub(super) fn read_trimmed(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default().trim().to_owned()
 }
 
+/// Returns `path` if it exists, and otherwise the directory below which it would be created.
+pub(super) fn existing_ancestor(path: &Path) -> &Path {
+    path.ancestors().find(|ancestor| ancestor.exists()).unwrap_or(path)
+}
+
 /// Removes a file, if it is there.
 pub(super) fn remove(path: &str) -> Result<()> {
     match fs::remove_file(path) {

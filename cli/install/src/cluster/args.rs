@@ -197,7 +197,7 @@ impl HostsArgs {
 
     /// Drops the problems whose check is named in `--ignore`.
     pub(crate) fn drop_ignored(&self, findings: &mut Vec<Finding>) {
-        findings.retain(|finding| !finding.is_problem || !self.ignores(finding.check));
+        findings.retain(|finding| !finding.is_problem || finding.is_fatal || !self.ignores(finding.check));
     }
 }
 
@@ -221,6 +221,9 @@ pub(crate) struct UpArgs {
     pub(crate) change: ChangeArgs,
     #[command(flatten)]
     pub(crate) network: NetworkArgs,
+    /// Replace this host's store member with a new one if it is unhealthy. Its data is moved aside
+    #[arg(long, value_name = "NAME")]
+    pub(crate) replace_member: Option<String>,
     /// Serve metrics at the hosts' addresses, on TCP ports 2381 and 2382, and print the settings for Prometheus
     #[arg(long)]
     metrics: bool,

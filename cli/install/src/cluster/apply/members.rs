@@ -7,6 +7,7 @@ use cli_common::{hosts, output};
 use super::steps::{Cluster, format_host_count};
 use crate::cluster::{
     planning::{
+        cluster_checks::unhealthy_member_advice,
         credentials::{Credentials, TrustedCas},
         maintenance,
         recognize::member_on,
@@ -302,6 +303,9 @@ impl<R: Remote> Cluster<'_, R> {
                     let log = self.remote.diagnose(machine, &[], Diagnosis::StoreLog).await;
                     let log = log.map_or_else(|error| error.to_string(), |log| log.stdout);
                     text = format!("{text}\n  {}: its member is not serving: {}", host.name, log.trim());
+                    if store.has_quorum {
+                        text = format!("{text}\n  {}: {}", host.name, unhealthy_member_advice(&host.name));
+                    }
                 }
                 let names: Vec<String> = pending.iter().map(|target| target.host.name.clone()).collect();
                 self.unfinished.extend(names);

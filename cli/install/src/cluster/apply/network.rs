@@ -174,8 +174,10 @@ impl<R: Remote> Cluster<'_, R> {
         if self.targets.len() < 2 {
             return Ok(Vec::new());
         }
-        let skipped =
-            self.roster.hosts.iter().filter(|entry| self.targets.iter().all(|it| it.id != entry.id));
+        // The paths of a joining host did not work before, and cannot work until its Docker has restarted. The
+        // command tests them at its end.
+        let compared = || self.targets.iter().filter(|it| !it.is_outside_overlay());
+        let skipped = self.roster.hosts.iter().filter(|entry| compared().all(|it| it.id != entry.id));
         let skipped: Vec<IpAddr> = skipped.map(|entry| entry.host.reached_at().into()).collect();
         let is_relevant = |path: Path| {
             !before.faulty.contains(&path) && !skipped.contains(&path.0) && !skipped.contains(&path.1)

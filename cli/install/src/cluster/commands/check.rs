@@ -24,7 +24,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
     findings.extend(cluster_checks::lost_data(&layout));
     findings.extend(cluster_checks::no_cluster(&layout, !session.fingerprints().is_empty()));
     match layout.status {
-        Status::Stopped if !layout.survey.machines.is_empty() => {
+        Status::Stopped if !layout.survey.machines.is_empty() && !findings.iter().any(|it| it.is_fatal) => {
             findings.push(cluster_checks::no_quorum(&layout));
         }
         Status::Stopped | Status::Missing => {}
@@ -34,6 +34,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>) -> Result<Exit> {
                 !session.args.ignores("rights") && plan::is_overprivileged(&layout, target)
             }));
             findings.extend(cluster_checks::leftovers(&layout));
+            findings.extend(cluster_checks::unfinished_maintenance(&layout));
             findings.extend(network::warnings(&layout));
             if !session.args.ignores("names") {
                 findings.extend(dns::missing(&layout.machines()));

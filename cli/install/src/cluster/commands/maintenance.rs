@@ -64,7 +64,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     let mut to_upgrade: Vec<&Target> = layout.targets.iter().filter(needs_upgrade).collect();
     let mut findings = checks::versions(&layout.machines(), VERSION, true);
     let replaced = to_upgrade.iter().filter(|target| target.work.install);
-    findings.extend(checks::packages(
+    findings.extend(checks::replaceable(
         &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
     ));
     if !to_upgrade.is_empty() {

@@ -1,15 +1,17 @@
-//! The part of `cli cluster up` that handles a host whose IP address has changed. The host keeps its keys,
+//! The part of `cli cluster up` that handles hosts whose IP addresses have changed. Each host keeps its keys,
 //! its store member and its subnet.
 //!
-//! The roster (the list of hosts in the store) is updated last, so rerunning an interrupted command repeats
-//! the steps. Afterwards, `up` updates the other hosts.
+//! 1. If the store has no quorum, [`reconnect_members`] tells the members each other's addresses.
+//! 2. [`move_hosts`] records the addresses in the store. It updates the roster (the list of hosts) last,
+//!    so rerunning an interrupted command repeats the steps.
+//! 3. The rest of `up` updates the other hosts, and removes the setting of the first step.
 
-use std::net::Ipv4Addr;
+use std::fmt::Write as _;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use cli_common::{
     exit::Exit,
-    hosts::{Entry, Host},
+    hosts::{Host, Roster},
     output::with_causes,
 };
 
@@ -17,9 +19,14 @@ use super::session::Session;
 use crate::cluster::{
     apply::steps::{self, Cluster},
     args::ConsentArgs,
+    authority::Authority,
     planning::{
-        address,
+        finding::Finding,
+        journal::Journal,
         layout::{Layout, Status},
+        moves::{self, Move},
+        plan::VERSION,
+        recognize::has_host_address,
         target::Target,
         tunnel,
     },
@@ -27,125 +34,242 @@ use crate::cluster::{
     remote::{Operation, Remote},
 };
 
-/// The number of other hosts that probe the old address.
+/// The number of other hosts that probe an old address.
 const PROBING_HOSTS: usize = 2;
+const UNFINISHED: &str =
+    "the change of addresses is not finished. Run the same command again when this is fixed";
 
-/// Finds a host on the command line that no longer has its recorded address, and returns it with its new
-/// address.
-fn candidate(layout: &Layout) -> Option<(Target, Ipv4Addr)> {
-    let hosts = &layout.roster.hosts;
-    let is_stopped = layout.status == Status::Stopped;
-    let members: Vec<&Entry> = hosts.iter().filter(|entry| entry.host.is_store).collect();
-    layout.survey.machines.iter().filter(|machine| machine.is_named).find_map(|machine| {
-        let target = match (layout.status, &members[..]) {
-            (Status::Working, _) => {
-                layout.targets.iter().find(|it| it.machine.ssh == machine.inspected.ssh)?.clone()
-            }
-            // The only member cannot bind its old address, so the store cannot supply the host's id. Take it
-            // from the certificates.
-            (Status::Stopped, [only])
-                if machine.inspected.has_data() && machine.credentials.has("server") =>
-            {
-                let entry = Entry { id: machine.credentials.id()?, ..(*only).clone() };
-                Target::new(&entry, machine.inspected.clone(), machine.credentials.clone())
-            }
-            (Status::Stopped | Status::Missing, _) => return None,
-        };
-        let is_known = is_stopped || target.credentials.is_trusted();
-        let new = address::replacement(&target.host, &target.machine, &layout.roster.list())?;
-        is_known.then_some((target, new))
-    })
+/// How `up` continues.
+pub(super) enum Next {
+    /// Nothing was changed, so the layout is still valid.
+    Plan,
+    InspectAgain,
+    Exit(Exit),
 }
 
-/// Returns the host whose address has changed, with its new address. Returns `None` if other hosts still
-/// reach the old address: the machine may then be a clone, which must not replace the original.
-pub(super) async fn find<R: Remote>(
+/// Runs the first or the second step, depending on the state of the store.
+pub(super) async fn run<R: Remote>(
     session: &Session<'_, R>,
-    layout: &Layout,
-) -> Result<Option<(Target, Ipv4Addr)>> {
-    let Some((target, new)) = candidate(layout) else { return Ok(None) };
-    for other in layout
-        .targets
-        .iter()
-        .filter(|it| it.id != target.id && !session.args.ignores("address"))
-        .take(PROBING_HOSTS)
-    {
-        if session
-            .remote
-            .reaches(&other.machine, target.host.address)
-            .await
-            .context(other.host.name.clone())?
-        {
-            return Ok(None);
-        }
-    }
-    Ok(Some((target, new)))
-}
-
-/// Moves the host's certificates, member, subnet leases and settings to its new address. Returns the exit code if
-/// the command stops here.
-pub(super) async fn migrate<R: Remote>(
-    session: &Session<'_, R>,
-    layout: &Layout,
+    layout: &mut Layout,
     consent: &ConsentArgs,
-    (mut target, new): (Target, Ipv4Addr),
-) -> Result<Option<Exit>> {
+) -> Result<Next> {
+    if layout.findings.iter().any(|finding| finding.is_fatal) || Journal::find(&layout.survey).is_some() {
+        return Ok(Next::Plan);
+    }
+    let is_stopped = layout.status == Status::Stopped;
+    let mut hosts = match layout.status {
+        Status::Missing => return Ok(Next::Plan),
+        Status::Stopped => moves::members(layout),
+        Status::Working => moves::moved_hosts(layout),
+    };
+    if !hosts.iter().any(|it| it.has_new_address() || moves::has_extra_peer_urls(&it.target.machine)) {
+        if is_stopped {
+            // A worker host can move only after the store has started, so it must not prevent that.
+            layout.targets.retain(|it| it.machine.has_data() || has_host_address(&it.machine, &it.host));
+            let is_target = |name: &String| layout.targets.iter().any(|target| target.host.name == *name);
+            layout.findings.retain(|finding| finding.check != "address" || is_target(&finding.host));
+        }
+        return Ok(Next::Plan);
+    }
+    // A host that has another's old address can move in a later round, after the other one.
+    if !is_stopped && hosts.iter().any(|it| it.conflict(layout).is_none()) {
+        hosts.retain(|it| it.conflict(layout).is_none());
+    }
+    let mut blockers = check_addresses(session, layout, &hosts).await?;
+    if is_stopped && blockers.is_empty() {
+        blockers = moves::prepare_reconnection(layout, &mut hosts);
+        session.args.drop_ignored(&mut blockers);
+    }
+    if !blockers.is_empty() {
+        layout.findings.retain(|finding| finding.check != "address");
+        layout.findings.extend(blockers);
+        return Ok(Next::Plan);
+    }
     let authority = match session.authorities.find(&layout.trusted().pem, consent.ca.as_deref()) {
         Ok(authority) => authority,
-        Err(error) => return Ok(Some(session.abort(&format!(": {}.", with_causes(&error))))),
+        Err(error) => return Ok(Next::Exit(session.abort(&format!(": {}.", with_causes(&error))))),
     };
-    let remote = session.remote;
-    let old = target.host.address;
-    let name = target.host.name.clone();
-    let member = if target.host.is_store { " and its store member" } else { "" };
-    let plan = format!(
-        "  {name}: address {new} in place of {old}, with new certificates. It keeps its subnet{member}\n  then plan the remaining work"
-    );
-    if let Some(exit) = session.confirm(consent, &plan, false)? {
-        return Ok(Some(exit));
+    if let Some(exit) = session.confirm(consent, &describe(&hosts, is_stopped), false)? {
+        return Ok(Next::Exit(exit));
     }
-    target.host = Host { address: new, ssh: target.machine.ssh.clone(), ..target.host };
-    target.work.certificates = files::certificates_of(&target.host).to_vec();
-    let id = target.id;
-    let host = target.host.clone();
-    let replace = |hosts: &mut [Entry]| {
-        let has_old_address = |entry: &&mut Entry| entry.host.address == old && entry.host.public.is_none();
-        hosts.iter_mut().filter(has_old_address).for_each(|entry| entry.host = host.clone());
-    };
-    let mut cluster = Cluster::new(remote, session.screen, layout);
-    cluster.targets.retain(|other| other.machine.ssh != target.machine.ssh);
-    cluster.targets.insert(0, target);
-    cluster.issue_certificates(&authority, |target| target.id == id).await?;
-    let mut target =
-        cluster.targets.first().filter(|it| it.id == id).context("it has no certificates")?.clone();
+    if is_stopped {
+        Box::pin(reconnect_members(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
+    } else {
+        Box::pin(move_hosts(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
+    }
+    Ok(Next::InspectAgain)
+}
 
-    if host.is_store {
-        let change = StoreChange::MoveMember { from: files::peer_url(old), to: files::peer_url(new) };
-        if layout.status == Status::Working {
-            cluster.change_store(change.clone()).await?;
+/// Checks that the operator has asked for a move, that the new addresses are free, and that no host is a clone.
+async fn check_addresses<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    hosts: &[Move],
+) -> Result<Vec<Finding>> {
+    let moved = || hosts.iter().filter(|it| it.has_new_address());
+    let is_requested = moved().any(|it| layout.survey.named.contains(&it.target.machine.ssh));
+    let mut findings: Vec<Finding> = moved().filter_map(|it| it.conflict(layout)).collect();
+    if findings.is_empty() {
+        for host in moved() {
+            let is_declared_original =
+                session.args.ignores("address") && layout.survey.named.contains(&host.target.machine.ssh);
+            if !is_requested || !is_declared_original && may_be_clone(session.remote, layout, host).await? {
+                findings.extend(host.unconfirmed());
+            }
         }
-        let settings = target.machine.facts.weft.file(files::STORE_ENV);
-        let settings = settings.replace(&format!("//{old}:"), &format!("//{new}:"));
-        target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
-        target.apply(remote, Operation::StartStore).await?;
-        cluster.change_store(change).await?;
-        session.screen.step(&cluster.wait_for_store().await?);
     }
-    cluster.change_store(StoreChange::MoveLeases { from: old.into(), to: new.into() }).await?;
-    let settings = tunnel::with_address(target.machine.facts.weft.file(files::OVERLAYD_ENV), old, new);
-    target.write(remote, files::OVERLAYD_ENV, 0o640, &settings).await?;
+    Ok(findings)
+}
+
+/// Returns whether other hosts still reach the old address, where the original of a clone would run.
+async fn may_be_clone(remote: &impl Remote, layout: &Layout, Move { target, old }: &Move) -> Result<bool> {
+    let has_old_address = |other: &Target| other.machine.facts.addresses.iter().any(|it| it.ip == *old);
+    if layout
+        .targets
+        .iter()
+        .any(|it| has_old_address(it) && it.credentials.keys().is_disjoint(&target.credentials.keys()))
+    {
+        return Ok(false);
+    }
+    let machines = layout.survey.machines.iter().filter(|it| it.belongs_to_cluster).map(|it| &it.inspected);
+    for other in machines.filter(|it| it.ssh != target.machine.ssh).take(PROBING_HOSTS) {
+        if remote.reaches(other, *old).await.with_context(|| other.facts.name.clone())? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+fn describe(hosts: &[Move], is_stopped: bool) -> String {
+    let mut text = String::new();
+    for Move { target: Target { host: Host { name, address, is_store, .. }, work, .. }, old } in hosts {
+        if work.install {
+            let _ = writeln!(text, "  {name}: install Weft {VERSION}. A downgrade may not be possible");
+        }
+        if address != old {
+            let member = if *is_store { " and its store member" } else { "" };
+            let _ = writeln!(
+                text,
+                "  {name}: address {address} in place of {old}, with new certificates. It keeps its subnet{member}"
+            );
+        }
+    }
+    text += if is_stopped {
+        "  restart the store members with each other's current addresses"
+    } else {
+        "  start any store member that is stopped"
+    };
+    text + "\n  then plan the remaining work"
+}
+
+/// Restarts the members so that they find each other at their current addresses. They keep their data and
+/// their ids, so no acknowledged write is lost.
+async fn reconnect_members<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    authority: &Authority,
+    members: &[Move],
+) -> Result<()> {
+    let remote = session.remote;
+    let mut cluster = Cluster::new(remote, session.screen, layout);
+    // The roster has the old addresses. Without it, the steps use those of the targets, and wait only for a quorum.
+    cluster.roster = Roster::default();
+    cluster.targets = members.iter().map(|member| member.target.clone()).collect();
+    cluster.install().await?;
+    cluster.issue_certificates(authority, |_| true).await?;
+    let urls = [(files::EXTRA_PEER_URLS, moves::extra_peer_urls(members))];
+    let restart = async |target: &mut Target| {
+        let member = members.iter().find(|member| member.target.id == target.id);
+        let settings = member.and_then(Move::store_settings).context("its member has no settings")?;
+        target.write(remote, files::STORE_ENV, 0o640, &files::with_variables(&settings, "", &urls)).await?;
+        target.apply(remote, Operation::StartStore).await
+    };
+    cluster.for_each_target(|_| true, restart).await?;
+    // If there is still no quorum, the next inspection reports that with the fix.
+    session.screen.step(&cluster.wait_for_store().await.unwrap_or_else(|error| with_causes(&error)));
+    Ok(())
+}
+
+/// Moves the hosts' certificates, members, subnet leases and settings to their new addresses.
+async fn move_hosts<R: Remote>(
+    session: &Session<'_, R>,
+    layout: &Layout,
+    authority: &Authority,
+    hosts: &[Move],
+) -> Result<()> {
+    let remote = session.remote;
+    let move_of = |id| hosts.iter().find(|it| it.target.id == id);
+    let mut cluster = Cluster::new(remote, session.screen, layout);
+    // The layout may include other changes, which the operator has not confirmed yet.
+    cluster.roster = layout.survey.current_roster();
+    cluster.targets.retain(|it| move_of(it.id).is_some() || has_host_address(&it.machine, &it.host));
+    for target in &mut cluster.targets {
+        if let Some(moved) = move_of(target.id) {
+            target.clone_from(&moved.target);
+        }
+        target.work.new_member = !target.machine.has_data();
+        target.work.start_store =
+            target.host.is_store && target.machine.has_data() && !target.machine.runs("store");
+    }
+    cluster.issue_certificates(authority, |_| true).await?;
+    ensure!(cluster.unfinished.is_empty(), "not all hosts have their new certificates");
+    for host in hosts {
+        move_host(&mut cluster, host).await.with_context(|| host.target.host.name.clone())?;
+    }
+    session.screen.step(&cluster.start_members().await?);
+    let record = |roster: &mut Roster| {
+        for entry in &mut roster.hosts {
+            if let Some(Move { target, .. }) = move_of(entry.id) {
+                entry.host.address = target.host.address;
+                entry.host.ssh.clone_from(&target.host.ssh);
+            }
+        }
+    };
     let mut roster = cluster.roster.clone();
-    replace(&mut roster.hosts);
-    for (path, mode, contents) in steps::settings(&target, &roster.list()) {
-        target.write(remote, path, mode, &contents).await?;
+    record(&mut roster);
+    let all = roster.list();
+    let restart = async |target: &mut Target| {
+        for (path, mode, contents) in steps::settings(target, &all) {
+            target.write(remote, path, mode, &contents).await?;
+        }
+        target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
+        session.screen.step(&format!("{} has the address {}", target.host.name, target.host.address));
+        Ok(())
+    };
+    let has_network = layout.store.network.is_some();
+    cluster.for_each_target(|target| has_network && move_of(target.id).is_some(), restart).await?;
+    cluster.update_roster(record).await?;
+    session.write_inventory(&Layout { roster, ..layout.clone() }.inventory())
+}
+
+/// Replaces a host's old address in its member, its leases and its own settings.
+async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Result<()> {
+    let remote = cluster.remote;
+    let new = host.target.host.address;
+    let store = cluster.read_store().await?;
+    // After an interruption, the member may no longer have the old address.
+    let by_name = || {
+        store
+            .members
+            .iter()
+            .find(|it| host.target.host.is_store && Some(it.name.as_str()) == host.member_name())
+    };
+    let member = store.member_at(&files::peer_url(host.old)).or_else(by_name);
+    let mut urls = member.into_iter().flat_map(|member| &member.peer_urls);
+    if let Some(from) = urls.find(|url| files::address_of_peer(url).is_some_and(|address| address != new)) {
+        cluster
+            .change_store(StoreChange::MoveMember { from: from.clone(), to: files::peer_url(new) })
+            .await?;
     }
-    target.apply(remote, Operation::Restart(Service::Overlayd)).await.context(name.clone())?;
-    let mut list = layout.inventory();
-    list.iter_mut()
-        .filter(|line| line.address == old && line.public.is_none())
-        .for_each(|line| line.clone_from(&host));
-    cluster.update_roster(|roster| replace(&mut roster.hosts)).await?;
-    session.write_inventory(&list)?;
-    session.screen.step(&format!("{name} has the address {new}"));
-    Ok(None)
+    cluster.change_store(StoreChange::MoveLeases { from: host.old.into(), to: new.into() }).await?;
+    let target = cluster.targets.iter_mut().find(|it| it.id == host.target.id).context("it has failed")?;
+    target.work.start_store = target.machine.has_data() && member.is_some_and(|member| !member.is_serving);
+    if let Some(settings) = host.store_settings() {
+        target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
+    }
+    if let Some(settings) = target.machine.file(files::OVERLAYD_ENV) {
+        let settings = tunnel::with_address(settings, host.old, new);
+        target.write(remote, files::OVERLAYD_ENV, 0o640, &settings).await?;
+    }
+    Ok(())
 }

@@ -221,7 +221,14 @@ async fn read_store(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
     // A host that is to be added may be in another cluster with the same CA.
     let (new, old): (Vec<&Machine>, Vec<&Machine>) = admins.partition(|machine| survey.is_new(machine));
     let answer = match query_store(remote, &old).await {
-        Ok(state) => Ok(state),
+        Ok(state) if state.has_quorum => Ok(state),
+        // The other members may have a quorum at new addresses, which this member has not learned.
+        Ok(state) => {
+            let is_known = |id| state.members.iter().any(|member| member.id == id);
+            let is_same_store = |other: &StoreState| other.members.iter().any(|member| is_known(member.id));
+            let other = query_store(remote, &new).await.ok();
+            Ok(other.filter(|other| other.has_quorum && is_same_store(other)).unwrap_or(state))
+        }
         Err(failure) => query_store(remote, &new).await.map_err(|other| failure.or(other)),
     };
     let best = answer.clone().ok();

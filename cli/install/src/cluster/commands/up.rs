@@ -11,7 +11,11 @@ use futures_util::future::join_all;
 use overlay_api::{config::network::NetworkConfig, wire::env::SubnetFile};
 use overlay_types::{Family, Subnet};
 
-use super::{new_address, session::Session, survey};
+use super::{
+    new_address::{self, Next},
+    session::Session,
+    survey,
+};
 use crate::cluster::{
     apply::steps::Cluster,
     args::{ChangeArgs, ConsentArgs, UpArgs},
@@ -54,6 +58,7 @@ pub(crate) async fn run<R: Remote>(
         departure,
         stores: &args.store,
         no_stores: &args.no_store,
+        replace_member: up.and_then(|up| up.replace_member.as_deref()),
         may_open: args.open_ports,
         network: up.map(|_| requested),
         stops_store: false,
@@ -76,15 +81,19 @@ pub(crate) async fn run<R: Remote>(
         include_existing_hosts: up.is_some(),
     };
     let mut may_restart = true;
-    let mut moved = Vec::new();
+    // Addresses are changed at most once in each state of the store and of its roster.
+    let mut moved_in = Vec::new();
     loop {
-        let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
-        let readdressed = if up.is_some() { new_address::find(session, &layout).await? } else { None };
-        if let Some(readdressed) = readdressed.filter(|(target, _)| !moved.contains(&target.id)) {
-            moved.push(readdressed.0.id);
-            match Box::pin(new_address::migrate(session, &layout, &args.consent, readdressed)).await? {
-                Some(exit) => return Ok(exit),
-                None => continue,
+        let Some(mut layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
+        let state = (layout.status, layout.store.revision);
+        if up.is_some() && !moved_in.contains(&state) {
+            match Box::pin(new_address::run(session, &mut layout, &args.consent)).await? {
+                Next::Plan => {}
+                Next::InspectAgain => {
+                    moved_in.push(state);
+                    continue;
+                }
+                Next::Exit(exit) => return Ok(exit),
             }
         }
         let mut plan =
@@ -96,10 +105,14 @@ pub(crate) async fn run<R: Remote>(
             let impact = Cluster::new(session.remote, session.screen, &plan.layout).isolation_impact().await;
             plan.layout.change.iter_mut().for_each(|change| change.isolation = Some(impact.clone()));
         }
-        if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
-            if features.metrics == Some(true) && plan::is_empty(&plan.layout) {
+        if plan::is_empty(&plan.layout) && plan.layout.departing.is_none() {
+            let exit = finish_without_changes(session, &plan.layout).await?;
+            if features.metrics == Some(true) {
                 show_prometheus_settings(session, &plan.layout);
             }
+            return Ok(exit);
+        }
+        if let Some(exit) = confirm(session, &mut plan, &args.consent)? {
             return Ok(exit);
         }
         let mut cluster = Cluster::new(session.remote, session.screen, &plan.layout);
@@ -173,6 +186,9 @@ async fn plan<R: Remote>(
         );
         findings.extend(cluster_checks::lost_data(&layout));
         findings.extend(cluster_checks::leftovers(&layout));
+        findings.extend(cluster_checks::unhealthy_members(&layout));
+        let replaced = layout.targets.iter().filter(|it| it.may_replace_member && it.work.new_member);
+        findings.extend(replaced.filter_map(|it| checks::space_for_replacement(&it.host, &it.machine)));
         findings.extend(
             match cluster_checks::removal_blocker(&layout, departure.is_some_and(|it| it.is_replaced)) {
                 None => check_still_reachable(session.remote, &layout).await?,
@@ -230,6 +246,29 @@ async fn check_still_reachable(remote: &impl Remote, layout: &Layout) -> Result<
         .then(|| cluster_checks::still_reachable(&entry.host, &reached_from.join(", "))))
 }
 
+/// Ends a command whose plan is empty. It fails if a host is unreachable, or if a member stays unhealthy.
+async fn finish_without_changes<R: Remote>(session: &Session<'_, R>, layout: &Layout) -> Result<Exit> {
+    let mut cluster = Cluster::new(session.remote, session.screen, layout);
+    wait_for_unhealthy_members(&mut cluster, layout).await?;
+    if cluster.unfinished.is_empty() {
+        session.screen.print("nothing to do");
+    }
+    session.write_inventory(&layout.inventory())?;
+    if layout.has_had_quorum() {
+        session.add_fingerprints(&layout.targets);
+    }
+    Ok(cluster.finish())
+}
+
+/// Gives the members that were unhealthy time to catch up, and reports those that do not.
+async fn wait_for_unhealthy_members<R: Remote>(cluster: &mut Cluster<'_, R>, layout: &Layout) -> Result<()> {
+    if !cluster_checks::unhealthy_members(layout).is_empty() {
+        let status = cluster.wait_for_store().await?;
+        cluster.screen.step(&status);
+    }
+    Ok(())
+}
+
 /// Finds the CA's key, shows the plan, and asks for confirmation. Returns the exit code if the command stops here.
 fn confirm<R: Remote>(
     session: &Session<'_, R>,
@@ -237,14 +276,6 @@ fn confirm<R: Remote>(
     consent: &ConsentArgs,
 ) -> Result<Option<Exit>> {
     let layout = &plan.layout;
-    if plan::is_empty(layout) && layout.departing.is_none() {
-        session.screen.print("nothing to do");
-        session.write_inventory(&layout.inventory())?;
-        if layout.has_had_quorum() {
-            session.add_fingerprints(&layout.targets);
-        }
-        return Ok(Some(Cluster::new(session.remote, session.screen, layout).finish()));
-    }
     let trusted = &layout.trusted().pem;
     if !trusted.is_empty() && layout.targets.iter().any(|target| !target.work.certificates.is_empty()) {
         match session.authorities.find(trusted, consent.ca.as_deref()) {
@@ -266,7 +297,8 @@ async fn restart_store<R: Remote>(cluster: &mut Cluster<'_, R>, authority: Optio
     if let Some(authority) = authority {
         cluster.issue_certificates(authority, |_| true).await?;
     }
-    let status = cluster.start_members().await?;
+    // If there is still no quorum, the next inspection reports that with the fix.
+    let status = cluster.start_members().await.unwrap_or_else(|error| with_causes(&error));
     cluster.screen.step(&status);
     Ok(())
 }
@@ -354,6 +386,7 @@ async fn verify<R: Remote>(
     plan: &Plan,
     removed: &[LeavingHost],
 ) -> Result<Exit> {
+    wait_for_unhealthy_members(cluster, &plan.layout).await?;
     cluster.verify_removals(removed).await?;
     cluster.revoke_old_keys().await?;
     cluster.test_paths().await?;

@@ -32,7 +32,7 @@ use crate::cluster::{
     planning::{inspected::InspectedHost, ports::ProbeResult},
     protocol::{
         store_wire::{StoreChange, StoreState},
-        wire::Diagnosis,
+        wire::{Diagnosis, LOCKED},
     },
     remote::{BackupSummary, Operation, Remote},
     screen::Screen,
@@ -202,10 +202,7 @@ impl Remote for SimulatedRemote {
             let index = index.context("No route to host")?;
             let machine = &mut world.machines[index];
             ensure!(machine.is_on && machine.has_ssh, "Connection timed out");
-            ensure!(
-                *machine.login.get_or_insert(self.id) == self.id,
-                "another `cli cluster` command is running on this host"
-            );
+            ensure!(*machine.login.get_or_insert(self.id) == self.id, LOCKED);
             Ok(InspectedHost {
                 ssh: destination.clone(),
                 facts: world.facts(index),

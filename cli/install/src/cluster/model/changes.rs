@@ -50,6 +50,19 @@ fn change_that_breaks_connectivity_is_rolled_back_even_after_an_interruption() {
 }
 
 #[test]
+fn host_with_docker_joins_during_a_network_change() {
+    for steps in (0..).step_by(3) {
+        let mut sim = cluster("@1 @2");
+        sim.world().machines[2].has_docker = true;
+        let has_ended = interrupt_and_rerun(&mut sim, "up --isolate @3", steps);
+        assert!(!sim.log.iter().any(|line| line.contains("rolled back")));
+        if has_ended {
+            break;
+        }
+    }
+}
+
+#[test]
 fn one_inconclusive_probe_does_not_change_the_outcome() {
     let busy = r#"{"paths": [], "problems": ["web1 -> web3: not tested: web1 was too busy to take part"]}"#;
     let inconsistent =

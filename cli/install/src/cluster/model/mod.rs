@@ -5,15 +5,18 @@
 //! | No current member's data is moved aside, no second store is bootstrapped, only hosts in the roster are installed, and every host list can be parsed | [`world`] |
 //! | A restore ends no protection, only a protection that a command line names is acknowledged, and hosts report exactly the other downgrades | [`world`] |
 //! | Statements about certificates and members, and "nothing was changed", are true when they are printed | [`Simulation::step`] |
-//! | Once fault injection stops, `up` produces a working cluster | [`Simulation::assert_works`] |
+//! | Once fault injection stops, following the printed advice produces a working cluster in a few commands | [`advice`], [`Simulation::assert_works`] |
 //!
 //! [`seeded`] generates random histories, and [`regressions`] replays those that happened on real hosts. [`recovery`] tests backups, and
 //! commands that stop the store. [`changes`] tests changes of a running cluster's settings.
+//! [`incidents`] changes the addresses of hosts, and rolls them back to snapshots.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod admin;
+mod advice;
 mod changes;
+mod incidents;
 mod recovery;
 mod regressions;
 mod seeded;
@@ -238,6 +241,7 @@ impl Simulation {
             Some(files::network_config("172.17.0.0/16".parse().unwrap(), None, None, false));
         for index in 0..list.len() {
             world.start_overlayd(index).unwrap();
+            world.machines[index].restart_docker().unwrap();
         }
         for admin in &self.admins {
             admin.set_inventory(list);
@@ -265,6 +269,8 @@ impl Simulation {
             assert_eq!(hosts::parse(machine.file(files::HOSTS)).unwrap(), roster.list());
             let (endpoints, in_use) = machine.disk.overlayd.clone().unwrap();
             assert_eq!(endpoints, files::endpoints(&roster.list()));
+            let extra_peer_urls = files::variable(machine.file(files::STORE_ENV), files::EXTRA_PEER_URLS);
+            assert_eq!(extra_peer_urls.unwrap_or_default(), "", "{}", host.name);
             if machine.disk.binaries == Some(Release::Current) {
                 assert_eq!(machine.disk.backup.is_some(), host.is_store, "backups of {}", host.name);
             }

@@ -68,13 +68,8 @@ fn a_host_keeps_its_member_and_its_lease_at_a_new_address() {
         for steps in (0..).step_by(3) {
             let mut sim = cluster("@1 @2 @3 @4");
             let data = sim.world().machines[index].disk.data;
-            let mut world = sim.world();
-            let machine = &mut world.machines[index];
-            machine.address = [10, 91, 0, 9].into();
-            machine.disk.store = None;
-            machine.disk.overlayd = None;
-            drop(world);
-            let has_ended = interrupt_and_rerun(&mut sim, "up @9", steps);
+            sim.change_address(index);
+            let has_ended = interrupt_and_rerun(&mut sim, &format!("up @{}", index + 11), steps);
             assert_eq!(sim.world().machines[index].disk.data, data);
             if has_ended {
                 break;
@@ -151,14 +146,40 @@ fn concurrent_roster_change_forces_a_new_plan() {
     while !sim.log.iter().any(|line| line.contains("web4: install")) {
         assert_eq!(sim.step(0, &mut first), None);
     }
-    sim.world().machines[2].has_ssh = true;
+    // The second admin reaches only the hosts that the first has not locked.
+    for machine in &mut sim.world().machines[..3] {
+        machine.has_ssh = machine.login.is_none();
+    }
     sim.expect(1, "up @5", Failure, "not reached: web1, web2");
+    for machine in &mut sim.world().machines {
+        machine.has_ssh = true;
+    }
     while sim.step(0, &mut first).is_none() {}
     assert!(sim.log.iter().any(|line| line.contains("somebody else has changed the list of hosts")));
     drop(first);
     sim.expect(0, "up @4", Success, "");
     assert_eq!(sim.admins[0].inventory().len(), 5);
     sim.assert_works();
+}
+
+#[test]
+fn ignoring_logins_hides_neither_a_lock_nor_the_reason_why_no_host_was_reached() {
+    let mut sim = cluster("@1 @2 @3");
+    for locked in 0..3 {
+        sim.world().machines[locked].login = Some(usize::MAX);
+        for command in ["up", "up --encrypt", "upgrade", "renew", "down"] {
+            let (exit, output) = sim.run(0, &format!("{command} --ignore login"));
+            assert!(
+                exit == Unchanged
+                    && output.contains("web1: another `cli cluster`")
+                    && !output.contains("quorum")
+            );
+        }
+    }
+    for machine in &mut sim.world().machines {
+        machine.has_ssh = false;
+    }
+    sim.expect(0, "up --ignore login", Unchanged, "web1: Connection timed out");
 }
 
 #[test]

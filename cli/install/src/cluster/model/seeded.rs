@@ -1,6 +1,7 @@
 //! Randomized simulation tests for `cli cluster`. Each seed generates a history in which two admins run
 //! commands, sometimes concurrently, while hosts are renamed, reinstalled or unreachable and commands are
-//! interrupted. Some histories also restore a backup. Once the faults stop, the cluster must recover.
+//! interrupted. Some histories also restore a backup. Once the faults stop, the printed advice must lead to a
+//! working cluster, even if hosts have then changed their addresses or been rolled back.
 //!
 //! `WEFT_SEEDS=1000..2000` runs other seeds.
 
@@ -9,7 +10,11 @@ use std::ops::Range;
 use cli_common::{exit::Exit, hosts};
 use rand::{RngExt as _, seq::IndexedRandom as _};
 
-use super::{Simulation, admin::Command, world::SimulatedMachine};
+use super::{
+    Simulation,
+    admin::Command,
+    world::{Disk, SimulatedMachine, identity},
+};
 use crate::cluster::protocol::files;
 
 const MACHINES: u8 = 6;
@@ -24,7 +29,8 @@ fn seeds() -> Range<u64> {
 
 #[test]
 fn a_new_cluster_survives_any_history() {
-    for seed in seeds() {
+    // The additional seeds have found advice that led nowhere.
+    for seed in seeds().chain([55, 178]) {
         Simulation::new(seed, MACHINES).run_random_history();
     }
 }
@@ -111,6 +117,10 @@ impl Simulation {
     /// Interleaves random commands and faults, and then checks that the cluster recovers.
     fn run_random_history(&mut self) {
         self.world().has_faults = true;
+        for machine in self.world().machines.iter_mut().skip(1).step_by(2) {
+            machine.has_docker = true;
+        }
+        let mut snapshots = Vec::new();
         let initial_up = (1..=self.random_below(5) + 1)
             .fold("up".to_owned(), |command_line, number| format!("{command_line} @{number}"));
         let mut running: [Option<Command>; 2] = [None, None];
@@ -128,6 +138,7 @@ impl Simulation {
             } else if self.command_count < COMMANDS
                 && (running[1 - admin].is_none() || self.random_below(60) == 0)
             {
+                snapshots.extend(self.take_snapshot());
                 for _ in 0..self.random_below(3) {
                     self.inject_fault();
                 }
@@ -142,7 +153,41 @@ impl Simulation {
                 running[admin] = (!has_ended).then_some(command);
             }
         }
-        self.recover(&initial_up);
+        self.recover(&initial_up, &snapshots);
+    }
+
+    /// Returns the index and the disk of a random machine, if it is a working host.
+    fn take_snapshot(&self) -> Option<(usize, Disk)> {
+        let index = self.random_below(MACHINES.into());
+        let disk = self.world().machines[index].disk.clone();
+        (disk.overlayd.is_some() && !disk.files.contains_key(files::JOURNAL)).then_some((index, disk))
+    }
+
+    /// Rolls a host back to one of the snapshots, or changes the addresses of several hosts.
+    fn inject_incident(&mut self, snapshots: &[(usize, Disk)]) {
+        let Some(roster) = self.world().roster() else { return };
+        let hosts: Vec<usize> =
+            roster.hosts.iter().map(|it| self.world().index_of(it.host.address)).collect();
+        if self.random_below(2) == 0 {
+            let usable =
+                snapshots.iter().find(|(index, _)| hosts.contains(index) && self.may_lose_disk(*index));
+            if let Some((index, snapshot)) = usable {
+                self.roll_back(*index, snapshot.clone());
+            }
+        } else if self.world().machines.iter().all(|machine| machine.file(files::JOURNAL).is_empty()) {
+            for (index, entry) in hosts.into_iter().zip(&roster.hosts) {
+                // Without a recorded key, a machine at another address is simply another machine.
+                let key = identity(self.world().machines[index].certificate("overlay")).map(|it| it.key);
+                if key.is_some_and(|key| entry.keys.contains(&key)) && self.random_below(3) > 0 {
+                    self.change_address(index);
+                }
+            }
+            // An admin begins the move, and may be interrupted.
+            let admin = self.random_below(2);
+            let command_line = self.fill_in("up root@NEW") + &self.extra_host_arg(admin);
+            let mut command = self.start(admin, &command_line);
+            (0..self.random_below(60)).find_map(|_| self.step(admin, &mut command));
+        }
     }
 
     fn inject_fault(&mut self) {
@@ -210,7 +255,7 @@ impl Simulation {
 
     /// Returns the extra host argument that an admin needs if their `weft.hosts` no longer lists any member,
     /// or else an empty string.
-    fn extra_host_arg(&self, admin: usize) -> String {
+    pub(super) fn extra_host_arg(&self, admin: usize) -> String {
         let world = self.world();
         let is_restoring = |machine: &SimulatedMachine| !machine.file(files::JOURNAL).is_empty();
         let members: Vec<_> = world
@@ -255,16 +300,19 @@ impl Simulation {
             (5, _) => format!("renew{}{extra_host}", if machine_number > 3 { " --new-ca" } else { "" }),
             (6, _) => format!("upgrade{extra_host}"),
             (7, _) => format!("up{extra_host}"),
-            (12.., _) => {
-                let flags = [
-                    "--encrypt",
-                    "--encrypt --metrics",
-                    "--no-encrypt",
-                    "--mtu 1400",
-                    "--datapath kernel --isolate",
-                    "--no-metrics",
+            (11.., _) => {
+                let new_host = format!("@{machine_number}");
+                let choices = [
+                    ["--encrypt", "--encrypt", "--no-encrypt", ""],
+                    ["--isolate", "--no-isolate", "", ""],
+                    ["--metrics", "--no-metrics", "", ""],
+                    ["--mtu 1400", "--datapath kernel", "", ""],
+                    [&new_host, &new_host, "", ""],
                 ];
-                format!("up{extra_host} {}", flags[machine_number - 1])
+                format!(
+                    "up{extra_host} {}",
+                    choices.map(|flags| *flags.choose(&mut world.rng).unwrap()).join(" ")
+                )
             }
             _ => format!("up{extra_host} @{machine_number}"),
         }
@@ -272,7 +320,7 @@ impl Simulation {
 
     /// Stops injecting faults, lets one admin follow the commands' advice, and asserts that the cluster
     /// works.
-    fn recover(&mut self, initial_up: &str) {
+    fn recover(&mut self, initial_up: &str, snapshots: &[(usize, Disk)]) {
         self.log.push("# the faults end".to_owned());
         self.world().has_faults = false;
         for machine in &mut self.world().machines {
@@ -284,38 +332,11 @@ impl Simulation {
         if !self.world().store.has_had_quorum {
             self.expect(admin, initial_up, Exit::Success, "");
         }
-        // The other admin may have changed both the CA and all members.
-        let check = format!("check{}", self.extra_host_arg(admin));
-        if self.run(admin, &check).1.contains("was written for a different cluster") {
-            self.admins[admin].set_inventory(&[]);
+        // An incident hits either the state that the history has left, or the repaired cluster.
+        if self.random_below(2) == 0 {
+            self.follow_advice(admin);
         }
-        if let Some(restore) = self.restore.clone() {
-            let up = format!("up{}", self.extra_host_arg(admin));
-            if self.run(admin, &up).1.contains("cli cluster restore FILE") {
-                let restore = format!("{restore}{}", self.extra_host_arg(admin));
-                self.run(admin, &restore);
-            }
-        }
-        for command in ["up", "upgrade", "up"] {
-            let command_line = format!("{command}{}", self.extra_host_arg(admin));
-            if self.run(admin, &command_line).1.contains("--new-ca") {
-                self.run(admin, "renew --new-ca");
-            }
-        }
-        let trusts_two_cas =
-            |machine: &SimulatedMachine| machine.file(files::CA).matches("BEGIN").count() > 1;
-        if self.world().machines.iter().any(trusts_two_cas) {
-            self.expect(admin, "renew", Exit::Success, "");
-        }
-        if self.restore.is_some() {
-            self.world().reacquire_leases();
-        }
-        if self.restore.is_some() && self.run(admin, "check").1.contains("a different network config") {
-            // A host that was off during the restore reads its config at its next start.
-            self.expect(admin, "up --encrypt --isolate", Exit::Success, "");
-        }
-        self.expect(admin, "up", Exit::Success, "nothing to do");
-        self.expect(admin, "check", Exit::Success, "");
-        self.assert_works();
+        self.inject_incident(snapshots);
+        self.follow_advice(admin);
     }
 }

@@ -27,7 +27,7 @@ use crate::cluster::{
     protocol::{
         files, settings,
         store_wire::{Enforcement, Member, StoreChange, StoreState},
-        wire::{Address, DnsFacts, Facts, Installed, Service},
+        wire::{Address, DnsFacts, Docker, Facts, Installed, Service},
     },
     remote::Operation,
 };
@@ -49,6 +49,10 @@ pub(super) struct Disk {
     pub(super) keys: BTreeMap<String, String>,
     /// The id of the member whose data is on this disk.
     pub(super) data: Option<u64>,
+    /// Whether the data lacks entries that the member has acknowledged. Such a member runs, but never catches up.
+    pub(super) is_data_stale: bool,
+    /// The addresses with which Docker runs, or `None` if it has its default network.
+    pub(super) docker: Option<settings::Layout>,
     /// A restored backup that is not in use yet.
     pub(super) staged: Option<Store>,
     /// The revocations that this machine's member has applied.
@@ -58,7 +62,7 @@ pub(super) struct Disk {
     /// The endpoints and the certificate with which overlayd runs.
     pub(super) overlayd: Option<(String, String)>,
     /// overlayd's record of its protections.
-    protection: Record,
+    pub(super) protection: Record,
     /// The protections for which overlayd reports `protection-ended`.
     pub(super) reported: Protections,
     /// The protections that were overwritten while overlayd used them, and whose end it must report.
@@ -66,16 +70,19 @@ pub(super) struct Disk {
     /// The state of the DNS services.
     pub(super) dns: DnsFacts,
     /// The values of `files::WATCHED` with which the services were started.
-    active_settings: BTreeMap<String, String>,
+    pub(super) active_settings: BTreeMap<String, String>,
     /// The daily backup, as an index into [`World::backups`], if the backup timer is enabled.
     pub(super) backup: Option<usize>,
 }
 
 /// A simulated machine, which may or may not be a host of the cluster.
 #[derive(Debug, Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent facts")]
 pub(super) struct SimulatedMachine {
     pub(super) name: String,
     pub(super) address: Ipv4Addr,
+    pub(super) former_addresses: Vec<Ipv4Addr>,
+    pub(super) has_docker: bool,
     pub(super) disk: Disk,
     pub(super) is_on: bool,
     pub(super) has_ssh: bool,
@@ -98,6 +105,35 @@ impl SimulatedMachine {
     pub(super) fn is_public(&self) -> bool {
         let urls = files::variable(self.file(files::STORE_ENV), "ETCD_LISTEN_CLIENT_URLS");
         urls != Some(hosts::client_url(Ipv4Addr::LOCALHOST).as_str())
+    }
+
+    fn has_had(&self, address: Ipv4Addr) -> bool {
+        self.address == address || self.former_addresses.contains(&address)
+    }
+
+    /// Returns whether this machine has the member's data, and is not a clone.
+    fn holds(&self, member: &SimulatedMember) -> bool {
+        self.disk.data == Some(member.id) && self.has_had(files::address_of_peer(&member.url).unwrap())
+    }
+
+    pub(super) fn restart_docker(&mut self) -> Result<()> {
+        let settings = settings::Settings::parse(self.file(settings::FILE))?;
+        self.disk.docker = Some(settings::Layout::new(settings, self.file(files::SUBNET_ENV))?);
+        Ok(())
+    }
+
+    fn docker(&self) -> Docker {
+        let docker0 = self.disk.docker.map(|it| it.ipv4.slices.docker0.unwrap_or(it.ipv4.subnet));
+        let docker0 = docker0.unwrap_or_else(|| "172.17.0.0/16".parse().unwrap());
+        Docker {
+            is_running: true,
+            command: "/usr/bin/dockerd -H fd://".to_owned(),
+            bridge: docker0.first_host().to_string().parse().ok(),
+            bridge_len: Some(docker0.len()),
+            asks_overlayd: self.disk.docker.is_some_and(|it| it.settings.dns.docker),
+            mtu: self.disk.docker.and_then(|it| it.mtu.try_into().ok()),
+            ..Docker::default()
+        }
     }
 
     fn is_encrypting(&self) -> bool {
@@ -198,6 +234,8 @@ impl World {
         let machine = |number| SimulatedMachine {
             name: format!("web{number}"),
             address: Ipv4Addr::new(10, 91, 0, number),
+            former_addresses: Vec::new(),
+            has_docker: false,
             disk: Disk::default(),
             is_on: true,
             has_ssh: true,
@@ -234,18 +272,22 @@ impl World {
     }
 
     pub(super) fn index_of(&self, address: Ipv4Addr) -> usize {
-        self.machines.iter().position(|machine| machine.address == address).unwrap()
+        let current = self.machines.iter().position(|machine| machine.address == address);
+        current.or_else(|| self.machines.iter().position(|machine| machine.has_had(address))).unwrap()
     }
 
-    /// Returns the machine on which this member runs, or `None` if it is down.
+    /// Returns the machine on which this member runs, or `None` if it is down or cannot work with its peers.
     pub(super) fn running(&self, member: &SimulatedMember) -> Option<&SimulatedMachine> {
-        let hosts_member = |machine: &&SimulatedMachine| {
-            machine.disk.data == Some(member.id) && files::peer_url(machine.address) == member.url
+        let processes = || self.machines.iter().filter(|it| it.is_on && it.disk.store.is_some());
+        let machine = processes().find(|it| it.holds(member) && !it.disk.is_data_stale)?;
+        let url = files::peer_url(machine.address);
+        let knows_url = |peer: &SimulatedMachine| {
+            let extra = &peer.disk.active_settings[files::EXTRA_PEER_URLS];
+            peer.disk.store == Some(Release::Current) && extra.contains(&format!("{}={url}", member.name))
         };
-        self.machines
-            .iter()
-            .find(hosts_member)
-            .filter(|machine| machine.is_on && machine.disk.store.is_some())
+        let mut peers = processes()
+            .filter(|it| it.address != machine.address && self.is_member(it) && !it.disk.is_data_stale);
+        (url == member.url || peers.all(knows_url)).then_some(machine)
     }
 
     fn has_quorum_without(&self, id: Option<u64>) -> bool {
@@ -258,9 +300,7 @@ impl World {
     }
 
     pub(super) fn is_member(&self, machine: &SimulatedMachine) -> bool {
-        self.store.members.iter().any(|member| {
-            Some(member.id) == machine.disk.data && member.url == files::peer_url(machine.address)
-        })
+        self.store.members.iter().any(|member| machine.holds(member))
     }
 
     /// Simulates the store's background progress: new members become voters, removed members stop, and
@@ -356,6 +396,7 @@ impl World {
             backup_timer: (disk.binaries == Some(Release::Current))
                 .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
             supports_dns: disk.binaries == Some(Release::Current),
+            supports_extra_peer_urls: disk.binaries == Some(Release::Current),
             ..Installed::default()
         };
         Facts {
@@ -367,6 +408,7 @@ impl World {
             has_memory_limits: true,
             has_firewall_tool: true,
             has_other_runtime: false,
+            docker: self.machines[index].has_docker.then(|| self.machines[index].docker()),
             free: 10 << 30,
             addresses: vec![Address { ip: *address, network, interface: "eth0".to_owned() }],
             dns: DnsFacts {
@@ -401,8 +443,9 @@ impl World {
 
     pub(super) fn apply(&mut self, index: usize, operation: Operation<'_>) -> Result<()> {
         let address = self.machines[index].address;
-        let is_listed =
-            self.roster().is_none_or(|roster| roster.hosts.iter().any(|entry| entry.host.address == address));
+        let is_listed = self.roster().is_none_or(|roster| {
+            roster.hosts.iter().any(|entry| self.machines[index].has_had(entry.host.address))
+        });
         match operation {
             Operation::OpenPorts(..)
             | Operation::ClosePorts
@@ -414,7 +457,11 @@ impl World {
                 self.backups.push(self.store.clone());
             }
             Operation::Install => {
-                assert!(is_listed, "the binaries were installed on {address}, which is not in the cluster");
+                let may_be_needed_for_quorum = !self.has_quorum() && self.machines[index].disk.data.is_some();
+                assert!(
+                    is_listed || may_be_needed_for_quorum,
+                    "the binaries were installed on {address}, which is not in the cluster"
+                );
                 self.machines[index].disk.binaries = Some(Release::Current);
             }
             Operation::Write { path, contents, .. } => self.write(index, path, contents),
@@ -445,6 +492,9 @@ impl World {
                     );
                     self.write(index, settings::FILE, &new.render());
                 }
+                if work.restart {
+                    self.machines[index].restart_docker()?;
+                }
             }
             Operation::StartDns(work) => {
                 let disk = &mut self.machines[index].disk;
@@ -466,6 +516,7 @@ impl World {
                 );
                 let disk = &mut self.machines[index].disk;
                 disk.data = None;
+                disk.is_data_stale = false;
                 disk.store = None;
                 disk.revoked = BTreeSet::new();
                 if matches!(operation, Operation::PutAllAside) {
@@ -508,6 +559,11 @@ impl World {
         let setting = |name| files::variable(machine.file(files::STORE_ENV), name).unwrap().to_owned();
         let cluster = setting("ETCD_INITIAL_CLUSTER");
         let url = files::peer_url(machine.address);
+        if machine.is_public() && setting("ETCD_LISTEN_PEER_URLS") != url {
+            // The member cannot bind its former address.
+            self.machines[index].disk.store = None;
+            return;
+        }
         let (names, urls): (BTreeSet<&str>, BTreeSet<&str>) =
             cluster.split(',').map(|one| one.split_once('=').unwrap()).unzip();
         assert!(names.len() == urls.len() && urls.len() == cluster.split(',').count(), "{cluster}");
@@ -560,6 +616,11 @@ impl World {
         let endpoints = files::variable(self.machines[index].file(files::OVERLAYD_ENV), files::ENDPOINTS)
             .context("no settings")?
             .to_owned();
+        let interface = files::variable(self.machines[index].file(files::OVERLAYD_ENV), "FLANNELD_IFACE");
+        ensure!(
+            interface.is_none_or(|it| it.parse() == Ok(self.machines[index].address)),
+            "no such interface"
+        );
         self.connect(index, "overlay", &endpoints.split(',').map(str::to_owned).collect::<Vec<_>>())?;
         ensure!(self.has_quorum() && self.store.network.is_some(), "overlayd does not start");
         let config = self.store.network.as_deref().unwrap_or_default();
@@ -570,6 +631,8 @@ impl World {
         );
         let machine = &mut self.machines[index];
         machine.record_active_settings(Service::Overlayd);
+        let subnet_env = format!("FLANNEL_SUBNET=172.17.{}.1/24\nFLANNEL_MTU=1450\n", index + 1);
+        machine.disk.files.insert(files::SUBNET_ENV.to_owned(), subnet_env);
         machine.disk.files.insert(files::CONFIG_IN_USE.to_owned(), self.store.network.clone().unwrap());
         machine.disk.overlayd = Some((endpoints, machine.certificate("overlay").to_owned()));
         machine.disk.dns.is_served =
@@ -643,7 +706,10 @@ impl World {
         let path = |(from, to): (&SimulatedMachine, &SimulatedMachine)| {
             let status = if [from, to].iter().any(|it| !it.is_on || it.disk.overlayd.is_none()) {
                 "not tested"
-            } else if from.is_encrypting() != to.is_encrypting() || to.is_encrypting() && to.drops_encrypted {
+            } else if from.is_encrypting() != to.is_encrypting()
+                || to.is_encrypting() && to.drops_encrypted
+                || [from, to].iter().any(|it| it.has_docker && it.disk.docker.is_none())
+            {
                 "unreachable"
             } else {
                 "reached"
@@ -658,7 +724,7 @@ impl World {
         for address in self.roster().unwrap().list().into_iter().map(|host| host.address) {
             let index = self.index_of(address);
             if self.machines[index].disk.overlayd.is_some() && !self.store.leases.contains(&address) {
-                self.start_overlayd(index).unwrap();
+                let _ = self.start_overlayd(index);
             }
         }
     }

@@ -114,7 +114,7 @@ pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) 
     let shared =
         external_addresses(facts).find(|it| others().any(|other| it.network.contains(other.address)));
     let [new] = candidates(inspected, shared.map(|address| address.network))[..] else { return None };
-    others().all(|other| other.reached_at() != new.ip).then_some(new.ip)
+    Some(new.ip)
 }
 
 fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {

@@ -3,11 +3,11 @@
 
 use std::{cmp::Ordering, time::Duration};
 
-use cli_common::hosts::Host;
+use cli_common::hosts::{self, Host};
 use overlay_types::Subnet;
 
 use super::{dns, dockerd, finding::Finding, inspected::InspectedHost, ports, tunnel};
-use crate::cluster::protocol::{files, wire::Facts};
+use crate::cluster::protocol::{files, packages::Software, wire::Facts};
 
 /// The free disk space that the store needs, in MiB.
 const MIN_FREE_MIB: u64 = 768;
@@ -35,11 +35,11 @@ pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> 
     let name = &host.name;
     let address = host.address;
     let text = format!(
-        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or name the \
-         new one: `cli cluster up root@NEW`. Add --ignore address if another machine now uses the old \
-         address and this host is not a clone. Behind NAT, its inventory line is `{name} OWN_ADDRESS \
-         public={address}`",
-        present.join(", ")
+        "its address is {address} in the list of hosts, but it has {}. Restore the old address, or record the \
+         new one: `cli cluster up {}`. If another machine now uses the old address and this host is not a \
+         clone, add --ignore address. Behind NAT, its inventory line is `{name} OWN_ADDRESS public={address}`",
+        present.join(", "),
+        if hosts::is_destination(&inspected.ssh) { &inspected.ssh } else { "root@NEW" }
     );
     Some(Finding::problem("address", &host.name, text))
 }
@@ -49,13 +49,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (host, inspected) in hosts {
         let InspectedHost { facts, time_to_root, .. } = inspected;
+        findings.extend(system(host, inspected));
         let mut problem = |check, text: String| findings.push(Finding::problem(check, &host.name, text));
-        if facts.systemd.is_none() {
-            problem("system", format!("{} has no systemd, which starts Weft's services", facts.system));
-        }
-        if !facts.has_firewall_tool {
-            problem("system", "there is neither iptables nor nft: apt-get install iptables".to_owned());
-        }
         let is_managed = facts.weft.files.contains_key(files::HOSTS);
         if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
             problem("taken", "a cluster was set up there manually, and this command does not manage it. See `cli help manual-install`".to_owned());
@@ -84,12 +79,15 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         let free = facts.free >> 20;
         let is_new_member = host.is_store && !facts.weft.has_data;
         if is_new_member && free < MIN_FREE_MIB {
-            problem("space", format!("{free} MiB are free in /var/lib, and the store needs {MIN_FREE_MIB}"));
+            problem(
+                "space",
+                format!("{free} MiB are free for /var/lib/weft/store, and the store needs {MIN_FREE_MIB}"),
+            );
         }
         let mut warn = |check, text: String| findings.push(Finding::warning(check, &host.name, text));
         if is_new_member && (MIN_FREE_MIB..LOW_FREE_MIB).contains(&free) {
             let text = format!(
-                "{free} MiB are free in /var/lib. The store can run, but the alert WeftDiskLow fires below \
+                "{free} MiB are free for /var/lib/weft/store. The store can run, but the alert WeftDiskLow fires below \
                  {LOW_FREE_MIB}: free up space, or enlarge the disk"
             );
             warn("space", text);
@@ -139,12 +137,37 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         findings
             .extend(tunnel::warning(host, facts).map(|text| Finding::warning("address", &host.name, text)));
         findings.extend(runtimes(host, inspected));
+
         findings.extend(
             dns::warnings(inspected).into_iter().map(|text| Finding::warning("names", &host.name, text)),
         );
     }
     findings.extend(clocks(hosts));
     findings
+}
+
+/// Checks that Weft can be installed and run on the host's operating system.
+fn system(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
+    let facts = &inspected.facts;
+    let mut findings = Vec::from_iter(read_only(host, inspected).filter(|_| inspected.needs_binaries()));
+    let mut problem = |text: String| findings.push(Finding::problem("system", &host.name, text));
+    if facts.systemd.is_none() {
+        problem(format!("{} has no systemd, which starts Weft's services", facts.system));
+    }
+    if !facts.has_firewall_tool {
+        let fix = Software::FirewallTool.install_advice(facts.package_manager);
+        problem(format!("there is neither iptables nor nft: {fix}"));
+    }
+    findings
+}
+
+/// Checks that a new member fits beside the data of the one that it replaces.
+pub(crate) fn space_for_replacement(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+    let free = inspected.facts.free >> 20;
+    let text = format!(
+        "{free} MiB are free, and a new member needs {MIN_FREE_MIB}: free up space, which may also fix the old member"
+    );
+    (free < MIN_FREE_MIB).then(|| Finding::problem("space", &host.name, text))
 }
 
 /// Compares each clock with the median. This machine's clock is included, because it sets the validity period
@@ -188,22 +211,20 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 
 /// Checks that the host's container runtimes can use its subnet.
 fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
-    let Facts { docker, weft, has_other_runtime, has_cni_plugins, .. } = &inspected.facts;
+    let Facts { docker, weft, has_other_runtime, has_cni_plugins, package_manager, .. } = &inspected.facts;
     let warn = |text: &str| Finding::warning("docker", &host.name, text);
     let docker = match docker {
         Some(docker) => docker,
         None if !has_other_runtime && inspected.facts.dns.has_netavark => return Vec::new(),
         None if !has_other_runtime => {
-            return vec![warn(
-                "there is no Docker. It will use the host's subnet once it is installed: apt-get install \
-                 docker.io. Then run `cli cluster up` again to set up DNS. Do the same after installing \
-                 containerd or podman",
-            )];
+            let fix = Software::ContainerRuntime.install_advice(*package_manager);
+            return vec![warn(&format!(
+                "there is no Docker or other container runtime: {fix}. Then run `cli cluster up` again to set it up"
+            ))];
         }
         None if !has_cni_plugins => {
-            return vec![warn(
-                "containerd and podman find no CNI plugins: apt-get install containernetworking-plugins",
-            )];
+            let fix = Software::CniPlugins.install_advice(*package_manager);
+            return vec![warn(&format!("containerd and podman find no CNI plugins: {fix}"))];
         }
         None => return Vec::new(),
     };
@@ -311,10 +332,17 @@ pub(crate) fn versions(
     findings.collect()
 }
 
-/// Checks that no system package owns these hosts' binaries.
-pub(crate) fn packages(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+/// Reports a read-only directory that prevents an installation.
+fn read_only(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
+    let dir = inspected.facts.read_only_dir.as_ref()?;
+    let text = format!("Weft installs files in {dir}, which is read-only: make it writable for this command");
+    Some(Finding::problem("system", &host.name, text))
+}
+
+/// Checks that these hosts' binaries can be replaced: they are writable, and no Debian package owns them.
+pub(crate) fn replaceable(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let findings = hosts.iter().filter_map(|(host, inspected)| {
-        let package = inspected.facts.weft.package.as_ref()?;
+        let Some(package) = &inspected.facts.weft.package else { return read_only(host, inspected) };
         let text = format!(
             "its binaries belong to the package {package}: upgrade that, with `apt-get install ./weft.deb`"
         );
@@ -396,7 +424,7 @@ mod tests {
         let lines = format_findings(&findings);
         for text in [
             "taken web1: etcd runs there, and is left alone",
-            "space web1: 300 MiB are free in /var/lib, and the store needs 768",
+            "space web1: 300 MiB are free for /var/lib/weft/store, and the store needs 768",
             "taken web2: a cluster was set up there manually",
             "root web2: sudo takes 20 s there",
             "disk web2: its disk takes 14 ms per fsync",
@@ -502,12 +530,24 @@ mod tests {
     }
 
     #[test]
+    fn read_only_directory_stops_only_installations_and_upgrades() {
+        let one = host("web1", 1);
+        let mut a = inspected("web1", &[]);
+        a.facts.read_only_dir = Some("/opt".to_owned());
+        assert!(format_findings(&hosts(&[(&one, &a)]))[0].contains("/opt, which is read-only"));
+        a.facts.weft.version = Some("cli 0.3.0".to_owned());
+        a.facts.weft.supports_dns = true;
+        a.facts.weft.files.insert(files::HOSTS.to_owned(), String::new());
+        assert_eq!((hosts(&[(&one, &a)]).len(), replaceable(&[(&one, &a)]).len()), (0, 1));
+    }
+
+    #[test]
     fn an_upgrade_leaves_packages_alone() {
         let all = [host("web1", 1), host("web2", 2), host("web3", 3)];
         let mut packaged = inspected("web1", &[]);
         let bare = inspected("web2", &[]);
         packaged.facts.weft.package = Some("weft".to_owned());
-        let findings = packages(&[(&all[0], &packaged), (&all[1], &bare)]);
+        let findings = replaceable(&[(&all[0], &packaged), (&all[1], &bare)]);
         assert!(
             format_findings(&findings)[0]
                 .starts_with("package web1: its binaries belong to the package weft")

@@ -89,8 +89,9 @@ pub(crate) fn no_quorum(layout: &Layout) -> Finding {
         layout.roster.hosts.iter().filter(|entry| entry.host.is_store).map(state).collect();
     let why = layout.survey.store_failure.as_ref().map_or(String::new(), |why| format!(" ({why})"));
     let fix = if layout.has_had_quorum() || layout.targets.iter().any(|target| target.machine.has_data()) {
-        "Bring a majority of the members back up. If they are lost, `cli cluster restore FILE` recovers \
-         from a backup, and `cli help recovery` explains how to recover without one"
+        "Bring a majority of the members back up. If the members have moved to other hosts, name one of those: `cli cluster \
+         up HOST`. If most are lost, `cli cluster restore FILE` recovers from a backup, and `cli help recovery` \
+         explains how to recover without one"
     } else {
         "If there is no cluster yet, remove any host that will not join from your inventory"
     };
@@ -160,6 +161,14 @@ pub(crate) fn removal_blocker(layout: &Layout, is_replaced: bool) -> Option<Find
             "no other host of the cluster is reachable. If there is none, delete the inventory file",
         );
     }
+    let is_elsewhere = |member: &Member| member.name == host.name && member.is_serving;
+    if host.is_store
+        && !is_reached
+        && member_of(layout, host).is_none()
+        && layout.store.members.iter().any(is_elsewhere)
+    {
+        return problem("leaving", "its member runs at another address: run `cli cluster up root@NEW` first");
+    }
     let is_leaving =
         |member: &&Member| layout.roster.leaving.iter().any(|leaver| leaver.member == Some(member.id));
     let staying: Vec<&Member> = layout.store.members.iter().filter(|member| !is_leaving(member)).collect();
@@ -196,9 +205,11 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
     };
     let problem = |Entry { id, host, .. }: &Entry| {
         let fix = match layout.target(*id) {
-            Some(_) => "Run there: journalctl -u store".to_owned(),
+            Some(target) if target.machine.runs("store") => unhealthy_member_advice(&host.name),
+            Some(_) => "`cli cluster up` starts it, and `journalctl -u store` there shows why it has stopped"
+                .to_owned(),
             None => {
-                format!("Start the host, or if it is lost, run: cli cluster replace {} root@NEW", host.name)
+                format!("Start the host. If it is lost, run: cli cluster replace {} root@NEW", host.name)
             }
         };
         let text =
@@ -213,6 +224,39 @@ pub(crate) fn members(layout: &Layout, is_restarted: impl Fn(&Entry) -> bool) ->
         .filter(|entry| !is_restarted(entry))
         .map(problem)
         .collect()
+}
+
+/// Returns the advice for a member that does not serve although the store has a quorum. Only the operator can
+/// decide to replace it, because it may just be catching up.
+pub(crate) fn unhealthy_member_advice(name: &str) -> String {
+    format!(
+        "`journalctl -u store` there shows why. If the member's data is damaged or was rolled back, or it has missed a \
+         change of addresses, run `cli cluster up --replace-member {name}`"
+    )
+}
+
+/// Warns of the members that run but do not serve, and that the plan leaves as they are.
+pub(crate) fn unhealthy_members(layout: &Layout) -> Vec<Finding> {
+    let is_unhealthy = |Target { host, work, .. }: &&Target| {
+        let is_left_alone =
+            layout.status == Status::Working && host.is_store && !work.new_member && !work.start_store;
+        is_left_alone && member_of(layout, host).is_some_and(|member| !member.is_serving)
+    };
+    let warning = |target: &Target| {
+        Finding::warning("store", &target.host.name, "its store member is running, but is unhealthy")
+    };
+    layout.targets.iter().filter(is_unhealthy).map(warning).collect()
+}
+
+/// Warns of an interrupted upgrade or CA rotation, which `up` does not finish.
+pub(crate) fn unfinished_maintenance(layout: &Layout) -> Vec<Finding> {
+    let outdated = layout.targets.iter().filter(|target| !target.machine.facts.weft.outdated.is_empty());
+    let text = "it still runs binaries that have been replaced: run `cli cluster upgrade`";
+    let upgrades = outdated.map(|target| Finding::warning("version", &target.host.name, text));
+    let text =
+        "the change to a new CA is not finished, so the old one is still trusted: run `cli cluster renew`";
+    let rotation = (layout.trusted().count() > 1).then(|| Finding::warning("rights", "all hosts", text));
+    upgrades.chain(rotation).collect()
 }
 
 /// Reports the unreachable hosts, which a new CA would lock out.

@@ -17,16 +17,23 @@ pub struct Finding {
     pub(crate) host: String,
     /// Whether it stops the command.
     pub is_problem: bool,
+    /// Whether it stops the command even with `--ignore`.
+    #[serde(skip)]
+    pub(crate) is_fatal: bool,
     pub(crate) text: String,
 }
 
 impl Finding {
     pub(crate) fn problem(check: &'static str, host: &str, text: impl Into<String>) -> Self {
         debug_assert!(NAMES.contains(&check), "{check}");
-        Self { check, host: host.to_owned(), is_problem: true, text: text.into() }
+        Self { check, host: host.to_owned(), is_problem: true, is_fatal: false, text: text.into() }
+    }
+
+    pub(crate) fn fatal(check: &'static str, host: &str, text: impl Into<String>) -> Self {
+        Self { is_fatal: true, ..Self::problem(check, host, text) }
     }
 
     pub(crate) fn warning(check: &'static str, host: &str, text: impl Into<String>) -> Self {
-        Self { check, host: host.to_owned(), is_problem: false, text: text.into() }
+        Self { check, host: host.to_owned(), is_problem: false, is_fatal: false, text: text.into() }
     }
 }

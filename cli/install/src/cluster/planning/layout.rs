@@ -4,8 +4,6 @@
 //! The inputs are the current roster (the list of hosts in the store), the machines reached over SSH, and the
 //! operator's request. This module performs no I/O.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::hosts::{self, Entry, Host, LeavingHost, Roster};
 use pki::identity::HostId;
@@ -16,6 +14,7 @@ use super::{
     credentials::{Credentials, TrustedCas},
     finding::Finding,
     inspected::InspectedHost,
+    logins,
     recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
     target::Target,
 };
@@ -43,6 +42,8 @@ pub(crate) struct DesiredChange<'a> {
     pub(crate) stores: &'a [String],
     /// The hosts that `--no-store` names.
     pub(crate) no_stores: &'a [String],
+    /// The host that `--replace-member` names.
+    pub(crate) replace_member: Option<&'a str>,
     /// Whether ports may be opened in the hosts' firewalls.
     pub(crate) may_open: bool,
     /// The requested network settings. Only `up` sets them.
@@ -112,7 +113,10 @@ impl Layout {
         if let Some(departure) = desired.departure {
             layout.depart(departure, &mut matches)?;
         }
-        layout.report_login_failures(&matches);
+        layout.findings.extend(logins::failures(&layout.survey, &layout.roster, &matches));
+        if layout.status != Status::Stopped {
+            layout.findings.extend(logins::outdated_inventory(&layout.survey, &layout.roster));
+        }
         let existing_ids: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
         let may_add = desired.may_add && layout.status != Status::Stopped;
         let mut newcomers = Vec::new();
@@ -128,6 +132,11 @@ impl Layout {
         if may_add {
             layout.choose_stores(desired.stores, &existing_ids)?;
             layout.apply_no_store(desired.no_stores)?;
+            if let Some(name) = desired.replace_member {
+                let target = layout.targets.iter_mut().find(|it| it.host.is_store && it.host.is_called(name));
+                let unknown = || format!("--replace-member {name}: no store host of that name was reached");
+                target.with_context(unknown)?.may_replace_member = true;
+            }
         }
         layout.randomize_sole_member_id(seed);
         layout.finish();
@@ -251,46 +260,6 @@ impl Layout {
     fn retire(&mut self, entry: Entry) {
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at())).map(|member| member.id);
         self.roster.leaving.push(LeavingHost { entry, member });
-    }
-
-    /// Reports the hosts that were not reached, and outdated lines of `weft.hosts`.
-    fn report_login_failures(&mut self, matches: &[Match]) {
-        let Survey { listed, named, failures, machines, .. } = &self.survey;
-        let mut unreported: BTreeMap<&String, &String> = failures.iter().collect();
-        for Entry { id, host, .. } in &self.roster.hosts {
-            let line = listed.iter().find(|line| line.reached_at() == host.reached_at());
-            let destinations: Vec<&String> =
-                line.map(|line| &line.ssh).into_iter().chain([&host.ssh]).collect();
-            let why = destinations.iter().filter_map(|login| unreported.remove(login)).collect::<Vec<_>>();
-            if matches.iter().any(|matched| matched.host == Some(*id)) {
-                continue;
-            }
-            let why = why.first().map_or("another host answers in its place", |why| why.as_str());
-            // An unreachable host is skipped, unless the operator named it or no host was reached at all.
-            self.findings.push(
-                if machines.is_empty() || destinations.iter().any(|login| named.contains(login)) {
-                    Finding::problem("login", &host.name, why)
-                } else {
-                    Finding::warning("login", &host.name, format!("{why}. This host is skipped"))
-                },
-            );
-        }
-        for (destination, why) in
-            unreported.into_iter().filter(|(destination, _)| named.contains(destination))
-        {
-            self.findings.push(Finding::problem("login", destination, why.clone()));
-        }
-        let all = || self.roster.hosts.iter().chain(self.roster.leaving.iter().map(|leaver| &leaver.entry));
-        for line in listed.iter().filter(|line| self.status != Status::Stopped && !named.contains(&line.ssh))
-        {
-            if !all().any(|entry| entry.host.reached_at() == line.reached_at()) {
-                let text = format!(
-                    "it is in your inventory but not in the cluster, so it is left alone. `cli cluster up {}` adds it",
-                    line.ssh
-                );
-                self.findings.push(Finding::warning("login", &line.name, text));
-            }
-        }
     }
 
     fn record_unlisted_member(&mut self, Match { machine, relation, .. }: &Match) {

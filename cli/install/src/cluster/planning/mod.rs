@@ -8,8 +8,8 @@
 //! | Task | Modules |
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
-//! | Computing the desired state of the cluster | [`layout`], [`address`], [`change`], [`network`], [`journal`], [`restored_network`] |
-//! | Preflight checks | [`checks`], [`cluster_checks`], [`ports`], [`dockerd`], [`finding`] |
+//! | Computing the desired state of the cluster | [`layout`], [`address`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
+//! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`dockerd`], [`finding`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`docker`], [`dns`], [`tunnel`], [`maintenance`] |
 
 pub(super) mod address;
@@ -24,7 +24,9 @@ pub(super) mod finding;
 pub mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
+mod logins;
 pub(super) mod maintenance;
+pub(super) mod moves;
 pub(super) mod network;
 pub(super) mod plan;
 pub mod ports;

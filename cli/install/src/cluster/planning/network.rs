@@ -192,7 +192,7 @@ pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
         )];
     }
     let text = "its overlayd runs with a different network config from the one in the store: `cli overlay \
-        config` shows the stored config, and a restart applies it";
+        config` shows the stored config, and `systemctl restart overlayd` applies it";
     let differs =
         |machine| in_use(machine).is_some_and(|running| Some(running) != layout.store.network.as_deref());
     let hosts = layout.machines().into_iter().filter(|(_, machine)| differs(*machine));

@@ -15,7 +15,7 @@ use super::{
     inspected::InspectedHost,
     layout::{Layout, Status},
     maintenance::{self, MaintenanceOptions},
-    ports,
+    moves, ports,
     recognize::{Machine, member_on},
     target::{Target, Work},
     tunnel,
@@ -223,6 +223,7 @@ fn completion_work(
     let is_running = machine.runs("store");
     // A member without a name has never started, so data on its host may be an earlier member's.
     let is_member = match member {
+        Some(member) if target.may_replace_member => member.is_serving,
         Some(member) => member.is_serving || machine.has_data() && (is_running || !member.name.is_empty()),
         None => false,
     };
@@ -240,7 +241,10 @@ fn completion_work(
             .or((is_joining && layout.targets.iter().any(|it| maintenance::has_metrics(&it.machine)))
                 .then_some(true)),
     };
-    let maintenance = maintenance::Work::new(host, machine, options);
+    let mut maintenance = maintenance::Work::new(host, machine, options);
+    if host.is_store && moves::has_extra_peer_urls(machine) && moves::are_recorded(layout) {
+        maintenance.store.push((files::EXTRA_PEER_URLS, String::new()));
+    }
     Work {
         firewall_rules: Vec::new(),
         move_aside: machine.has_stale_files,

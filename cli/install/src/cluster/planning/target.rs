@@ -4,8 +4,8 @@
 use cli_common::hosts::{Entry, Host};
 use pki::identity::HostId;
 
-use super::{credentials::Credentials, dns, docker, inspected::InspectedHost, maintenance};
-use crate::cluster::protocol::wire::AllowRule;
+use super::{credentials::Credentials, dns, docker, dockerd, inspected::InspectedHost, maintenance};
+use crate::cluster::protocol::{files, wire::AllowRule};
 
 /// A host of the cluster, with the machine that matches it.
 #[derive(Debug, Clone)]
@@ -21,6 +21,8 @@ pub(crate) struct Target {
     pub(crate) is_reinstalled: bool,
     /// Whether the operator has named this host in `--no-store`.
     pub(crate) gives_up_member: bool,
+    /// Whether the operator has named this host in `--replace-member`.
+    pub(crate) may_replace_member: bool,
     pub(crate) work: Work,
 }
 
@@ -36,8 +38,19 @@ impl Target {
             renamed_from: None,
             is_reinstalled: false,
             gives_up_member: false,
+            may_replace_member: false,
             work: Work::default(),
         }
+    }
+
+    /// Returns whether the host's containers were outside the overlay when it was inspected: either the host had
+    /// no subnet, or Docker has yet to be restarted with it.
+    pub(crate) fn is_outside_overlay(&self) -> bool {
+        let Some(subnet_env) = self.machine.file(files::SUBNET_ENV) else {
+            return !self.machine.runs("overlayd");
+        };
+        let docker = self.machine.facts.docker.as_ref();
+        self.work.docker.restart && docker.is_some_and(|docker| docker.bridge != dockerd::gateway(subnet_env))
     }
 }
 

@@ -59,9 +59,12 @@ pub(crate) fn words<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D
     Ok(Vec::<String>::deserialize(from)?.iter().map(|text| to_word(text)).collect())
 }
 
-/// Deserializes the paths of binaries, and confines each to /usr/bin.
+/// Deserializes the paths of binaries, and confines each to the directories in which Weft installs them.
 pub(crate) fn programs<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
-    let path = |path: &String| format!("/usr/bin/{}", to_word(path.trim_start_matches("/usr/bin/")));
+    let path = |path: &String| {
+        let dir = if path.starts_with("/opt/weft/bin/") { "/opt/weft/bin/" } else { "/usr/bin/" };
+        format!("{dir}{}", to_word(path.trim_start_matches(dir)))
+    };
     Ok(Vec::<String>::deserialize(from)?.iter().map(path).collect())
 }
 

@@ -44,6 +44,8 @@ pub const SUBNET_ENV: &str = "/run/flannel/subnet.env";
 pub const CNI_CONF: [&str; 2] = ["FLANNELD_CNI_CONF", "/etc/cni/net.d/10-weft.conflist"];
 pub const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
 
+/// overlayd's copy of its lease.
+pub const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
 /// overlayd's copy of the network config that it has started with.
 pub(crate) const CONFIG_IN_USE: &str = "/var/lib/weft/overlay/overlayd.config.json";
 /// The directory with the alerts and the dashboard.
@@ -51,12 +53,14 @@ pub(crate) const MONITORING: &str = "/usr/share/weft/monitoring";
 pub const BACKUP_TIMER: &str = "weft-backup.timer";
 
 pub(crate) const COMPACTION: &str = "ETCD_AUTO_COMPACTION_RETENTION";
+/// The setting by which members find each other until the store has recorded their new addresses.
+pub(crate) const EXTRA_PEER_URLS: &str = "ETCD_EXTRA_PEER_URLS";
 pub(crate) const METRICS_URLS: &str = "ETCD_LISTEN_METRICS_URLS";
 pub(crate) const HEALTH_IP: &str = "FLANNELD_HEALTHZ_IP";
 pub(crate) const HEALTH_PORT: &str = "FLANNELD_HEALTHZ_PORT";
 /// The settings that are also read from the running services.
 pub const WATCHED: [(Service, &[&str]); 2] = [
-    (Service::Store, &[COMPACTION, METRICS_URLS]),
+    (Service::Store, &[COMPACTION, METRICS_URLS, EXTRA_PEER_URLS]),
     (Service::Overlayd, &[ENDPOINTS, HEALTH_IP, HEALTH_PORT]),
 ];
 /// The setting by which overlayd finds the store.
@@ -105,7 +109,7 @@ pub fn certificate(name: &str) -> [String; 2] {
 }
 
 /// Returns the path and contents of each packaged file other than the binaries, for this version of systemd.
-pub(crate) fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
+pub fn package_files(systemd: u32) -> Vec<(&'static str, &'static str)> {
     let [store, overlayd, filter, dns, container_list] = if systemd < MIN_SYSTEMD_VERSION {
         [
             include_str!("../../../../../packaging/older-systemd/store.service"),

@@ -3,6 +3,8 @@
 
 pub(super) mod checked;
 pub mod files;
+pub mod packages;
+pub mod prefix;
 pub mod settings;
 pub mod store_wire;
 pub mod wire;

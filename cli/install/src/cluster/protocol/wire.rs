@@ -8,10 +8,14 @@ use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 use weft_common::flags;
 
-use super::{checked, store_wire::StoreChange};
+use super::{checked, packages::PackageManager, store_wire::StoreChange};
 
 /// The first line that `cli host serve` prints. Output of the login shell may come before it.
 pub const READY: &str = "weft-host 1";
+/// The lock file that allows only one `cli cluster` command on a host at a time.
+pub const LOCK: &str = "/run/weft-cluster.lock";
+/// The error of `cli host serve` if another command holds [`LOCK`].
+pub const LOCKED: &str = "another `cli cluster` command is running on this host";
 
 /// The timeout for one step on a host. It allows for an installation on a slow disk.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -210,6 +214,11 @@ pub struct Facts {
     /// The distribution's name, from /etc/os-release.
     #[serde(deserialize_with = "checked::line")]
     pub system: String,
+    #[serde(default)]
+    pub package_manager: Option<PackageManager>,
+    /// A directory that an installation would write to, and that is read-only.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub read_only_dir: Option<String>,
     pub systemd: Option<u32>,
     pub has_vxlan: bool,
     /// Whether WireGuard is available, in the kernel or in user space.
@@ -230,7 +239,7 @@ pub struct Facts {
     /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
     #[serde(default, deserialize_with = "checked::programs")]
     pub mislabeled: Vec<String>,
-    /// The free disk space in /var/lib, in bytes.
+    /// The free disk space for the store's data, in bytes.
     pub free: u64,
     /// The latency of a write with fsync, in microseconds.
     pub save_us: u64,
@@ -441,6 +450,9 @@ pub struct Installed {
     /// Whether the release supports DNS and the network `weft`.
     #[serde(rename = "has_names", default)]
     pub supports_dns: bool,
+    /// Whether the installed store has the flag `--extra-peer-urls`.
+    #[serde(default)]
+    pub supports_extra_peer_urls: bool,
     /// Whether the store has ever started here.
     pub has_data: bool,
     /// Weft's running services.

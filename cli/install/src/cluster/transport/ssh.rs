@@ -29,7 +29,11 @@ use super::{
     binaries::{Binaries, Release},
     connection::Connection,
 };
-use crate::cluster::protocol::{files::CLI, wire::READY};
+use crate::cluster::protocol::{
+    files::CLI,
+    prefix::Prefix,
+    wire::{LOCKED, READY},
+};
 
 /// Separates the login shell's output from that of our script.
 const OUTPUT_MARKER: &str = "weft-begin";
@@ -219,16 +223,21 @@ impl Ssh {
     /// Starts `cli host serve` on a host, after copying it there if need be.
     pub(crate) async fn connect(&self, destination: &str, binaries: &Binaries) -> Result<Login, LoginError> {
         self.destinations.lock().await.insert(destination.to_owned());
-        let greeting =
-            format!("id -u; uname -m; echo \"$SSH_CONNECTION\"; sha256sum {CLI} 2>/dev/null | cut -c 1-64");
+        let installed = [Prefix::Usr, Prefix::Opt].map(|prefix| prefix.relocate(CLI));
+        let greeting = format!(
+            "id -u; uname -m; echo \"$SSH_CONNECTION\"; \
+             for cli in {}; do echo \"$(sha256sum $cli 2>/dev/null | cut -c 1-64)\"; done",
+            installed.join(" ")
+        );
         let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN_TIMEOUT).await?;
         let mut lines = greeting.lines().map(str::trim);
-        let [user, machine, client_address, sum] = std::array::from_fn(|_| lines.next().unwrap_or_default());
+        let [user, machine, client_address] = std::array::from_fn(|_| lines.next().unwrap_or_default());
         let binaries = binaries.for_machine(&to_line(machine))?;
         let uses_sudo = user != "0";
         let sudo = if uses_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
-        let (connection, time_to_root) = if sum == binaries.cli().1 {
-            self.serve(destination, &format!("exec {sudo}{CLI} host serve"), uses_sudo, LOGIN_TIMEOUT).await?
+        let same_cli = installed.iter().zip(lines).find(|(_, sum)| *sum == binaries.cli().1);
+        let (connection, time_to_root) = if let Some((cli, _)) = same_cli {
+            self.serve(destination, &format!("exec {sudo}{cli} host serve"), uses_sudo, LOGIN_TIMEOUT).await?
         } else {
             // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
             let copy = self.copy(destination, binaries).await?;
@@ -287,7 +296,9 @@ impl Ssh {
             tokio::select! {
                 read = session.output.read_until(b'\n', &mut line) => {
                     if read.context("ssh")? == 0 {
-                        bail!("cannot run as root on this host: {}", why_not_root(&session.wait().await?.1));
+                        let (_, stderr) = session.wait().await?;
+                        ensure!(!stderr.contains(LOCKED), LOCKED);
+                        bail!("cannot run as root on this host: {}", why_not_root(&stderr));
                     }
                     // A login script may have printed something without a line end.
                     if line.trim_ascii_end().ends_with(READY.as_bytes()) {
