@@ -29,9 +29,14 @@ pub(crate) struct Site<'f> {
 
 /// Boots `count` hosts and runs a test. On failure, the error includes the end of their services' journals.
 pub(crate) fn on_hosts(count: usize, test: fn(&Site<'_>, &mut Vec<Machine>) -> Result<()>) -> Result<()> {
-    let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat()[..count])?;
+    on_disks(&DISKS[..count], test)
+}
+
+/// Like [`on_hosts`], but boots one host from each of these recipes.
+pub(crate) fn on_disks(recipes: &[&str], test: fn(&Site<'_>, &mut Vec<Machine>) -> Result<()>) -> Result<()> {
+    let fabric = Fabric::new(&[&HOSTS[..], &[SPARE]].concat()[..recipes.len()])?;
     let operator = Operator::new(&fabric)?;
-    let disks = host_disks(&operator, &DISKS[..count])?;
+    let disks = host_disks(&operator, recipes)?;
     let site = Site { fabric: &fabric, operator, disks };
     let mut machines = boot(&fabric, &site.disks)?;
     let journal = |machine: &Machine| machine.run("journalctl -u store -u overlayd -u 'weft-*' -n 30").ok();

@@ -7,6 +7,7 @@ mod docker_settings;
 mod image;
 mod install_guide;
 mod kernel_modules;
+mod mixed_hosts;
 mod package;
 mod release;
 mod store_timers;

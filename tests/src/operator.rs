@@ -208,7 +208,7 @@ pub fn boot(fabric: &Fabric, disks: &[Root]) -> Result<Vec<Machine>> {
             write("/etc/hosts", format!("127.0.0.1 localhost\n127.0.1.1 web{number}\n"))?;
             write("/etc/machine-id", format!("{number:032x}\n"))?;
             let machine = disk.boot(&host.ns)?;
-            machine.run("docker import /root/busybox.tar busybox")?.ok()?;
+            machine.run("[ ! -e /usr/bin/docker ] || docker import /root/busybox.tar busybox")?.ok()?;
             Ok(machine)
         })
         .collect()

@@ -1,0 +1,82 @@
+//! Tests `cli cluster` on booted hosts that differ from a default Debian installation. All steps share one
+//! cluster, because booting is expensive.
+//!
+//! | Host | Difference |
+//! |---|---|
+//! | web1 | `/usr` is read-only |
+//! | web2 | It has podman instead of Docker, and has never run a container |
+//! | web3 | The store's data directory is a mount point, and Docker has another `data-root` |
+
+use anyhow::{Result, ensure};
+use weft_tests::command::expect_stdout;
+use weft_tests::machine::Machine;
+
+use crate::cluster::{Site, on_disks};
+
+const COMPLETE: &str = "mesh is complete: 3 hosts, 6 of 6 paths";
+const SETUP: [&str; 3] = [
+    "mount --bind /usr /usr; mount -o remount,bind,ro /usr",
+    "echo 0 >/proc/sys/net/ipv4/ip_forward",
+    r#"mkdir -p /disk/lost+found /var/lib/weft/store /etc/docker; mount --bind /disk /var/lib/weft/store
+    echo '{"data-root": "/var/lib/docker/other"}' >/etc/docker/daemon.json; systemctl restart docker"#,
+];
+
+#[test]
+fn unusual_hosts_join_restore_rejoin_and_change_their_addresses() -> Result<()> {
+    on_disks(&["debian-docker", "debian-podman", "debian-docker"], |site, machines| {
+        for (machine, script) in machines.iter().zip(SETUP) {
+            machine.run(script)?.ok()?;
+        }
+        site.run_expecting(
+            "cli cluster up --yes root@192.168.31.63 root@192.168.31.65",
+            &["podman has the network weft", "Docker has the network weft", "mesh is complete"],
+        )?;
+        expect_stdout(
+            &machines[0].run("bash -lc 'cli kv put shop saved && command -v cli'")?,
+            "/opt/weft/bin/cli",
+        )?;
+        site.run_expecting("cli cluster up --yes --isolate root@192.168.31.66", &[COMPLETE])?;
+
+        // The host that the command names gets the first member of the restored store.
+        site.run_expecting(
+            "cli cluster backup b.db && cli kv put shop later && cli cluster restore --yes b.db web3",
+            &[
+                "its data is in /var/lib/weft/store/until-",
+                "web3 serves the keys",
+                "3 of 3 members are healthy",
+            ],
+        )?;
+        let before = subnets(machines)?;
+        leaves_and_rejoins(site, &machines[2])?;
+        change_two_addresses(site, machines)?;
+        let after = subnets(machines)?;
+        ensure!(before == after, "the subnets were {before:?}, and are {after:?}");
+        site.run_expecting("cli kv get shop && cli cluster up", &["shop\nsaved", "nothing to do"]).map(drop)
+    })
+}
+
+fn subnets(machines: &[Machine]) -> Result<Vec<String>> {
+    let subnet =
+        |machine: &Machine| Ok(machine.run("grep FLANNEL_SUBNET /run/flannel/subnet.env")?.ok()?.to_owned());
+    machines.iter().map(subnet).collect()
+}
+
+fn leaves_and_rejoins(site: &Site<'_>, web3: &Machine) -> Result<()> {
+    site.run("cli cluster remove --yes web3")?.ok()?;
+    expect_stdout(&web3.run("test ! -e /disk/member; ip address show docker0")?, "inet 172.17.0.1/16")?;
+    site.run_expecting("cli cluster up --yes root@192.168.31.66", &[COMPLETE])?;
+    web3.run("test -d /disk/member")?.ok().map(drop)
+}
+
+/// Simulates a reboot of web1 and web2 with new addresses, after which the store has no quorum.
+fn change_two_addresses(site: &Site<'_>, machines: &[Machine]) -> Result<()> {
+    for (machine, (old, new)) in machines.iter().zip([(63, 73), (65, 75)]) {
+        let change = format!(
+            "systemctl stop store overlayd; ip link delete flannel.1; rm /run/flannel/subnet.env
+            ip address del 192.168.31.{old}/24 dev eth0; ip address add 192.168.31.{new}/24 dev eth0
+            systemctl start --no-block store overlayd"
+        );
+        machine.run(&change)?.ok()?;
+    }
+    site.run_expecting("cli cluster up --yes root@192.168.31.73 root@192.168.31.75", &[COMPLETE]).map(drop)
+}
