@@ -22,8 +22,8 @@ use tokio::time::{sleep, timeout};
 use tracing::debug;
 
 use super::message::{Query, Transport, code};
+use super::upstream_check::Unanswered;
 use crate::host::system::mutex::lock;
-use crate::problem::log_warn;
 
 /// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and
 /// glibc and musl wait 5 s.
@@ -42,7 +42,10 @@ const ID_BYTES: usize = 2;
 type QueryKey = (Transport, Vec<u8>);
 
 #[derive(Debug, Default)]
-pub(super) struct Forwarder(Mutex<State>);
+pub(super) struct Forwarder {
+    state: Mutex<State>,
+    pub(super) unanswered: watch::Sender<Unanswered>,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -73,9 +76,14 @@ impl Forwarder {
             let _pending = PendingGuard(self, key);
             let outcome = timeout(DEADLINE, self.query_in_order(query, servers)).await;
             if outcome.is_err() {
-                self.count_timeout(servers);
+                let mut state = self.state();
+                state.timeouts = state.timeouts.saturating_add(1);
             }
-            sender.send_replace(outcome.ok().flatten());
+            let reply = outcome.ok().flatten();
+            if reply.is_none() {
+                self.unanswered.send_modify(Unanswered::add);
+            }
+            sender.send_replace(reply.filter(|reply| !is_failure(reply)));
         } else {
             let _ = shared.changed().await;
         }
@@ -89,21 +97,16 @@ impl Forwarder {
         self.state().timeouts >= OUTAGE_TIMEOUTS
     }
 
-    fn count_timeout(&self, servers: &[SocketAddr]) {
-        let mut state = self.state();
-        state.timeouts = state.timeouts.saturating_add(1);
-        drop(state);
-        if self.is_outage() {
-            log_warn(&format!(
-                "containers cannot resolve external names, because the name servers {servers:?} do not \
-                 answer: fix /etc/resolv.conf or -dns-upstream"
-            ));
-        }
+    /// Returns whether the servers reply to the query, even if only with a failure.
+    pub(super) async fn gets_reply(&self, query: &Query, servers: &[SocketAddr]) -> bool {
+        matches!(timeout(DEADLINE, self.query_in_order(query, servers)).await, Ok(Some(_)))
     }
 
+    /// Returns the first reply that is not a server failure, or else the last failure.
     async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
         let mut remaining = servers.iter().copied();
+        let mut failure = None;
         let mut in_flight = FuturesUnordered::new();
         loop {
             let next = remaining.next();
@@ -112,14 +115,18 @@ impl Forwarder {
             let head_start = if is_unresponsive { SHORT_HEAD_START } else { HEAD_START };
             tokio::select! {
                 outcome = in_flight.next() => {
-                    let (server, outcome) = outcome?;
+                    let Some((server, outcome)) = outcome else { return failure };
                     self.state().unresponsive.remove(&server);
                     if outcome.is_ok() {
                         self.state().timeouts = 0;
+                        self.unanswered.send_if_modified(|it| std::mem::take(it).recent() > 0);
                     }
                     match outcome {
                         Ok(reply) if !is_failure(&reply) => return Some(reply),
-                        Ok(reply) => debug!("the name server {server} answers {:?}", code(&reply)),
+                        Ok(reply) => {
+                            debug!("the name server {server} answers {:?}", code(&reply));
+                            failure = Some(reply);
+                        }
                         Err(error) => debug!("cannot query the name server {server}: {error}"),
                     }
                 }
@@ -129,7 +136,7 @@ impl Forwarder {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.0)
+        lock(&self.state)
     }
 }
 

@@ -16,6 +16,7 @@
 //! | `checker` | asks other hosts whether their containers are alive | |
 //! | `listener`, `port_holder` | opens the sockets; identifies a process that occupies the port | |
 //! | `server`, `admission`, `forward` | serves queries; controls access; queries the upstream servers | |
+//! | `upstream_check` | reports upstream servers that do not answer | |
 //! | `saved` | saves the table on disk, in case overlayd starts while the store is unreachable | |
 
 mod admission;
@@ -38,6 +39,7 @@ pub(crate) mod table;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
+mod upstream_check;
 
 pub(crate) use self::listener::Role;
 pub use self::listener::free_port;

@@ -62,7 +62,7 @@ pub(super) struct Server {
     pub(super) checker: LivenessChecker,
     searches: Mutex<SearchTracker>,
     networks: LocalNetworks,
-    forwarder: Forwarder,
+    pub(super) forwarder: Forwarder,
     waiting: Quota,
     connections: Quota,
     unknown_clients: Quota,

@@ -38,6 +38,7 @@ use super::saved::{self, Saver};
 use super::server::Server;
 use super::store::{Publisher, follow, reconcile_services};
 use super::table::Table;
+use super::upstream_check;
 use crate::host::system::file;
 use crate::host::system::file_watch::FileWatch;
 use crate::problem::Problems;
@@ -98,6 +99,8 @@ impl DnsService {
         tasks.spawn(Saver::new(path, server.table.subscribe()).run().boxed());
         let checking = Arc::clone(&server);
         tasks.spawn(async move { checking.checker.run(&checking.table).await });
+        let forwarding = Arc::clone(&server);
+        tasks.spawn(async move { upstream_check::run(&forwarding.forwarder, &forwarding.resolvers).await });
         let (sender, list) = watch::channel(LocalList::Pending);
         let host = HostFiles {
             subnet_env: FileWatch::new(&config.subnet_file),

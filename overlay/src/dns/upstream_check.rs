@@ -1,0 +1,67 @@
+//! Reports a problem while the upstream DNS servers do not answer.
+//!
+//! Unanswered queries alone are no evidence, because the servers of one domain may be at fault. overlayd
+//! therefore sends a query of its own, which a working server answers or refuses at once. It repeats that query
+//! to notice the end of the outage. A host whose containers need no external names sends nothing.
+
+use std::time::Duration;
+
+use overlay_api::dns::resolvers::Resolvers;
+use overlay_api::wire::problem::Code;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::forward::Forwarder;
+use super::message::{Query, Transport};
+use crate::problem::Problems;
+
+/// A recursive query for the NS records of the root zone (RFC 1035 section 4.1).
+const ROOT_QUERY: [u8; 17] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+/// The number of consecutive queries from containers that must stay unanswered.
+const MIN_UNANSWERED: u32 = 3;
+const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The problem ends if no query has failed for this long, so that it does not stay forever on a host that is
+/// not meant to have a name server.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// The forwarded queries that have failed since the last reply of any server.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Unanswered {
+    count: u32,
+    latest: Option<Instant>,
+}
+
+impl Unanswered {
+    pub(super) fn add(&mut self) {
+        *self = Self { count: self.recent().saturating_add(1), latest: Some(Instant::now()) };
+    }
+
+    pub(super) fn recent(&self) -> u32 {
+        if self.latest.is_some_and(|latest| latest.elapsed() < RETENTION) { self.count } else { 0 }
+    }
+}
+
+/// Checks the servers after queries have failed, until the task is aborted.
+pub(super) async fn run(forwarder: &Forwarder, resolvers: &watch::Sender<Resolvers>) {
+    let query = Query::parse(&ROOT_QUERY, Transport::Udp).expect("the constant query is valid");
+    let mut unanswered = forwarder.unanswered.subscribe();
+    let mut problem = Problems::new(Code::NamesServer);
+    while problem.is_active() || unanswered.wait_for(|it| it.recent() > 0).await.is_ok() {
+        let servers = resolvers.borrow().servers.clone();
+        // An empty list of servers is reported when it is read.
+        let mut is_down = !servers.is_empty() && !forwarder.gets_reply(&query, &servers).await;
+        let text = format!(
+            "containers cannot resolve external names, because the name servers {servers:?} do not answer: restore \
+             them, or set others in /etc/resolv.conf or with -dns-upstream"
+        );
+        let recheck = Instant::now() + RECHECK_INTERVAL;
+        loop {
+            let count = unanswered.borrow_and_update().recent();
+            is_down &= count > 0;
+            problem.set((is_down && count >= MIN_UNANSWERED).then(|| text.clone()));
+            if timeout_at(recheck, unanswered.changed()).await.is_err() {
+                break;
+            }
+        }
+    }
+}
