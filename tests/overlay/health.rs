@@ -132,7 +132,10 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
         text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable (etcd03)\n"),
         "{out}"
     );
-    ensure!(text.contains("2 of 3 members are healthy\ncluster is healthy\n"), "{out}");
+    ensure!(
+        text.contains("2 of 3 members are healthy, so the cluster is degraded\ncluster is healthy\n"),
+        "{out}"
+    );
     let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
     ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");
     ensure!(json["certificates"]["in_use"].as_array().is_some_and(|all| all.len() == 3), "{json}");

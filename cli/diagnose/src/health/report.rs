@@ -107,6 +107,7 @@ pub(super) fn member_problems(checks: &[MemberCheck]) -> Problems {
 #[derive(Serialize)]
 struct ReportJson<'a> {
     healthy: bool,
+    degraded: bool,
     members_total: usize,
     members_healthy: usize,
     members: Vec<MemberJson<'a>>,
@@ -125,6 +126,7 @@ impl<'a> ReportJson<'a> {
         let with_advice = |alarm: String| AlarmJson { advice: advice(&alarm), alarm };
         Self {
             healthy: is_healthy(checks),
+            degraded: is_degraded(checks),
             members_total: checks.len(),
             members_healthy: healthy_count(checks),
             members: checks.iter().map(member_json).collect(),
@@ -157,6 +159,11 @@ struct MemberJson<'a> {
 /// Returns whether at least one member is healthy and none reports an alarm.
 pub(super) fn is_healthy(checks: &[MemberCheck]) -> bool {
     is_any_healthy(checks) && alarms(checks).is_empty()
+}
+
+/// Returns whether the cluster is healthy although a member is unhealthy or unreachable.
+fn is_degraded(checks: &[MemberCheck]) -> bool {
+    is_healthy(checks) && checks.iter().any(|check| code(check).is_some() && !check.was_skipped())
 }
 
 /// Returns whether at least one member is healthy, which means that the store can serve requests.
@@ -275,6 +282,9 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
     let total = checks.len();
     if healthy > 0 && healthy < total {
         write!(out, "{healthy} of {total} members are healthy")?;
+        if is_degraded(checks) {
+            write!(out, ", so the cluster is degraded")?;
+        }
         match checks.iter().filter(|check| check.was_skipped()).count() {
             0 => writeln!(out)?,
             skipped => writeln!(
@@ -407,7 +417,7 @@ member 117b9266988c4966 is unhealthy: got unhealthy result from http://127.0.0.1
 failed to check the health of member 592b2cf657ae2dd6 on http://127.0.0.1:22473: Get \"http://127.0.0.1:22473/health\": dial tcp 127.0.0.1:22473: connect: connection refused
 member 592b2cf657ae2dd6 is unreachable: [http://127.0.0.1:22473] are all unreachable
 member 5d9ad8582841ecf5 is unreachable: no available published client urls (it has not started yet: start it with the settings that `cli member add` printed)
-1 of 4 members are healthy
+1 of 4 members are healthy, so the cluster is degraded
 cluster is healthy
 "
         );
@@ -540,6 +550,7 @@ cluster is healthy
             (&report["healthy"], &report["members_total"], &report["members_healthy"]),
             (&true.into(), &3.into(), &1.into())
         );
+        assert_eq!(report["degraded"], true);
         assert_eq!(report["members"][0]["status"], "healthy");
         assert!(report["members"][1]["reason"].as_str().unwrap().contains("connection refused"));
         assert_eq!(report["members"][2]["reason"], "no available published client urls");
