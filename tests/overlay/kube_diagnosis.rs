@@ -84,6 +84,14 @@ fn cli_examines_the_nodes_through_the_api_server() -> Result<()> {
     wait_for_output("health", 1, &["node-b: it announces", "node-public-ip says 192.168.31.99"])?;
     annotate("node-public-ip", None)?;
 
+    let set_config = |text: &str| {
+        let path = "/api/v1/namespaces/kube-flannel/configmaps/kube-flannel-cfg";
+        api.request("PATCH", path, &json!({"data": {"net-conf.json": text}}))
+    };
+    set_config(&NET_CONF.replace(r#""vxlan""#, r#""vxlan", "VNI": 4096"#))?;
+    wait_for_output("health", 1, &["[config-differs] node-a and node-b: the tunnel has the VNI 1 and"])?;
+    set_config(NET_CONF)?;
+
     annotate("public-ip-overwrite", Some("192.168.31.63"))?;
     wait_for_output(
         "health",

@@ -110,6 +110,7 @@ pub(super) fn evaluate(state: &NetworkState) -> OverlayReport {
         problems.add_each(without_ipv6.map(|lease| (state.holder(lease), Code::NoIpv6, text.to_owned())));
     }
     add_shared_addresses(state, &mut problems);
+    add_other_vnis(state, &mut problems);
     let is_held = |lease: &&Lease| {
         selection.peers.contains_key(&lease.subnet)
             || has_old_backend(lease)
@@ -128,8 +129,7 @@ fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Pr
         leases.iter().map(|lease| format!("{} ({})", state.holder(lease), lease.subnet)).collect();
     let requirements = state.requirements();
     let unencrypted_note = if requirements.is_encrypted { "they do not encrypt, and " } else { "" };
-    let restart =
-        if requirements.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" };
+    let restart = restart_advice(&requirements);
     if !names.is_empty() {
         let line = format!(
             "hosts use a different backend than the network config, so {unencrypted_note}hosts with the \
@@ -138,6 +138,28 @@ fn add_other_backends(state: &NetworkState, leases: &[&Lease], problems: &mut Pr
         );
         problems.add(Code::BackendDiffers, &names, line);
     }
+}
+
+fn restart_advice(requirements: &Requirements) -> &'static str {
+    if requirements.is_kubernetes { "delete overlayd's pod" } else { "run `systemctl restart overlayd`" }
+}
+
+/// Adds a problem for each host that announces a different VNI than the network config. Kubernetes Nodes and
+/// newer releases of flanneld announce their VNI. With the store, overlayd reports the difference itself.
+fn add_other_vnis(state: &NetworkState, problems: &mut Problems) {
+    let Some(config) = state.config.as_ref().filter(|config| config.backend.lease_type() == VXLAN) else {
+        return;
+    };
+    let wanted = u64::from(config.backend.vni().get());
+    let restart = restart_advice(&state.requirements());
+    problems.add_each(state.leases.iter().filter_map(|lease| {
+        let vni = lease.value.backend_data.as_ref()?["VNI"].as_u64().filter(|vni| *vni != wanted)?;
+        let text = format!(
+            "the tunnel has the VNI {vni} and the network config has {wanted}, and hosts with different VNIs cannot \
+             reach each other: {restart} there, or correct Backend.VNI"
+        );
+        Some((state.holder(lease), Code::ConfigDiffers, text))
+    }));
 }
 
 /// Adds a problem for each public address that different hosts share. Leases with the same host ID are
