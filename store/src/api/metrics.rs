@@ -11,7 +11,7 @@ use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 use super::context::{ApiContext, ETCD_VERSION};
 use crate::client::pem;
 use crate::metrics::Metrics;
-use crate::os::clock::unix_seconds;
+use crate::os::clock::{now, unix_seconds, wall_clock};
 use crate::shared::SharedState;
 use crate::shared::stats::PeerStats;
 use crate::state_machine::membership::Member;
@@ -105,6 +105,19 @@ fn maintenance(text: &mut String, api: &ApiContext) {
     let shared = api.handle.shared();
     let free = *shared.disk.free.lock();
     add(text, "weft_store_disk_free_bytes", "Free space on this member's disk.", free.map(|free| ("", free)));
+    let latency = shared.log.write_latency(now()).map(|time| ("", time.as_secs_f64()));
+    add(
+        text,
+        "weft_store_disk_write_seconds",
+        "Time that this member's disk takes to sync a write.",
+        latency,
+    );
+    add(
+        text,
+        "weft_store_time_seconds",
+        "This member's clock, Unix time.",
+        [("", unix_seconds(wall_clock()))],
+    );
     let mut expiries = Vec::new();
     for (port, [own, authorities]) in ["client", "peer"].into_iter().zip(&*api.certificates) {
         let read_expiries =
