@@ -231,6 +231,8 @@ impl Hosts {
             mount --bind \"$0/wireguard\" /run/wireguard && mount --bind \"$0/flannel\" /run/flannel && exec \"$@\"";
         let run = self.run_dir(host);
         let shell = ["sh", "-c", mount_script, run.to_str().unwrap()];
+        // Many tests count pings or dropped packets, so the daemons must not keep sending their own.
+        let env = &[&[("FLANNELD_MONITOR_PATHS", "false")], env].concat();
         self.start(host, &[&shell, base.as_slice(), args].concat(), env, &format!("overlayd{host}.{n}.log"))
     }
 

@@ -12,6 +12,8 @@ store=http://10.99.0.2:2379
 export WEFT_ENDPOINTS=$store
 # Idle time is skipped only if the daemons are idle too.
 export FLANNELD_IPTABLES_RESYNC=600
+# Most scripts count packets, or decide which host sends first.
+export FLANNELD_MONITOR_PATHS=false
 ip netns add a; ip netns add b
 ip link set eth0 netns a
 ip link set eth1 netns b name eth0
@@ -169,6 +171,7 @@ eventually has_label b
 "#;
 
 const NAT: &str = r#"
+export FLANNELD_MONITOR_PATHS=true
 ip netns add nat; ip -n b link set eth0 netns nat
 ip netns exec nat sh -ec 'ip link set eth0 up; ip addr add 10.99.0.3/24 dev eth0
     ip link add inner up type veth peer name eth0 netns b; ip addr add 10.78.0.1/24 dev inner
@@ -199,6 +202,7 @@ when_idle 15 'complete: 2 hosts, 2 of 2 paths$'
 "#;
 
 const IPIP: &str = r#"
+export FLANNELD_MONITOR_PATHS=true
 network ipip '"Backend":{"Type":"ipip"}'
 # A firewall that accepts only replies. Keepalives hold it open, and their answers show that.
 ip netns exec b sh -ec 'iptables -A INPUT -m conntrack --ctstate ESTABLISHED -j ACCEPT; iptables -A INPUT -p 4 -j DROP

@@ -120,7 +120,9 @@ impl<'f> Testbed<'f> {
     fn start(overlay: Overlay<'f>, flags: &[&[&str]]) -> Result<Self> {
         let mut testbed = Self { nodes: Vec::new(), containers: Vec::new(), overlay };
         for (host, flags) in flags.iter().enumerate() {
-            let node = testbed.overlay.node(host, flags)?;
+            // Many tests count the packets in the tunnel, so the daemons must not keep sending their own.
+            let node =
+                testbed.overlay.node(host, &[flags, &["FLANNELD_MONITOR_PATHS=false"][..]].concat())?;
             // The fast path starts after the daemon is ready.
             wait_for("the data path", SOON, || {
                 let status = node.datapath_status()?;

@@ -192,6 +192,10 @@ impl Startup<'_> {
             tasks.spawn(probe::respond(Arc::clone(&prober)).boxed());
             tasks.spawn(probe::watch(Arc::clone(&prober)).boxed());
             tasks.spawn(probe::send_keepalives(Arc::clone(&prober)).boxed());
+            if config.monitors_paths {
+                tasks.spawn(probe::monitor_paths(Arc::clone(&prober)).boxed());
+                tasks.spawn(probe::watch_address_conflicts(Arc::clone(&prober)).boxed());
+            }
             probers.push(prober);
         }
         tasks.spawn(probe::handshakes::watch_handshakes(probers.clone(), self.handshakes.clone()).boxed());
@@ -203,8 +207,9 @@ impl Startup<'_> {
             tasks.spawn(watch_kernel(devices, device_changed.clone()).boxed());
         }
         let (requests_tx, requests_rx) = watch::channel(0);
-        tasks
-            .spawn(probe::serve(self.exchange.clone(), probers, self.isolation.clone(), requests_tx).boxed());
+        tasks.spawn(
+            probe::serve(self.exchange.clone(), probers.clone(), self.isolation.clone(), requests_tx).boxed(),
+        );
         let reporter = Reporter {
             exchange: self.exchange.clone(),
             me: identities[0].clone(),
@@ -218,6 +223,11 @@ impl Startup<'_> {
             reconcile: device_changed,
             reconciled: ready_rx,
             handshakes: self.handshakes.subscribe(),
+            probers,
+            metrics_port: config
+                .healthz
+                .filter(|address| !address.ip().is_loopback())
+                .map(|address| address.port()),
         };
         let reporter = Arc::new(reporter);
         self.reporter_tx.send_replace(Some(Arc::clone(&reporter)));

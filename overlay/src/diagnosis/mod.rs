@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | [`rounds`] | decides which probes to send, and evaluates the replies | yes |
 //! | `explain` | explains why probes were lost | yes |
-//! | [`probe`] | sends and answers the probes of `cli ping-mesh`, and keepalives | |
+//! | [`probe`] | sends and answers the probes of `cli ping-mesh` and of the path monitor, and keepalives | |
 //! | `reporter`, [`last_report`] | writes the report for `cli health`; records why overlayd exited | |
 //! | [`exchange`] | carries requests and reports, through the store or Kubernetes | |
 //! | [`status_socket`] | answers `cli overlay datapath` | |

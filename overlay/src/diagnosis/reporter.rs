@@ -19,7 +19,7 @@ use super::exchange::Exchange;
 use super::probe::examine::conntrack_fault;
 use super::probe::forwarding::device_faults;
 use super::probe::handshakes::HandshakeStatus;
-use super::probe::{Identity, encryption};
+use super::probe::{Identity, Prober, encryption};
 use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
@@ -54,6 +54,8 @@ pub(crate) struct Reporter {
     /// Changes after each reconciliation.
     pub(crate) reconciled: watch::Receiver<bool>,
     pub(crate) handshakes: watch::Receiver<HandshakeStatus>,
+    pub(crate) probers: Vec<Arc<Prober>>,
+    pub(crate) metrics_port: Option<u16>,
 }
 
 impl Reporter {
@@ -197,6 +199,8 @@ impl Reporter {
             warnings: warnings.into_iter().map(warning).collect(),
             encryption,
             handshakes: self.me.is_encrypted.then(|| self.handshakes.borrow().report()),
+            failing_paths: self.probers.iter().flat_map(|prober| prober.failing_paths()).collect(),
+            metrics_port: self.metrics_port,
             renew_margin_s: self.renew_margin.as_secs(),
             certificate: self.certificate.as_deref().and_then(pem::shown_certificate),
             isolation: self.isolation.summary(),

@@ -9,7 +9,7 @@ use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use crate::problem::{Code, Problems};
 
 /// Offsets below this many seconds are ignored, because the `Date` header can be two seconds old.
-const TOLERATED_S: i64 = 10;
+pub(super) const TOLERATED_S: i64 = 10;
 
 /// The offset of a remote clock from this machine's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -5,12 +5,13 @@
 //! each member's advertised client URLs in order. [`report`] interprets and prints the responses.
 //!
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects reports from
-//! the hosts with leases, which [`nodes`] and [`encryption`] evaluate. The remaining sections come from
-//! [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
+//! the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining sections come
+//! from [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
 
 mod backups;
 mod certificates;
 mod clocks;
+mod direct;
 mod disks;
 mod encryption;
 pub(crate) mod isolation;
@@ -18,6 +19,7 @@ mod kube;
 mod member;
 mod nodes;
 mod overlay;
+mod paths;
 mod query;
 mod renewal;
 mod report;

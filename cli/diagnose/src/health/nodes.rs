@@ -27,9 +27,9 @@ use store_client::ClientError;
 
 use super::{
     certificates::{CertificateUse, HOST_PREFIX},
-    clocks::ClockOffset,
+    clocks::{ClockOffset, TOLERATED_S},
     encryption::{EncryptedPaths, failing_handshakes},
-    isolation,
+    isolation, paths,
     query::HostReports,
 };
 use crate::{
@@ -104,15 +104,26 @@ impl<'a> Hosts<'a> {
     }
 
     pub(super) fn clocks(&self) -> impl Iterator<Item = ClockOffset> {
-        self.responses.fresh.values().map(|(report, read_at)| ClockOffset {
+        let HostReports { fresh, earlier, running, .. } = &self.responses;
+        let reported = fresh
+            .values()
+            .map(|(report, read_at)| (report, report.time_s.saturating_sub(read_at.unix_timestamp())));
+        let queried = running.iter().filter_map(|(subnet, ahead_s)| Some((earlier.get(subnet)?, *ahead_s)));
+        reported.chain(queried).map(|(report, ahead_s)| ClockOffset {
             of: format!("{HOST_PREFIX}{}", self.name(report)),
-            ahead_s: report.time_s.saturating_sub(read_at.unix_timestamp()),
+            ahead_s,
         })
     }
 
     fn name(&self, report: &NodeReport) -> String {
         let name = self.names.get(&report.subnet).unwrap_or(&report.hostname);
         format!("{} ({})", output::name(name), report.public_ip)
+    }
+
+    /// Returns the name of a host that has not reported.
+    fn holder(&self, lease: &Lease) -> String {
+        let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
+        format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
     }
 
     fn reports(&self) -> impl Iterator<Item = (&Lease, &NodeReport)> {
@@ -141,6 +152,7 @@ impl<'a> Hosts<'a> {
         let (hints, faults): (Vec<_>, Vec<_>) =
             isolation::evaluate(requirements.isolation, &isolation_states)
                 .into_iter()
+                .chain(self.failing_paths())
                 .partition(|it| it.1.severity() == Severity::Warning);
         let mut warnings = self.warnings();
         warnings.add_each(hints);
@@ -156,6 +168,15 @@ impl<'a> Hosts<'a> {
                 requirements.is_encrypted,
             ),
         }
+    }
+
+    fn failing_paths(&self) -> Vec<(String, Code, String)> {
+        let name = |lease: &Lease| match self.responses.fresh.get(&lease.subnet) {
+            Some((report, _)) => self.name(report),
+            None => self.holder(lease),
+        };
+        let names = self.leases.iter().map(|lease| (lease.subnet, name(lease))).collect();
+        paths::evaluate(&self.reports().map(|(_, report)| report).collect::<Vec<_>>(), &names)
     }
 
     /// Returns one line for each distinct warning, with the affected hosts and the age of its latest
@@ -185,19 +206,33 @@ impl<'a> Hosts<'a> {
         warnings
     }
 
-    /// Returns the problems for the hosts that sent no report, grouped by reason.
-    fn missing_reports(&self) -> Problems {
+    /// Returns the reason why a host has sent no report, as far as it is known.
+    fn why_no_report(&self, lease: &Lease) -> (String, Code) {
         const LIKELY_CAUSES: &str = "overlayd has stopped there, cannot reach the store";
-        let HostReports { fresh, failures, .. } = &self.responses;
-        let why = |lease| match self.responses.previous_report(lease).map(exit_reason) {
-            Some(Some(end)) => (end, Code::OverlaydStopped),
+        const IF_RESTARTED: &str =
+            "if it has started again, it cannot reach the store, which a wrong clock can cause";
+        if let Some(ahead_s) = self.responses.running.get(&lease.subnet) {
+            let cause = if ahead_s.saturating_abs() >= TOLERATED_S {
+                "its clock is wrong, which can make it reject the store's certificate"
+            } else {
+                "it cannot reach the store, is still starting, or needs longer than --total-timeout"
+            };
+            return (format!("overlayd is running there, but {cause}"), Code::NoReport);
+        }
+        match self.responses.previous_report(lease).map(exit_reason) {
+            Some(Some(end)) => (format!("{end}; {IF_RESTARTED}"), Code::OverlaydStopped),
             Some(None) => (format!("{LIKELY_CAUSES}, or needs longer than --total-timeout"), Code::NoReport),
             None => (format!("{LIKELY_CAUSES}, or is flanneld or an earlier release"), Code::NoReport),
-        };
+        }
+    }
+
+    /// Returns the problems for the hosts that sent no report, grouped by reason.
+    fn missing_reports(&self) -> Problems {
+        let HostReports { fresh, failures, .. } = &self.responses;
         let is_unresponsive =
             |it: &&Lease| !fresh.contains_key(&it.subnet) && !failures.contains_key(&it.subnet);
         let unresponsive: BTreeMap<_, Vec<_>> =
-            grouped(self.leases.iter().filter(is_unresponsive).map(|it| (why(it), it)));
+            grouped(self.leases.iter().filter(is_unresponsive).map(|it| (self.why_no_report(it), it)));
         let mut problems = Problems::default();
         let name = |subnet: &Subnet| {
             self.names.get(subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
@@ -215,10 +250,6 @@ impl<'a> Hosts<'a> {
     }
 
     fn describe_unresponsive(&self, unresponsive: &[&Lease], why: &str) -> String {
-        let name = |lease: &&Lease| {
-            let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
-            format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
-        };
         let min_ttl_s = unresponsive.iter().filter_map(|lease| lease.ttl_s).min();
         let expiry_note = min_ttl_s.map_or_else(String::new, |left_s| {
             let until = if left_s < 2 * 3600 {
@@ -229,7 +260,7 @@ impl<'a> Hosts<'a> {
             let lease = if unresponsive.len() == 1 { "its lease" } else { "the first of their leases" };
             format!("; {lease} expires in {until}")
         });
-        let names = english_list(unresponsive.iter().map(name));
+        let names = english_list(unresponsive.iter().map(|lease| self.holder(lease)));
         format!("no report from {names}: {why}; run `systemctl status overlayd` there{expiry_note}")
     }
 }

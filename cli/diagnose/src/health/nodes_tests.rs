@@ -3,6 +3,7 @@
 
 use overlay_api::wire::{
     lease::LeaseValue,
+    mesh::monitor::FailingPath,
     mesh::node_report::{ContainerBridge, STOPPED, Warning},
 };
 use time::macros::datetime;
@@ -38,6 +39,8 @@ fn report(n: u8) -> NodeReport {
         warnings: vec![],
         encryption: vec![],
         handshakes: None,
+        failing_paths: vec![],
+        metrics_port: None,
         renew_margin_s: 3600,
         certificate: None,
         isolation: None,
@@ -84,6 +87,27 @@ fn unresponsive_host_is_named_from_its_last_report() {
         "web1 at 10.0.0.1 (172.17.1.0/24): overlayd has stopped there, cannot reach the store, or needs"
     ));
     assert!(text.contains("web2 at 10.0.0.2 (172.17.2.0/24): overlayd was stopped there;"), "{text}");
+}
+
+#[test]
+fn failing_paths_are_attributed_to_the_host_that_they_share() {
+    let failing = |n, peers: &[u8]| {
+        let path = |peer: &u8| FailingPath {
+            peer: report(*peer).subnet,
+            code: Code::PathTunnel,
+            conflicting_macs: vec!["02:00:00:00:00:01".into(), "02:00:00:00:00:02".into()],
+        };
+        NodeReport { failing_paths: peers.iter().map(path).collect(), ..report(n) }
+    };
+    let leases = [1, 2, 3].map(|n| lease(n, 80_000));
+    // Host 9 no longer has a lease.
+    assert_eq!(
+        render_fresh(&leases, vec![failing(1, &[2, 9]), failing(2, &[1, 3]), failing(3, &[2])]),
+        "hosts: 3 of 3 report, 1 problem\n  [path-tunnel] web2 (10.0.0.2): the overlay no longer carries packets to or from \
+         web1 (10.0.0.1) and web3 (10.0.0.3): run `cli ping-mesh` to find the cause\n"
+    );
+    let text = render_fresh(&leases[..2], vec![failing(2, &[1])]);
+    assert!(text.contains("[path-tunnel] 10.0.0.1 ") && text.contains("[same-address] 10.0.0.1 "), "{text}");
 }
 
 #[test]

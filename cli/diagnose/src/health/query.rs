@@ -1,9 +1,10 @@
 //! Requests a health report from every host's overlayd through the store, for `cli health`.
 //! [`overlay_api::wire::mesh::node_report`] defines the request and the report.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use cli_common::output::read_json;
+use futures_util::future::join_all;
 use overlay_api::{
     keys::{Condition, Keys},
     wire::{
@@ -16,6 +17,7 @@ use store_client::{ClientError, Node};
 use time::OffsetDateTime;
 use tokio::time::Instant;
 
+use super::direct;
 use crate::{
     collect::{Collector, collect},
     response::NoResponse,
@@ -25,6 +27,8 @@ use crate::{
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of problems, of warnings and of bridge addresses that are printed for one host.
 pub(super) const MAX_LIST_LEN: usize = 20;
+/// The maximum number of hosts without a report that are queried directly.
+const MAX_DIRECT_QUERIES: usize = 64;
 
 /// The hosts' reports, keyed by subnet.
 #[derive(Debug, Default)]
@@ -35,12 +39,25 @@ pub(super) struct HostReports {
     pub(super) earlier: BTreeMap<Subnet, NodeReport>,
     /// The reason why a host sent no report, where it is known.
     pub(super) failures: BTreeMap<Subnet, NoResponse>,
+    /// The hosts whose overlayd sent no report but answers on its metrics port, each with the number of seconds
+    /// by which its clock is ahead.
+    pub(super) running: BTreeMap<Subnet, i64>,
 }
 
 impl HostReports {
     /// Returns the previous report of the lease's holder, for use when the host has not responded.
     pub(super) fn previous_report(&self, lease: &Lease) -> Option<&NodeReport> {
         self.earlier.get(&lease.subnet).filter(|report| report.public_ip == lease.value.public_ip)
+    }
+
+    /// Queries the metrics ports of the hosts that have not reported, for [`Self::running`].
+    async fn find_running(&self, leases: &[Lease]) -> BTreeMap<Subnet, i64> {
+        let missing = leases.iter().filter(|lease| !self.fresh.contains_key(&lease.subnet));
+        let queries = missing.filter_map(|lease| {
+            let address = SocketAddr::new(lease.value.public_ip, self.previous_report(lease)?.metrics_port?);
+            Some(async move { Some((lease.subnet, direct::clock_offset(address).await?)) })
+        });
+        join_all(queries.take(MAX_DIRECT_QUERIES)).await.into_iter().flatten().collect()
     }
 }
 
@@ -66,7 +83,8 @@ pub(super) async fn request_reports(
         report_timeout,
         reports: HostReports::default(),
     };
-    collect(keys, &reports_dir(prefix), report_timeout, &mut collector).await.map(|()| collector.reports)
+    collect(keys, &reports_dir(prefix), report_timeout, &mut collector).await?;
+    Ok(HostReports { running: collector.reports.find_running(leases).await, ..collector.reports })
 }
 
 struct ReportCollector<'a> {
@@ -110,6 +128,7 @@ impl Collector for ReportCollector<'_> {
 pub(super) fn parse_node_report(json: &str) -> Option<NodeReport> {
     let mut report: NodeReport = read_json(json, "certificate").ok()?;
     report.errors.truncate(MAX_LIST_LEN);
+    report.failing_paths.truncate(MAX_LIST_LEN);
     report.warnings.truncate(MAX_LIST_LEN);
     report.docker0.iter_mut().for_each(|docker0| docker0.addresses.truncate(MAX_LIST_LEN));
     Some(report)

@@ -303,6 +303,8 @@ fn exited_hosts_are_reported_with_their_exit_reason() {
         warnings: vec![],
         encryption: vec![],
         handshakes: None,
+        failing_paths: vec![],
+        metrics_port: None,
         renew_margin_s: 3600,
         certificate: None,
         isolation: None,

@@ -187,6 +187,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     ),
     flag("healthz-ip", Kind::Value, "0.0.0.0", "address of the health server"),
     flag("healthz-port", Kind::Value, "0", "TCP port of the health server; 0 disables it"),
+    flag("monitor-paths", Kind::Bool, "true", "continuously ping up to four other hosts through the overlay"),
     flag(
         "datapath",
         Kind::Value,

@@ -20,7 +20,7 @@ const GROUPS: &[Group] = &[
     ("Files for container runtimes", &["subnet-file", "saved-subnet-file", "cni-*"]),
     ("DNS", &["dns*", "containers-file"]),
     ("Data path", &["datapath*", "wireguard-*"]),
-    ("Health and logging", &["healthz-*", "status-socket", "log-*", "v"]),
+    ("Health and logging", &["healthz-*", "monitor-paths", "status-socket", "log-*", "v"]),
 ];
 
 const WITHOUT_EFFECT: &[&str] = &["datapath-inject", "datapath-tier", "ip-masq-fully-random-disable"];

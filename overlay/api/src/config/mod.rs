@@ -112,6 +112,8 @@ pub struct Config {
     /// The listen address of the health server, if it is enabled.
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
+    /// Whether to probe the paths to a few other hosts continuously.
+    pub monitors_paths: bool,
     /// The DNS options, if DNS is enabled.
     pub dns: Option<DnsOptions>,
     /// The path of the status socket, if it is enabled.
@@ -306,6 +308,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         renew_margin: Duration::from_secs(margin_minutes * 60),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
+        monitors_paths: parsed.bool("monitor-paths"),
         dns: dns::options(parsed)?,
         status_socket: datapath::status_socket(parsed),
         log_level,

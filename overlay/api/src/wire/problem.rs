@@ -69,7 +69,7 @@ codes! {
     LeaseIgnored Error "Hosts ignore an invalid or conflicting subnet lease, so they cannot reach the containers in that subnet." => "Restart overlayd on the host that holds the lease. If no host uses the lease, delete it.",
     LeaseNotRenewed Error "A subnet lease has not been renewed and is about to expire." => "Check `journalctl -u overlayd` on the host that holds the lease.",
     NoLease Error "A host or Kubernetes Node belongs to the cluster, but has no subnet lease." => "Start overlayd on that host, or remove the host from the cluster.",
-    SameAddress Error "Several hosts advertise the same underlay address." => "Select a unique address on each host with `-iface` or `-public-ip`.",
+    SameAddress Error "Several hosts advertise the same underlay address, or another machine on the LAN has a host's address." => "Select a unique address on each host with `-iface` or `-public-ip`, or change the other machine's address.",
     NoReport NotTested "A host did not send a report. It may be down, overloaded, or running flanneld." => "Run `systemctl status overlayd` on that host.",
     OverlaydStopped Error "overlayd has stopped on a host." => "Start overlayd on that host again.",
     HostAddress Error "A host has lost its underlay address or interface, or it reaches other hosts through a different one." => "Restore the address or interface, or select the correct interface with `-iface`.",
@@ -96,7 +96,7 @@ codes! {
     NamesNoList Error "A host's containers have no DNS records, because the host's container list is missing." => "Start the `weft-containers` and `overlayd` services on that host.",
     NamesList Error "A host's container list, from which its DNS records are built, is incomplete or unreadable." => "Check `journalctl -u weft-containers` on that host.",
     NamesStore Error "A host cannot publish its DNS records to the store." => "Depending on the message, restore access to the store, grant the missing permission, or upgrade the store.",
-    NamesServer Error "A host's DNS server cannot listen on port 53, cannot save its records to disk, or has no usable upstream server." => "Depending on the message, free the port, fix the file error, or set an upstream server with `-dns-upstream` (`-names-upstream` up to 0.3.0).",
+    NamesServer Error "A host's DNS server cannot listen on port 53, cannot save its records to disk, or has no usable upstream server." => "Depending on the message, free the port, fix the file error, restore the upstream server, or set another one with `-dns-upstream` (`-names-upstream` up to 0.3.0).",
     ContainerOutside Error "Some containers are not attached to the overlay, so other hosts cannot reach them." => "Attach the containers to the `weft` network. See `cli help compose`.",
     #[serde(rename = "separation")]
     Isolation Error "A host fails to enforce some or all of the `weft.allow` labels or NetworkPolicies." => "Fix the cause shown in the message, such as a missing `-network-policy` flag. See `cli help isolation`.",
@@ -114,6 +114,8 @@ codes! {
     PathFastPath Error "Packets between two hosts are lost only when they take the eBPF fast path." => "Restart overlayd with `-datapath-fast-path=false` (`-datapath-shortcut=false` up to 0.3.0), and report the bug.",
     PathIpv6 Error "IPv4 works between two hosts of a dual-stack network, but IPv6 does not." => "Fix the IPv6 failure that the rest of the message describes.",
     PathLoss Warning "Some of the probes between two hosts were lost, both on the first attempt and on the retry." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
+    PathSustainedLoss Error "The continuous probes between two hosts keep losing packets." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
+    PathUnmonitored Warning "A host has never answered another host's continuous probes. Either the path is broken, or a firewall drops only the probes." => "Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on both hosts.",
     PathNotTested NotTested "Probes were lost, but the result is inconclusive: a host did not take part or was overloaded, or the retry gave a different result." => "Run `cli ping-mesh` again once both hosts respond.",
 }
 

@@ -2,9 +2,10 @@
 //! performs no I/O.
 
 use std::fmt::{Display, Write};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use netlink_packet_route::link::Stats64;
+use overlay_api::wire::mesh::node_report::TIME_METRIC;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::{FastPathReport, PeerReport, Report};
 
@@ -92,6 +93,16 @@ pub(crate) fn render(
         add_kernel_traffic(t, device);
     }
     text
+}
+
+/// Renders the host's clock and the start time of the process, which reveal clock skew and crash loops.
+pub(crate) fn render_times(now: SystemTime, started: SystemTime) -> String {
+    let gauge = |name: &str, help: &str, time: SystemTime| {
+        let seconds = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        format!("# HELP {name} {help}\n# TYPE {name} gauge\n{name} {seconds}\n")
+    };
+    gauge(TIME_METRIC, "This host's clock, Unix time.", now)
+        + &gauge("process_start_time_seconds", "When the process started, Unix time.", started)
 }
 
 /// Appends the expiry time of overlayd's client certificate for the store.

@@ -8,8 +8,8 @@ mod metrics;
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, LazyLock};
+use std::time::{Instant, SystemTime};
 
 use http_body_util::Full;
 use hyper::body::Bytes;
@@ -20,10 +20,13 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::debug;
 
-use self::metrics::{add_certificate, add_problems, add_refusals, render};
+use self::metrics::{add_certificate, add_problems, add_refusals, render, render_times};
 use super::Reporter;
 use crate::host::kernel::netlink::Netlink;
 use crate::problem::{self, stats};
+
+/// The time at which the health server first started. A restart within the process does not change it.
+static STARTED: LazyLock<SystemTime> = LazyLock::new(SystemTime::now);
 
 pub(crate) struct Health {
     listener: TcpListener,
@@ -47,6 +50,7 @@ impl Health {
         reporter: watch::Receiver<Option<Arc<Reporter>>>,
         netlink: Netlink,
     ) {
+        LazyLock::force(&STARTED);
         let answer = move |path: String| {
             let is_ready = *ready.borrow();
             let datapath = datapath.borrow().clone();
@@ -79,7 +83,8 @@ async fn metrics(
         }
         _ => None,
     };
-    let mut text = render(
+    let mut text = render_times(SystemTime::now(), *STARTED);
+    text += &render(
         is_ready,
         problem::errors().len(),
         &stats::snapshot(),

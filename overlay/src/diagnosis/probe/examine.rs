@@ -19,9 +19,10 @@ use std::time::Duration;
 use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Routing, Subnet, VtepMac, number};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tracing::debug;
 
+use super::address_conflict::own_conflict;
 use super::endpoint::{Attachment, EndpointSlot, ProbeEndpoint};
 use super::forwarding::{device_faults, not_forwarding, other_interface, route_override};
 use super::injector::Injector;
@@ -114,7 +115,18 @@ impl Prober {
             }
             lost
         };
-        let (lost, events) = self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)).await;
+        let conflict = async {
+            if were_lost {
+                timeout(PEER_PROBE_WAIT, own_conflict(self.context.address)).await.ok()?
+            } else {
+                None
+            }
+        };
+        let ((lost, events), conflict) =
+            tokio::join!(self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)), conflict);
+        if conflict.is_some() {
+            return Findings::from_faults(conflict);
+        }
         let host = ProbingHost {
             network: self.me.network,
             subnet: self.me.subnet,

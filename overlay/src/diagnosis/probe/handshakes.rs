@@ -1,5 +1,5 @@
 //! Polls the WireGuard devices for [unanswered handshakes](crate::diagnosis::rounds::handshakes). It sends no
-//! packets, so idle tunnels stay idle.
+//! packets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -43,7 +43,10 @@ pub(crate) async fn send_keepalives(prober: Arc<Prober>) {
         due.retain(|peer| prober.tests_tunnel_to(peer, &sessions));
         if !due.is_empty() {
             let prober = Arc::clone(&prober);
-            rounds.spawn(async move { echoes(&prober.me, ID, &KEEPALIVE, &due).await });
+            let monitored = lock(&prober.monitor).paths_to(&due);
+            rounds.spawn(async move {
+                prober.monitor_round(&monitored, echoes(&prober.me, ID, &KEEPALIVE, &due)).await
+            });
         }
         sleep(STEP).await;
     }

@@ -8,6 +8,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O layer reads the clock")]
 
+mod address_conflict;
 mod container_path;
 pub(super) mod encryption;
 mod endpoint;
@@ -15,8 +16,10 @@ pub(super) mod examine;
 mod fast_path;
 pub(super) mod forwarding;
 pub(crate) mod handshakes;
+mod icmp;
 mod injector;
 mod keepalive;
+mod monitor;
 mod participation;
 mod port_check;
 mod prober;
@@ -50,7 +53,9 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, sleep_until, timeout, timeout_at};
 use tracing::{debug, info, warn};
 
+pub(crate) use self::address_conflict::watch_address_conflicts;
 pub(crate) use self::keepalive::send_keepalives;
+pub(crate) use self::monitor::monitor_paths;
 use self::participation::Participation;
 pub(crate) use self::prober::Prober;
 pub(crate) use self::watch::watch;

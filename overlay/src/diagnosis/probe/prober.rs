@@ -1,13 +1,15 @@
 //! Defines [`Prober`], the state that all diagnostic probes of one address family share. The sibling modules
 //! add its probing methods.
 
+use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_datapath::status::Source;
 use overlay_types::Family;
 use rand::seq::IteratorRandom as _;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Notify};
 
 use super::encryption::Sessions;
 use super::endpoint::{Attachment, EndpointSlot};
@@ -15,6 +17,7 @@ use super::port_check::Listeners;
 use super::{Identity, ProbeContext};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::keepalive::Keepalives;
+use crate::diagnosis::rounds::monitor::PathMonitor;
 use crate::isolation::Isolation;
 
 /// How many peers [`sample_peers`] selects.
@@ -38,6 +41,11 @@ pub(crate) struct Prober {
     pub(super) examining: Mutex<()>,
     /// The keepalive state, or `None` if the backend needs no keepalives.
     pub(super) keepalives: Option<std::sync::Mutex<Keepalives>>,
+    pub(super) monitor: std::sync::Mutex<PathMonitor>,
+    /// Notified when a monitored path starts to fail.
+    pub(super) path_failed: Notify,
+    /// The addresses of unreachable peers for which several NICs answer, with their MAC addresses.
+    pub(super) address_conflicts: std::sync::Mutex<BTreeMap<IpAddr, Vec<String>>>,
     /// Whether the prober of the other family has the same tunnel, and tests it.
     shares_tunnel: bool,
 }
@@ -61,6 +69,9 @@ impl Prober {
             heard: std::sync::Mutex::default(),
             examining: Mutex::default(),
             keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
+            monitor: PathMonitor::new(context.keepalive_interval.is_some()).into(),
+            path_failed: Notify::new(),
+            address_conflicts: std::sync::Mutex::default(),
             me,
             context,
             status,

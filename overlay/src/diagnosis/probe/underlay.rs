@@ -6,15 +6,13 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use etherparse::{
-    IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Slice, Icmpv6Type, NetSlice, SlicedPacket,
-    TransportSlice,
-};
+use etherparse::IcmpEchoHeader;
 use overlay_api::wire::mesh::PORT;
 use overlay_types::Family;
-use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::UdpSocket;
+use socket2::{Domain, Socket, Type};
 use tokio::time::{Instant, timeout_at};
+
+use super::icmp;
 
 /// How many pings each host gets. Each attempt waits for [`WAIT`].
 const ATTEMPTS: u16 = 3;
@@ -51,23 +49,14 @@ pub(super) async fn ping(hosts: &BTreeSet<IpAddr>, id: u16) -> io::Result<BTreeS
 }
 
 async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result<BTreeSet<IpAddr>> {
-    let socket = match family {
-        _ if hosts.is_empty() => return Ok(hosts),
-        Family::V4 => Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?,
-        Family::V6 => Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?,
-    };
-    socket.set_nonblocking(true)?;
-    // Tokio's `UdpSocket` works for a raw socket too. The port is then ignored.
-    let socket = UdpSocket::from_std(socket.into())?;
+    if hosts.is_empty() {
+        return Ok(hosts);
+    }
+    let socket = icmp::open(family.unspecified())?;
     let mut answering = BTreeSet::new();
     let mut buffer = [0; 256];
     for seq in 0..ATTEMPTS {
-        let echo = IcmpEchoHeader { id, seq };
-        let packet = match family {
-            Family::V4 => Icmpv4Header::with_checksum(Icmpv4Type::EchoRequest(echo), &[]).to_bytes().to_vec(),
-            // The kernel computes the checksum.
-            Family::V6 => Icmpv6Header::new(Icmpv6Type::EchoRequest(echo)).to_bytes().to_vec(),
-        };
+        let packet = icmp::request(family, IcmpEchoHeader { id, seq }, &[]);
         for host in hosts.difference(&answering) {
             // A host without a route does not answer.
             let _ = socket.send_to(&packet, (*host, 0)).await;
@@ -76,23 +65,12 @@ async fn ping_by(family: Family, hosts: BTreeSet<IpAddr>, id: u16) -> io::Result
         while answering.len() < hosts.len() {
             let received = timeout_at(deadline, socket.recv_from(&mut buffer)).await;
             let Ok(Ok((length, from))) = received else { break };
-            if hosts.contains(&from.ip()) && is_reply(family, &buffer[..length], id) {
+            let is_reply =
+                icmp::parse_reply(family, &buffer[..length]).is_some_and(|(echo, _)| echo.id == id);
+            if is_reply && hosts.contains(&from.ip()) {
                 answering.insert(from.ip());
             }
         }
     }
     Ok(answering)
-}
-
-/// Returns whether a packet is an echo reply with this ID. A raw socket includes the IP header only for IPv4.
-fn is_reply(family: Family, packet: &[u8], id: u16) -> bool {
-    if family == Family::V6 {
-        let kind = Icmpv6Slice::from_slice(packet).map(|icmp| icmp.icmp_type());
-        return matches!(kind, Ok(Icmpv6Type::EchoReply(echo)) if echo.id == id);
-    }
-    let Ok(packet) = SlicedPacket::from_ip(packet) else { return false };
-    let (Some(NetSlice::Ipv4(_)), Some(TransportSlice::Icmpv4(icmp))) = (packet.net, packet.transport) else {
-        return false;
-    };
-    matches!(icmp.icmp_type(), Icmpv4Type::EchoReply(echo) if echo.id == id)
 }

@@ -8,6 +8,7 @@
 //! | [`burst`] | the eBPF fast path |
 //! | [`port_check`] | whether each host can start a flow through a stateful firewall |
 //! | [`keepalive`] | whether an idle path stays open, if the tunnel has no port or its port is blocked |
+//! | [`monitor`] | the paths to a few peers, continuously |
 //! | [`handshakes`] | whether the peers answer WireGuard's handshakes |
 //! | [`blockers`] | this host's firewall rules, after the start and after changes |
 
@@ -17,6 +18,7 @@ pub(crate) mod frames;
 pub(super) mod handshakes;
 pub(super) mod heard;
 pub(super) mod keepalive;
+pub(super) mod monitor;
 pub(super) mod path_mtu;
 pub(super) mod port_check;
 pub(crate) mod round;

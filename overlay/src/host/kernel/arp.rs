@@ -19,6 +19,8 @@ use tokio::time::timeout;
 const PROBES: usize = 4;
 /// How long to wait for a reply to each probe. A machine on the LAN replies in less than a millisecond.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(250);
+/// The maximum number of MAC addresses that [`find_owners`] returns.
+const MAX_OWNERS: usize = 4;
 /// The ARP table of this process's network namespace.
 const NEIGHBOURS: &str = "/proc/net/arp";
 
@@ -45,14 +47,7 @@ pub(crate) async fn find_conflict(address: IpAddr) -> io::Result<Option<NicMac>>
     let IpAddr::V4(address) = address else { return Ok(None) };
     let interfaces: Vec<InterfaceAddress> = getifaddrs()?.collect();
     let Some((link, own)) = interface_of(address, &interfaces) else { return Ok(None) };
-    let arp = Protocol::from(i32::from(EtherType::ARP.0.to_be()));
-    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(arp))?;
-    bind(socket.as_raw_fd(), &link)?;
-    #[expect(
-        deprecated,
-        reason = "the replacement is unsafe because a file could be closed too early; this socket stays open"
-    )]
-    let socket = AsyncFd::new(socket)?;
+    let socket = open(&link)?;
     // Ignore our own replies: each of this host's NICs on the LAN answers for all of the host's addresses.
     let ours: BTreeSet<NicMac> =
         interfaces.iter().filter_map(|it| mac(it.address?.as_link_addr()?)).collect();
@@ -65,6 +60,37 @@ pub(crate) async fn find_conflict(address: IpAddr) -> io::Result<Option<NicMac>>
         }
     }
     Ok(None)
+}
+
+/// Returns the MAC addresses that answer ARP requests for `address` on the LAN of this host's address `local`.
+///
+/// # Errors
+/// See [`find_conflict`].
+pub(crate) async fn find_owners(local: IpAddr, address: IpAddr) -> io::Result<BTreeSet<NicMac>> {
+    let mut owners = BTreeSet::new();
+    let (IpAddr::V4(local), IpAddr::V4(address)) = (local, address) else { return Ok(owners) };
+    let interfaces: Vec<InterfaceAddress> = getifaddrs()?.collect();
+    let Some((link, own)) = interface_of(local, &interfaces) else { return Ok(owners) };
+    let socket = open(&link)?;
+    // This is an ordinary request, because a probe would make a booting host believe that its address is taken.
+    socket.get_ref().send(&request(own, local, address))?;
+    while owners.len() < MAX_OWNERS
+        && let Ok(owner) = timeout(REPLY_TIMEOUT, wait_for_reply(&socket, address, &owners)).await
+    {
+        owners.insert(owner?);
+    }
+    Ok(owners)
+}
+
+fn open(link: &LinkAddr) -> io::Result<AsyncFd<Socket>> {
+    let arp = Protocol::from(i32::from(EtherType::ARP.0.to_be()));
+    let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), Some(arp))?;
+    bind(socket.as_raw_fd(), link)?;
+    #[expect(
+        deprecated,
+        reason = "the replacement is unsafe because a file could be closed too early; this socket stays open"
+    )]
+    AsyncFd::new(socket)
 }
 
 /// Returns the interface that has `address`, and its MAC address.
@@ -86,11 +112,15 @@ fn mac(link: &LinkAddr) -> Option<NicMac> {
 /// Builds an ARP probe for `target`. The sender address is 0.0.0.0, so that other machines do not update
 /// their ARP caches.
 fn probe(own: NicMac, target: Ipv4Addr) -> Vec<u8> {
+    request(own, Ipv4Addr::UNSPECIFIED, target)
+}
+
+fn request(own: NicMac, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     let ethernet = Ethernet2Header { source: own.0, destination: [0xff; 6], ether_type: EtherType::ARP };
     let request = ArpEthIpv4Packet {
         operation: ArpOperation::REQUEST,
         sender_mac: own.0,
-        sender_ipv4: [0; 4],
+        sender_ipv4: sender.octets(),
         target_mac: [0; 6],
         target_ipv4: target.octets(),
     };

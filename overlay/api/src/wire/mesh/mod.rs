@@ -22,6 +22,7 @@
 mod echo;
 mod host;
 pub mod keepalive;
+pub mod monitor;
 pub mod node_report;
 pub mod reach;
 pub mod step;

@@ -17,6 +17,7 @@ use std::time::Duration;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
+use super::monitor::FailingPath;
 use super::{Encryption, requests_dir};
 use crate::wire::lease::{TTL_S, subnet_key};
 use crate::wire::problem::Code;
@@ -32,6 +33,8 @@ pub const STOPPED: &str = "overlayd was stopped there";
 pub const ENDED: &str = "overlayd has ended there: ";
 /// How long WireGuard handshakes must stay unanswered before they are reported. That is three attempts.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The metric with the host's clock. It is the first in `/metrics`, where `cli` reads it if it gets no report.
+pub const TIME_METRIC: &str = "overlayd_time_seconds";
 
 /// The status of a host, as its overlayd reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +73,12 @@ pub struct NodeReport {
     /// The state of the WireGuard handshakes, if the backend encrypts. Releases up to 0.3.0 do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub handshakes: Option<HandshakeReport>,
+    /// The monitored paths on which probes keep failing. Releases up to 0.3.0 do not report them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failing_paths: Vec<FailingPath>,
+    /// The TCP port on which overlayd serves `/metrics` to other machines, if it does.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_port: Option<u16>,
     /// How long before expiry the lease is renewed, in seconds.
     pub renew_margin_s: u64,
     /// overlayd's client certificate for the store, as base64-encoded DER.
@@ -115,10 +124,11 @@ impl NodeReport {
         checks.into_iter().filter_map(|(code, fails)| fails.then_some(code)).collect()
     }
 
-    /// Returns the problem codes of all errors, faults and warnings.
+    /// Returns the problem codes of all errors, faults, failing paths and warnings.
     pub fn all_codes(&self) -> Vec<Code> {
         let warnings = self.warnings.iter().filter_map(|warning| warning.code);
-        self.codes.iter().copied().chain(self.faults()).chain(warnings).collect()
+        let paths = self.failing_paths.iter().map(|path| path.code);
+        self.codes.iter().copied().chain(self.faults()).chain(paths).chain(warnings).collect()
     }
 
     /// Returns whether overlayd wrote this report on exit.

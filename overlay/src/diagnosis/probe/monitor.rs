@@ -1,0 +1,197 @@
+//! Sends the probes of the path monitor. [`crate::diagnosis::rounds::monitor`] schedules them and evaluates
+//! the results. They need no probe endpoint and no nftables trace, so they change nothing on the host.
+
+use std::collections::BTreeMap;
+use std::io::{self, Read as _};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use etherparse::IcmpEchoHeader;
+use futures_util::future::join_all;
+use overlay_api::host_networks::is_overlay_device;
+use overlay_api::wire::mesh::monitor::{FailingPath, describe};
+use overlay_api::wire::mesh::{PORT, Probe, ProbeRequest, ProbeTarget, ip_header_bytes};
+use overlay_api::wire::problem::Severity;
+use socket2::SockRef;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::time::{sleep, timeout_at};
+use tracing::{debug, info};
+
+use super::{Prober, echoes, icmp};
+use crate::diagnosis::rounds::monitor::{INTERVAL, LARGE_PINGS, MonitoredPath, Replies, SMALL_PINGS};
+use crate::diagnosis::rounds::round::ProbeRound;
+use crate::host::kernel::bridge::Bridge;
+use crate::host::system::mutex::lock;
+use crate::problem::log_only;
+
+/// The time between the probes of a round, so that a full queue does not lose all of them. A round must not
+/// take longer than a keepalive.
+const SPACING_MS: u64 = 10;
+const REPLY_TIMEOUT_MS: u64 = 2000;
+const ECHOES: ProbeRequest = ProbeRequest::new(SMALL_PINGS, SPACING_MS, REPLY_TIMEOUT_MS);
+/// The request ID of the UDP echoes. It is constant, because peers count the echoes of only a few requests.
+const ECHO_ID: u64 = 1;
+/// The identifier of the pings. It is constant, so that each path needs only one conntrack entry.
+const PING_ID: u16 = PORT;
+const ICMP_HEADER_BYTES: u16 = 8;
+/// How long changes of the leases are collected before the peers are chosen again.
+const BATCH_DELAY: Duration = Duration::from_millis(200);
+/// Each socket must hold the pings and replies of all paths, even with jumbo frames.
+const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+/// The maximum number of packets that are read without yielding.
+const MAX_READS: usize = 1024;
+
+/// Monitors the paths until the task is aborted.
+pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
+    let mut targets = prober.context.targets.clone();
+    let mut has_changed = true;
+    loop {
+        if has_changed {
+            sleep(BATCH_DELAY).await;
+            let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);
+            let peers = targets.borrow_and_update();
+            lock(&prober.monitor).set_peers(
+                prober.me.subnet,
+                peers.as_deref().unwrap_or_default(),
+                first_round,
+            );
+        }
+        let due = lock(&prober.monitor).take_due(Instant::now());
+        // Keepalives test whether an idle path stays open. Other packets would spoil that test, so the rounds
+        // then accompany the keepalives.
+        if prober.keepalives.is_none() && !due.is_empty() {
+            let suspects: Vec<_> =
+                due.iter().filter(|it| it.needs_echoes).map(|it| it.peer.clone()).collect();
+            prober.monitor_round(&due, confirm_with_echoes(&prober, &suspects)).await;
+        }
+        let next = lock(&prober.monitor).next_due().unwrap_or_else(|| Instant::now() + INTERVAL);
+        has_changed = match timeout_at(next.into(), targets.changed()).await {
+            Ok(Err(_closed)) => return,
+            outcome => outcome.is_ok(),
+        };
+    }
+}
+
+/// Returns how long to wait before probing a new peer. A WireGuard handshake fails if the peer does not know
+/// this host yet, or starts its own at the same moment. Containers would then wait 5 s for the next attempt.
+fn first_round_delay(is_encrypted: bool) -> Duration {
+    if is_encrypted { INTERVAL.mul_f64(1.0 + rand::random::<f64>()) } else { Duration::ZERO }
+}
+
+async fn confirm_with_echoes(prober: &Prober, peers: &[ProbeTarget]) -> Vec<Probe> {
+    if peers.is_empty() { Vec::new() } else { echoes(&prober.me, ECHO_ID, &ECHOES, peers).await }
+}
+
+impl Prober {
+    /// Pings along `paths` while `echoes` runs, and records both results. Returns the results of the echoes.
+    pub(super) async fn monitor_round(
+        &self,
+        paths: &[MonitoredPath],
+        echoes: impl Future<Output = Vec<Probe>>,
+    ) -> Vec<Probe> {
+        let (pings, echoes) = tokio::join!(join_all(paths.iter().map(|path| self.ping(path))), echoes);
+        for (MonitoredPath { peer, .. }, pings) in paths.iter().zip(pings) {
+            let mut replies =
+                pings.inspect_err(|error| debug!("cannot send pings: {error}")).unwrap_or_default();
+            if let Some(probe) = echoes.iter().find(|probe| probe.subnet == peer.subnet) {
+                (replies.echoes_sent, replies.echoes_answered) = (probe.sent, probe.received);
+            }
+            let [before, after] = lock(&self.monitor).record(peer.subnet, replies);
+            let name = format!("{} ({})", peer.public_ip, peer.subnet);
+            match after {
+                _ if after == before => {}
+                Some(code) if code.severity() == Severity::Error => {
+                    log_only(code, &describe(code, &name));
+                    self.path_failed.notify_one();
+                }
+                Some(code) => info!("[{code}] {}", describe(code, &name)),
+                None => info!("the path to {name} works"),
+            }
+        }
+        echoes
+    }
+
+    /// Returns the failing paths, for this host's report.
+    pub(crate) fn failing_paths(&self) -> Vec<FailingPath> {
+        let problems = lock(&self.monitor).problems();
+        let conflicts = lock(&self.address_conflicts);
+        let path = |(peer, code): (ProbeTarget, _)| FailingPath {
+            peer: peer.host,
+            code,
+            conflicting_macs: conflicts.get(&peer.public_ip).cloned().unwrap_or_default(),
+        };
+        problems.into_iter().map(path).collect()
+    }
+
+    /// Sends the pings of one round, and counts the replies.
+    async fn ping(&self, path: &MonitoredPath) -> io::Result<Replies> {
+        let family = self.me.subnet.family();
+        let base = path.peer.subnet.base();
+        let to_bridge = path.tries_bridge && !is_overlay_device(self.me.device.as_str());
+        let to = if to_bridge { ProbeRound::bridge_of(base) } else { base };
+        // The token tells this round's replies from all others, which a raw socket receives too.
+        let token: [u8; 8] = rand::random();
+        let payload_bytes =
+            self.large_size(path).await.saturating_sub(ip_header_bytes(family) + ICMP_HEADER_BYTES);
+        let mut padded = token.to_vec();
+        padded.resize(usize::from(payload_bytes).max(token.len()), 0);
+
+        let socket = icmp::open(self.me.subnet.base())?;
+        SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+        // Maps the sequence number of each unanswered ping to whether the ping is large.
+        let mut waiting: BTreeMap<u16, bool> =
+            (0..).zip((0..LARGE_PINGS + SMALL_PINGS).map(|n| n < LARGE_PINGS)).collect();
+        for (&seq, &is_large) in &waiting {
+            let payload = if is_large { &padded[..] } else { &token };
+            let packet = icmp::request(family, IcmpEchoHeader { id: PING_ID, seq }, payload);
+            // A failed send counts as packet loss. If the kernel has learned a lower path MTU, it fragments the
+            // ping. That is no fault, because containers adapt in the same way.
+            let _ = SockRef::from(&socket).send_to(&packet, &SocketAddr::new(to, 0).into());
+            sleep(Duration::from_millis(SPACING_MS)).await;
+        }
+        let mut replies = Replies::default();
+        receive(&socket, |packet| {
+            let reply = icmp::parse_reply(family, packet).filter(|(_, payload)| payload.starts_with(&token));
+            match reply.and_then(|(echo, _)| waiting.remove(&echo.seq)) {
+                Some(true) => replies.large += 1,
+                Some(false) => replies.small += 1,
+                None => {}
+            }
+            waiting.is_empty()
+        })
+        .await;
+        Ok(replies)
+    }
+
+    /// Returns the size of the large pings. Containers may have a lower MTU than the overlay, but listing the
+    /// host's devices is worthwhile only after a loss.
+    async fn large_size(&self, path: &MonitoredPath) -> u16 {
+        let mtu = self.me.mtu.get();
+        let Some(Ok(netlink)) = path.has_lost_large_pings().then(|| self.me.netlink()) else { return mtu };
+        let bridges = netlink.bridges().await.unwrap_or_default();
+        let bridge_mtu =
+            Bridge::for_subnet(&bridges, self.me.subnet).and_then(|it| u16::try_from(it.mtu).ok());
+        bridge_mtu.unwrap_or(mtu).min(mtu)
+    }
+}
+
+/// Passes the start of each received packet to `is_last`, until that returns `true` or the replies are overdue.
+async fn receive(socket: &UdpSocket, mut is_last: impl FnMut(&[u8]) -> bool) {
+    let deadline = Instant::now() + Duration::from_millis(REPLY_TIMEOUT_MS);
+    let mut read_queued = || {
+        let mut buffer = [0; 128];
+        for _ in 0..MAX_READS {
+            let length = (&*SockRef::from(socket)).read(&mut buffer)?;
+            if is_last(&buffer[..length]) {
+                return Ok(());
+            }
+        }
+        Err(io::ErrorKind::WouldBlock.into())
+    };
+    if timeout_at(deadline.into(), socket.async_io(Interest::READABLE, &mut read_queued)).await.is_err() {
+        // This process may have stalled while the replies arrived.
+        let _ = read_queued();
+    }
+}

@@ -1,0 +1,177 @@
+//! The logic of the path monitor: chooses the peers that this host probes continuously, and decides when lost
+//! probes are a problem. The caller passes in the current time and sends the packets.
+//!
+//! The probes are ICMP pings through the overlay. The peer's kernel answers them, so it does not matter
+//! whether its daemon is busy, stopped, or flanneld. A firewall may drop or throttle pings, so UDP echoes must
+//! confirm a loss.
+//!
+//! Evidence is counted in rounds and not in seconds, so that a stall of this host spoils only one round.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_api::wire::mesh::step::Step;
+use overlay_api::wire::problem::Code;
+use overlay_types::Subnet;
+
+/// Each host probes two hosts on either side of it in a ring, and the same four hosts probe it. All releases
+/// must use the same seed.
+const NEIGHBOURS: Step = Step::Ring { seed: 0, nearest: 1, farthest: 2 };
+/// The time between two rounds on one path.
+pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
+/// The number of small pings in a round.
+pub(crate) const SMALL_PINGS: u32 = 10;
+/// The number of pings in a round that are as large as the containers' MTU.
+pub(crate) const LARGE_PINGS: u32 = 2;
+/// The number of rounds that must fail before a path is reported.
+const REQUIRED_ROUNDS: u8 = 5;
+/// The number of rounds that must fail if the rounds accompany keepalives, which are less frequent.
+const REQUIRED_KEEPALIVE_ROUNDS: u8 = 3;
+/// The number of lossy rounds that one round without loss cancels.
+const CLEAN_ROUND_WEIGHT: u8 = 2;
+
+/// The replies to one round on one path.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Replies {
+    pub small: u32,
+    pub large: u32,
+    pub echoes_sent: u32,
+    pub echoes_answered: u32,
+}
+
+/// The state of the paths to the monitored peers.
+#[derive(Debug)]
+pub(crate) struct PathMonitor {
+    required_rounds: u8,
+    paths: BTreeMap<Subnet, MonitoredPath>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct MonitoredPath {
+    pub peer: ProbeTarget,
+    /// Whether the next round includes UDP echoes.
+    pub needs_echoes: bool,
+    /// Whether the next pings should go to the peer's bridge. Without a tunnel, that is the only overlay address
+    /// of a host that runs flanneld, so the two addresses alternate until one answers.
+    pub tries_bridge: bool,
+    due: Instant,
+    has_answered: bool,
+    unanswered_rounds: u8,
+    lossy_rounds: u8,
+    /// The rounds since the last large reply in which all small pings were answered.
+    black_hole_rounds: u8,
+}
+
+impl MonitoredPath {
+    fn new(peer: ProbeTarget, due: Instant) -> Self {
+        Self {
+            peer,
+            needs_echoes: false,
+            tries_bridge: false,
+            due,
+            has_answered: false,
+            unanswered_rounds: 0,
+            lossy_rounds: 0,
+            black_hole_rounds: 0,
+        }
+    }
+
+    pub(crate) fn has_lost_large_pings(&self) -> bool {
+        self.black_hole_rounds > 0
+    }
+
+    fn record(&mut self, replies: Replies, required_rounds: u8) {
+        let Replies { small, large, echoes_sent, echoes_answered } = replies;
+        let has_ping_reply = small + large > 0;
+        self.tries_bridge ^= !has_ping_reply;
+        if !has_ping_reply && echoes_answered == 0 {
+            self.unanswered_rounds = self.unanswered_rounds.saturating_add(1);
+            // Stop sending echoes to a firewall that has always dropped them. The peer would otherwise find them
+            // in its traces, and report a rule that does not harm its containers.
+            self.needs_echoes = self.has_answered || self.unanswered_rounds < required_rounds;
+            return;
+        }
+        self.has_answered = true;
+        self.unanswered_rounds = 0;
+        self.needs_echoes = small < SMALL_PINGS;
+        let are_echoes_complete = echoes_sent > 0 && echoes_answered == echoes_sent;
+        // Lost echoes alone prove nothing, because a kernel throttles its refusals.
+        self.lossy_rounds = if has_ping_reply && small < SMALL_PINGS && !are_echoes_complete {
+            (self.lossy_rounds + 1).min(required_rounds + 2 * CLEAN_ROUND_WEIGHT)
+        } else {
+            self.lossy_rounds.saturating_sub(CLEAN_ROUND_WEIGHT)
+        };
+        if large > 0 || !has_ping_reply {
+            self.black_hole_rounds = 0;
+        } else if small == SMALL_PINGS {
+            self.black_hole_rounds = self.black_hole_rounds.saturating_add(1);
+        }
+    }
+
+    fn problem(&self, required_rounds: u8) -> Option<Code> {
+        // A peer that has never answered may have a firewall that drops the probes and forwards all else.
+        let unanswered = if self.has_answered { Code::PathTunnel } else { Code::PathUnmonitored };
+        let evidence = [
+            (unanswered, self.unanswered_rounds),
+            (Code::PathLength, self.black_hole_rounds),
+            (Code::PathSustainedLoss, self.lossy_rounds),
+        ];
+        evidence.into_iter().find(|(_, rounds)| *rounds >= required_rounds).map(|(code, _)| code)
+    }
+}
+
+impl PathMonitor {
+    pub(crate) fn new(has_keepalives: bool) -> Self {
+        let required_rounds = if has_keepalives { REQUIRED_KEEPALIVE_ROUNDS } else { REQUIRED_ROUNDS };
+        Self { required_rounds, paths: BTreeMap::new() }
+    }
+
+    /// Chooses the peers of the host with the subnet `own`. New paths are first due at `first_round`.
+    pub(crate) fn set_peers(&mut self, own: Subnet, targets: &[ProbeTarget], first_round: Instant) {
+        let routed = || targets.iter().filter(|target| target.skip.is_none());
+        let chosen: BTreeSet<Subnet> =
+            NEIGHBOURS.peers(own, routed().map(|it| it.subnet)).unwrap_or_default();
+        let mut known = std::mem::take(&mut self.paths);
+        for peer in routed().filter(|peer| chosen.contains(&peer.subnet)) {
+            let path = known.remove(&peer.subnet).filter(|path| path.peer == *peer);
+            self.paths
+                .insert(peer.subnet, path.unwrap_or_else(|| MonitoredPath::new(peer.clone(), first_round)));
+        }
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        self.paths.values().map(|path| path.due).min()
+    }
+
+    /// Returns the paths whose round is due, and schedules their next one.
+    pub(crate) fn take_due(&mut self, now: Instant) -> Vec<MonitoredPath> {
+        let reschedule = |path: &mut MonitoredPath| {
+            path.due = now + INTERVAL;
+            path.clone()
+        };
+        self.paths.values_mut().filter(|path| path.due <= now).map(reschedule).collect()
+    }
+
+    /// Returns the paths to those of `peers` that are monitored.
+    pub(crate) fn paths_to(&self, peers: &[ProbeTarget]) -> Vec<MonitoredPath> {
+        peers.iter().filter_map(|peer| self.paths.get(&peer.subnet)).cloned().collect()
+    }
+
+    /// Records a round, and returns the path's problem before and after it.
+    pub(crate) fn record(&mut self, peer: Subnet, replies: Replies) -> [Option<Code>; 2] {
+        let Some(path) = self.paths.get_mut(&peer) else { return [None; 2] };
+        let before = path.problem(self.required_rounds);
+        path.record(replies, self.required_rounds);
+        [before, path.problem(self.required_rounds)]
+    }
+
+    pub(crate) fn problems(&self) -> Vec<(ProbeTarget, Code)> {
+        let problem = |path: &MonitoredPath| Some((path.peer.clone(), path.problem(self.required_rounds)?));
+        self.paths.values().filter_map(problem).collect()
+    }
+}
+
+#[cfg(test)]
+#[path = "monitor_tests.rs"]
+mod tests;
