@@ -25,6 +25,13 @@ groups:
         annotations:
           summary: The member at {{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space.
           description: Backups stop below 512 MiB, and writes below 32 MiB. See `cli help disk`.
+      - alert: WeftDiskSlow
+        expr: weft_store_disk_write_seconds >= 0.03
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The member at {{ $labels.instance }} takes {{ $value | humanizeDuration }} to sync a write to disk.
+          description: Run `iostat -x 1` there to see what keeps the disk busy. See `cli help disk`.
       - alert: WeftAlarm
         expr: max by (cluster) (weft_store_alarms) > 0
         for: 1m
@@ -54,6 +61,35 @@ groups:
         annotations:
           summary: overlayd at {{ $labels.instance }} does not respond, or is not ready.
           description: The host does not apply changes from other hosts. Read `journalctl -u overlayd` there.
+      - alert: WeftCrashLoop
+        expr: changes(process_start_time_seconds{job=~"weft-store|weft-overlayd"}[30m]) >= 4
+        labels: {severity: warning}
+        annotations:
+          summary: The daemon at {{ $labels.instance }} ({{ $labels.job }}) has restarted {{ $value }} times in 30 minutes.
+          description: Read `journalctl -u store -u overlayd` there.
+      - alert: WeftClockSkew
+        expr: >-
+          abs(weft_store_time_seconds - timestamp(weft_store_time_seconds)) >= 10
+          or abs(overlayd_time_seconds - timestamp(overlayd_time_seconds)) >= 10
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clock at {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}.
+          description: Run `timedatectl set-ntp true` on the machine whose clock is wrong.
+      - alert: WeftPathFails
+        expr: sum by (cluster, code) (overlayd_problems{severity="error", code=~"path-.*"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The overlay loses packets on {{ $value }} monitored paths between hosts ({{ $labels.code }}).
+          description: Run `cli health`, which names the hosts, and `cli ping-mesh`, which finds the cause.
+      - alert: WeftPathUnmonitored
+        expr: sum by (cluster) (overlayd_problems{code="path-unmonitored"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Probes have never been answered on {{ $value }} paths between hosts.
+          description: Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on all hosts.
       - alert: WeftNamesFail
         expr: overlayd_problems{code=~"names-.*"} > 0
         for: 2m
@@ -69,7 +105,7 @@ groups:
           summary: Encryption or network isolation has ended at {{ $labels.instance }}, and nobody requested that.
           description: Run `cli health`, which shows how to restore the protection or acknowledge its end.
       - alert: WeftProblem
-        expr: overlayd_problems{severity="error", code!~"names-.*|protection-ended"} > 0
+        expr: overlayd_problems{severity="error", code!~"names-.*|path-.*|protection-ended"} > 0
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -130,7 +130,7 @@ impl Resolvers {
 }
 
 /// Starts a dnsmasq that is configured only by `args`.
-fn name_server(overlay: &Overlay<'_>, ns: &Namespace, args: &str) -> Result<Process> {
+pub(crate) fn name_server(overlay: &Overlay<'_>, ns: &Namespace, args: &str) -> Result<Process> {
     let mut dnsmasq = ns.command(programs::tool("dnsmasq")?)?;
     dnsmasq.args(["--no-daemon", "--conf-file=/dev/null", "--no-hosts", "--no-resolv"]).args(args.split(' '));
     let mut process =

@@ -34,6 +34,7 @@ mod mesh_backends;
 mod mesh_faults;
 mod mesh_pair;
 mod mirror;
+mod monitored_cluster;
 mod monitoring;
 mod network_policy;
 mod networks;

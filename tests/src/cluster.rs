@@ -492,7 +492,7 @@ pub fn stopped_clock() -> Result<Vec<(&'static str, String)>> {
     Ok([fake_clock(now.to_string())?, vec![("FAKETIME_FMT", "%s".to_owned())]].concat())
 }
 
-fn fake_clock(time: String) -> Result<Vec<(&'static str, String)>> {
+pub(crate) fn fake_clock(time: String) -> Result<Vec<(&'static str, String)>> {
     // Set the variables directly, because the `faketime` wrapper would remain as an intermediate parent
     // process.
     programs::tool("faketime")?;

@@ -14,7 +14,7 @@ use anyhow::{Result, anyhow};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::cluster::{Cluster, Server, stopped_clock};
+use crate::cluster::{Cluster, Server, fake_clock, stopped_clock};
 use crate::fabric::{Container, Fabric, Host, ROUTER};
 use crate::http;
 use crate::notify::NotifySocket;
@@ -199,6 +199,17 @@ impl Node<'_> {
         self.stop()?;
         self.flags.extend(stopped_clock()?.iter().map(|(name, value)| format!("{name}={value}")));
         self.start()
+    }
+
+    /// Offsets overlayd's wall clock by `ahead_s` seconds, which may be negative, from its next start on.
+    ///
+    /// # Errors
+    /// Fails if `faketime` is not installed.
+    pub fn set_clock(&mut self, ahead_s: i64) -> Result<()> {
+        self.flags.extend(
+            fake_clock(format!("{ahead_s:+}s"))?.iter().map(|(name, value)| format!("{name}={value}")),
+        );
+        Ok(())
     }
 
     /// Returns the daemon's data path status, from `GET /v1/datapath` on its status socket.
