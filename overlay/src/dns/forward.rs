@@ -27,7 +27,7 @@ use crate::host::system::mutex::lock;
 
 /// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and
 /// glibc and musl wait 5 s.
-const DEADLINE: Duration = Duration::from_millis(3500);
+pub(super) const DEADLINE: Duration = Duration::from_millis(3500);
 /// How long to wait for one server before also querying the next.
 const HEAD_START: Duration = Duration::from_millis(1500);
 /// The head start of a server that did not respond last time. It keeps its place in the order, because it may
@@ -97,11 +97,6 @@ impl Forwarder {
         self.state().timeouts >= OUTAGE_TIMEOUTS
     }
 
-    /// Returns whether the servers reply to the query, even if only with a failure.
-    pub(super) async fn gets_reply(&self, query: &Query, servers: &[SocketAddr]) -> bool {
-        matches!(timeout(DEADLINE, self.query_in_order(query, servers)).await, Ok(Some(_)))
-    }
-
     /// Returns the first reply that is not a server failure, or else the last failure.
     async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
@@ -146,7 +141,7 @@ fn is_failure(reply: &[u8]) -> bool {
 }
 
 /// Queries one server over the client's transport, so that a truncated reply makes the client retry over TCP.
-async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
+pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
     let id: u16 = rand::random();
     let message = [&id.to_be_bytes()[..], &query.bytes()[ID_BYTES..]].concat();
     if query.transport == Transport::Tcp {

@@ -1,22 +1,23 @@
 //! Reports a problem while the upstream DNS servers do not answer.
 //!
 //! Unanswered queries alone are no evidence, because the servers of one domain may be at fault. overlayd
-//! therefore sends a query of its own, which a working server answers or refuses at once. It repeats that query
+//! therefore sends a query of its own, for a name that no cache can contain. It repeats that query
 //! to notice the end of the outage. A host whose containers need no external names sends nothing.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::problem::Code;
+use simple_dns::RCODE;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-use super::forward::Forwarder;
-use super::message::{Query, Transport};
+use super::forward::{DEADLINE, Forwarder, query_upstream};
+use super::message::{Query, Transport, code};
 use crate::problem::Problems;
 
-/// A recursive query for the NS records of the root zone (RFC 1035 section 4.1).
-const ROOT_QUERY: [u8; 17] = [0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 /// The number of consecutive queries from containers that must stay unanswered.
 const MIN_UNANSWERED: u32 = 3;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -43,13 +44,15 @@ impl Unanswered {
 
 /// Checks the servers after queries have failed, until the task is aborted.
 pub(super) async fn run(forwarder: &Forwarder, resolvers: &watch::Sender<Resolvers>) {
-    let query = Query::parse(&ROOT_QUERY, Transport::Udp).expect("the constant query is valid");
     let mut unanswered = forwarder.unanswered.subscribe();
     let mut problem = Problems::new(Code::NamesServer);
     while problem.is_active() || unanswered.wait_for(|it| it.recent() > 0).await.is_ok() {
         let servers = resolvers.borrow().servers.clone();
         // An empty list of servers is reported when it is read.
-        let mut is_down = !servers.is_empty() && !forwarder.gets_reply(&query, &servers).await;
+        let mut is_down = !servers.is_empty() && !is_any_working(&servers).await;
+        if !is_down {
+            forwarder.unanswered.send_replace(Unanswered::default());
+        }
         let text = format!(
             "containers cannot resolve external names, because the name servers {servers:?} do not answer: restore \
              them, or set others in /etc/resolv.conf or with -dns-upstream"
@@ -64,4 +67,17 @@ pub(super) async fn run(forwarder: &Forwarder, resolvers: &watch::Sender<Resolve
             }
         }
     }
+}
+
+/// Returns whether a server resolves a new external name, or refuses to, as a server for internal names does.
+async fn is_any_working(servers: &[SocketAddr]) -> bool {
+    // A recursive query for the A record of `weft-XXXXXXXX.example.com` (RFC 1035 section 4.1).
+    let message = format!(
+        "\0\0\x01\0\0\x01\0\0\0\0\0\0\x0dweft-{:08x}\x07example\x03com\0\0\x01\0\x01",
+        rand::random::<u32>()
+    );
+    let query = Query::parse(message.as_bytes(), Transport::Udp).expect("the query is valid");
+    let replies =
+        join_all(servers.iter().map(|server| timeout(DEADLINE, query_upstream(*server, &query)))).await;
+    replies.iter().flatten().flatten().any(|reply| code(reply) != RCODE::ServerFailure)
 }
