@@ -77,18 +77,18 @@ groups:
           summary: The clock at {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}.
           description: Run `timedatectl set-ntp true` on the machine whose clock is wrong.
       - alert: WeftPathFails
-        expr: sum by (cluster, code) (overlayd_problems{severity="error", code=~"path-.*"}) > 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: The overlay loses packets on {{ $value }} monitored paths between hosts ({{ $labels.code }}).
-          description: Run `cli health`, which names the hosts, and `cli ping-mesh`, which finds the cause.
-      - alert: WeftPathUnmonitored
-        expr: sum by (cluster) (overlayd_problems{code="path-unmonitored"}) > 0
+        expr: sum by (cluster, peer, code) (overlayd_path_failing{code!="path-unmonitored"}) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Probes have never been answered on {{ $value }} paths between hosts.
+          summary: The host with the subnet {{ $labels.peer }} fails the probes of {{ $value }} of its peers ({{ $labels.code }}).
+          description: Run `cli health` and `cli ping-mesh`. If the host is permanently lost, remove it from the cluster.
+      - alert: WeftPathUnmonitored
+        expr: sum by (cluster, peer) (overlayd_path_failing{code="path-unmonitored"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Probes to the host with the subnet {{ $labels.peer }} have been failing from the start.
           description: Run `cli ping-mesh`. If it finds no fault, allow ICMP echo requests from the overlay network on all hosts.
       - alert: WeftNamesFail
         expr: overlayd_problems{code=~"names-.*"} > 0

@@ -213,7 +213,7 @@ impl<'a> Hosts<'a> {
             "if it has started again, it cannot reach the store, which a wrong clock can cause";
         if let Some(ahead_s) = self.responses.running.get(&lease.subnet) {
             let cause = if ahead_s.saturating_abs() >= TOLERATED_S {
-                "its clock is wrong, which can make it reject the store's certificate"
+                "it cannot reach the store, possibly because a wrong clock makes it reject the certificate"
             } else {
                 "it cannot reach the store, is still starting, or needs longer than --total-timeout"
             };

@@ -104,7 +104,8 @@ fn failing_paths_are_attributed_to_the_host_that_they_share() {
     assert_eq!(
         render_fresh(&leases, vec![failing(1, &[2, 9]), failing(2, &[1, 3]), failing(3, &[2])]),
         "hosts: 3 of 3 report, 1 problem\n  [path-tunnel] web2 (10.0.0.2): the overlay no longer carries packets to or from \
-         web1 (10.0.0.1) and web3 (10.0.0.3): run `cli ping-mesh` to find the cause\n"
+         web1 (10.0.0.1) and web3 (10.0.0.3): run `cli ping-mesh` to find the cause; if it finds no fault, \
+         a firewall has begun to drop ICMP echo requests\n"
     );
     let text = render_fresh(&leases[..2], vec![failing(2, &[1])]);
     assert!(text.contains("[path-tunnel] 10.0.0.1 ") && text.contains("[same-address] 10.0.0.1 "), "{text}");

@@ -1,7 +1,11 @@
 //! Requests a health report from every host's overlayd through the store, for `cli health`.
 //! [`overlay_api::wire::mesh::node_report`] defines the request and the report.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
 
 use cli_common::output::read_json;
 use futures_util::future::join_all;
@@ -52,7 +56,11 @@ impl HostReports {
 
     /// Queries the metrics ports of the hosts that have not reported, for [`Self::running`].
     async fn find_running(&self, leases: &[Lease]) -> BTreeMap<Subnet, i64> {
-        let missing = leases.iter().filter(|lease| !self.fresh.contains_key(&lease.subnet));
+        // The address of a dead host may now belong to a host that has reported.
+        let reported: BTreeSet<_> = self.fresh.values().map(|(report, _)| report.public_ip).collect();
+        let missing = leases.iter().filter(|lease| {
+            !self.fresh.contains_key(&lease.subnet) && !reported.contains(&lease.value.public_ip)
+        });
         let queries = missing.filter_map(|lease| {
             let address = SocketAddr::new(lease.value.public_ip, self.previous_report(lease)?.metrics_port?);
             Some(async move { Some((lease.subnet, direct::clock_offset(address).await?)) })

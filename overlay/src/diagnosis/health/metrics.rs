@@ -1,10 +1,12 @@
 //! Renders overlayd's response to `GET /metrics` in the Prometheus text format (version 0.0.4). This module
 //! performs no I/O.
 
+use std::collections::BTreeSet;
 use std::fmt::{Display, Write};
 use std::time::{Instant, SystemTime};
 
 use netlink_packet_route::link::Stats64;
+use overlay_api::wire::mesh::monitor::FailingPath;
 use overlay_api::wire::mesh::node_report::TIME_METRIC;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::{FastPathReport, PeerReport, Report};
@@ -130,6 +132,14 @@ pub(crate) fn add_problems(text: &mut String, codes: &[Code]) {
         "This host's problems; `cli help problems` explains the codes.",
         Code::ALL.iter().filter_map(sample),
     );
+}
+
+/// Appends the monitored paths that fail. A path that fails in both address families appears once.
+pub(crate) fn add_failing_paths(text: &mut String, paths: &[FailingPath]) {
+    let sample =
+        |FailingPath { peer, code, .. }: &FailingPath| (format!("{{peer=\"{peer}\",code=\"{code}\"}}"), 1);
+    let samples: BTreeSet<_> = paths.iter().map(sample).collect();
+    add(text, "path_failing", "The monitored paths to other hosts on which probes keep failing.", samples);
 }
 
 /// Appends the state and the packet counters of the eBPF fast path.

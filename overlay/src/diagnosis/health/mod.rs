@@ -20,7 +20,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tracing::debug;
 
-use self::metrics::{add_certificate, add_problems, add_refusals, render, render_times};
+use self::metrics::{add_certificate, add_failing_paths, add_problems, add_refusals, render, render_times};
 use super::Reporter;
 use crate::host::kernel::netlink::Netlink;
 use crate::problem::{self, stats};
@@ -99,7 +99,11 @@ async fn metrics(
         add_refusals(&mut text, reporter.isolation.refused().await);
     }
     let codes = match reporter {
-        Some(reporter) => reporter.report().await.all_codes(),
+        Some(reporter) => {
+            let report = reporter.report().await;
+            add_failing_paths(&mut text, &report.failing_paths);
+            report.all_codes()
+        }
         None => problem::all().iter().map(|it| it.code).collect(),
     };
     add_problems(&mut text, &codes);

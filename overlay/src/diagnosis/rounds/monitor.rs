@@ -2,8 +2,8 @@
 //! probes are a problem. The caller passes in the current time and sends the packets.
 //!
 //! The probes are ICMP pings through the overlay. The peer's kernel answers them, so it does not matter
-//! whether its daemon is busy, stopped, or flanneld. A firewall may drop or throttle pings, so UDP echoes must
-//! confirm a loss.
+//! whether its daemon is busy, stopped, or flanneld. A firewall may drop or throttle pings, so a loss is ignored
+//! if UDP echoes pass, and is only a warning if the path has never done better.
 //!
 //! Evidence is counted in rounds and not in seconds, so that a stall of this host spoils only one round.
 
@@ -25,11 +25,13 @@ pub(crate) const SMALL_PINGS: u32 = 10;
 /// The number of pings in a round that are as large as the containers' MTU.
 pub(crate) const LARGE_PINGS: u32 = 2;
 /// The number of rounds that must fail before a path is reported.
-const REQUIRED_ROUNDS: u8 = 5;
+const REQUIRED_ROUNDS: u32 = 5;
 /// The number of rounds that must fail if the rounds accompany keepalives, which are less frequent.
-const REQUIRED_KEEPALIVE_ROUNDS: u8 = 3;
+const REQUIRED_KEEPALIVE_ROUNDS: u32 = 3;
 /// The number of lossy rounds that one round without loss cancels.
-const CLEAN_ROUND_WEIGHT: u8 = 2;
+const CLEAN_ROUND_WEIGHT: u32 = 2;
+/// A peer that has never answered gets echoes only once in this many rounds.
+const ECHO_RETRY_ROUNDS: u32 = 12;
 
 /// The replies to one round on one path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,10 +42,17 @@ pub(crate) struct Replies {
     pub echoes_answered: u32,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum RoundResult {
+    Unanswered,
+    Lossy,
+    Lossless,
+}
+
 /// The state of the paths to the monitored peers.
 #[derive(Debug)]
 pub(crate) struct PathMonitor {
-    required_rounds: u8,
+    required_rounds: u32,
     paths: BTreeMap<Subnet, MonitoredPath>,
 }
 
@@ -56,11 +65,11 @@ pub(crate) struct MonitoredPath {
     /// of a host that runs flanneld, so the two addresses alternate until one answers.
     pub tries_bridge: bool,
     due: Instant,
-    has_answered: bool,
-    unanswered_rounds: u8,
-    lossy_rounds: u8,
+    best_round: RoundResult,
+    unanswered_rounds: u32,
+    lossy_rounds: u32,
     /// The rounds since the last large reply in which all small pings were answered.
-    black_hole_rounds: u8,
+    black_hole_rounds: u32,
 }
 
 impl MonitoredPath {
@@ -70,7 +79,7 @@ impl MonitoredPath {
             needs_echoes: false,
             tries_bridge: false,
             due,
-            has_answered: false,
+            best_round: RoundResult::Unanswered,
             unanswered_rounds: 0,
             lossy_rounds: 0,
             black_hole_rounds: 0,
@@ -81,23 +90,26 @@ impl MonitoredPath {
         self.black_hole_rounds > 0
     }
 
-    fn record(&mut self, replies: Replies, required_rounds: u8) {
+    fn record(&mut self, replies: Replies, required_rounds: u32) {
         let Replies { small, large, echoes_sent, echoes_answered } = replies;
         let has_ping_reply = small + large > 0;
         self.tries_bridge ^= !has_ping_reply;
         if !has_ping_reply && echoes_answered == 0 {
             self.unanswered_rounds = self.unanswered_rounds.saturating_add(1);
-            // Stop sending echoes to a firewall that has always dropped them. The peer would otherwise find them
+            // Rarely send echoes to a firewall that has always dropped them. The peer would otherwise find them
             // in its traces, and report a rule that does not harm its containers.
-            self.needs_echoes = self.has_answered || self.unanswered_rounds < required_rounds;
+            self.needs_echoes = self.best_round > RoundResult::Unanswered
+                || self.unanswered_rounds < required_rounds
+                || self.unanswered_rounds.is_multiple_of(ECHO_RETRY_ROUNDS);
             return;
         }
-        self.has_answered = true;
         self.unanswered_rounds = 0;
         self.needs_echoes = small < SMALL_PINGS;
-        let are_echoes_complete = echoes_sent > 0 && echoes_answered == echoes_sent;
+        let is_lossless = small == SMALL_PINGS || echoes_sent > 0 && echoes_answered == echoes_sent;
+        self.best_round =
+            self.best_round.max(if is_lossless { RoundResult::Lossless } else { RoundResult::Lossy });
         // Lost echoes alone prove nothing, because a kernel throttles its refusals.
-        self.lossy_rounds = if has_ping_reply && small < SMALL_PINGS && !are_echoes_complete {
+        self.lossy_rounds = if has_ping_reply && !is_lossless {
             (self.lossy_rounds + 1).min(required_rounds + 2 * CLEAN_ROUND_WEIGHT)
         } else {
             self.lossy_rounds.saturating_sub(CLEAN_ROUND_WEIGHT)
@@ -109,13 +121,13 @@ impl MonitoredPath {
         }
     }
 
-    fn problem(&self, required_rounds: u8) -> Option<Code> {
-        // A peer that has never answered may have a firewall that drops the probes and forwards all else.
-        let unanswered = if self.has_answered { Code::PathTunnel } else { Code::PathUnmonitored };
+    fn problem(&self, required_rounds: u32) -> Option<Code> {
+        // If the path has never done better, a firewall may drop or throttle the probes and forward all else.
+        let if_once = |result, code| if self.best_round >= result { code } else { Code::PathUnmonitored };
         let evidence = [
-            (unanswered, self.unanswered_rounds),
+            (if_once(RoundResult::Lossy, Code::PathTunnel), self.unanswered_rounds),
             (Code::PathLength, self.black_hole_rounds),
-            (Code::PathSustainedLoss, self.lossy_rounds),
+            (if_once(RoundResult::Lossless, Code::PathSustainedLoss), self.lossy_rounds),
         ];
         evidence.into_iter().find(|(_, rounds)| *rounds >= required_rounds).map(|(code, _)| code)
     }

@@ -124,3 +124,16 @@ fn only_a_peer_that_has_answered_at_its_address_counts_as_cut_off() {
     simulation.monitor.set_peers(host(0).subnet, &[], simulation.now);
     assert_eq!(simulation.monitor.problems(), [], "the problem must end with the lease");
 }
+
+#[test]
+fn firewall_that_has_always_throttled_the_probes_is_only_a_warning() {
+    assert_eq!(Simulation::new(1).run([70, 0, 100], 10 * ROUNDS_PER_MINUTE), [Code::PathUnmonitored].into());
+}
+
+#[test]
+fn peer_that_starts_late_and_answers_only_echoes_is_found() {
+    let mut simulation = Simulation::new(1);
+    simulation.run(CUT_OFF, 1000);
+    simulation.run([100, 100, 0], ROUNDS_PER_MINUTE);
+    assert_eq!(simulation.monitor.problems(), []);
+}

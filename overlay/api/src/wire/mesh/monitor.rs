@@ -31,11 +31,12 @@ pub fn describe(code: Code, peers: &str) -> String {
              which measures the path MTU and shows the fix"
         ),
         Code::PathUnmonitored => format!(
-            "probes to or from {peers} have never been answered: run `cli ping-mesh`; if it finds no fault, allow \
-             ICMP echo requests from the overlay network in the hosts' firewalls"
+            "probes to or from {peers} have been failing from the start: run `cli ping-mesh`; if it finds no fault, allow \
+             ICMP echo requests from the overlay network in the hosts' firewalls, without a rate limit"
         ),
         _ => format!(
-            "the overlay no longer carries packets to or from {peers}: run `cli ping-mesh` to find the cause"
+            "the overlay no longer carries packets to or from {peers}: run `cli ping-mesh` to find the cause; \
+             if it finds no fault, a firewall has begun to drop ICMP echo requests"
         ),
     }
 }
