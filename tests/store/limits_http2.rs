@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use store_client::v3::proto::etcdserverpb::LeaseKeepAliveRequest;
+use store_client::v3::proto::v3lockpb::LockRequest;
 use weft_tests::cluster::Cluster;
 use weft_tests::h2::{self, H2, Http2Frame};
 use weft_tests::http::{self, Request};
@@ -209,6 +210,21 @@ fn watches_leave_streams_of_their_connection_for_other_calls() -> Result<()> {
         ensure!(client.wait(TIMEOUT, |frame| frame.stream == stream)?.status()? == status, "{path}");
     }
     cluster.members[0].process()?.wait_for_log("raise --max-concurrent-streams", TIMEOUT).map(drop)
+}
+
+#[test]
+fn waiting_locks_leave_streams_of_their_connection_for_other_calls() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.members[0].push_flag("--max-concurrent-streams=16");
+    cluster.start()?;
+    let mut client = H2::open(cluster.members[0].endpoint().address, DEFAULT_WINDOW)?;
+    // One call gets the lock, 14 may wait, and the last one is rejected.
+    let request = framed(&LockRequest { name: "a".into(), lease: 0 })?;
+    (0..16).try_for_each(|_| client.call("/v3lockpb.Lock/Lock", &request).map(drop))?;
+    cluster.members[0].process()?.wait_for_log("raise --max-concurrent-streams", TIMEOUT)?;
+    let stream = client.get("/v2/keys/")?;
+    ensure!(client.wait(TIMEOUT, |frame| frame.stream == stream)?.status()? == 200);
+    Ok(())
 }
 
 /// If a watch from a past index retained its undelivered events, each watch could pin 64 MiB of history. The

@@ -91,6 +91,7 @@ impl QueuedKey {
     }
 
     async fn wait_for_predecessors(&self) -> Result<(), GrpcStatus> {
+        let mut permit = None;
         loop {
             let (revision, predecessor) = {
                 let found = self.local_range(&RangeRequest {
@@ -101,6 +102,10 @@ impl QueuedKey {
                 (found.header.map_or(0, |header| header.revision), found.kvs.into_iter().next())
             };
             let Some(predecessor) = predecessor else { return Ok(()) };
+            // Waiters must not take all streams of their connection, because the holder needs one to unlock.
+            if permit.is_none() {
+                permit = Some(self.caller.take_stream()?);
+            }
             let watch = WatchCreateRequest {
                 key: predecessor.key,
                 start_revision: revision + 1,
