@@ -147,10 +147,11 @@ fn describe(hosts: &[Move], is_stopped: bool) -> String {
             let _ = writeln!(text, "  {name}: install Weft {VERSION}. A downgrade may not be possible");
         }
         if address != old {
-            let member = if *is_store { " and its store member" } else { "" };
+            let member = if *is_store { "its store member, and " } else { "" };
             let _ = writeln!(
                 text,
-                "  {name}: address {address} in place of {old}, with new certificates. It keeps its subnet{member}"
+                "  {name}: address {address} in place of {old}, with new certificates. It keeps {member}its \
+                 subnet unless the lease has expired"
             );
         }
     }
