@@ -120,7 +120,7 @@ const FAULTS: &[Fault] = &[
         name: "a crash loop",
         inject: |it| (0..4).try_for_each(|_| crash(it)),
         alert: "WeftCrashLoop",
-        finding: None,
+        finding: Some(("crash-loop", &[HOST])),
         fix: Fix::None,
     },
     Fault {
@@ -282,7 +282,9 @@ impl Fault {
                 findings.iter().filter(move |it| it["code"] == code).filter_map(|it| it["text"].as_str())
             };
             let message = texts(code).find(is_expected);
-            ensure!(message.is_some() == is_present && (!is_present || out.code == Some(1)), "{findings:#?}");
+            // A crash loop is only a warning, because overlayd is running again.
+            let must_fail = is_present && code != "crash-loop";
+            ensure!(message.is_some() == is_present && (!must_fail || out.code == Some(1)), "{findings:#?}");
             ensure!(code == "overlayd-stopped" || texts("overlayd-stopped").count() == 0, "{findings:#?}");
             ensure!(is_present || texts("no-report").count() == 0, "{findings:#?}");
             Ok(message.map(str::to_owned))

@@ -51,7 +51,7 @@ use tracing::{debug, info, warn};
 pub(crate) use self::error::DaemonError;
 use self::start::start;
 use crate::backend::vxlan::fd_store::FdStore;
-use crate::diagnosis::last_report;
+use crate::diagnosis::{crash_loop, last_report};
 use crate::dns::{DnsService, Role};
 use crate::host::system::service_manager::notify;
 use crate::host::{HostError, saved_subnet};
@@ -80,11 +80,13 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         let dns = DnsService::start(&config, Role::Daemon, &mut files);
         drop(files);
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
+        crash_loop::record_start(&config);
         let mut tasks = JoinSet::new();
         let outcome = tokio::select! {
             outcome = run_with_restarts(&config, &fd_stores, dns.as_ref(), &mut tasks) => outcome,
             name = stop.wait() => {
                 info!(signal = name, "shutdownHandler sent cancel signal...");
+                crash_loop::record_clean_stop(&config);
                 Ok(())
             }
         };

@@ -8,10 +8,12 @@
 //! | `explain` | explains why probes were lost | yes |
 //! | [`probe`] | sends and answers the probes of `cli ping-mesh` and of the path monitor, and keepalives | |
 //! | `reporter`, [`last_report`] | writes the report for `cli health`; records why overlayd exited | |
+//! | [`crash_loop`] | reports repeated crashes of overlayd | |
 //! | [`exchange`] | carries requests and reports, through the store or Kubernetes | |
 //! | [`status_socket`] | answers `cli overlay datapath` | |
 //! | `health`, `log` | serves the health port and `/metrics`; sets up logging | |
 
+pub(crate) mod crash_loop;
 pub(crate) mod exchange;
 mod explain;
 mod health;

@@ -72,6 +72,7 @@ codes! {
     SameAddress Error "Several hosts advertise the same underlay address, or another machine on the LAN has a host's address." => "Select a unique address on each host with `-iface` or `-public-ip`, or change the other machine's address.",
     NoReport NotTested "A host did not send a report. It may be down, overloaded, or running flanneld." => "Run `systemctl status overlayd` on that host.",
     OverlaydStopped Error "overlayd has stopped on a host." => "Start overlayd on that host again.",
+    CrashLoop Warning "overlayd has failed or was killed four times within 30 minutes." => "Look for the cause in overlayd's log on that host, and in `journalctl -k` for a lack of memory.",
     HostAddress Error "A host has lost its underlay address or interface, or it reaches other hosts through a different one." => "Restore the address or interface, or select the correct interface with `-iface`.",
     Overlap Error "A host's overlay subnet conflicts with another network that the host uses, and makes addresses in that network unreachable." => "Restart overlayd and the container runtime on that host, or change `Network` in the network config.",
     NetworkOverlap Warning "The overlay network overlaps another network that a host uses." => "Set `Network` in the network config to a range that no host uses.",
