@@ -11,6 +11,7 @@ use crate::keyspace::v3::request::{GrantLease, V3Op, V3Request, V3Response};
 use crate::state_machine::membership::{Member, Membership};
 use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::mem::MemLog;
+use crate::wire::command::RequestId;
 
 const TICK: Duration = Duration::from_millis(100);
 /// The time to live of all leases, in seconds and in ticks.

@@ -13,6 +13,7 @@ use crate::logging::capture::LogCapture;
 use crate::state_machine::MemberChange;
 use crate::storage::raft_log::LogError;
 use crate::storage::raft_log::mem::MemLog;
+use crate::wire::command::RequestId;
 
 const START: Position = Position { index: 3, term: 1 };
 const TICK: Duration = Duration::from_millis(100);
