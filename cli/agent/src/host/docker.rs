@@ -294,6 +294,7 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
     if !should_restart {
         return Ok(PartialFailures::default());
     }
+    let members = network::docker::MemberSnapshot::take().await;
     containers::withdraw_dns_records().await?;
     stop_if_live_restore(&docker, &running).await;
     let restarted = restart().await;
@@ -304,7 +305,7 @@ pub(super) async fn configure(should_restart: bool, new_settings: Option<&str>) 
             // The containers need the `weft` network before they start. Errors are ignored here, because the
             // DNS step reports them if the host is configured for that network.
             let _ = network::apply_to_docker().await;
-            return Ok(PartialFailures(running.restore().await));
+            return Ok(PartialFailures([running.restore().await, members.lost_macs().await].concat()));
         }
         (Ok(()), bridge_address) => {
             let bridge_address =

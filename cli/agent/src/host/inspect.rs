@@ -95,10 +95,12 @@ pub(super) async fn facts() -> Result<Facts> {
         system: system_name(&read_trimmed("/etc/os-release")).to_owned(),
         package_manager: PackageManager::detect(|path| Path::new(path).exists()),
         read_only_dir: prefix::read_only_dir(),
+        noexec_dir: prefix::noexec_dir(),
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
         has_ipv6: has_ipv6(&netlink).await,
+        disables_ipv6: read_trimmed("/proc/sys/net/ipv6/conf/default/disable_ipv6") != "0",
         has_memory_limits: has_memory_controller(
             &read_trimmed("/sys/fs/cgroup/cgroup.controllers"),
             &read_trimmed("/proc/cgroups"),

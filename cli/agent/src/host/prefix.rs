@@ -7,6 +7,7 @@ use cli_common::replace::write_durably;
 use cli_install::cluster::protocol::{files, prefix::Prefix};
 use nix::{
     errno::Errno,
+    sys::statvfs::{FsFlags, statvfs},
     unistd::{AccessFlags, access},
 };
 
@@ -46,6 +47,13 @@ pub(super) fn read_only_dir() -> Option<String> {
             let dir = existing_ancestor(Path::new(&file).parent()?);
             is_read_only(dir).then(|| dir.display().to_string())
         })
+}
+
+/// Returns the directory in which the binaries would be installed, if they could not be run from there.
+pub(super) fn noexec_dir() -> Option<String> {
+    let cli = path(files::CLI);
+    let dir = existing_ancestor(Path::new(&cli).parent()?);
+    statvfs(dir).ok()?.flags().contains(FsFlags::ST_NOEXEC).then(|| dir.display().to_string())
 }
 
 /// Writes a file. A packaged file goes below this host's prefix, and so do the paths in its text.

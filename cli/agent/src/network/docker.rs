@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use super::{
     NAME, STATUS_HINT,
-    docker_network::{DesiredNetwork, Member, Network},
+    docker_network::{DesiredNetwork, Member, Network, lost_macs},
 };
 use crate::runtime_api::{
     ApiError,
@@ -151,21 +151,39 @@ pub(super) async fn apply(layout: &Layout, socket: &Path, backoff: &mut Backoff)
     Ok(())
 }
 
-/// Warns of containers that will lose a fixed MAC address. Newer versions of Docker store it with the endpoint,
-/// but ignore it in a request to connect. Only Docker's files distinguish it from a generated address.
-async fn warn_of_fixed_macs(docker: &Docker<'_>, members: &[Member]) {
+/// Returns the containers in the network, with their fixed MAC addresses. Only Docker's files distinguish
+/// such an address from a generated one.
+async fn read_members(docker: &Docker<'_>) -> Result<Vec<Member>> {
+    let mut members = members(&docker.containers(MEMBERS_QUERY).await?);
     let info: Value = docker.get("info").await.unwrap_or_default();
-    let Some(root) = info["DockerRootDir"].as_str() else { return };
-    for member in members {
+    let Some(root) = info["DockerRootDir"].as_str() else { return Ok(members) };
+    for member in &mut members {
         let saved = fs::read(format!("{root}/containers/{}/config.v2.json", member.id)).unwrap_or_default();
         let saved: Value = serde_json::from_slice(&saved).unwrap_or_default();
         let mac = saved["NetworkSettings"]["Networks"][NAME]["DesiredMacAddress"].as_str();
-        if mac.is_some_and(|mac| !mac.is_empty()) {
-            print_stderr(format_args!(
-                "Docker: {} loses its fixed MAC address when it is reconnected to {NAME}, so recreate it",
-                name(&member.name)
-            ));
-        }
+        member.fixed_mac = mac.filter(|mac| !mac.is_empty()).map(str::to_owned);
+    }
+    Ok(members)
+}
+
+/// The containers that are in the network before Docker restarts. The reconciler's process may be the one that
+/// moves them, so `cli cluster` asks Docker for the result.
+pub(crate) struct MemberSnapshot(Vec<Member>);
+
+impl MemberSnapshot {
+    /// Takes the snapshot, which is empty if Docker does not respond.
+    pub(crate) async fn take() -> Self {
+        Self(Self::read().await.unwrap_or_default())
+    }
+
+    /// Returns a message for each container that has lost its fixed MAC address since the snapshot.
+    pub(crate) async fn lost_macs(&self) -> Vec<String> {
+        lost_macs(&self.0, &Self::read().await.unwrap_or_default())
+    }
+
+    async fn read() -> Option<Vec<Member>> {
+        dockerd_proc_dir()?;
+        read_members(&Docker::connect(Path::new(SOCKET)).await.ok()?).await.ok()
     }
 }
 
@@ -176,10 +194,9 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
         fs::read(MOVE_JOURNAL).ok().and_then(|json| serde_json::from_slice::<Vec<Member>>(&json).ok());
     let mut moving = saved.unwrap_or_default();
     let current_id = actual.filter(|actual| desired.matches(actual)).map(|actual| actual.id.as_str());
-    let mut leaving = members(&docker.containers(MEMBERS_QUERY).await?);
+    let mut leaving = read_members(docker).await?;
     leaving.retain(|member| current_id.is_none_or(|id| member.has_stale_network(id)));
     if !leaving.is_empty() {
-        warn_of_fixed_macs(docker, &leaving).await;
         moving.retain(|earlier| !leaving.iter().any(|member| member.id == earlier.id));
         moving.extend(leaving.iter().cloned());
         fs::create_dir_all(Path::new(MOVE_JOURNAL).with_file_name(""))?;
@@ -218,6 +235,9 @@ async fn reconcile(docker: &Docker<'_>, desired: &DesiredNetwork, actual: Option
 async fn reconnect(docker: &Docker<'_>, moving: &[Member], subnets: &[Subnet], which: &str) -> Result<()> {
     for member in moving {
         let container = name(member.name.trim_start_matches('/'));
+        // Docker ignores the MAC address in this request before API version 1.54.
+        let newest = if member.fixed_mac.is_some() { docker.with_newest_api().await.ok() } else { None };
+        let docker = newest.as_ref().unwrap_or(docker);
         match docker.post(&format!("networks/{NAME}/connect"), Some(&member.connect_request(subnets))).await {
             Ok(()) => print_stderr(format_args!("Docker: moved {container} to the {which} network {NAME}")),
             Err(error) if dockerd_proc_dir().is_none() => return Err(error.into()),
@@ -228,6 +248,9 @@ async fn reconnect(docker: &Docker<'_>, moving: &[Member], subnets: &[Subnet], w
     }
     if !moving.is_empty() {
         fs::remove_file(MOVE_JOURNAL).context(MOVE_JOURNAL)?;
+        for line in lost_macs(moving, &read_members(docker).await.unwrap_or_default()) {
+            print_stderr(format_args!("Docker: {line}"));
+        }
     }
     Ok(())
 }

@@ -222,12 +222,35 @@ pub(super) struct Member {
     pub(crate) id: String,
     pub(crate) name: String,
     endpoint: Endpoint,
+    /// The MAC address that the user has chosen, if Docker stores it with the endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) fixed_mac: Option<String>,
+}
+
+/// Returns a message for each container that had a fixed MAC address `before` a move, and no longer has it.
+pub(super) fn lost_macs(before: &[Member], after: &[Member]) -> Vec<String> {
+    let has_lost = |old: &&Member| {
+        old.fixed_mac.is_some() && after.iter().any(|new| new.id == old.id && new.fixed_mac != old.fixed_mac)
+    };
+    let describe = |member: &Member| {
+        format!(
+            "{} has lost its fixed MAC address, which this version of Docker cannot move to the new network {NAME}: \
+             recreate the container",
+            cli_common::output::name(&member.name)
+        )
+    };
+    before.iter().filter(has_lost).map(describe).collect()
 }
 
 impl Member {
     pub(super) fn from_container(container: &Container) -> Option<Self> {
         let endpoint = container.endpoint(NAME)?.clone();
-        Some(Self { id: container.id.as_str().to_owned(), name: container.name().to_owned(), endpoint })
+        Some(Self {
+            id: container.id.as_str().to_owned(),
+            name: container.name().to_owned(),
+            endpoint,
+            fixed_mac: None,
+        })
     }
 
     /// Returns whether the container refers to a network ID other than `id`, which prevents it from starting.
@@ -240,6 +263,7 @@ impl Member {
     pub(super) fn connect_request(&self, subnets: &[Subnet]) -> Value {
         let mut config = self.endpoint.other.clone();
         config.retain(|name, _| !ASSIGNED_FIELDS.contains(&name.as_str()));
+        config.extend(self.fixed_mac.as_ref().map(|mac| ("MacAddress".to_owned(), json!(mac))));
         if let Some(fixed) = &self.endpoint.fixed {
             let mut ipam = fixed.other.clone();
             for (name, old) in [("IPv4Address", &fixed.ipv4), ("IPv6Address", &fixed.ipv6)] {
@@ -329,6 +353,18 @@ mod tests {
             serde_json::from_value(json!({"id": "1f", "name": "/db", "endpoint": endpoint})).unwrap();
         let from_journal: Member = serde_json::from_value(json!(member)).unwrap();
         assert_eq!(from_journal.connect_request(&[])["EndpointConfig"], expected);
+    }
+
+    #[test]
+    fn only_a_fixed_mac_address_is_requested_again_and_reported_if_lost() {
+        let endpoint = json!({"NetworkID": "old", "MacAddress": "02:00:00:00:00:01"});
+        let generated: Member =
+            serde_json::from_value(json!({"id": "1f", "name": "db", "endpoint": endpoint})).unwrap();
+        let fixed = [Member { fixed_mac: Some("02:00:00:00:00:01".to_owned()), ..generated.clone() }];
+        assert_eq!(generated.connect_request(&[])["EndpointConfig"], json!({}));
+        assert_eq!(fixed[0].connect_request(&[])["EndpointConfig"]["MacAddress"], "02:00:00:00:00:01");
+        assert!(lost_macs(&fixed, &fixed).is_empty() && lost_macs(&fixed, &[]).is_empty());
+        assert!(lost_macs(&fixed, &[generated])[0].starts_with("db has lost"));
     }
 
     #[test]

@@ -125,6 +125,12 @@ impl<'a> Docker<'a> {
         Ok(Self { api, version })
     }
 
+    /// Returns a client for the server's newest API version. Its responses may have formats that we do not know.
+    pub(crate) async fn with_newest_api(&self) -> Result<Self> {
+        let version = serde_json::from_value(self.get::<Value>("version").await?["ApiVersion"].take())?;
+        Ok(Self { api: Api::new(self.api.socket), version })
+    }
+
     /// Sends a GET request and parses the response. `path` is not escaped, so it may contain only constants
     /// and Docker IDs.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {

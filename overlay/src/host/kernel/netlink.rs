@@ -53,7 +53,8 @@ pub(super) fn is_ipv6_link_local(address: IpAddr) -> bool {
 
 fn hint(errno: Errno) -> &'static str {
     match errno {
-        Errno::EPERM | Errno::EACCES => " (overlayd needs CAP_NET_ADMIN: run it as root)",
+        Errno::EPERM => " (overlayd needs CAP_NET_ADMIN: run it as root)",
+        Errno::EACCES => " (either the sysctl disable_ipv6 or a security module such as SELinux forbids it)",
         Errno::EOPNOTSUPP => " (the kernel may lack the module for that)",
         _ => "",
     }

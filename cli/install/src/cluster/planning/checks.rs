@@ -154,6 +154,9 @@ fn system(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     if facts.systemd.is_none() {
         problem(format!("{} has no systemd, which starts Weft's services", facts.system));
     }
+    if let Some(dir) = &facts.noexec_dir {
+        problem(format!("Weft's binaries belong in {dir}, which is mounted with noexec: remove that option"));
+    }
     if !facts.has_firewall_tool {
         let fix = Software::FirewallTool.install_advice(facts.package_manager);
         problem(format!("there is neither iptables nor nft: {fix}"));
@@ -293,6 +296,14 @@ pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     let text = "its kernel has no WireGuard, and the built-in one needs /dev/net/tun (modprobe tun) and a \
                 release after 0.3.0 (cli cluster upgrade)";
     without.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
+}
+
+/// Reports hosts whose tunnel device could not get an IPv6 address.
+pub(crate) fn disabled_ipv6(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
+    let disabled = hosts.iter().filter(|(_, inspected)| inspected.facts.disables_ipv6);
+    let text = "IPv6 is disabled for new devices: set the sysctl net.ipv6.conf.default.disable_ipv6 to 0, and boot \
+                without ipv6.disable=1";
+    disabled.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
 }
 
 /// Reports hosts that the others cannot reach by IPv6.
@@ -510,6 +521,21 @@ mod tests {
         assert_eq!(findings.len(), 1);
         assert!(findings[0].starts_with("kernel web2: its kernel has no WireGuard"), "{findings:?}");
         assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
+        let mut b = a.clone();
+        b.facts.disables_ipv6 = true;
+        assert!(
+            format_findings(&disabled_ipv6(&[(&one, &a), (&two, &b)]))[0].starts_with("kernel web2: IPv6 is")
+        );
+    }
+
+    #[test]
+    fn binaries_are_not_installed_where_they_cannot_run() {
+        let mut a = inspected("web1", &[]);
+        a.facts.noexec_dir = Some("/opt".to_owned());
+        assert!(
+            format_findings(&hosts(&[(&host("web1", 1), &a)]))[0]
+                .contains("/opt, which is mounted with noexec")
+        );
     }
 
     #[test]

@@ -130,21 +130,28 @@ fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result
 /// Reports the hosts that lack the WireGuard or IPv6 support that the `new` config needs. Skips hosts that
 /// already run an `old` config with the same requirement.
 fn check_requirements(layout: &Layout, old: Option<&str>, new: &str) -> Vec<Finding> {
-    // Returns whether a config needs `[WireGuard, an IPv6 underlay]`.
+    // Returns whether a config needs `[WireGuard, an IPv6 underlay, IPv6 on new devices]`.
     let needs = |text: &str| {
         let config = NetworkConfig::parse(text).ok();
         let only_ipv6 =
             |it: &NetworkConfig| it.ipv6.is_some() && !it.backend.underlays_of_ipv6().contains(&Family::V4);
-        config.map_or([false; 2], |config| [config.backend.is_encrypted(), only_ipv6(&config)])
+        config.map_or([false; 3], |config| {
+            [config.backend.is_encrypted(), only_ipv6(&config), config.ipv6.is_some()]
+        })
     };
-    let had = old.map_or([false; 2], needs);
+    let had = old.map_or([false; 3], needs);
     let needed = needs(new);
     let hosts_to_check = |requirement: usize| {
         let mut hosts = layout.machines();
         hosts.retain(|(_, machine)| needed[requirement] && !(had[requirement] && machine.runs("overlayd")));
         hosts
     };
-    [checks::encryption(&hosts_to_check(0)), checks::ipv6(&hosts_to_check(1))].concat()
+    [
+        checks::encryption(&hosts_to_check(0)),
+        checks::ipv6(&hosts_to_check(1)),
+        checks::disabled_ipv6(&hosts_to_check(2)),
+    ]
+    .concat()
 }
 
 fn blockers(layout: &Layout, change: &Change, options: &NetworkOptions) -> Vec<Finding> {

@@ -219,6 +219,9 @@ pub struct Facts {
     /// A directory that an installation would write to, and that is read-only.
     #[serde(default, deserialize_with = "checked::optional_line")]
     pub read_only_dir: Option<String>,
+    /// The directory for the binaries, if it is mounted with `noexec`.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub noexec_dir: Option<String>,
     pub systemd: Option<u32>,
     pub has_vxlan: bool,
     /// Whether WireGuard is available, in the kernel or in user space.
@@ -227,6 +230,9 @@ pub struct Facts {
     /// Whether other hosts can reach it by IPv6.
     #[serde(default)]
     pub has_ipv6: bool,
+    /// Whether new devices, such as the tunnel, cannot have an IPv6 address.
+    #[serde(default)]
+    pub disables_ipv6: bool,
     /// Whether the kernel can limit the memory of containers.
     pub has_memory_limits: bool,
     /// Whether there is `iptables` or `nft`.
