@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 
 use cli_common::{
+    hosts::Host,
     output::{self, quoted, read_json},
     section::english_list,
 };
@@ -25,6 +26,15 @@ use crate::{
     ping_mesh::fix::Requirements,
     problem::{Code, Problems},
 };
+
+/// Describes a host that is in the cluster's host list, but has no subnet lease.
+pub(crate) fn describe_missing_lease(Host { name, address, .. }: &Host) -> String {
+    format!(
+        "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster up`, which starts \
+         overlayd there, or `cli cluster remove {name}` if the host was removed permanently. If it has a new \
+         address, run `cli cluster up root@NEW`"
+    )
+}
 
 /// The config and subnet leases of one overlay network.
 #[derive(Debug, Default)]

@@ -20,14 +20,16 @@ use crate::host::watch::HostWatch;
 use crate::host::{cni, saved_subnet};
 use crate::isolation::Isolation;
 use crate::netfilter::after_reboot;
-use crate::problem::Problems;
+use crate::problem::{Problems, log_only};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ADVICE: &str = "Restore the address, or run `cli cluster up root@NEW` with the new one. On a manually installed \
+    host, correct the flag, and restart overlayd and then the container runtime, because the subnet may change";
 
 /// Serves the subnet from before the reboot until the host has the address that its flags specify. Returns
-/// immediately if the host has that address, has no valid saved lease, or has no default route yet.
+/// immediately if the host has that address or `subnet.env`, has no valid saved lease, or has no default route yet.
 pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isolation: &Isolation) {
-    let Some(saved) = saved_subnet::unexpired(config).filter(|_| config.kube.is_none()) else { return };
+    let Some(saved) = saved_subnet::last(config).filter(|_| config.kube.is_none()) else { return };
     let family = Family::of(saved.public_ip);
     let flags =
         EndpointFlags { interface: config.interface.clone(), public_ip: config.public_ip(family), family };
@@ -36,6 +38,12 @@ pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isola
         flags.public_ip.is_some() || flags.interface.names.iter().any(|name| name.parse::<IpAddr>().is_ok());
     if !specifies_address || mismatch(&flags, netlink).await.is_none() {
         return;
+    }
+    if config.subnet_file.exists() || !saved.belongs_to(saved.public_ip, saved_subnet::now_s()) {
+        return log_only(
+            Code::HostAddress,
+            &format!("this host does not have the address in its flags. {ADVICE}"),
+        );
     }
     let mut local_config = config.clone();
     local_config.interface = InterfaceChoice::default();
@@ -52,11 +60,7 @@ pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isola
     cni::restore(config);
     let mut problem = Problems::new(Code::HostAddress);
     while let Some(error) = mismatch(&flags, netlink).await {
-        problem.warn(&format!(
-            "containers cannot reach other hosts: {error}. Restore the address, or run `cli cluster up root@NEW` \
-             with the new one. On a manually installed host, correct the flag, and restart overlayd and then the \
-             container runtime, because the subnet may change"
-        ));
+        problem.warn(&format!("containers cannot reach other hosts: {error}. {ADVICE}"));
         sleep(POLL_INTERVAL).await;
     }
 }

@@ -63,11 +63,9 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
     saved
 }
 
-/// Returns the subnet that was saved before a reboot if its lease has not expired, whichever address this host
-/// has now.
-pub(crate) fn unexpired(config: &Config) -> Option<SavedSubnet> {
-    let file = config.saved_subnet_file.as_deref().filter(|_| !config.subnet_file.exists())?;
-    read(file).filter(|saved| saved.belongs_to(saved.public_ip, now_s()))
+/// Returns the lease that was saved last, even if it has expired or this host has another address now.
+pub(crate) fn last(config: &Config) -> Option<SavedSubnet> {
+    read(config.saved_subnet_file.as_deref()?)
 }
 
 /// Writes `subnet.env` as it was before the reboot. `why` is the reason why the lease cannot be confirmed.

@@ -25,6 +25,7 @@ mod renewal;
 mod report;
 
 use std::{
+    collections::BTreeSet,
     io::{self, Write},
     path::{Path, PathBuf},
     time::Duration,
@@ -147,9 +148,11 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let mut clock_offsets: Vec<ClockOffset> = checks.iter().filter_map(clock).collect();
     let mut nodes = None;
     let mut containers = None;
-    let mut listed = Vec::new();
+    let has_network = overlay.as_ref().is_some_and(|it| it.network.is_some() || !it.in_use.is_empty());
+    let listed =
+        if has_network { cli_common::hosts::read_cluster_hosts(&store, &prefix).await } else { Vec::new() };
+    let mut reported = BTreeSet::new();
     if let Some(overlay) = overlay.as_mut().filter(|overlay| !overlay.in_use.is_empty()) {
-        listed = cli_common::hosts::read_cluster_hosts(&store, &prefix).await;
         containers = containers::check(&store, &prefix, &overlay.in_use, &listed, timeout).await;
         let host_section = match query::request_reports(
             &keys,
@@ -160,6 +163,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         .await
         {
             Ok(reports) => {
+                reported.extend(reports.fresh.values().map(|(report, _)| report.hostname.clone()));
                 let hosts = nodes::Hosts::new(&overlay.in_use, reports, &listed, &HostNames::new());
                 uses.extend(hosts.certificates());
                 clock_offsets.extend(hosts.clocks());
@@ -169,6 +173,9 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         };
         overlay.encrypted = host_section.encryption.as_ref().is_some_and(EncryptedPaths::are_all_encrypted);
         nodes = Some(host_section);
+    }
+    if let Some(overlay) = &mut overlay {
+        overlay.add_hosts_without_lease(&listed, &reported);
     }
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =

@@ -4,12 +4,13 @@
 //! Hosts ignore invalid leases and the overlay keeps working, so only this report reveals them.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     time::Duration,
 };
 
 use cli_common::{
+    hosts::Host,
     output::short,
     section::{count, english_list, grouped},
 };
@@ -25,7 +26,7 @@ use serde::Serialize;
 use store_client::ClientError;
 
 use crate::{
-    network_state::NetworkState,
+    network_state::{NetworkState, describe_missing_lease},
     ping_mesh::fix::Requirements,
     problem::{Code, Problems},
 };
@@ -48,6 +49,20 @@ pub(super) struct OverlayReport {
     pub(super) in_use: Vec<Lease>,
     #[serde(skip)]
     pub(super) needs: Requirements,
+}
+
+impl OverlayReport {
+    /// Adds a problem for each host of the `roster` that has no lease, so that its outage does not seem to end
+    /// when the lease expires. A host that has `reported` its name may advertise another address than the roster's.
+    pub(super) fn add_hosts_without_lease(&mut self, roster: &[Host], reported: &BTreeSet<String>) {
+        let address = |lease: &Lease| lease.value.lost_address().unwrap_or(lease.value.public_ip);
+        let leased: BTreeSet<_> = self.in_use.iter().map(address).collect();
+        for host in roster {
+            if !leased.contains(&host.reached_at().into()) && !reported.contains(&host.name) {
+                self.problems.add(Code::NoLease, [&host.name], describe_missing_lease(host));
+            }
+        }
+    }
 }
 
 /// Returns the report for a network whose keys cannot be read. `error` is `None` if the read timed out.

@@ -175,3 +175,14 @@ fn checks_give_the_same_results_for_the_store_and_kubernetes() {
         }
     }
 }
+
+#[test]
+fn a_listed_host_is_still_reported_after_its_lease_has_expired() {
+    use crate::ping_mesh::fixtures;
+    let mut report = OverlayReport { in_use: vec![fixtures::lease(1)], ..OverlayReport::default() };
+    let roster = [1, 2, 3].map(fixtures::host);
+    report.add_hosts_without_lease(&roster, &["host3".to_owned()].into());
+    let mut expected = Problems::default();
+    expected.add(Code::NoLease, ["host2"], describe_missing_lease(&roster[1]));
+    assert!(report.problems == expected && expected.is_serious(), "{report:?}");
+}

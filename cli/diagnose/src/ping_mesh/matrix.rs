@@ -26,6 +26,7 @@ use super::{
 };
 use crate::{
     host_names::HostNames,
+    network_state::describe_missing_lease,
     problem::Problems,
     response::{NoResponse, exit_reason},
 };
@@ -354,17 +355,11 @@ impl Mesh {
     /// Marks the hosts in `roster` (the host list in the store) that have no lease as missing. A reason that
     /// a host has reported itself is kept.
     pub(super) fn add_absent(&mut self, roster: &[Host]) {
-        for Host { name, address, .. } in roster {
+        for host @ Host { name, address, .. } in roster {
             if self.has_node((*address).into(), name) {
                 continue;
             }
-            self.missing.entry(address.to_string()).or_insert_with(|| {
-                format!(
-                    "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster \
-                     up`, which starts overlayd there, or `cli cluster remove {name}` if the host was \
-                     removed permanently"
-                )
-            });
+            self.missing.entry(address.to_string()).or_insert_with(|| describe_missing_lease(host));
         }
     }
 

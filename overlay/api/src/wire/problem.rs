@@ -50,7 +50,7 @@ macro_rules! codes {
 
 codes! {
     MemberUnhealthy Error "A store member responds, but cannot serve requests." => "Check `journalctl -u store` on the member's host. If quorum is lost, start the other members.",
-    MemberUnreachable NotTested "A store member is unreachable from the machine that runs `cli`." => "Start the member, or open TCP port 2379. If its host is permanently lost, run `cli cluster replace`.",
+    MemberUnreachable NotTested "A store member is unreachable from the machine that runs `cli`." => "Start the member, or open TCP port 2379. If its host has a new address, run `cli cluster up root@NEW`. If its host is permanently lost, run `cli cluster replace`.",
     MemberTls NotTested "A store member is running, but the TLS handshake between it and `cli` fails." => "Fix the reported TLS error. If this host was removed or replaced, add it again with `cli cluster up root@HOST`.",
     Alarm Error "A store member has raised an alarm: `NOSPACE` (out of disk space or quota), `CORRUPT` (its data differs from the leader's) or `IMAGE` (it cannot write its checkpoint)." => "For `NOSPACE`, free up space. For `IMAGE`, check the member's disk. `cli help disk` covers both. For `CORRUPT`, see `cli help consistency`.",
     SlowDisk Error "A store member takes 30 ms or more to sync a write to disk." => "Reduce other I/O on that disk, or move the data directory to a faster one.",
@@ -73,7 +73,7 @@ codes! {
     NoReport NotTested "A host did not send a report. It may be down, overloaded, or running flanneld." => "Run `systemctl status overlayd` on that host.",
     OverlaydStopped Error "overlayd has stopped on a host." => "Start overlayd on that host again.",
     CrashLoop Warning "overlayd has failed or was killed four times within 30 minutes." => "Look for the cause in overlayd's log on that host, and in `journalctl -k` for a lack of memory.",
-    HostAddress Error "A host has lost its underlay address or interface, or it reaches other hosts through a different one." => "Restore the address or interface, or select the correct interface with `-iface`.",
+    HostAddress Error "A host has lost its underlay address or interface, or it reaches other hosts through a different one." => "Restore the address or interface, or select the correct interface with `-iface`. To record a new address, run `cli cluster up root@NEW`.",
     Overlap Error "A host's overlay subnet conflicts with another network that the host uses, and makes addresses in that network unreachable." => "Restart overlayd and the container runtime on that host, or change `Network` in the network config.",
     NetworkOverlap Warning "The overlay network overlaps another network that a host uses." => "Set `Network` in the network config to a range that no host uses.",
     Routes Error "overlayd cannot add its routes to other hosts, or other routes take precedence over them." => "Remove the conflicting route or routing rule shown in the message.",

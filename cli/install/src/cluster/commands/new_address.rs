@@ -240,6 +240,15 @@ async fn move_hosts<R: Remote>(
     let has_network = layout.store.network.is_some();
     cluster.for_each_target(|target| has_network && move_of(target.id).is_some(), restart).await?;
     cluster.update_roster(record).await?;
+    let serves_metrics = |host: &Move| {
+        let settings = host.target.machine.facts.weft.file(files::OVERLAYD_ENV);
+        files::variable(settings, files::HEALTH_PORT).is_some_and(|port| !["", "0"].contains(&port))
+    };
+    if hosts.iter().any(serves_metrics) {
+        session
+            .screen
+            .print("Prometheus needs the new addresses. Afterwards, pass --metrics to print its settings.");
+    }
     session.write_inventory(&Layout { roster, ..layout.clone() }.inventory())
 }
 
