@@ -225,20 +225,18 @@ fn host_that_does_not_forward_is_reported() -> Result<()> {
     );
     let fault_line = format!("{B} (<S>): {full}");
     let mut next = 0..capacity + 64;
-    let mut port = 1023;
+    let mut group = 0;
     // Other entries expire in the meantime, so each attempt refills the table first.
     let mut while_full = |what: &str, check: &dyn Fn() -> Result<()>| {
         wait_for(what, TIMEOUT, || {
             fill_conntrack_table(&pair.overlay, host, capacity, &mut next)?;
             let result = check();
-            // On a slow machine, a request timeout can close overlayd's connection to the store. Free some
-            // entries so that it can reconnect.
-            if result.as_ref().is_err_and(|error| error.to_string().contains("no report")) {
-                port += 1;
-                host.ns.run("conntrack", &format!("-D -p udp --sport {port}"))?;
-                pair.cli(&["health"])?;
-                fill_conntrack_table(&pair.overlay, host, capacity, &mut next)?;
-                pair.cli(&["ping-mesh"])?;
+            // Each watch that times out closes one of overlayd's connections to the store, so none may be left
+            // on a slow machine. Free enough entries for these connections and for the path monitor's probes.
+            if result.is_err() {
+                group += 1;
+                host.ns.run("conntrack", &format!("-D -p udp --dport {group}"))?;
+                pair.wait_health_contains("hosts: 2 of 2 report")?;
             }
             result
         })
@@ -265,9 +263,11 @@ fn fill_conntrack_table(
         // Each source address from 10.9.0.0 upwards provides 60,000 ports.
         let from = Ipv4Addr::from(0x0a09_0000 + n / 60_000);
         let port = 1024 + n % 60_000;
+        // The destination port identifies a group of entries that can be deleted together.
+        let group = 1 + n / 500;
         format!(
-            "-A -t {timeout_s} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport 53 --reply-port-src 53 \
-             --reply-port-dst {port}\n"
+            "-A -t {timeout_s} -u ASSURED -s {from} -d {own} -r {own} -q {from} -p udp --sport {port} --dport {group} \
+             --reply-port-src {group} --reply-port-dst {port}\n"
         )
     };
     let file = overlay.file("connections");
