@@ -24,6 +24,7 @@ use crate::cluster::{
         finding::Finding,
         journal::Journal,
         layout::{Layout, Status},
+        maintenance::overlayd_metrics_port,
         moves::{self, Move},
         plan::VERSION,
         recognize::has_host_address,
@@ -240,11 +241,7 @@ async fn move_hosts<R: Remote>(
     let has_network = layout.store.network.is_some();
     cluster.for_each_target(|target| has_network && move_of(target.id).is_some(), restart).await?;
     cluster.update_roster(record).await?;
-    let serves_metrics = |host: &Move| {
-        let settings = host.target.machine.facts.weft.file(files::OVERLAYD_ENV);
-        files::variable(settings, files::HEALTH_PORT).is_some_and(|port| !["", "0"].contains(&port))
-    };
-    if hosts.iter().any(serves_metrics) {
+    if hosts.iter().any(|host| overlayd_metrics_port(&host.target.machine).is_some()) {
         session
             .screen
             .print("Prometheus needs the new addresses. Afterwards, pass --metrics to print its settings.");

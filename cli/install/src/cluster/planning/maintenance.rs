@@ -65,13 +65,15 @@ fn store_metrics(host: &Host, machine: &InspectedHost, is_on: bool) -> Variables
     vec![(METRICS_URLS, urls.join(","))]
 }
 
+/// Returns the metrics port in overlayd's settings, or `None` if metrics are turned off.
+pub(crate) fn overlayd_metrics_port(machine: &InspectedHost) -> Option<u16> {
+    setting(machine, Service::Overlayd, HEALTH_PORT).parse().ok().filter(|port| *port != 0)
+}
+
 /// Returns overlayd's metrics port if the operator has chosen a custom one. That port is kept, because
 /// overlayd serves only one.
 fn custom_metrics_port(machine: &InspectedHost) -> Option<u16> {
-    setting(machine, Service::Overlayd, HEALTH_PORT)
-        .parse()
-        .ok()
-        .filter(|port| ![0, OVERLAYD_METRICS].contains(port))
+    overlayd_metrics_port(machine).filter(|port| *port != OVERLAYD_METRICS)
 }
 
 fn overlayd_metrics(host: &Host, machine: &InspectedHost, is_on: bool) -> Variables {
