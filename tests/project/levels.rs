@@ -35,7 +35,7 @@ const CRATES: Levels = &[
     &["overlay-api", "overlay-datapath"],
     &["overlay-kube", "overlay-status", "overlay-wireguard"],
     &["cli-common"],
-    &["cli-diagnose", "cli-etcdctl", "cli-install", "overlay"],
+    &["cli-compose", "cli-diagnose", "cli-etcdctl", "cli-install", "overlay"],
     &["cli-agent"],
     &["cli", "store"],
     &["weft"],

@@ -4,8 +4,7 @@
 use std::{fs, io, path::Path};
 
 use anyhow::{Context as _, Result};
-
-pub(super) const FILE: &str = "/etc/weft/supports-internal-networks";
+use overlay_api::containers::INTERNAL_MARKER as FILE;
 
 pub(super) fn create() -> Result<()> {
     if Path::new(FILE).exists() { Ok(()) } else { fs::write(FILE, "").context(FILE) }

@@ -9,9 +9,7 @@
 //! | [`resolv_conf`] | writes the file that makes overlayd a container's only DNS server | |
 //! | [`internal_marker`] | writes the file without which internal services do not start | |
 //! | [`reconciler`] | reapplies the networks and those files after every change | |
-//! | [`compose`] | generates the override file that connects a Compose project | |
 
-mod compose;
 pub(crate) mod docker;
 mod docker_network;
 mod internal_marker;
@@ -43,7 +41,7 @@ pub(crate) use self::reconciler::reconcile_while_enabled;
 use crate::runtime_api::docker::SOCKET;
 
 /// The network's name in Docker and podman.
-pub(crate) const NAME: &str = "weft";
+pub(crate) const NAME: &str = overlay_api::containers::NETWORK;
 /// The troubleshooting hint for errors about a missing or outdated network.
 const STATUS_HINT: &str = "see `systemctl status weft-network weft-containers`";
 const SUBNET_ENV: &str = "/run/flannel/subnet.env";
@@ -73,7 +71,7 @@ Without --write, it prints the file and changes nothing. It uses Compose if that
 a Docker daemon. The result is the same for all hosts. Run it again after you change the project.
 
 Exit codes: 0 generated; 1 the project cannot be read, or cannot join; 2 usage")]
-    Compose(compose::ComposeArgs),
+    Compose(cli_compose::ComposeArgs),
     /// Create the network, and recreate it whenever it is missing or outdated
     ///
     /// weft-network.service turns on the same behaviour.
@@ -96,7 +94,7 @@ async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit
     ensure!(is_allowed, "only root can access the container runtimes' networks: run it with sudo");
     match command {
         NetworkCommand::Show { output } => return show(&read_layout()?, *output, out).await,
-        NetworkCommand::Compose(args) => compose::run(args, out)?,
+        NetworkCommand::Compose(args) => cli_compose::run(args, out)?,
         NetworkCommand::Keep => reconciler::reconcile(&Netlink::open()?, Path::new(SOCKET), || true).await,
         NetworkCommand::Remove => remove(None).await?,
         NetworkCommand::DockerEnv => out.write_all(docker_variables()?.as_bytes())?,

@@ -33,6 +33,11 @@ pub const UNIT: &str = "weft-containers.service";
 /// A container that mounts this file as its `/etc/resolv.conf` uses overlayd as its only DNS server.
 pub const RESOLV_CONF: &str = "/etc/weft/resolv.conf";
 
+/// The name of the Docker or podman network whose containers are in the overlay.
+pub const NETWORK: &str = "weft";
+/// The file that shows that a host supports the label [`INTERNAL`].
+pub const INTERNAL_MARKER: &str = "/etc/weft/supports-internal-networks";
+
 /// The label that says who may connect to a container.
 pub const ALLOW: &str = "weft.allow";
 /// The label that lists the logical networks of a container, which [`ALLOW`] can select.

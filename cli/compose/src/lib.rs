@@ -11,6 +11,9 @@
 //! | [`dns`] | decides how a service's queries reach overlayd | yes |
 //! | [`install`] | writes the override file, and adds it to `COMPOSE_FILE` | |
 
+#![forbid(unsafe_code)]
+#![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
+
 mod convert;
 mod dns;
 mod dotenv;
@@ -82,7 +85,8 @@ impl Options {
     }
 }
 
-pub(super) fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
+/// Runs the command.
+pub fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
     let files = if args.file.is_empty() {
         Files::discover(args.directory.as_deref().unwrap_or(Path::new(".")))?
     } else {

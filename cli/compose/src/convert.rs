@@ -8,11 +8,10 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::output::name;
-use overlay_api::containers::{ALLOW, INTERNAL, NETWORKS, RESOLV_CONF, allow};
+use overlay_api::containers::{ALLOW, INTERNAL, INTERNAL_MARKER, NETWORK as NAME, NETWORKS, RESOLV_CONF, allow};
 
 use super::project::{Project, Service, Spelling, entries, scalar};
 use super::{HEADER, OPTION_COMMENT, Options, dns};
-use crate::network::{NAME, internal_marker};
 
 /// The `driver_opts` that can be dropped without exposing the project.
 const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
@@ -148,7 +147,7 @@ impl<'a> Conversion<'a> {
         if labels.contains_key(INTERNAL) {
             volumes.push(format!(
                 "{{type: bind, source: {}, target: /.weft-internal, read_only: true, bind: {{create_host_path: false}}}}",
-                internal_marker::FILE
+                INTERNAL_MARKER
             ));
             if service.has("ports") {
                 lines += "    ports: !reset []\n";
