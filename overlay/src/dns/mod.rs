@@ -52,6 +52,7 @@ mod upstream_check;
 pub(crate) use self::checker::{LivenessChecks, Scope};
 pub(crate) use self::listener::Role;
 pub use self::listener::free_port;
+pub(crate) use self::reused_addresses::COOLDOWN_MS;
 pub(crate) use self::service::{DnsService, LocalList};
 pub use self::store::{Publisher, follow};
 

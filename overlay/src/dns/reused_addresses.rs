@@ -14,7 +14,8 @@ use tokio::time::Instant;
 
 /// How long a proxy may keep using an address after its container has gone. This covers the update of its routes
 /// and three attempts of one second each. A longer time would overlap the next step of a rolling update.
-const COOLDOWN: Duration = Duration::from_secs(4);
+pub(crate) const COOLDOWN_MS: u64 = 4000;
+const COOLDOWN: Duration = Duration::from_millis(COOLDOWN_MS);
 
 /// An address, and the service or container that has it.
 type Assignment = (IpAddr, Option<Name>);
