@@ -339,6 +339,17 @@ fn drained_replicas_are_used_only_if_they_are_healthy_and_the_last() {
 }
 
 #[test]
+fn replicas_that_are_not_healthy_are_used_while_there_is_no_better_one() {
+    let mut cluster = Cluster::new(false);
+    for event in [Start(0), Start(1)] {
+        cluster.after(event, 1);
+    }
+    assert_eq!(cluster.after(Healthy(0, false), 1), [1]);
+    assert_eq!(cluster.after(Healthy(1, false), 1), [0, 1]);
+    assert_eq!(cluster.after(Healthy(0, true), 1), [0]);
+}
+
+#[test]
 fn dns_waits_until_the_kernel_has_the_address_and_a_replica() {
     let mut cluster = Cluster::new(false);
     cluster.after(Start(0), 1);

@@ -17,20 +17,43 @@ pub(crate) struct Backends {
     pub(crate) draining: BTreeSet<IpAddr>,
 }
 
+/// The kinds of replicas that can receive new connections, beginning with the best.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Readiness {
+    Ready,
+    /// The replica is drained, but healthy.
+    Drained,
+    /// The members of a cluster such as etcd pass their health checks only after they have reached each other.
+    NotHealthy,
+}
+
+/// Returns `None` for a replica that is both drained and not healthy.
+fn readiness(replica: &Instance<'_>) -> Option<Readiness> {
+    if replica.is_ready() {
+        Some(Readiness::Ready)
+    } else if replica.container.checked_health().is_ready() {
+        Some(Readiness::Drained)
+    } else if replica.container.is_withdrawn {
+        None
+    } else {
+        Some(Readiness::NotHealthy)
+    }
+}
+
 impl Table {
-    /// Returns the backends of a service such as `web.shop`. New connections go to the ready replicas on responding
-    /// hosts, or else to those that are drained but healthy.
+    /// Returns the backends of a service such as `web.shop`. New connections go to the replicas on responding hosts
+    /// that have the best [`Readiness`].
     pub(crate) fn backends(&self, name: &str) -> Backends {
         let is_single = self.is_single(name);
         let (running, others): (Vec<_>, Vec<_>) = self
             .replicas(name)
             .filter(|it| !is_single || self.is_active_instance(name, it.host, it.container))
             .partition(|it| self.has_its_address(it));
-        let has_ready = running.iter().any(Instance::is_ready);
+
+        let best = running.iter().filter_map(readiness).min();
         let mut backends = Backends::default();
         for replica in running {
-            let is_eligible =
-                replica.is_ready() || !has_ready && replica.container.checked_health().is_ready();
+            let is_eligible = best.is_some() && readiness(&replica) == best;
             // During a recreation, two containers can briefly have the same replica number.
             let is_chosen = is_eligible && (!is_single || backends.replicas.is_empty());
             let set = if is_chosen { &mut backends.replicas } else { &mut backends.draining };
