@@ -7,9 +7,11 @@
 //! | [`pool`] | the allocation of addresses | yes |
 //! | [`ports`] | published ports | yes |
 //! | [`single`] | the active instance of a single-instance service | yes |
+//! | [`deployment`] | the replicas that `cli deploy` wants | yes |
 //! | [`hosts`] | the facts that each host contributes | yes |
 //! | [`store`] | reads and changes the records in the store | no |
 
+pub mod deployment;
 pub mod hosts;
 pub mod pool;
 pub mod ports;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `+service/web.shop` | a [`Service`] |
 //! | `+project/shop` | `{}`. Every service of this project gets an address |
+//! | `+deployment/shop` | a [`Deployment`] |
 //! | `+meta/version` | a counter that every transaction compares and increments |
 //!
 //! The keys have three components below `names`, so the store does not let worker hosts write them. They contain
@@ -14,6 +15,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
+use super::deployment::Deployment;
 use super::ports::PortMapping;
 use super::single::Single;
 use crate::containers::Name;
@@ -24,6 +26,7 @@ use crate::dns::records::{Change, Records};
 pub const DIR: &str = "+registry/";
 const SERVICES: &str = "+registry/+service/";
 const PROJECTS: &str = "+registry/+project/";
+const DEPLOYMENTS: &str = "+registry/+deployment/";
 pub(super) const VERSION: &str = "+registry/+meta/version";
 
 /// All services that have, or once had, a stable address.
@@ -35,6 +38,9 @@ pub struct Registry {
     /// The projects whose services get an address as soon as a host reports them.
     pub projects: BTreeSet<Name>,
     pub services: BTreeMap<Name, Service>,
+    /// The projects that `cli deploy` manages.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub deployments: BTreeMap<Name, Deployment>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,6 +107,11 @@ impl Registry {
         } else if let Some(name) = name_in(SERVICES) {
             self.services.remove(&name);
             self.services.extend(value.and_then(|value| Some((name, serde_json::from_str(value).ok()?))));
+        } else if let Some(name) = name_in(DEPLOYMENTS) {
+            match value.and_then(|value| serde_json::from_str(value).ok()) {
+                Some(deployment) => self.deployments.insert(name, deployment),
+                None => self.deployments.remove(&name),
+            };
         }
     }
 
@@ -111,7 +122,7 @@ impl Registry {
         all.filter_map(|(key, value)| Some((key, value?))).collect()
     }
 
-    /// Returns the changes of projects and services that lead to `wanted`. Addresses are released before they are
+    /// Returns the changes of projects, services and deployments that lead to `wanted`. Addresses are released before they are
     /// assigned, so the changes may be split into several transactions.
     pub fn changes_to(&self, wanted: &Self) -> Vec<Change> {
         let ended =
@@ -125,7 +136,23 @@ impl Registry {
             .chain(deleted.map(|name| (format!("{SERVICES}{name}"), None)))
             .chain(written.into_iter().map(|(name, it)| (format!("{SERVICES}{name}"), Some(it.to_json()))))
             .chain(begun.map(|name| (format!("{PROJECTS}{name}"), Some("{}".to_owned()))))
+            .chain(self.deployment_changes(wanted))
             .collect()
+    }
+
+    fn deployment_changes(&self, wanted: &Self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for name in self.deployments.keys().filter(|name| !wanted.deployments.contains_key(*name)) {
+            changes.push((format!("{DEPLOYMENTS}{name}"), None));
+        }
+
+        for (name, deployment) in &wanted.deployments {
+            if self.deployments.get(name) != Some(deployment) {
+                let json = serde_json::to_string(deployment).expect("a deployment is serializable as JSON");
+                changes.push((format!("{DEPLOYMENTS}{name}"), Some(json)));
+            }
+        }
+        changes
     }
 
     /// Returns a number that increases with every change, or 0 if no service has ever been added.
@@ -176,9 +203,24 @@ impl Registry {
     /// Returns the registry that is in force after a backup has been restored into the cluster that has this one.
     #[must_use]
     pub fn after_restore(&self, backup: &Self, is_own_backup: bool) -> Self {
-        if is_own_backup {
-            return if backup.version() > self.version() { backup } else { self }.clone();
+        let mut restored = if !is_own_backup {
+            self.merged_with(backup)
+        } else if backup.version() > self.version() {
+            backup.clone()
+        } else {
+            self.clone()
+        };
+
+        // The copy that an overlayd of release 0.4.0 saves has no deployments, so those of the backup fill the gaps.
+        for (name, deployment) in &backup.deployments {
+            if restored.projects.contains(name) {
+                restored.deployments.entry(name.clone()).or_insert_with(|| deployment.clone());
+            }
         }
+        restored
+    }
+
+    fn merged_with(&self, backup: &Self) -> Self {
         // Another cluster's services are added. They give up the addresses and ports that are in use here.
         let addresses: BTreeSet<_> = self.services.values().flat_map(|it| &it.addresses).collect();
         let ports: BTreeSet<_> =

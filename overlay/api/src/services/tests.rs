@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 
 use super::Registry;
+use super::deployment::Deployment;
 use super::pool::{Obstacle, Pool};
 use super::ports::PortMapping;
 use super::single::{Instance, Single};
@@ -76,6 +77,7 @@ fn records_are_persistent_and_mean_nothing_to_the_dns_parsers() {
     registry.projects.insert(name("10.1.2.0-24"));
     registry.add(name("s0.shop")).published.insert("80:8080".parse().unwrap());
     registry.remove(&name("s1.shop"));
+    registry.deployments.insert(name("shop"), Deployment { generation: 1, ..Deployment::default() });
     let all = registry.to_records();
     assert_eq!(Registry::parse(&all), registry);
     assert!(records::hosts(&all).is_empty());
@@ -96,6 +98,25 @@ fn another_clusters_backup_takes_no_address_from_a_running_service() {
     assert_eq!(merged.services["web.blog"], running.services["web.blog"]);
     assert_eq!(merged.services["s1.shop"], backup.services["s1.shop"]);
     assert_eq!(merged.services["s0.shop"].addresses, [IpAddr::from([10, 1, 0, 4])]);
+}
+
+#[test]
+fn restore_keeps_the_current_deployments_and_fills_gaps_from_the_backup() {
+    let registry = |version: &str, projects: &[&str], deployments: &[(&str, u64)]| Registry {
+        version: Some(version.to_owned()),
+        projects: projects.iter().map(|project| name(project)).collect(),
+        deployments: deployments
+            .iter()
+            .map(|&(project, generation)| (name(project), Deployment { generation, ..Deployment::default() }))
+            .collect(),
+        ..Registry::default()
+    };
+    let backup = registry("3", &["shop", "blog", "removed"], &[("shop", 1), ("blog", 1), ("removed", 1)]);
+    let running = registry("9", &["shop", "blog"], &[("shop", 5)]);
+    assert_eq!(
+        running.after_restore(&backup, true),
+        registry("9", &["shop", "blog"], &[("shop", 5), ("blog", 1)])
+    );
 }
 
 #[test]
