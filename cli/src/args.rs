@@ -39,6 +39,8 @@ pub(crate) enum Command {
     Service(containers::service::ServiceArgs),
     Drain(containers::drain::DrainArgs),
     Cluster(cluster::ClusterArgs),
+    #[command(flatten)]
+    Project(cli_deploy::Command),
     Kube(kube::KubeCommandArgs),
     #[command(hide = true)]
     Host(host::HostArgs),
@@ -197,6 +199,7 @@ mod tests {
                 "cli docker-opts -k X -d /run/flannel/subnet.env",
             ),
             ("etcdctl --ca-file=ca.pem cluster-health", "etcdctl cluster-health --ca-file=ca.pem"),
+            ("cli exec web.shop ls -la --help=false", "cli exec web.shop ls -la --help=false"),
             ("./cli cfssl", "./cli cfssl"),
         ] {
             let argv: Vec<OsString> = written.split(' ').map(OsString::from).collect();

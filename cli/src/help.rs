@@ -6,11 +6,12 @@ use std::fmt::Write as _;
 use clap::Command;
 
 /// Each heading with its commands. `packaging/documents` finds the commands below headings that begin with "Commands".
-const GROUPS: [(&str, &[&str]); 7] = [
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Commands to set up and check a cluster",
         &["cluster", "health", "ping-mesh", "containers", "reach", "service", "drain", "kube", "demo"],
     ),
+    ("Commands for applications", &["deploy", "ps", "logs", "exec", "undeploy"]),
     ("Commands for v3 keys", &["kv", "lease", "lock", "elect", "compact"]),
     (
         "Commands for v2 keys",
@@ -31,6 +32,7 @@ Options can come before or after the command. `cli COMMAND --help` explains a co
 
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
+  cli deploy shop --host web1
   cli health
   cli ping-mesh
   cli kv put /greeting hello

@@ -5,6 +5,7 @@
 //! | this one | `pki`, `demo`, `overlay config`, `help` and `completions` |
 //! | [`cli_agent`] | the commands that systemd units, container runtimes and `cli cluster` run on a host |
 //! | [`cli_install`] | `cluster` and `kube` |
+//! | [`cli_deploy`] | `deploy`, `undeploy`, `ps`, `logs` and `exec` |
 //! | [`cli_diagnose`] | `health`, `ping-mesh`, `containers`, `reach`, `service`, `drain` and `overlay datapath` |
 //! | [`cli_etcdctl`] | the commands of etcdctl, `backup`, `migrate` and `store` |
 //! | [`cli_common`] | none: it contains the code that the others share |
@@ -177,6 +178,7 @@ fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
         Command::Member(args) => v2::run_member(&args)?,
         Command::V3(command) => return Ok(v3::run_cli(command)),
         Command::Cluster(args) => cluster::run(&args)?,
+        Command::Project(command) => return cli_deploy::run(&command),
         Command::Kube(args) => return Ok(kube::run(&args)?.into()),
         Command::Host(args) => host::run(&args)?,
         Command::WatchContainers(args) => match watch_containers::run(&args)? {},

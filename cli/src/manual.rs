@@ -5,11 +5,12 @@ use std::ffi::OsString;
 
 /// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
 /// that command's help.
-const PAGES: [(&str, &str); 18] = [
+const PAGES: [(&str, &str); 19] = [
     ("application", include_str!("../../docs/start/application.md")),
     ("authentication", include_str!("../../docs/guides/authentication.md")),
     ("compose", include_str!("../../docs/guides/compose.md")),
     ("consistency", include_str!("../../docs/troubleshooting/consistency.md")),
+    ("deployment", include_str!("../../docs/guides/deployment.md")),
     ("disk", include_str!("../../docs/troubleshooting/disk.md")),
     ("dns", include_str!("../../docs/concepts/service-discovery.md")),
     ("install", include_str!("../../docs/install/README.md")),

@@ -36,6 +36,7 @@ const CRATES: Levels = &[
     &["overlay-kube", "overlay-status", "overlay-wireguard"],
     &["cli-common"],
     &["cli-compose", "cli-diagnose", "cli-etcdctl", "cli-install", "overlay"],
+    &["cli-deploy"],
     &["cli-agent"],
     &["cli", "store"],
     &["weft"],

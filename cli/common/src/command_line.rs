@@ -78,7 +78,8 @@ pub fn for_clap(args: &[OsString], root: &Command) -> Vec<OsString> {
         return args;
     }
     let known: Vec<&Arg> = commands.iter().flat_map(|command| command.get_arguments()).collect();
-    let mut options_ended = false;
+    // The arguments of `cli exec` are another program's command line, in which `-la` must not become `--la`.
+    let mut options_ended = commands[1].get_name() == "exec";
     let normalize = |token: &OsString| {
         options_ended |= token == "--";
         if options_ended { Some(token.clone()) } else { normalize_option(token, &known) }

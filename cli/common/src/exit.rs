@@ -5,7 +5,7 @@ use std::process::ExitCode;
 /// How a command ended.
 ///
 /// The key commands (`get`, `set` and so on) and `member` use the codes of etcdctl's v2 mode. The other
-/// commands use 0, 1 and 2, and `cluster` and `kube` also use 3.
+/// commands use 0, 1 and 2, and `cluster`, `deploy`, `undeploy` and `kube` also use 3.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// The command succeeded; the cluster is healthy; every host is reachable.
@@ -19,7 +19,7 @@ pub enum Exit {
     BadConnection,
     /// Key commands: the store has answered with an error, or not at all.
     ServerError,
-    /// `cluster` and `kube`: a problem stopped the command, and nothing was changed.
+    /// `cluster`, `deploy`, `undeploy` and `kube`: a problem stopped the command, and nothing was changed.
     Unchanged,
 }
 

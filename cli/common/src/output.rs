@@ -100,6 +100,15 @@ fn plain_or_quoted<'a>(text: &'a str, allowed_punctuation: &str) -> Cow<'a, str>
     }
 }
 
+/// Quotes `text` as one word of a POSIX shell, unless it needs no quotes.
+pub fn shell_word(text: &str) -> Cow<'_, str> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.,:=+-/@".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return Cow::Borrowed(text);
+    }
+    Cow::Owned(format!("'{}'", text.replace('\'', r"'\''")))
+}
+
 /// Wraps standard output for keys and values. A pipe gets every byte, as from etcdctl. On a terminal, control characters are made visible.
 pub fn key_output(out: impl Write + Send + 'static) -> Box<dyn Write + Send> {
     if io::stdout().is_terminal() { Box::new(Printable::text(out)) } else { Box::new(out) }

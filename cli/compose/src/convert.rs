@@ -8,17 +8,25 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::output::name;
-use overlay_api::containers::{ALLOW, INTERNAL, INTERNAL_MARKER, NETWORK as NAME, NETWORKS, RESOLV_CONF, allow};
+use overlay_api::containers::{
+    ALLOW, INTERNAL, INTERNAL_MARKER, NETWORK as NAME, NETWORKS, RESOLV_CONF, allow,
+};
 
 use super::project::{Project, Service, Spelling, entries, scalar};
 use super::{HEADER, OPTION_COMMENT, Options, dns};
 
 /// The `driver_opts` that can be dropped without exposing the project.
-const HARMLESS_OPTIONS: [&str; 2] = ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
+pub(super) const HARMLESS_OPTIONS: [&str; 2] =
+    ["com.docker.network.driver.mtu", "com.docker.network.bridge.name"];
 /// The label that tells Traefik which of a container's addresses to use.
 const TRAEFIK_NETWORK: &str = "traefik.docker.network";
 const UNKNOWN_SPELLING: &str =
     "may depend on a variable that the override file cannot repeat: write the value out, or upgrade Compose";
+
+/// The error for a project that needs no override file. It has the reason for each service.
+#[derive(Debug, thiserror::Error)]
+#[error("no service can join the overlay: {}", .0.join("; "))]
+pub(super) struct NothingJoins(pub(super) Vec<String>);
 
 /// Returns the override file and notes for the user.
 pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Vec<String>)> {
@@ -38,11 +46,9 @@ pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Ve
             write!(services, "  {}:\n{lines}", quoted(key))?;
         }
     }
-    ensure!(
-        !conversion.joined.is_empty(),
-        "no service can join the overlay: {}",
-        conversion.notes.join("; ")
-    );
+    if conversion.joined.is_empty() {
+        return Err(NothingJoins(conversion.notes).into());
+    }
 
     let mut text = format!("{HEADER}\n");
     let local = options.local.iter().map(|network| format!("--local {}", name(network)));
@@ -146,8 +152,7 @@ impl<'a> Conversion<'a> {
         }
         if labels.contains_key(INTERNAL) {
             volumes.push(format!(
-                "{{type: bind, source: {}, target: /.weft-internal, read_only: true, bind: {{create_host_path: false}}}}",
-                INTERNAL_MARKER
+                "{{type: bind, source: {INTERNAL_MARKER}, target: /.weft-internal, read_only: true, bind: {{create_host_path: false}}}}"
             ));
             if service.has("ports") {
                 lines += "    ports: !reset []\n";
@@ -340,11 +345,15 @@ impl<'a> Conversion<'a> {
             } else {
                 ""
             };
-            self.notes.push(format!(
-                "the services leave Docker's network {} for the overlay: convert all projects that share it with \
-                 --isolate, or keep it with --local {shown}{condition}",
-                name(shared)
-            ));
+            let shared = name(shared);
+            self.notes.push(if self.options.is_deployed {
+                format!("the network {shared} admits its members in all projects that `cli deploy` runs")
+            } else {
+                format!(
+                    "the services leave Docker's network {shared} for the overlay: convert all projects that share it \
+                     with --isolate, or keep it with --local {shown}{condition}"
+                )
+            });
         }
         // An external network must have no other settings, so `!override` discards them. The tag requires
         // Compose 2.24.4.

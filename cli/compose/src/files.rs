@@ -28,16 +28,16 @@ pub(super) enum Origin {
     DefaultNames,
 }
 
-pub(super) struct File {
+pub struct File {
     pub path: PathBuf,
     pub text: String,
 }
 
-pub(super) struct Files {
+pub struct Files {
     /// The directory in which the user runs Compose.
     pub directory: PathBuf,
-    pub origin: Origin,
-    pub all: Vec<File>,
+    pub(super) origin: Origin,
+    pub(super) all: Vec<File>,
 }
 
 impl File {
@@ -57,13 +57,14 @@ impl File {
 }
 
 impl Files {
-    pub(super) fn given(paths: &[PathBuf]) -> Result<Self> {
+    /// Reads these files.
+    pub fn given(paths: &[PathBuf]) -> Result<Self> {
         let parent = paths[0].parent().filter(|it| !it.as_os_str().is_empty());
         Self::read(parent.unwrap_or(Path::new(".")), Origin::Arguments, paths.to_vec())
     }
 
     /// Returns the files that Compose reads when it runs in `directory` without `--file`.
-    pub(super) fn discover(directory: &Path) -> Result<Self> {
+    pub fn discover(directory: &Path) -> Result<Self> {
         ensure!(directory.is_dir(), "{} is not a directory: to name a file, use --file", directory.display());
         for variable in ENV_FILE_VARIABLES {
             ensure!(
@@ -93,12 +94,12 @@ impl Files {
     }
 
     /// Returns the files that the user has written.
-    pub(super) fn inputs(&self) -> impl Iterator<Item = &File> {
+    pub fn inputs(&self) -> impl Iterator<Item = &File> {
         self.all.iter().filter(|file| file.is_input())
     }
 
     /// Returns whether Compose can read the files again, which it cannot do with a pipe.
-    pub(super) fn are_on_disk(&self) -> bool {
+    pub fn are_on_disk(&self) -> bool {
         let is_descriptor =
             |path: &Path| ["-", "/dev/stdin", "/dev/fd"].iter().any(|it| path.starts_with(it));
         self.inputs().all(|file| file.path.is_file() && !is_descriptor(&file.path))

@@ -8,6 +8,7 @@
 //! | [`yaml`] | reads the files that need no Compose | yes |
 //! | [`project`] | models the project's network settings | yes |
 //! | [`convert`] | computes the override file | yes |
+//! | `deployed` | chooses the options for `cli deploy` | yes |
 //! | [`dns`] | decides how a service's queries reach overlayd | yes |
 //! | [`install`] | writes the override file, and adds it to `COMPOSE_FILE` | |
 
@@ -15,6 +16,7 @@
 #![allow(clippy::missing_errors_doc, reason = "an internal crate, whose errors describe themselves")]
 
 mod convert;
+mod deployed;
 mod dns;
 mod dotenv;
 mod files;
@@ -33,7 +35,7 @@ use anyhow::Result;
 use clap::Args;
 use cli_common::output::print_stderr;
 
-use self::files::Files;
+pub use self::{deployed::isolate, files::Files, yaml::parse_documents};
 
 /// The name of the file that `--write` creates.
 const OUTPUT: &str = "compose.weft.yaml";
@@ -60,6 +62,7 @@ pub struct ComposeArgs {
 
 // The options that affect the contents of the override file.
 #[derive(Debug, Default, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "command-line flags")]
 struct Options {
     /// Allow connections only between services that share a network. Internal and external networks then span
     /// hosts too
@@ -76,6 +79,9 @@ struct Options {
         help = "Write compose.weft.yaml instead of printing it, and add it to COMPOSE_FILE in the project's .env"
     )]
     write: bool,
+    /// Whether the file is for `cli deploy`, which has none of these options.
+    #[arg(skip)]
+    is_deployed: bool,
 }
 
 impl Options {

@@ -23,12 +23,16 @@ const UNRELATED_SETTINGS: [&str; 10] = [
     "ports",
 ];
 
-/// Returns the file's documents, with their anchors and merge keys resolved.
+/// Returns the file's documents, with their anchors and merge keys resolved. Tags are ignored.
+pub fn parse_documents(text: &str) -> Result<Vec<Value>> {
+    let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
+    Ok(documents.context("it is not strictly valid YAML")?.iter().map(to_json).collect())
+}
+
+/// Returns the file's documents, unless only Compose can resolve them.
 pub(super) fn documents(text: &str) -> Result<Vec<Value>> {
-    let text = text.trim_start_matches('\u{feff}');
-    let documents = YamlLoader::load_from_str(text).context("it is not strictly valid YAML")?;
-    check_tags(text)?;
-    let documents: Vec<Value> = documents.iter().map(to_json).collect();
+    let documents = parse_documents(text)?;
+    check_tags(text.trim_start_matches('\u{feff}'))?;
     for document in &documents {
         ensure!(document["include"].is_null(), "it includes other files");
         for (service, settings) in entries(&document["services"]) {

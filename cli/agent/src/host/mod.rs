@@ -11,6 +11,7 @@ mod firewall;
 mod inspect;
 mod port_probe;
 mod prefix;
+mod projects;
 mod services;
 mod store;
 mod system;
@@ -65,6 +66,13 @@ enum HostCommand {
         #[arg(long)]
         temporary: bool,
     },
+    /// Serve the requests of `cli deploy`
+    #[command(name = cli_deploy::protocol::AGENT)]
+    Projects {
+        /// Delete this binary, which was copied here for one command
+        #[arg(long)]
+        temporary: bool,
+    },
     /// Install from a file created by `cli cluster pack`
     Unpack {
         /// File created by `cli cluster pack`
@@ -81,7 +89,7 @@ pub fn run(args: &HostArgs) -> Result<Exit> {
 
 async fn run_async(args: &HostArgs) -> Result<Exit> {
     let temporary = match &args.command {
-        HostCommand::Serve { temporary } => *temporary,
+        HostCommand::Serve { temporary } | HostCommand::Projects { temporary } => *temporary,
         HostCommand::Unpack { .. } => true,
     };
     if temporary {
@@ -90,16 +98,14 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
     ensure!(geteuid().is_root(), "this command must run as root");
     match &args.command {
         HostCommand::Serve { .. } => serve().await,
+        HostCommand::Projects { .. } => Box::pin(projects::serve()).await,
         HostCommand::Unpack { file, offset } => unpack::unpack(file, *offset).await,
     }
 }
 
 async fn serve() -> Result<Exit> {
     let _lock = lock(Path::new(LOCK), LOCK_TIMEOUT).await.context(LOCK)?;
-    let mut out = io::stdout();
-    writeln!(out, "{READY}")?;
-    out.flush()?;
-    let mut input = BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?)));
+    let mut input = greet()?;
     let mut line = String::new();
     let mut listeners = port_probe::Listeners::default();
     let mut backup = store::Backup::default();
@@ -108,21 +114,45 @@ async fn serve() -> Result<Exit> {
             Ok(request) => handle_request(request, &mut input, &mut listeners, &mut backup).await,
             Err(error) => Err(error.into()),
         };
-        let response = match response {
-            Ok(value) => Response::Done(value),
-            Err(error) => Response::Failed(format!("{error:#}")),
-        };
-        serde_json::to_writer(&mut out, &response)?;
-        writeln!(out)?;
-        out.flush()?;
+        respond(response)?;
         line.clear();
     }
     Ok(Exit::Success)
 }
 
-/// Takes the lock. Anyone who can open a file can lock it, so only root may open this one. A world-readable
-/// lock file, as earlier releases created, is replaced once it is unlocked, or after `timeout`.
+/// The requests of the operator's command.
+type Input = BufReader<fs::File>;
+
+/// Tells the operator's command that the agent runs, and returns its requests.
+fn greet() -> Result<Input> {
+    let mut out = io::stdout();
+    writeln!(out, "{READY}")?;
+    out.flush()?;
+    Ok(BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?))))
+}
+
+fn respond(result: Result<serde_json::Value>) -> Result<()> {
+    let response = match result {
+        Ok(value) => Response::Done(value),
+        Err(error) => Response::Failed(format!("{error:#}")),
+    };
+    let mut out = io::stdout();
+    serde_json::to_writer(&mut out, &response)?;
+    writeln!(out)?;
+    Ok(out.flush()?)
+}
+
+fn json(value: impl Serialize) -> Result<serde_json::Value> {
+    Ok(serde_json::to_value(value)?)
+}
+
 async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
+    try_lock(path, timeout).await?.context(LOCKED)
+}
+
+/// Takes a lock, or returns `None` if another process keeps it for `timeout`. Anyone who can open a file can lock it, so only root may open this one. A world-readable
+/// lock file, as earlier releases created, is replaced once it is unlocked, or after `timeout`.
+async fn try_lock(path: &Path, timeout: Duration) -> Result<Option<Flock<File>>> {
     let mut retries = timeout.as_secs();
     loop {
         let file = File::options().append(true).create(true).mode(0o600).open(path)?;
@@ -130,14 +160,14 @@ async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             // Another command has just replaced the lock file, so open it again.
             Ok(lock) if lock.metadata()?.nlink() == 0 => {}
-            Ok(lock) if !is_public => return Ok(lock),
+            Ok(lock) if !is_public => return Ok(Some(lock)),
             Ok(_held) => std::fs::remove_file(path)?,
             Err((_, Errno::EWOULDBLOCK)) if retries > 0 => {
                 retries -= 1;
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err((_, Errno::EWOULDBLOCK)) if is_public => std::fs::remove_file(path)?,
-            Err((_, Errno::EWOULDBLOCK)) => bail!(LOCKED),
+            Err((_, Errno::EWOULDBLOCK)) => return Ok(None),
             Err((_, error)) => bail!(error),
         }
     }
@@ -146,13 +176,10 @@ async fn lock(path: &Path, timeout: Duration) -> Result<Flock<File>> {
 /// Executes one request. `input` supplies the file contents that follow a write request.
 async fn handle_request(
     request: Request,
-    input: &mut BufReader<fs::File>,
+    input: &mut Input,
     listeners: &mut port_probe::Listeners,
     backup: &mut store::Backup,
 ) -> Result<serde_json::Value> {
-    fn json(value: impl Serialize) -> Result<serde_json::Value> {
-        Ok(serde_json::to_value(value)?)
-    }
     match request {
         Request::Inspect => json(inspect::facts().await?),
         Request::Write { path, mode, size } => {

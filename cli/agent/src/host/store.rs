@@ -48,7 +48,12 @@ use time::OffsetDateTime;
 use tokio::time::timeout;
 
 fn client(endpoints: Vec<String>) -> Result<Client> {
-    let [cert, key] = files::certificate("admin");
+    client_as("admin", endpoints)
+}
+
+/// Returns a client that presents the host's certificate with this name.
+pub(super) fn client_as(identity: &str, endpoints: Vec<String>) -> Result<Client> {
+    let [cert, key] = files::certificate(identity);
     let tls = TlsFiles { ca: Some(files::CA.into()), cert: Some(cert.into()), key: Some(key.into()) };
     Ok(Client::new(Config { endpoints, tls, dial_timeout: Duration::from_secs(2), ..Config::default() })?)
 }

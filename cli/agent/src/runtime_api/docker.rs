@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
 use anyhow::{Context as _, Result};
+use bytes::Bytes;
 use hyper::{Method, StatusCode};
 use overlay_api::containers::engine::{self, ApiVersion, FullId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -141,6 +142,24 @@ impl<'a> Docker<'a> {
             .with_context(|| format!("cannot parse its response to GET /{path}"))
     }
 
+    /// Works like [`Self::get`], but returns `None` if there is no such object.
+    pub(crate) async fn get_if_exists<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
+        match self.get(path).await {
+            Err(error) if matches!(error.downcast_ref(), Some(ApiError::Refused(StatusCode::NOT_FOUND))) => {
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
+    }
+
+    /// Returns a response that is not JSON, or `None` if there is no such object, or it is being removed.
+    pub(crate) async fn get_bytes(&self, path: &str) -> Result<Option<Bytes>, ApiError> {
+        match self.api.get(&format!("/v{}/{path}", self.version)).await {
+            Err(ApiError::Refused(StatusCode::NOT_FOUND | StatusCode::CONFLICT)) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
     pub(crate) async fn post(&self, path: &str, body: Option<&Value>) -> Result<(), ApiError> {
         self.api.change(Method::POST, &format!("/v{}/{path}", self.version), body, CHANGE_TIMEOUT).await
     }
@@ -151,12 +170,7 @@ impl<'a> Docker<'a> {
 
     /// Inspects a container. Returns `None` if it has been removed.
     pub(crate) async fn container(&self, id: &FullId) -> Result<Option<Container>> {
-        match self.get(&format!("containers/{}/json", id.as_str())).await {
-            Err(error) if matches!(error.downcast_ref(), Some(ApiError::Refused(StatusCode::NOT_FOUND))) => {
-                Ok(None)
-            }
-            found => found.map(Some),
-        }
+        self.get_if_exists(&format!("containers/{}/json", id.as_str())).await
     }
 
     /// Inspects all containers that `GET /containers/json` lists for `query`.

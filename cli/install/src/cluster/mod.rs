@@ -30,7 +30,7 @@ pub mod planning;
 pub mod protocol;
 mod remote;
 pub mod screen;
-mod transport;
+pub mod transport;
 
 use anyhow::Result;
 use cli_common::{exit::Exit, output, runtime::with_runtime};

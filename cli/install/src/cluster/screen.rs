@@ -83,25 +83,25 @@ impl Screen {
     }
 
     /// Prints the plan.
-    pub(crate) fn print_plan(&self, text: &str) {
+    pub fn print_plan(&self, text: &str) {
         let lines = text.lines().map(|line| line.trim().to_owned());
         self.emit(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
     }
 
     /// Prints that a step is done.
-    pub(crate) fn step(&self, text: &str) {
+    pub fn step(&self, text: &str) {
         let seconds = self.started.elapsed().as_secs_f64();
         let step = Step { seconds: (seconds * 10.0).round() / 10.0, text: text.to_owned() };
         self.emit(&format!("[{seconds:5.1} s] {text}"), |report| report.steps.push(step));
     }
 
     /// Prints a failure that no later step depends on. The command continues, but exits with code 1.
-    pub(crate) fn fail(&self, text: &str) {
+    pub fn fail(&self, text: &str) {
         self.step(text);
         self.has_failed.store(true, Ordering::Relaxed);
     }
 
-    pub(crate) fn has_failed(&self) -> bool {
+    pub fn has_failed(&self) -> bool {
         self.has_failed.load(Ordering::Relaxed)
     }
 
@@ -110,7 +110,7 @@ impl Screen {
     }
 
     /// On a terminal, shows what the command is waiting for. The next line overwrites it.
-    pub(crate) fn progress(&self, text: &str) {
+    pub fn progress(&self, text: &str) {
         let mut out = io::stdout();
         if self.report.is_none() && out.is_terminal() {
             self.shows_progress.store(true, Ordering::Relaxed);
@@ -157,7 +157,7 @@ impl Screen {
     }
 
     /// Prompts for confirmation. Returns `None` if the output is JSON or standard input is not a terminal.
-    pub(crate) fn confirm(&self) -> io::Result<Option<bool>> {
+    pub fn confirm(&self) -> io::Result<Option<bool>> {
         if self.report.is_some() || !io::stdin().is_terminal() {
             return Ok(None);
         }
@@ -180,7 +180,7 @@ impl Screen {
     }
 
     /// Prints the JSON report, if there is one.
-    pub(crate) fn finish(&self) -> io::Result<()> {
+    pub fn finish(&self) -> io::Result<()> {
         let Some(report) = &self.report else { return Ok(()) };
         print_json(&mut io::stdout(), &*report.lock().unwrap_or_else(PoisonError::into_inner))
     }

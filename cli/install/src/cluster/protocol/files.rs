@@ -66,7 +66,7 @@ pub const WATCHED: [(Service, &[&str]); 2] = [
     (Service::Overlayd, &[ENDPOINTS, HEALTH_IP, HEALTH_PORT, discovery::VARIABLE]),
 ];
 /// The setting by which overlayd finds the store.
-pub(crate) const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
+pub const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
 /// The certificates of a host with a member.
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 

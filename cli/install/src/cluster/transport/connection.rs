@@ -3,9 +3,9 @@
 
 use std::{fs::File, io::Write as _, path::Path, time::Duration};
 
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::to_line;
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
     process::{Child, ChildStdin, ChildStdout},
@@ -21,7 +21,7 @@ const CHUNK: usize = 64 << 10;
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The channel for requests to one host.
-pub(crate) enum Connection {
+pub enum Connection {
     /// An SSH session in which `cli host serve` runs as root.
     Ssh {
         /// Dropping it kills `ssh`.
@@ -51,7 +51,17 @@ impl Connection {
         request: Request,
         contents: &[u8],
     ) -> Result<T> {
-        let mut line = serde_json::to_string(&request)?;
+        self.exchange(&request, contents, request.timeout()).await
+    }
+
+    /// Sends a request followed by `contents`, and waits up to `limit` for the response.
+    pub async fn exchange<T: DeserializeOwned>(
+        &mut self,
+        request: &impl Serialize,
+        contents: &[u8],
+        limit: Duration,
+    ) -> Result<T> {
+        let mut line = serde_json::to_string(request)?;
         line.push('\n');
         let (input, output) = match self {
             Self::Ssh { input, output, .. } => (input, output),
@@ -66,7 +76,7 @@ impl Connection {
         let response = async {
             send(input, line.as_bytes(), STALL_TIMEOUT).await?;
             send(input, contents, STALL_TIMEOUT).await?;
-            read_response(output, request.timeout()).await
+            read_response(output, limit).await
         };
         let response = response.await.inspect_err(|_| *self = Self::Lost)?;
         match serde_json::from_slice(&response).map_err(|error| anyhow!(without_position(&error)))? {
@@ -78,6 +88,19 @@ impl Connection {
             }
             Response::Failed(why) => Err(anyhow!(why)),
         }
+    }
+
+    /// Reads the bytes that follow a response. `size` is the number that the response has announced.
+    pub async fn read_payload(&mut self, size: u64) -> Result<Vec<u8>> {
+        let Self::Ssh { output, .. } = self else { bail!("the connection is lost") };
+        ensure!(size <= MAX_RESPONSE, "its response is larger than {} MiB", MAX_RESPONSE >> 20);
+
+        let mut payload = vec![0; usize::try_from(size)?];
+        if !matches!(timeout(STALL_TIMEOUT, output.read_exact(&mut payload)).await, Ok(Ok(_))) {
+            *self = Self::Lost;
+            bail!("the connection is lost");
+        }
+        Ok(payload)
     }
 
     /// Replaces a file of the host.

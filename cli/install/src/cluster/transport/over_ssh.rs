@@ -77,7 +77,7 @@ impl<'a> OverSsh<'a> {
             let login = self.ssh.connect(destination, &self.binaries).await?;
             self.logins.borrow_mut().insert(destination.to_owned(), Arc::new(Mutex::new(login)));
         }
-        let Login { connection, time_to_root, client_address } = &mut *self.login(destination).await?;
+        let Login { connection, time_to_root, client_address, .. } = &mut *self.login(destination).await?;
         let mut facts: Facts = connection.request(Request::Inspect).await?;
         // Reserve the operator's address: a container network that includes it would break the login.
         facts.networks.extend(

@@ -9,13 +9,14 @@ use std::{
     io::{self, IsTerminal as _},
     net::Ipv4Addr,
     path::PathBuf,
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
-use cli_common::output::{self, last_line, to_line};
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use cli_common::output::{self, last_line, shell_word, to_line};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
@@ -61,7 +62,7 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1800);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The connections of one command.
-pub(crate) struct Ssh {
+pub struct Ssh {
     /// Holds a control socket for each host, so that all commands there share one login.
     sockets: TempDir,
     /// A process that removes the `sockets` directory if this command is killed.
@@ -75,17 +76,28 @@ pub(crate) struct Ssh {
 }
 
 /// An established connection to the agent, which runs as root on a host.
-pub(crate) struct Login {
-    pub(crate) connection: Connection,
+pub struct Login {
+    pub connection: Connection,
+    /// Whether the login user needs `sudo` to become root.
+    pub uses_sudo: bool,
     /// How long it took to become root there.
     pub(crate) time_to_root: Duration,
     /// The operator's address, as the host sees it.
     pub(crate) client_address: Option<Ipv4Addr>,
 }
 
+/// The program that answers the requests on a host.
+#[derive(Clone, Copy)]
+enum Agent<'a> {
+    /// `cli host serve`, which must be exactly the `cli` among these binaries.
+    Installer(&'a Binaries),
+    /// A subcommand of `cli host` whose name includes the version of its protocol. Any `cli` that has it will do.
+    Versioned(&'a str),
+}
+
 /// The reason why the agent could not be started on a host.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LoginError {
+pub enum LoginError {
     /// `ssh` cannot log in without a prompt.
     #[error("{0}")]
     Login(String),
@@ -124,7 +136,7 @@ impl Session {
 }
 
 impl Ssh {
-    pub(crate) fn new() -> io::Result<Self> {
+    pub fn new() -> io::Result<Self> {
         let runtime = env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|dir| dir.is_dir());
         // 12 bytes are reserved for the subdirectory, `/weft-XXXXXX`.
         let dir = [runtime, Some(env::temp_dir())]
@@ -169,7 +181,7 @@ impl Ssh {
     }
 
     /// Logs in interactively, so that `ssh` can prompt for a password or a host key.
-    pub(crate) async fn login(&self, destination: &str) -> Result<()> {
+    pub async fn login(&self, destination: &str) -> Result<()> {
         let ended =
             timeout(INTERACTIVE_TIMEOUT, self.command(&["-T"], destination).arg("true").status()).await;
         ensure!(ended?.context("ssh")?.success(), "ssh {destination} failed to log in");
@@ -222,26 +234,47 @@ impl Ssh {
 
     /// Starts `cli host serve` on a host, after copying it there if need be.
     pub(crate) async fn connect(&self, destination: &str, binaries: &Binaries) -> Result<Login, LoginError> {
+        self.start_agent(destination, Agent::Installer(binaries)).await
+    }
+
+    /// Starts `cli host SUBCOMMAND` on a host. If the installed `cli` lacks that subcommand, copies this binary there.
+    pub async fn connect_to(&self, destination: &str, subcommand: &str) -> Result<Login, LoginError> {
+        self.start_agent(destination, Agent::Versioned(subcommand)).await
+    }
+
+    async fn start_agent(&self, destination: &str, agent: Agent<'_>) -> Result<Login, LoginError> {
         self.destinations.lock().await.insert(destination.to_owned());
         let installed = [Prefix::Usr, Prefix::Opt].map(|prefix| prefix.relocate(CLI));
+        let (subcommand, identify) = match agent {
+            Agent::Installer(_) => ("serve", "sha256sum $cli 2>/dev/null | cut -c 1-64".to_owned()),
+            Agent::Versioned(name) => {
+                (name, format!("$cli host {name} --help >/dev/null 2>&1 && echo {name}"))
+            }
+        };
         let greeting = format!(
-            "id -u; uname -m; echo \"$SSH_CONNECTION\"; \
-             for cli in {}; do echo \"$(sha256sum $cli 2>/dev/null | cut -c 1-64)\"; done",
+            "id -u; uname -m; echo \"$SSH_CONNECTION\"; for cli in {}; do echo \"$({identify})\"; done",
             installed.join(" ")
         );
         let greeting = self.script(destination, &greeting, Stdio::null(), LOGIN_TIMEOUT).await?;
         let mut lines = greeting.lines().map(str::trim);
         let [user, machine, client_address] = std::array::from_fn(|_| lines.next().unwrap_or_default());
-        let binaries = binaries.for_machine(&to_line(machine))?;
+        let machine = to_line(machine);
+
         let uses_sudo = user != "0";
         let sudo = if uses_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
-        let same_cli = installed.iter().zip(lines).find(|(_, sum)| *sum == binaries.cli().1);
-        let (connection, time_to_root) = if let Some((cli, _)) = same_cli {
-            self.serve(destination, &format!("exec {sudo}{cli} host serve"), uses_sudo, LOGIN_TIMEOUT).await?
+        let wanted = match agent {
+            Agent::Installer(binaries) => binaries.for_machine(&machine)?.cli().1,
+            Agent::Versioned(name) => name,
+        };
+        let usable_cli = installed.iter().zip(lines).find(|(_, identity)| *identity == wanted);
+
+        let (connection, time_to_root) = if let Some((cli, _)) = usable_cli {
+            let script = format!("exec {sudo}{cli} host {subcommand}");
+            self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await?
         } else {
+            let copy = self.copy_agent(destination, agent, &machine).await?;
             // The copy deletes itself. If it never starts, the shell deletes it, even if this command has ended by then.
-            let copy = self.copy(destination, binaries).await?;
-            let script = format!("{sudo}\"{copy}\" host serve --temporary; rm -f \"{copy}\"");
+            let script = format!("{sudo}\"{copy}\" host {subcommand} --temporary; rm -f \"{copy}\"");
             let served = self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await;
             if served.is_err() {
                 let _ = self
@@ -250,8 +283,38 @@ impl Ssh {
             }
             served?
         };
+
         let client_address = client_address.split(' ').next().and_then(|address| address.parse().ok());
-        Ok(Login { connection, time_to_root, client_address })
+        Ok(Login { connection, uses_sudo, time_to_root, client_address })
+    }
+
+    async fn copy_agent(
+        &self,
+        destination: &str,
+        agent: Agent<'_>,
+        machine: &str,
+    ) -> Result<String, LoginError> {
+        if let Agent::Installer(binaries) = agent {
+            return self.copy(destination, binaries.for_machine(machine)?).await;
+        }
+
+        let own = Binaries::find(&[])?;
+        let Ok(release) = own.for_machine(machine) else {
+            let why = "its release does not have this command: run `cli cluster upgrade`";
+            return Err(LoginError::Host(why.to_owned()));
+        };
+        self.copy(destination, release).await
+    }
+
+    /// Runs a program on a host with this process's standard input and output, and returns how it has ended.
+    pub async fn attach(&self, destination: &str, words: &[&str], has_terminal: bool) -> Result<ExitStatus> {
+        // No quoting is safe in every login shell, so the command line travels in base64.
+        let line: Vec<_> = words.iter().map(|word| shell_word(word)).collect();
+        let encoded = BASE64_STANDARD.encode(line.join(" "));
+        let mut ssh =
+            self.command(&[if has_terminal { "-t" } else { "-T" }, "-oLogLevel=ERROR"], destination);
+        ssh.arg(format!("exec sh -c 'eval exec \"$(echo {encoded} | base64 -d)\"'"));
+        ssh.status().await.context("ssh")
     }
 
     /// Copies `cli` to a directory on the host that allows execution. Returns its path, for a shell to expand
@@ -330,7 +393,7 @@ impl Ssh {
     }
 
     /// Closes the shared connections.
-    pub(crate) async fn close(&self) {
+    pub async fn close(&self) {
         for destination in &*self.destinations.lock().await {
             let mut exit = self.command(&["-O", "exit"], destination);
             let _ = timeout(
@@ -360,7 +423,7 @@ async fn collect_stderr(mut errors: ChildStderr, buffer: Arc<Mutex<String>>, pro
 }
 
 /// Converts `host:port` to an `ssh://` URL, because `ssh` accepts a port in a destination only in that form.
-fn ssh_argument(destination: &str) -> String {
+pub fn ssh_argument(destination: &str) -> String {
     let has_port = destination.rsplit_once(':').is_some_and(|(host, port)| {
         port.parse::<u16>().is_ok()
             && !host.starts_with("ssh://")

@@ -1,0 +1,173 @@
+//! Runs Compose and Docker's command line. Secrets reach them in files and environment variables, never in arguments.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    fs::{self, Permissions},
+    os::unix::fs::PermissionsExt as _,
+    path::{Component, Path, PathBuf},
+    process::Stdio,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use cli_deploy::protocol::{Config, MIRROR, Resolved};
+use tokio::process::Command;
+
+use super::directory::SavedDefinition;
+
+pub(super) const MISSING: &str =
+    "Docker Compose is missing: install it (https://docs.docker.com/compose/install/linux/)";
+/// The first version that understands the tags in the override file.
+const MIN_VERSION: [u32; 3] = [2, 24, 4];
+/// The number of lines of a program's output that an error message has. A failed build needs more than its last one.
+const ERROR_LINES: usize = 20;
+
+/// The command line that starts the host's Compose.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Compose(&'static [&'static str]);
+
+impl Compose {
+    /// Finds the Docker plugin or the standalone program.
+    pub(super) async fn find() -> Result<Self> {
+        let mut outdated = None;
+        for compose in [Self(&["docker", "compose"]), Self(&["docker-compose"])] {
+            let Ok(version) = output(compose.command().args(["version", "--short"])).await else { continue };
+            let version = version.trim().trim_start_matches('v');
+            let numbers = version
+                .split(|letter: char| !letter.is_ascii_digit())
+                .map_while(|number| number.parse::<u32>().ok());
+
+            // A development build has no number.
+            if !version.starts_with(|first: char| first.is_ascii_digit()) || numbers.ge(MIN_VERSION) {
+                return Ok(compose);
+            }
+            outdated = Some(version.to_owned());
+        }
+
+        let [major, minor, patch] = MIN_VERSION;
+        match outdated {
+            Some(version) => {
+                bail!("its Docker Compose is {version}: install {major}.{minor}.{patch} or later")
+            }
+            None => bail!(MISSING),
+        }
+    }
+
+    fn command(self) -> Command {
+        let mut command = Command::new(self.0[0]);
+        command.args(&self.0[1..]).stdin(Stdio::null());
+        command
+    }
+
+    /// Runs a subcommand on a saved definition.
+    pub(super) async fn run(self, saved: &SavedDefinition, arguments: &[&str]) -> Result<()> {
+        let mut command = self.command();
+        // The project's other services are not in the definition.
+        command.envs(&saved.variables).env("COMPOSE_IGNORE_ORPHANS", "true");
+        output(command.arg("--file").arg(&saved.file).args(arguments)).await.map(drop)
+    }
+
+    /// Runs Compose on the operator's files, which are in memory only for that time.
+    pub(super) async fn config(self, config: &Config) -> Result<Resolved> {
+        let mirror = tempfile::Builder::new()
+            .prefix("weft-project-")
+            .permissions(Permissions::from_mode(0o700))
+            .tempdir_in("/run")?;
+        let root = mirror.path().to_string_lossy().into_owned();
+        let locate = |path: &str| {
+            let rest = Path::new(path).strip_prefix(MIRROR).ok();
+            let rest = rest
+                .filter(|rest| rest.components().all(|component| matches!(component, Component::Normal(_))));
+            rest.map(|rest| mirror.path().join(rest))
+                .context("a file is too far outside the project's directory")
+        };
+
+        let directory = locate(&config.directory)?;
+        fs::create_dir_all(&directory)?;
+        for (path, text) in &config.files {
+            let path = locate(path)?;
+            fs::create_dir_all(path.parent().unwrap_or(&directory))?;
+            fs::write(&path, text)?;
+        }
+
+        let mut command = self.command();
+        command.args(config.arguments.iter().map(|argument| argument.replace(MIRROR, &root)));
+        command.envs(&config.variables).env("PWD", &directory).current_dir(&directory);
+        match finish(command.stdout(Stdio::piped())).await {
+            Ok([output, warnings]) => Ok(Resolved {
+                output: output.replace(&root, MIRROR),
+                unset_variables: unset_variables(&warnings),
+            }),
+            Err(error) => {
+                bail!("Compose rejects the project: {}", format!("{error:#}").replace(&root, MIRROR))
+            }
+        }
+    }
+
+    /// Resolves the files from which Compose has created a container with these labels.
+    pub(super) async fn config_of(self, labels: &BTreeMap<String, String>) -> Result<String> {
+        let label = |name: &str| labels.get(&format!("com.docker.compose.{name}")).map_or("", String::as_str);
+        let paths = |name: &str| {
+            label(name).split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect::<Vec<_>>()
+        };
+        let directory = Path::new(label("project.working_dir"));
+        ensure!(directory.is_dir(), "{} is gone", directory.display());
+
+        let mut command = self.command();
+        command.current_dir(directory).env("PWD", directory);
+        command.arg(format!("--project-name={}", label("project"))).arg("--project-directory").arg(directory);
+        for (option, name) in [("--file", "project.config_files"), ("--env-file", "project.environment_file")]
+        {
+            for path in paths(name) {
+                command.arg(option).arg(path);
+            }
+        }
+        output(command.args(["--profile=*", "config"])).await
+    }
+}
+
+/// Extracts the names from warnings such as `The \"TAG\" variable is not set`.
+fn unset_variables(warnings: &str) -> BTreeSet<String> {
+    let name = |line: &str| {
+        let (before, _) = line.split_once(" variable is not set")?;
+        Some(before.rsplit(' ').next()?.trim_matches(['\\', '"']).to_owned())
+    };
+    warnings.lines().filter_map(name).collect()
+}
+
+/// Returns a command of Docker's command line.
+pub(super) fn docker(arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Command {
+    let mut command = Command::new("docker");
+    command.args(arguments).stdin(Stdio::null());
+    command
+}
+
+/// Runs a program, and returns its standard output. If it fails, the end of its messages becomes the error.
+pub(super) async fn output(command: &mut Command) -> Result<String> {
+    let [stdout, _] = finish(command.stdout(Stdio::piped())).await?;
+    Ok(stdout)
+}
+
+/// Works like [`output`] for a command whose standard output has been set, and also returns its standard error.
+pub(super) async fn finish(command: &mut Command) -> Result<[String; 2]> {
+    let program = command.as_std().get_program().to_string_lossy().into_owned();
+    let output = command.stderr(Stdio::piped()).spawn().context(program)?.wait_with_output().await?;
+    let [stdout, stderr] =
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    if output.status.success() {
+        return Ok([stdout, stderr]);
+    }
+
+    // Compose reports its progress in lines such as ` Container shop-web-1 Starting`.
+    let is_progress = |line: &str| {
+        [" Container ", " Volume ", " Network ", " Image "].iter().any(|start| line.starts_with(start))
+    };
+    let all = stdout.lines().chain(stderr.lines());
+    let lines: Vec<&str> = all
+        .filter(|line| !line.trim().is_empty() && !line.contains("level=warning") && !is_progress(line))
+        .collect();
+    if lines.is_empty() {
+        bail!("{}", output.status);
+    }
+    bail!("{}", lines[lines.len().saturating_sub(ERROR_LINES)..].join("\n    "))
+}

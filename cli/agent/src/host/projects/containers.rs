@@ -1,0 +1,171 @@
+//! Inspects the containers and volumes of Compose projects.
+
+#![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    time::SystemTime,
+};
+
+use anyhow::{Context as _, Result};
+use cli_deploy::{
+    holds_data,
+    protocol::{Container, IMAGE_LABEL, REVISION_LABEL, ROOT, State, Survey},
+    release::{ADOPTED, Data, Mount},
+};
+use overlay_api::containers::{Health, Name, engine::FullId};
+use serde_json::Value;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+use super::{directory, sockets::Processes};
+use crate::runtime_api::docker::Docker;
+
+/// Lists the replicas of one project or of all, in any state.
+pub(super) async fn list(docker: &Docker<'_>, project: Option<&Name>) -> Result<Vec<Container>> {
+    // The filter is `{"label":["com.docker.compose.project=NAME"]}`.
+    let name = project.map(|name| format!("%3D{name}")).unwrap_or_default();
+    let query = format!(
+        "containers/json?all=1&filters=%7B%22label%22%3A%5B%22com.docker.compose.project{name}%22%5D%7D"
+    );
+    let listed: Vec<Value> = docker.get(&query).await?;
+
+    let processes = Processes::scan();
+    let mut containers = Vec::new();
+    for id in listed.iter().filter_map(|container| container["Id"].as_str()) {
+        containers.extend(raw(docker, id).await?.and_then(|inspected| parse(&inspected, &processes)));
+    }
+    Ok(containers)
+}
+
+pub(super) async fn inspect(docker: &Docker<'_>, id: &str) -> Result<Option<Container>> {
+    Ok(raw(docker, id).await?.and_then(|inspected| parse(&inspected, &Processes::scan())))
+}
+
+pub(super) async fn labels(docker: &Docker<'_>, id: &str) -> Result<BTreeMap<String, String>> {
+    let mut inspected = raw(docker, id).await?.context("the container has been removed")?;
+    Ok(serde_json::from_value(inspected["Config"]["Labels"].take())?)
+}
+
+async fn raw(docker: &Docker<'_>, id: &str) -> Result<Option<Value>> {
+    let id = FullId::try_from(id.to_owned())?;
+    docker.get_if_exists(&format!("containers/{}/json", id.as_str())).await
+}
+
+/// Adds those of the volumes and paths that exist to the survey.
+pub(super) async fn find_data(
+    docker: &Docker<'_>,
+    wanted: BTreeSet<String>,
+    survey: &mut Survey,
+) -> Result<()> {
+    let (paths, volumes): (Vec<_>, Vec<_>) = wanted.into_iter().partition(|name| name.starts_with('/'));
+    for path in paths {
+        if let Ok(metadata) = Path::new(&path).metadata() {
+            if !metadata.is_dir() {
+                survey.files.insert(path.clone());
+            }
+            survey.data.insert(path);
+        }
+    }
+
+    if !volumes.is_empty() {
+        let listed: Value = docker.get("volumes").await?;
+        let exists = |name: &String| items(&listed["Volumes"]).any(|volume| volume["Name"] == **name);
+        survey.data.extend(volumes.into_iter().filter(exists));
+    }
+    Ok(())
+}
+
+fn items(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
+}
+
+fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+/// Returns `None` for a container that is no replica, such as one of `compose run`.
+fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
+    let (state, config, host_config) = (&inspected["State"], &inspected["Config"], &inspected["HostConfig"]);
+    let label = |name: &str| config["Labels"][name].as_str();
+    label("com.docker.compose.container-number")?;
+    if label("com.docker.compose.oneoff").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        return None;
+    }
+
+    let id = inspected["Id"].as_str()?;
+    let time = |value: &Value| OffsetDateTime::parse(value.as_str()?, &Rfc3339).ok().map(SystemTime::from);
+    let created = time(&inspected["Created"]);
+    let uptime = time(&state["StartedAt"]).and_then(|started| SystemTime::now().duration_since(started).ok());
+    let last_check = items(&state["Health"]["Log"]).last().and_then(|check| check["Output"].as_str());
+    let modes = ["NetworkMode", "IpcMode", "PidMode"].into_iter().filter_map(|key| host_config[key].as_str());
+    let exposed =
+        fields(&config["ExposedPorts"]).filter_map(|(port, _)| port.strip_suffix("/tcp")?.parse().ok());
+
+    Some(Container {
+        id: id.to_owned(),
+        name: inspected["Name"].as_str()?.trim_start_matches('/').to_owned(),
+        project: label("com.docker.compose.project")?.to_owned(),
+        service: label("com.docker.compose.service")?.to_owned(),
+        revision: label(REVISION_LABEL).unwrap_or(ADOPTED).to_owned(),
+        image: label(IMAGE_LABEL).or(config["Image"].as_str())?.to_owned(),
+        image_id: inspected["Image"].as_str()?.to_owned(),
+        state: match state["Status"].as_str()? {
+            "created" => State::Created,
+            "running" => State::Running,
+            "paused" => State::Paused,
+            "restarting" => State::Restarting,
+            _ => State::Exited,
+        },
+        exit_code: state["ExitCode"].as_i64().unwrap_or_default(),
+        health: serde_json::from_value::<Health>(state["Health"]["Status"].clone()).unwrap_or_default(),
+        health_output: last_check.unwrap_or_default().to_owned(),
+        restarts: inspected["RestartCount"].as_u64().unwrap_or_default(),
+        uptime_ms: uptime.map_or(0, |uptime| uptime.as_millis().try_into().unwrap_or(u64::MAX)),
+        mounts: items(&inspected["Mounts"]).filter_map(|settings| mount(settings, created)).collect(),
+        host_ports: host_ports(&host_config["PortBindings"]),
+        listening: processes.listening_ports(id),
+        exposed: exposed.collect(),
+        joins: modes.filter_map(|mode| mode.strip_prefix("container:")).map(str::to_owned).collect(),
+    })
+}
+
+/// Returns whether a bind mount holds data. A single file does only once it has been written to, because most are
+/// settings that nobody has marked as read-only.
+fn is_data(path: &str, container_created: Option<SystemTime>) -> bool {
+    if directory::is_modified_copy(Path::new(path)) {
+        return true;
+    }
+
+    let is_own = Path::new(path).starts_with(ROOT);
+    match Path::new(path).metadata() {
+        Ok(metadata) if !metadata.is_dir() && !is_own => {
+            holds_data(path)
+                && metadata.is_file()
+                && (metadata.len() == 0 || metadata.modified().ok() > container_created)
+        }
+        Ok(_) | Err(_) => holds_data(path),
+    }
+}
+
+fn mount(mount: &Value, container_created: Option<SystemTime>) -> Option<Mount> {
+    let data = match (mount["Type"].as_str()?, mount["Name"].as_str(), mount["Source"].as_str()) {
+        // Docker gives an anonymous volume a name that looks like a container's ID.
+        ("volume", Some(name), _) if FullId::try_from(name.to_owned()).is_ok() => Data::Anonymous,
+        ("volume", Some(name), _) => Data::Volume(name.to_owned()),
+        ("bind", _, Some(path)) if is_data(path, container_created) => Data::Path(path.to_owned()),
+        _ => return None,
+    };
+    Some(Mount { target: mount["Destination"].as_str()?.to_owned(), data, is_writable: mount["RW"] == true })
+}
+
+fn host_ports(bindings: &Value) -> BTreeSet<String> {
+    let mut ports = BTreeSet::new();
+    for (port, published) in fields(bindings) {
+        let protocol = port.rsplit('/').next().unwrap_or_default();
+        let numbers = items(published).filter_map(|binding| binding["HostPort"].as_str());
+        ports
+            .extend(numbers.filter(|number| !number.is_empty()).map(|number| format!("{number}/{protocol}")));
+    }
+    ports
+}

@@ -1,0 +1,235 @@
+//! A project's directory on a host, which only root can enter.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `history.json` | The current and the previous release |
+//! | `drains.json` | The containers that the agent has drained |
+//! | `revisions/SERVICE@REVISION/` | A definition: `compose.json`, and the variables for its secrets |
+//! | `files/HASH/content` | A copy of one of the operator's files or directories |
+//! | `data/` | The writable directories, which are never deleted |
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File, Permissions},
+    io::{self, Write as _},
+    os::unix::fs::{PermissionsExt as _, symlink},
+    path::{Component, Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use cli_deploy::{
+    protocol::{ARCHIVE_ENTRY, Definition, ROOT, project_dir},
+    release::History,
+};
+use nix::{fcntl::Flock, unistd::syncfs};
+use overlay_api::containers::Name;
+use serde::{Serialize, de::DeserializeOwned};
+use serde_json::Value;
+use weft_common::file::{Writers, replace};
+
+use crate::host::try_lock;
+
+const HISTORY: &str = "history.json";
+const REVISIONS: &str = "revisions";
+const FILES: &str = "files";
+const COMPOSE_FILE: &str = "compose.json";
+const VARIABLES: &str = "variables.json";
+/// How long to wait for the agent of an interrupted command, which finishes its request and ends its drains.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) struct Directory {
+    project: Name,
+    path: PathBuf,
+    _lock: Flock<File>,
+}
+
+/// A definition as Compose reads it.
+pub(super) struct SavedDefinition {
+    pub(super) file: PathBuf,
+    pub(super) variables: BTreeMap<String, String>,
+}
+
+fn create_private(path: &Path) -> Result<()> {
+    fs::create_dir_all(ROOT).context(ROOT)?;
+    // The operator may have created the directory in order to restore data into it.
+    fs::set_permissions(ROOT, Permissions::from_mode(0o700)).context(ROOT)?;
+    fs::create_dir_all(path).with_context(|| path.display().to_string())
+}
+
+/// Creates an anonymous file on a disk. `/tmp` may be in memory.
+pub(super) fn transfer_file() -> Result<File> {
+    create_private(Path::new(ROOT))?;
+    tempfile::tempfile_in(ROOT).context(ROOT)
+}
+
+fn read<T: DeserializeOwned>(path: &Path) -> Option<T> {
+    serde_json::from_slice(&fs::read(path).ok()?).ok()
+}
+
+fn write(path: &Path, value: &impl Serialize) -> Result<()> {
+    create_private(path.parent().context("the path has no directory")?)?;
+    let written = replace(path, &serde_json::to_vec(value)?, Writers::One, 0o600, File::sync_all);
+    written.map(drop).with_context(|| path.display().to_string())
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+impl Directory {
+    /// Takes the project's lock. The kernel releases it when the agent ends, so it cannot be left behind.
+    pub(super) async fn lock(project: Name) -> Result<Self> {
+        let path = format!("/run/weft-project-{project}.lock");
+        let Some(mut lock) = try_lock(Path::new(&path), LOCK_TIMEOUT).await.context(path.clone())? else {
+            let process = fs::read_to_string(&path).unwrap_or_default();
+            return Err(anyhow!(
+                "another command is changing {project}. Wait for it, or end the process {} on this host if its machine \
+                 has gone offline",
+                process.trim()
+            ));
+        };
+
+        // The process ID only serves the message above, so a full `/run` is no reason to fail.
+        let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
+        Ok(Self { path: project_dir(&project).into(), project, _lock: lock })
+    }
+
+    pub(super) fn project(&self) -> &Name {
+        &self.project
+    }
+
+    pub(super) fn read<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+        read(&self.path.join(name)).unwrap_or_default()
+    }
+
+    pub(super) fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        write(&self.path.join(name), value)
+    }
+
+    pub(super) fn history(&self) -> History {
+        self.read(HISTORY)
+    }
+
+    pub(super) fn save_history(&self, history: &History) -> Result<()> {
+        self.write(HISTORY, history)
+    }
+
+    fn revision_dir(&self, service: &str, revision: &str) -> Result<PathBuf> {
+        let name = format!("{service}@{revision}");
+        ensure!(!name.contains('/'), "{name} is not a valid revision");
+        Ok(self.path.join(REVISIONS).join(name))
+    }
+
+    pub(super) fn revisions(&self) -> BTreeSet<(String, String)> {
+        let complete = entries(&self.path.join(REVISIONS)).filter(|path| path.join(COMPOSE_FILE).exists());
+        let parse = |path: PathBuf| {
+            let (service, revision) = path.file_name()?.to_str()?.split_once('@')?;
+            Some((service.to_owned(), revision.to_owned()))
+        };
+        complete.filter_map(parse).collect()
+    }
+
+    pub(super) fn save_definition(
+        &self,
+        service: &str,
+        revision: &str,
+        definition: &Definition,
+    ) -> Result<SavedDefinition> {
+        let directory = self.revision_dir(service, revision)?;
+        write(&directory.join(VARIABLES), &definition.variables)?;
+        write(&directory.join(COMPOSE_FILE), &definition.document)?;
+        self.definition(service, revision)
+    }
+
+    pub(super) fn definition(&self, service: &str, revision: &str) -> Result<SavedDefinition> {
+        let directory = self.revision_dir(service, revision)?;
+        let variables = read(&directory.join(VARIABLES))
+            .with_context(|| format!("this host does not have that release of {service}"))?;
+        Ok(SavedDefinition { file: directory.join(COMPOSE_FILE), variables })
+    }
+
+    /// Returns the settings of a service in one of its revisions, or null if that revision is not saved.
+    pub(super) fn settings(&self, service: &str, revision: &str) -> Value {
+        let document = self.definition(service, revision).ok().and_then(|saved| read::<Value>(&saved.file));
+        document.map(|document| document["services"][service].clone()).unwrap_or_default()
+    }
+
+    /// Creates the parent directories of a path in the project's directory. Returns `false` if the path exists.
+    fn make_room(&self, path: &Path) -> Result<bool> {
+        let is_inside =
+            path.starts_with(&self.path) && path.components().all(|part| part != Component::ParentDir);
+        ensure!(is_inside, "{} is outside the project's directory", path.display());
+        if path.symlink_metadata().is_ok() {
+            return Ok(false);
+        }
+
+        create_private(&self.path)?;
+        fs::create_dir_all(path.parent().unwrap_or(&self.path))
+            .with_context(|| path.display().to_string())?;
+        Ok(true)
+    }
+
+    /// Unpacks an archive as `path`, unless that exists. The path appears only once it is complete and on the disk.
+    pub(super) fn unpack(&self, archive: File, path: &Path) -> Result<()> {
+        if !self.make_room(path)? {
+            return Ok(());
+        }
+
+        let staging =
+            tempfile::Builder::new().prefix(".weft-").tempdir_in(path.parent().unwrap_or(&self.path))?;
+        let mut archive = tar::Archive::new(io::BufReader::new(archive));
+        // The container sees the same owners and modes as it would with Compose on the operator's machine.
+        archive.set_preserve_permissions(true);
+        archive.set_preserve_ownerships(true);
+        // The time of a copy must come from this host's clock, because it shows whether the copy has been modified.
+        archive.set_preserve_mtime(!path.starts_with(self.path.join(FILES)));
+        archive.unpack(staging.path())?;
+
+        syncfs(File::open(staging.path())?)?;
+        Ok(fs::rename(staging.path().join(ARCHIVE_ENTRY), path)?)
+    }
+
+    pub(super) fn link(&self, path: &Path, target: &Path) -> Result<()> {
+        if self.make_room(path)? {
+            symlink(target, path).with_context(|| path.display().to_string())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes all revisions except `keep`, and the files that only those have needed. Returns the text of the
+    /// remaining definitions.
+    pub(super) fn clean(&self, keep: &BTreeSet<(String, String)>) -> Result<String> {
+        let kept: Vec<PathBuf> = keep
+            .iter()
+            .map(|(service, revision)| self.revision_dir(service, revision))
+            .collect::<Result<_>>()?;
+        let mut definitions = String::new();
+        for directory in entries(&self.path.join(REVISIONS)) {
+            if kept.contains(&directory) {
+                definitions += &fs::read_to_string(directory.join(COMPOSE_FILE))?;
+            } else {
+                fs::remove_dir_all(&directory)?;
+            }
+        }
+
+        for directory in entries(&self.path.join(FILES)) {
+            if !definitions.contains(&*directory.to_string_lossy())
+                && !is_modified_copy(&directory.join(ARCHIVE_ENTRY))
+            {
+                fs::remove_dir_all(&directory)?;
+            }
+        }
+        Ok(definitions)
+    }
+}
+
+/// Returns whether `path` is a copied file that a container has written to since it was unpacked. It may then be a
+/// database.
+pub(super) fn is_modified_copy(path: &Path) -> bool {
+    let Some(directory) = path.parent() else { return false };
+    let is_copy = path.starts_with(ROOT) && directory.parent().is_some_and(|files| files.ends_with(FILES));
+
+    let modified = |path: &Path| path.symlink_metadata().and_then(|metadata| metadata.modified()).ok();
+    is_copy && path.is_file() && modified(path) > modified(directory)
+}

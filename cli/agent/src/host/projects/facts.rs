@@ -1,0 +1,68 @@
+//! Describes a host to `cli deploy`: its cluster, and whether it can run a project's containers.
+
+use std::{env, fs, path::Path};
+
+use anyhow::Result;
+use cli_common::{hosts, output::with_causes};
+use cli_deploy::protocol::{DockerFacts, Facts};
+use cli_install::cluster::protocol::files;
+use overlay_api::containers::{NETWORK, UNIT};
+use serde_json::Value;
+use weft_common::host::hostname;
+
+use super::compose::Compose;
+use crate::{
+    host::system,
+    runtime_api::docker::{Docker, SOCKET},
+};
+
+pub(super) async fn describe(docker: &Result<Docker<'_>>, compose: &Result<Compose>) -> Facts {
+    let [server, _] = files::certificate("server");
+    let certificates = [files::CA, &server].map(|path| fs::read_to_string(path).unwrap_or_default());
+
+    let docker = match docker {
+        Ok(docker) => Some(docker_facts(docker, compose).await.map_err(|error| with_causes(&error))),
+        Err(error) if is_docker_installed() => Some(Err(with_causes(error))),
+        Err(_) => None,
+    };
+    Facts {
+        hostname: hostname(),
+        keys: certificates.iter().flat_map(|pem| hosts::keys_in(pem)).collect(),
+        docker,
+    }
+}
+
+fn is_docker_installed() -> bool {
+    let path = env::var_os("PATH").unwrap_or_default();
+    Path::new(SOCKET).exists() || env::split_paths(&path).any(|directory| directory.join("dockerd").exists())
+}
+
+async fn docker_facts(docker: &Docker<'_>, compose: &Result<Compose>) -> Result<DockerFacts> {
+    let version: Value = docker.get("version").await?;
+    let info: Value = docker.get("info").await?;
+    let networks: Vec<Value> = docker.get("networks").await?;
+    let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+
+    let needed = ["overlayd.service", UNIT];
+    let active = system::active(&needed).await;
+    let overlay_problem =
+        if let Some(unit) = needed.iter().find(|unit| !active.iter().any(|name| name == *unit)) {
+            Some(format!("{unit} is not running: start it, or run `cli cluster up`"))
+        } else if networks.iter().all(|network| network["Name"] != NETWORK) {
+            Some(format!("Docker has no network {NETWORK}: run `cli cluster up`"))
+        } else {
+            None
+        };
+
+    let is_special = |network: &&Value| {
+        network["Internal"] == true
+            || !["bridge", "overlay"].contains(&network["Driver"].as_str().unwrap_or_default())
+    };
+    Ok(DockerFacts {
+        architecture: text(&version["Arch"]),
+        data_root: text(&info["DockerRootDir"]),
+        special_networks: networks.iter().filter(is_special).map(|network| text(&network["Name"])).collect(),
+        compose_problem: compose.as_ref().err().map(with_causes),
+        overlay_problem,
+    })
+}

@@ -1,0 +1,87 @@
+//! Finds, transfers, tags and deletes the images of a project.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_deploy::image::{Image, is_pinned_tag};
+use overlay_api::containers::Name;
+use serde_json::Value;
+
+use super::compose::{docker, finish, output};
+use crate::runtime_api::docker::Docker;
+
+async fn inspect(api: &Docker<'_>, name: &str) -> Result<Option<Image>> {
+    let is_valid = name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.chars().all(|letter| letter.is_ascii_alphanumeric() || "._-/:@".contains(letter));
+    ensure!(is_valid, "{name:?} is not the name of an image");
+
+    let inspected: Option<Value> = api
+        .get_if_exists(&format!("images/{name}/json"))
+        .await
+        .with_context(|| format!("cannot look up the image {name}"))?;
+    Ok(inspected.as_ref().and_then(Image::parse))
+}
+
+async fn pinned_tags(api: &Docker<'_>, project: &Name) -> Result<Vec<String>> {
+    // The filter is `{"reference":["*/*:PROJECT.*"]}`.
+    let query = format!("images/json?filters=%7B%22reference%22%3A%5B%22*%2F*%3A{project}.*%22%5D%7D");
+    let images: Vec<Value> = api.get(&query).await?;
+    let tags = images
+        .iter()
+        .flat_map(|image| image["RepoTags"].as_array().into_iter().flatten())
+        .filter_map(Value::as_str);
+    Ok(tags.filter(|tag| is_pinned_tag(project.as_str(), tag)).map(str::to_owned).collect())
+}
+
+/// Returns those of the images that exist, and the project's pinned ones.
+pub(super) async fn find(
+    api: &Docker<'_>,
+    project: &Name,
+    mut names: BTreeSet<String>,
+) -> Result<BTreeMap<String, Image>> {
+    names.extend(pinned_tags(api, project).await?);
+    let mut found = BTreeMap::new();
+    for name in names {
+        if let Some(image) = inspect(api, &name).await? {
+            found.insert(name, image);
+        }
+    }
+    Ok(found)
+}
+
+pub(super) async fn pull(name: &str, platform: Option<&str>) -> Result<()> {
+    let mut pull = docker(["pull", "--quiet"]);
+    pull.args(platform.map(|platform| format!("--platform={platform}")));
+    output(pull.args(["--", name])).await.map(drop).with_context(|| format!("cannot pull {name}"))
+}
+
+/// Gives an image another tag. Returns `false` if there is no such image.
+pub(super) async fn tag(api: &Docker<'_>, name: &str, tag: &str) -> Result<bool> {
+    if inspect(api, name).await?.is_none() {
+        return Ok(false);
+    }
+    if name != tag {
+        output(&mut docker(["tag", "--", name, tag])).await?;
+    }
+    Ok(true)
+}
+
+pub(super) async fn save(name: &str, file: File) -> Result<()> {
+    finish(docker(["save", "--", name]).stdout(file)).await.map(drop).context("cannot save the image")
+}
+
+pub(super) async fn load(file: File) -> Result<()> {
+    output(docker(["load", "--quiet"]).stdin(file)).await.map(drop).context("cannot load the image")
+}
+
+/// Removes the project's pinned tags that none of these definitions has. Docker deletes an image with its last tag.
+pub(super) async fn clean(api: &Docker<'_>, project: &Name, definitions: &str) -> Result<()> {
+    for tag in pinned_tags(api, project).await?.iter().filter(|tag| !definitions.contains(*tag)) {
+        // This fails if a container of another project uses the image, which must then stay.
+        let _ = output(&mut docker(["rmi", "--", tag])).await;
+    }
+    Ok(())
+}

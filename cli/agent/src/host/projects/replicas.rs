@@ -1,0 +1,182 @@
+//! Starts and removes the containers of the locked project.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, Result, ensure};
+use cli_deploy::protocol::{Container, Hold, Launch, State};
+use serde_json::Value;
+
+use super::{
+    compose::{self, Compose, docker, output},
+    containers,
+    directory::Directory,
+    drains::Drains,
+    images,
+};
+use crate::runtime_api::docker::Docker;
+
+pub(super) struct Replicas<'a> {
+    pub(super) docker: &'a Docker<'static>,
+    pub(super) compose: Option<Compose>,
+    pub(super) directory: &'a Directory,
+    pub(super) drains: &'a mut Drains,
+}
+
+impl Replicas<'_> {
+    async fn of_service(&self, service: &str) -> Result<Vec<Container>> {
+        let mut all = containers::list(self.docker, Some(self.directory.project())).await?;
+        all.retain(|container| container.service == service);
+        Ok(all)
+    }
+
+    /// Starts replicas, and returns their IDs. They are created first, so that they can be drained before they run.
+    pub(super) async fn start(
+        &mut self,
+        service: &str,
+        revision: &str,
+        launch: &Launch,
+        hold: Hold,
+    ) -> Result<Vec<String>> {
+        let before = self.of_service(service).await?;
+        let (count, mode) = match launch {
+            Launch::Add(count) => (before.len() + *count as usize, "--no-recreate"),
+            Launch::Recreate(count) => (*count as usize, "--force-recreate"),
+            Launch::Resume(id) => return self.resume(service, revision, id, hold).await,
+        };
+
+        let compose = self.compose.context(compose::MISSING)?;
+        let definition = self.directory.definition(service, revision)?;
+        let scale = format!("--scale={service}={count}");
+
+        // Compose stops the containers that it recreates, but without their hooks.
+        if matches!(launch, Launch::Recreate(_)) {
+            for container in before.iter().filter(|container| container.is_running()) {
+                self.run_pre_stop_hooks(container).await;
+            }
+        }
+        compose
+            .run(&definition, &["up", "--no-start", "--no-deps", "--no-build", mode, &scale, "--", service])
+            .await?;
+
+        let mut created = self.of_service(service).await?;
+        created.retain(|container| before.iter().all(|old| old.id != container.id));
+        let ids: Vec<String> = created.into_iter().map(|container| container.id).collect();
+        ensure!(!ids.is_empty(), "Compose has created no container");
+        self.hold(&ids, hold).await?;
+
+        compose
+            .run(
+                &definition,
+                &["up", "--detach", "--no-deps", "--no-build", "--no-recreate", &scale, "--", service],
+            )
+            .await?;
+        if matches!(launch, Launch::Recreate(_)) {
+            let replaced: Vec<String> = before.into_iter().map(|container| container.id).collect();
+            self.drains.end(self.directory, &replaced).await?;
+        }
+        Ok(ids)
+    }
+
+    async fn resume(&mut self, service: &str, revision: &str, id: &str, hold: Hold) -> Result<Vec<String>> {
+        let ids = vec![id.to_owned()];
+        self.hold(&ids, hold).await?;
+
+        // The steps that move a service's data turn its restart policy off.
+        if let Some(policy) = self.directory.settings(service, revision)["restart"].as_str() {
+            output(&mut docker(["update", &format!("--restart={policy}"), "--", id])).await?;
+        }
+        output(&mut docker(["start", "--", id])).await?;
+        Ok(ids)
+    }
+
+    async fn hold(&mut self, ids: &[String], hold: Hold) -> Result<()> {
+        if hold == Hold::None {
+            return Ok(());
+        }
+        self.drains.begin(self.directory, ids, hold).await
+    }
+
+    pub(super) async fn admit(&mut self, id: &str) -> Result<()> {
+        self.drains.end(self.directory, &[id.to_owned()]).await?;
+        self.drains.wait_until_published(self.docker, id, false).await
+    }
+
+    pub(super) async fn drain(&mut self, ids: &[String]) -> Result<()> {
+        self.drains.begin(self.directory, ids, Hold::Keep).await?;
+        for id in ids {
+            self.drains.wait_until_published(self.docker, id, true).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn remove(&mut self, id: &str) -> Result<()> {
+        if let Some(container) = containers::inspect(self.docker, id).await? {
+            if container.is_running() {
+                self.run_pre_stop_hooks(&container).await;
+            }
+            if container.state == State::Paused {
+                output(&mut docker(["unpause", "--", id])).await?;
+            }
+
+            let failed = || format!("cannot remove {}", container.name);
+            output(&mut docker(["stop", "--", id])).await.with_context(failed)?;
+            output(&mut docker(["rm", "--force", "--", id])).await.with_context(failed)?;
+        }
+        self.drains.end(self.directory, &[id.to_owned()]).await
+    }
+
+    /// Runs the service's `pre_stop` commands. Compose would run them, but it can stop only all replicas together.
+    async fn run_pre_stop_hooks(&self, container: &Container) {
+        let settings = self.directory.settings(&container.service, &container.revision);
+        let text = |value: &Value| value.as_str().map(|text| text.replace("$$", "$"));
+
+        for hook in settings["pre_stop"].as_array().into_iter().flatten() {
+            let mut exec = docker(["exec"]);
+            exec.args(text(&hook["user"]).map(|user| format!("--user={user}")));
+            exec.args(text(&hook["working_dir"]).map(|directory| format!("--workdir={directory}")));
+            if hook["privileged"] == true {
+                exec.arg("--privileged");
+            }
+            for (name, value) in hook["environment"].as_object().into_iter().flatten() {
+                let value = text(value).unwrap_or_default();
+
+                // Every user of the host can read arguments, so values go through the environment, unless they would change the client.
+                if matches!(name.as_str(), "PATH" | "HOME") || name.starts_with("DOCKER_") {
+                    exec.arg(format!("--env={name}={value}"));
+                } else {
+                    exec.arg(format!("--env={name}")).env(name, value);
+                }
+            }
+
+            // A hook that fails must not keep a replica from being replaced.
+            exec.args(["--", &container.id])
+                .args(hook["command"].as_array().into_iter().flatten().filter_map(text));
+            let _ = output(&mut exec).await;
+        }
+    }
+
+    /// Removes the additional replicas that were never found ready, and gives all others their traffic back.
+    pub(super) async fn end_drains(&mut self) -> Result<()> {
+        for (id, hold) in self.drains.all() {
+            if hold == Hold::Discard {
+                self.remove(&id).await?;
+            } else {
+                self.drains.end(self.directory, &[id]).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn clean(&self, mut keep: BTreeSet<(String, String)>) -> Result<()> {
+        let project = self.directory.project();
+        let containers = containers::list(self.docker, Some(project)).await?;
+        if containers.is_empty() {
+            let filter = format!("--filter=label=com.docker.compose.project={project}");
+            output(&mut docker(["network", "prune", "--force", &filter])).await?;
+        }
+
+        keep.extend(containers.into_iter().map(|container| (container.service, container.revision)));
+        let definitions = self.directory.clean(&keep)?;
+        images::clean(self.docker, project, &definitions).await
+    }
+}

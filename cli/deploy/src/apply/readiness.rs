@@ -1,0 +1,168 @@
+//! Decides whether a replica that has been started works. This module performs no I/O.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use cli_common::{output::last_line, section::english_list};
+use overlay_api::containers::Health;
+
+use crate::protocol::{Container, State};
+
+/// How long a replica without a health check must keep running. Nothing else tells whether it is about to crash.
+const MIN_UPTIME: Duration = Duration::from_secs(5);
+/// How long a replica may keep restarting if it replaces nothing. Many applications exit until their database accepts
+/// connections, which a database without a health check does not announce.
+const RESTART_ALLOWANCE: Duration = Duration::from_secs(30);
+/// The first of Linux's ephemeral ports. A program that listens on such a port without declaring it has probably
+/// chosen it at random.
+const FIRST_EPHEMERAL_PORT: u16 = 32768;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Expectation {
+    /// The ports on which the predecessor has listened.
+    pub(super) listening: BTreeSet<u16>,
+    /// The ports that the predecessor has declared.
+    pub(super) exposed: BTreeSet<u16>,
+    pub(super) port_timeout: Duration,
+    pub(super) may_restart: bool,
+    pub(super) is_job: bool,
+    pub(super) may_be_job: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Verdict {
+    /// The text says what the command is waiting for.
+    Pending(String),
+    Ready,
+    Completed,
+    /// The text says what the replica has done.
+    Failed(String),
+}
+
+pub(super) fn judge(container: &Container, expected: &Expectation, waited: Duration) -> Verdict {
+    let pending = |text: &str| Verdict::Pending(text.to_owned());
+    let has_crashed = container.state == State::Restarting || container.restarts > 0 && !expected.may_restart;
+
+    if container.has_completed() && (expected.is_job || expected.may_be_job) {
+        return Verdict::Completed;
+    }
+    if has_crashed && expected.may_restart && waited < RESTART_ALLOWANCE {
+        return pending("it to stop restarting");
+    }
+    if has_crashed && container.is_running() {
+        return Verdict::Failed("has exited, and was restarted".to_owned());
+    }
+    match container.state {
+        State::Running => {}
+        State::Restarting | State::Exited => {
+            return Verdict::Failed(format!("has exited with code {}", container.exit_code));
+        }
+        State::Created | State::Paused => return Verdict::Failed("is not running".to_owned()),
+    }
+    if expected.is_job {
+        return pending("it to complete");
+    }
+
+    match container.health {
+        Health::Healthy => Verdict::Ready,
+        Health::Starting => pending("its health check"),
+        Health::Unhealthy => {
+            Verdict::Failed(format!("is unhealthy: {}", last_line(&container.health_output)))
+        }
+        Health::Unchecked => judge_without_check(container, expected, waited),
+    }
+}
+
+fn judge_without_check(container: &Container, expected: &Expectation, waited: Duration) -> Verdict {
+    let is_required = |port: &&u16| {
+        if expected.exposed.contains(port) {
+            // A release that no longer declares a port has given it up on purpose.
+            container.exposed.contains(port)
+        } else {
+            **port < FIRST_EPHEMERAL_PORT
+        }
+    };
+    let closed: Vec<&u16> = expected.listening.difference(&container.listening).filter(is_required).collect();
+
+    if !closed.is_empty() && waited >= expected.port_timeout {
+        Verdict::Failed(format!(
+            "does not listen on port {} after {} s, as its predecessor did. If it needs longer, raise --port-timeout. \
+             If its port has changed, give it a healthcheck",
+            english_list(closed),
+            expected.port_timeout.as_secs()
+        ))
+    } else if !closed.is_empty() {
+        Verdict::Pending(format!("port {}", english_list(closed)))
+    } else if Duration::from_millis(container.uptime_ms) < MIN_UPTIME {
+        Verdict::Pending(format!("it to run for {} s", MIN_UPTIME.as_secs()))
+    } else {
+        Verdict::Ready
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kind(container: &Container, expected: &Expectation, waited_s: u64) -> &'static str {
+        match judge(container, expected, Duration::from_secs(waited_s)) {
+            Verdict::Pending(_) => "pending",
+            Verdict::Ready => "ready",
+            Verdict::Completed => "completed",
+            Verdict::Failed(_) => "failed",
+        }
+    }
+
+    #[test]
+    fn replica_without_a_check_must_listen_like_its_predecessor_and_stay_up() {
+        let expected = Expectation {
+            listening: [80, 9000, 41234].into(),
+            exposed: [9000].into(),
+            port_timeout: Duration::from_secs(60),
+            ..Expectation::default()
+        };
+        let replica = |uptime_ms, listening: &[u16], exposed: &[u16]| Container {
+            uptime_ms,
+            listening: listening.iter().copied().collect(),
+            exposed: exposed.iter().copied().collect(),
+            ..Container::default()
+        };
+        for (container, waited_s, verdict) in [
+            (replica(4900, &[80, 9000], &[9000]), 5, "pending"),
+            (replica(5000, &[80, 9000], &[9000]), 5, "ready"),
+            (replica(9000, &[80], &[9000]), 9, "pending"),
+            (replica(9000, &[80], &[]), 9, "ready"),
+            (replica(60_000, &[], &[]), 60, "failed"),
+            (Container { restarts: 1, ..replica(9000, &[80], &[]) }, 9, "failed"),
+            (Container { health: Health::Healthy, ..replica(100, &[], &[]) }, 0, "ready"),
+            (Container { health: Health::Starting, ..replica(90_000, &[80], &[]) }, 90, "pending"),
+            (Container { health: Health::Unhealthy, ..replica(9000, &[80], &[]) }, 9, "failed"),
+        ] {
+            assert_eq!(kind(&container, &expected, waited_s), verdict, "{container:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_first_replica_may_restart_and_only_a_job_may_exit() {
+        let first = Expectation { may_restart: true, ..Expectation::default() };
+        let job = Expectation { is_job: true, ..Expectation::default() };
+        let in_state = |state, exit_code| Container {
+            state,
+            exit_code,
+            uptime_ms: 9000,
+            restarts: 0,
+            ..Container::default()
+        };
+        for (container, expected, waited_s, verdict) in [
+            (in_state(State::Restarting, 1), &first, 29, "pending"),
+            (in_state(State::Restarting, 1), &first, 30, "failed"),
+            (Container { restarts: 3, ..in_state(State::Running, 0) }, &first, 20, "ready"),
+            (in_state(State::Restarting, 1), &Expectation::default(), 0, "failed"),
+            (in_state(State::Exited, 0), &first, 0, "failed"),
+            (in_state(State::Running, 0), &job, 999, "pending"),
+            (in_state(State::Exited, 0), &job, 0, "completed"),
+            (in_state(State::Exited, 3), &job, 0, "failed"),
+        ] {
+            assert_eq!(kind(&container, expected, waited_s), verdict, "{container:?}");
+        }
+    }
+}

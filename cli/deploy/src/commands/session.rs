@@ -1,0 +1,327 @@
+//! The part that `cli deploy` and `cli undeploy` share: they lock a project, inspect it, confirm a plan, and record
+//! the result.
+
+use std::{collections::BTreeSet, process::ExitCode};
+
+use anyhow::{Result, anyhow, ensure};
+use cli_common::{
+    exit::Exit,
+    output::{OutputFormat, TextOrJson, with_causes},
+};
+use cli_install::cluster::{screen::Screen, transport::ssh::ssh_argument};
+use futures_util::future::join_all;
+use overlay_api::{
+    containers::Name,
+    dns::known::project_of,
+    services::{Registry, deployment::Deployment},
+};
+
+use crate::{
+    args::ChangeArgs,
+    cluster::{Cluster, Host},
+    planning::{HostState, World, records},
+    protocol::{RegistryChange, Request, Survey, project_dir},
+    release::{Data, History, Release, Service},
+};
+
+/// The problems that have ended a command before it changed any container.
+#[derive(Debug)]
+pub(super) struct Refusal(pub(super) Vec<String>);
+
+impl<E: Into<anyhow::Error>> From<E> for Refusal {
+    fn from(error: E) -> Self {
+        Self(vec![with_causes(&error.into())])
+    }
+}
+
+/// Runs a command that reports its progress, and prints why it has refused to begin.
+pub(super) async fn with_screen(
+    args: &ChangeArgs,
+    command: impl AsyncFnOnce(&Screen) -> Result<Exit, Refusal>,
+) -> Result<ExitCode> {
+    let screen =
+        Screen::new(if args.output == TextOrJson::Json { OutputFormat::Json } else { OutputFormat::Simple });
+    let exit = command(&screen).await.unwrap_or_else(|Refusal(problems)| {
+        for problem in problems {
+            screen.print(&format!("  {problem}"));
+        }
+        screen.print("No container was changed.");
+        Exit::Unchanged
+    });
+
+    screen.finish()?;
+    Ok(if screen.has_failed() { Exit::Failure } else { exit }.into())
+}
+
+/// Refuses to change anything unless the store and every host that is not skipped respond.
+pub(super) fn require_whole_cluster(cluster: &Cluster) -> Result<(), Refusal> {
+    let mut problems = Vec::new();
+    for (host, why) in &cluster.down {
+        problems.push(format!("{host}: {why}. To go on without this host, add --skip {host}"));
+    }
+    if let Err(why) = &cluster.registry {
+        problems.push(format!("the store cannot be read ({why}): see `cli cluster check`"));
+    }
+    if problems.is_empty() { Ok(()) } else { Err(Refusal(problems)) }
+}
+
+/// A project that this command has locked.
+pub(crate) struct Session<'a> {
+    pub(crate) cluster: Cluster,
+    pub(crate) screen: &'a Screen,
+    pub(crate) project: Name,
+    pub(super) history: History,
+    registry: Registry,
+}
+
+impl<'a> Session<'a> {
+    /// Locks the project on all hosts, and reads its history.
+    pub(super) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
+        let lock =
+            async |host: &Host| host.request::<History>(Request::Lock { project: project.clone() }).await;
+        let hosts: Vec<&Host> = cluster.docker_hosts().collect();
+        let (first, others) =
+            hosts.split_first().ok_or_else(|| anyhow!("no host of the cluster has Docker"))?;
+
+        // If all locks were taken at once, two commands could each get some, and both fail.
+        let mut copies = vec![lock(first).await?];
+        for copy in join_all(others.iter().map(|host| lock(host))).await {
+            copies.push(copy?);
+        }
+
+        // The command that held the locks may have changed the store.
+        cluster.read_store().await?;
+        let registry = cluster.registry.clone().map_err(|why| anyhow!("the store cannot be read: {why}"))?;
+
+        let generation = registry.deployments.get(&project).map_or(0, |record| record.generation);
+        let newest = copies
+            .into_iter()
+            .max_by_key(|copy| copy.generation)
+            .filter(|copy| copy.generation >= generation);
+        let history = newest.unwrap_or(History { generation, ..History::default() });
+        Ok(Self { cluster, screen, project, history, registry })
+    }
+
+    pub(crate) fn service_name(&self, service: &str) -> Result<Name> {
+        Ok(format!("{service}.{}", self.project).parse()?)
+    }
+
+    pub(super) fn record(&self) -> Deployment {
+        self.registry.deployments.get(&self.project).cloned().unwrap_or_default()
+    }
+
+    /// Returns whether the store gives the project's services their addresses.
+    pub(super) fn has_addresses(&self) -> bool {
+        self.registry.projects.contains(&self.project)
+    }
+
+    /// Inspects the project on all hosts, and also looks for these images and data.
+    pub(super) async fn survey(&self, images: &BTreeSet<String>, data: &BTreeSet<String>) -> Result<World> {
+        let (world, mut errors) = self.survey_responding(images, data).await;
+        errors.pop().map_or(Ok(world), Err)
+    }
+
+    /// Inspects the project. The hosts that do not respond count as skipped, and their errors are returned too.
+    pub(super) async fn survey_responding(
+        &self,
+        images: &BTreeSet<String>,
+        data: &BTreeSet<String>,
+    ) -> (World, Vec<anyhow::Error>) {
+        let record = self.record();
+        let mut data = data.clone();
+        data.extend(record.services.values().flat_map(|service| service.data.iter().cloned()));
+        data.extend(
+            self.history
+                .services()
+                .flat_map(|(_, service)| service.written_data())
+                .filter_map(Data::local_name)
+                .map(str::to_owned),
+        );
+
+        let mut world = World {
+            project_dir: format!("{}/", project_dir(&self.project)),
+            skipped: self.cluster.skipped.iter().cloned().collect(),
+            record,
+            current: self.history.current.clone(),
+            ..World::default()
+        };
+        self.add_single_instances(&mut world);
+
+        let hosts: Vec<&Host> = self.cluster.docker_hosts().collect();
+        let request = || Request::Survey { images: images.clone(), data: data.clone() };
+        let surveys = join_all(hosts.iter().map(|host| host.request::<Survey>(request()))).await;
+
+        let mut errors = Vec::new();
+        for (host, survey) in hosts.into_iter().zip(surveys) {
+            match survey {
+                Ok(survey) => drop(world.hosts.insert(host.name().to_owned(), host_state(host, survey))),
+                Err(error) => {
+                    world.skipped.insert(host.name().to_owned());
+                    errors.push(error);
+                }
+            }
+        }
+        (world, errors)
+    }
+
+    fn add_single_instances(&self, world: &mut World) {
+        let own =
+            self.registry.assigned().filter(|(name, _)| project_of(name.as_str()) == self.project.as_str());
+        for (name, service) in own {
+            let Some(single) = &service.single else { continue };
+            let host = single.active.as_ref().map(|active| {
+                let known =
+                    self.cluster.hosts.iter().find(|host| host.facts.hostname == active.hostname.as_str());
+                known.map_or(active.hostname.as_str(), Host::name).to_owned()
+            });
+            let service = name.as_str().rsplit_once('.').unwrap_or_default().0;
+            world.single.insert(service.to_owned(), host);
+        }
+    }
+
+    /// Shows a plan and asks for confirmation. Returns whether the command may go on.
+    pub(super) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
+        let (project, inventory) = (&self.project, self.cluster.inventory.display());
+        self.screen
+            .print(&format!("project {project}, on the cluster of {} ({inventory})", self.cluster.names()));
+        self.screen.print_plan(plan);
+        self.print_notes(notes);
+        if args.yes {
+            return Ok(true);
+        }
+
+        let answer = self.screen.confirm()?;
+        match answer {
+            Some(true) => {}
+            Some(false) => self.screen.print("Nothing was changed."),
+            None => self
+                .screen
+                .print("Nothing was changed: cannot prompt for confirmation. Add --yes to continue."),
+        }
+        Ok(answer == Some(true))
+    }
+
+    pub(super) fn print_notes(&self, notes: &[String]) {
+        for note in notes {
+            self.screen.print(&format!("Note: {note}."));
+        }
+    }
+
+    /// Writes the history to the hosts. One copy is enough, because the newest one counts.
+    pub(super) async fn save_history(&mut self) -> Result<()> {
+        self.history.generation += 1;
+        let save = async |host: &Host| host.request::<()>(Request::SaveHistory(self.history.clone())).await;
+        let results = join_all(self.cluster.docker_hosts().map(save)).await;
+        results.into_iter().reduce(Result::or).unwrap_or(Ok(()))
+    }
+
+    /// Returns whether the store lacks something that [`Self::add_addresses`] or [`Self::save_record`] would write.
+    pub(super) fn is_store_outdated(&self, release: &Release, world: &World) -> bool {
+        let lacks_address =
+            |name: &String| self.service_name(name).is_ok_and(|name| self.registry.is_due(name.as_str()));
+        let lacks_instance = |(name, service): (&String, &Service)| {
+            let is_assigned =
+                self.service_name(name).is_ok_and(|name| self.registry.get(name.as_str()).is_some());
+            service.needs_activation() && is_assigned && !world.is_single(name)
+        };
+
+        !self.has_addresses()
+            || addressed_services(release).any(lacks_address)
+            || release.services.iter().any(lacks_instance)
+            || records::deployment(release, world, 0).services != world.record.services
+    }
+
+    /// Gives the release's services their addresses. Their clients resolve them before any replica runs.
+    pub(super) async fn add_addresses(&self, release: &Release, world: &World) -> Result<()> {
+        let services =
+            addressed_services(release).map(|name| self.service_name(name)).collect::<Result<_>>()?;
+        let balanced = records::no_longer_single(release, world)
+            .map(|name| self.service_name(name))
+            .collect::<Result<_>>()?;
+        self.cluster
+            .change_registry(RegistryChange::AddAddresses {
+                project: self.project.clone(),
+                services,
+                balanced,
+            })
+            .await
+    }
+
+    /// Makes the running replica of each single-instance service its active instance.
+    pub(super) async fn activate_instances(&self, release: &Release, world: &World) -> Result<()> {
+        for (name, service) in release.services.iter().filter(|(_, service)| service.needs_activation()) {
+            let mut replicas = world.replicas(name).filter(|(host, _)| service.replicas.contains_key(*host));
+            if let Some((_, container)) = replicas.find(|(_, container)| container.is_running()) {
+                let change = RegistryChange::Activate {
+                    service: self.service_name(name)?,
+                    container: container.id.clone(),
+                };
+                self.cluster.change_registry(change).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records in the store that `release` runs, and removes the addresses of the services or the project in `removed`.
+    pub(super) async fn save_record(
+        &self,
+        release: &Release,
+        world: &World,
+        removed: Vec<Name>,
+    ) -> Result<()> {
+        let deployment = records::deployment(release, world, self.history.generation);
+        self.cluster
+            .change_registry(RegistryChange::Record { project: self.project.clone(), deployment, removed })
+            .await
+    }
+
+    /// Ends all drains that this command has begun.
+    pub(super) async fn end_drains(&self) -> Result<()> {
+        let results =
+            join_all(self.cluster.docker_hosts().map(|host| host.request::<()>(Request::EndDrains))).await;
+        results.into_iter().collect()
+    }
+
+    /// Deletes what neither release of the history needs. A failure only wastes disk space until the next deployment.
+    pub(super) async fn clean(&self) {
+        let keep: BTreeSet<_> =
+            self.history.services().map(|(name, service)| (name.clone(), service.revision.clone())).collect();
+        let clean = async |host: &Host| host.request::<()>(Request::Clean { keep: keep.clone() }).await;
+        for error in
+            join_all(self.cluster.docker_hosts().map(clean)).await.into_iter().filter_map(Result::err)
+        {
+            self.screen
+                .print(&format!("Note: old files or images were not deleted: {}", with_causes(&error)));
+        }
+    }
+
+    /// Fails unless every host on which a replica starts can run it.
+    pub(super) fn check_hosts<'h>(&self, hosts: impl Iterator<Item = &'h str>) -> Result<()> {
+        for name in hosts.collect::<BTreeSet<_>>() {
+            let docker = self.cluster.host(name)?.docker();
+            let problem =
+                docker.and_then(|docker| docker.compose_problem.as_ref().or(docker.overlay_problem.as_ref()));
+            ensure!(problem.is_none(), "{name}: {}", problem.cloned().unwrap_or_default());
+        }
+        Ok(())
+    }
+}
+
+fn addressed_services(release: &Release) -> impl Iterator<Item = &String> {
+    release
+        .services
+        .iter()
+        .filter(|(_, service)| service.is_in_overlay && !service.is_job)
+        .map(|(name, _)| name)
+}
+
+fn host_state(host: &Host, survey: Survey) -> HostState {
+    let docker = host.docker().cloned().unwrap_or_default();
+    HostState {
+        survey,
+        architecture: docker.architecture,
+        data_root: docker.data_root,
+        ssh: ssh_argument(&host.listed.ssh),
+        uses_sudo: host.uses_sudo,
+    }
+}

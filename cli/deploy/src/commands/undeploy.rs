@@ -1,0 +1,70 @@
+//! `cli undeploy`: removes a project's containers, service addresses, definitions and secrets. Its data stays.
+
+use std::collections::BTreeSet;
+
+use anyhow::Result;
+use cli_common::{exit::Exit, output::with_causes};
+use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
+
+use super::session::{Refusal, Session, require_whole_cluster};
+use crate::{
+    apply::rollout::{Rollout, Timing},
+    args::UndeployArgs,
+    cluster::Cluster,
+    planning::{
+        Plan, World, describe,
+        steps::{self, Purpose},
+    },
+    release::History,
+};
+
+pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Result<Exit, Refusal> {
+    let cluster = Cluster::connect(ssh, &args.change.cluster, None, &args.change.skip).await?;
+    require_whole_cluster(&cluster)?;
+    let mut session = Session::lock(cluster, screen, args.project.clone()).await?;
+    let project = &args.project;
+
+    let world = session.survey(&BTreeSet::new(), &BTreeSet::new()).await?;
+    let mut plan = Plan::default();
+    plan.stages = steps::compute(&plan.release, &world, Purpose::Rollback);
+
+    let has_definitions = world.hosts.values().any(|host| !host.survey.revisions.is_empty());
+    if plan.stages.is_empty()
+        && !has_definitions
+        && !session.has_addresses()
+        && session.history.current.is_none()
+    {
+        screen.print(&format!("nothing to do: no project is called {project}. `cli ps` lists the projects"));
+        return Ok(Exit::Success);
+    }
+
+    let text = describe::describe(&plan, &world, None)
+        + "  remove the service addresses, files and secrets, and keep the volumes\n";
+    let notes: Vec<String> = world
+        .skipped
+        .iter()
+        .map(|host| format!("the containers on {host} stay until you repeat the command"))
+        .collect();
+    if !session.confirm(&args.change, &text, &notes)? {
+        return Ok(Exit::Unchanged);
+    }
+
+    if let Err(error) = remove(&mut session, &plan, &world).await {
+        screen.fail(&format!("{}. Run the same command again when this is fixed", with_causes(&error)));
+        return Ok(Exit::Failure);
+    }
+    screen.step(&format!("{project} is removed"));
+    Ok(Exit::Success)
+}
+
+async fn remove(session: &mut Session<'_>, plan: &Plan, world: &World) -> Result<()> {
+    // The record comes first. It would otherwise make an interrupted removal look like an accidental loss of containers.
+    session.history = History { generation: session.history.generation, ..History::default() };
+    session.save_history().await?;
+    session.save_record(&plan.release, world, Vec::new()).await?;
+
+    Rollout::new(session, &plan.release, None, world, Timing::default()).run(&plan.stages).await?;
+    session.save_record(&plan.release, world, vec![session.project.clone()]).await?;
+    session.clean().await;
+    Ok(())
+}

@@ -1,0 +1,115 @@
+//! Identifies container images across hosts. This module performs no I/O.
+//!
+//! A tag such as `my-shop` can mean another image on each host, and changes its meaning with every pull. Containers
+//! therefore use a *pinned tag*, which contains the image's fingerprint and never moves.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+
+use crate::hash;
+
+/// The registry in pinned tags. The top-level domain is reserved, so nothing is ever pulled from it.
+const REGISTRY: &str = "weft.invalid";
+/// The settings of an image that can differ although its layers are equal.
+const SETTINGS: [&str; 6] = ["Cmd", "Entrypoint", "Env", "Labels", "User", "WorkingDir"];
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    pub id: String,
+    /// A hash of the contents. The ID cannot serve as that, because Docker's two image stores compute it differently.
+    pub fingerprint: String,
+    /// The time at which the image was built, in seconds since 1970.
+    pub created: i64,
+    pub architecture: String,
+    /// The paths for which the image asks for anonymous volumes.
+    pub volumes: BTreeSet<String>,
+    /// The references under which registries have the image. It is empty for an image that was built locally.
+    pub digests: Vec<String>,
+}
+
+impl Image {
+    /// Reads the output of `docker image inspect` for one image.
+    pub fn parse(inspected: &Value) -> Option<Self> {
+        let config = &inspected["Config"];
+        let created = OffsetDateTime::parse(inspected["Created"].as_str().unwrap_or_default(), &Rfc3339);
+        let created = created.map_or(0, OffsetDateTime::unix_timestamp);
+
+        // Depending on its version, Docker prints an unset field as null, as an empty value, or not at all.
+        let is_unset = |value: &Value| [json!(null), json!(""), json!([]), json!({})].contains(value);
+        let settings: Vec<_> =
+            SETTINGS.iter().map(|key| (key, &config[key])).filter(|(_, value)| !is_unset(value)).collect();
+        let digests = inspected["RepoDigests"].as_array().into_iter().flatten();
+
+        Some(Self {
+            id: inspected["Id"].as_str()?.to_owned(),
+            fingerprint: hash::of_json(&json!([inspected["RootFS"]["Layers"], created, settings])),
+            created,
+            architecture: inspected["Architecture"].as_str()?.to_owned(),
+            volumes: config["Volumes"]
+                .as_object()
+                .into_iter()
+                .flatten()
+                .map(|(path, _)| path.clone())
+                .collect(),
+            digests: digests.filter_map(Value::as_str).map(str::to_owned).collect(),
+        })
+    }
+}
+
+/// Returns a tag of the project for the contents with this hash. `name` only makes `docker ps` readable.
+pub(crate) fn pinned_tag(project: &str, name: &str, hash: &str) -> String {
+    let without_digest = name.split('@').next().unwrap_or(name);
+    let last_component = without_digest.rsplit('/').next().unwrap_or(without_digest);
+    let repository = last_component.split(':').next().unwrap_or(last_component).to_ascii_lowercase();
+
+    let words: Vec<&str> = repository
+        .split(|letter: char| !letter.is_ascii_alphanumeric())
+        .filter(|word| !word.is_empty())
+        .collect();
+    let repository = if words.is_empty() { "image".to_owned() } else { words.join("-") };
+    format!("{REGISTRY}/{repository}:{project}.{hash}")
+}
+
+/// Returns whether `tag` is one of the project's pinned tags. A project's name contains no dot.
+pub fn is_pinned_tag(project: &str, tag: &str) -> bool {
+    let Some((repository, version)) = tag.split_once(':') else { return false };
+    repository.split('/').next() == Some(REGISTRY) && version.split('.').next() == Some(project)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fingerprint_ignores_the_image_store_but_not_the_command() {
+        let fingerprint = |id: &str, config: Value| {
+            let inspected = json!({
+                "Id": id, "Created": "2027-01-01T10:00:00.5Z", "Architecture": "amd64",
+                "RootFS": {"Layers": ["sha256:a"]}, "Config": config,
+            });
+            Image::parse(&inspected).unwrap().fingerprint
+        };
+        let classic = fingerprint("sha256:1", json!({"Cmd": ["a"], "User": "", "Labels": null}));
+        assert_eq!(classic, fingerprint("sha256:2", json!({"Cmd": ["a"]})));
+        assert_ne!(classic, fingerprint("sha256:1", json!({"Cmd": ["b"]})));
+    }
+
+    #[test]
+    fn pinned_tags_are_valid_and_belong_to_one_project() {
+        for (name, repository) in [
+            ("example.com:5000/team/my-shop:1.2", "my-shop"),
+            ("redis@sha256:ab", "redis"),
+            ("_My__App", "my-app"),
+        ] {
+            let tag = pinned_tag("shop", name, "12ab");
+            assert_eq!(tag, format!("weft.invalid/{repository}:shop.12ab"));
+            assert!(is_pinned_tag("shop", &tag));
+            assert!(!is_pinned_tag("sho", &tag));
+        }
+        assert!(!is_pinned_tag("shop", "example.com/web:shop.1"));
+    }
+}

@@ -1,0 +1,46 @@
+//! Finds the services that must run on the same hosts.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    protocol::Container,
+    release::{Data, Mount, Service},
+};
+
+/// Divides `names` into the smallest groups in which every related pair is together.
+pub(super) fn connected<'a>(
+    names: impl IntoIterator<Item = &'a str>,
+    are_related: impl Fn(&str, &str) -> bool,
+) -> Vec<BTreeSet<&'a str>> {
+    let mut groups: Vec<BTreeSet<&str>> = Vec::new();
+    for name in names {
+        let is_related = |group: &mut BTreeSet<&str>| {
+            group.iter().any(|other| are_related(name, other) || are_related(other, name))
+        };
+        let mut merged: BTreeSet<&str> = groups.extract_if(.., is_related).flatten().collect();
+        merged.insert(name);
+        groups.push(merged);
+    }
+    groups
+}
+
+/// Returns whether `writer` writes to data of one host that `other` mounts too.
+pub(super) fn shares_data(writer: &Service, other: &Service) -> bool {
+    is_written_by(&other.mounts, writer)
+}
+
+/// Returns whether a container mounts data that `writer` writes to.
+pub(super) fn uses_data_of(container: &Container, writer: &Service) -> bool {
+    is_written_by(&container.mounts, writer)
+}
+
+fn is_written_by(mounts: &[Mount], writer: &Service) -> bool {
+    let is_mounted = |written: &str| mounts.iter().any(|mount| overlaps(mount, written));
+    writer.written_data().filter_map(Data::local_name).any(is_mounted)
+}
+
+/// Returns whether a mount has the volume or path `name`, or something inside that path.
+fn overlaps(mount: &Mount, name: &str) -> bool {
+    let rest = mount.data.local_name().and_then(|own| own.strip_prefix(name));
+    rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}

@@ -1,0 +1,229 @@
+//! Turns a project and the state of the hosts into a plan. These modules perform no I/O.
+//!
+//! | Module | Decides |
+//! |---|---|
+//! | `placement` | Which hosts run each service |
+//! | [`images`] | Which image all replicas of a service run, and where it comes from |
+//! | [`data`] | Whether a service would start without its data |
+//! | [`steps`] | Which containers start and stop, and in which order |
+//! | [`describe`] | How the plan reads |
+//! | [`records`] | What the history and the store say afterwards |
+
+pub(crate) mod data;
+pub(crate) mod describe;
+mod groups;
+pub(crate) mod images;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod model;
+mod placement;
+pub(crate) mod records;
+pub(crate) mod steps;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests;
+mod world;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cli_common::section::english_list;
+
+pub(crate) use self::world::{HostState, World};
+use self::{
+    images::{Fetched, ImagePlan},
+    steps::{Purpose, Stage},
+};
+use crate::{
+    project::{Draft, Project},
+    protocol::Definition,
+    release::{Data, Exclusive, Mount, Release, Service},
+};
+
+/// The reasons why a deployment must not begin, each with its fix.
+pub(crate) type Problems = Vec<String>;
+
+/// The operator's choices.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Options {
+    /// The hosts of new services that have no `x-hosts`.
+    pub(crate) hosts: BTreeSet<String>,
+    pub(crate) pulls: bool,
+    pub(crate) recreate: BTreeSet<String>,
+    pub(crate) accept_data: BTreeSet<String>,
+    /// The images that this command has pulled, built or copied already, by their names.
+    pub(crate) fetched: BTreeMap<String, Fetched>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Plan {
+    pub(crate) release: Release,
+    pub(crate) definitions: BTreeMap<String, Definition>,
+    pub(crate) images: BTreeMap<String, ImagePlan>,
+    pub(crate) stages: Vec<Stage>,
+    pub(crate) notes: Vec<String>,
+}
+
+/// Plans a deployment of the project.
+pub(crate) fn plan(project: &Project, world: &World, options: &Options) -> Result<Plan, Problems> {
+    let named = options.recreate.iter().chain(&options.accept_data);
+    let unknown: Problems = named
+        .filter(|name| !project.services.contains_key(*name))
+        .map(|name| {
+            format!("the project has no service {name}, only {}", english_list(project.services.keys()))
+        })
+        .collect();
+    if !unknown.is_empty() {
+        return Err(unknown);
+    }
+
+    let mut plan = Plan::default();
+    let mut problems = Problems::new();
+    for (name, hosts) in placement::place(project, world, options, &mut plan.notes)? {
+        if let Err(why) = plan.add_service(project, &name, &hosts, world, options) {
+            problems.push(format!("{name}: {why}"));
+        }
+    }
+    problems.extend(data::check(&plan.release, world, &options.accept_data));
+    if !problems.is_empty() {
+        return Err(problems);
+    }
+
+    let untouched = &project.disabled;
+    plan.stages =
+        steps::compute(&plan.release, world, Purpose::Deploy { recreate: &options.recreate, untouched });
+    for name in untouched {
+        plan.release
+            .services
+            .extend(world.current_service(name).map(|service| (name.clone(), service.clone())));
+    }
+    Ok(plan)
+}
+
+/// Plans the return to an earlier release, whose definitions and images the hosts still have.
+pub(crate) fn plan_rollback(
+    target: &Release,
+    world: &World,
+    accept_data: &BTreeSet<String>,
+) -> Result<Plan, Problems> {
+    let mut release = target.clone();
+    let mut problems = Problems::new();
+    for (name, service) in &mut release.services {
+        let recorded: Vec<String> = service.replicas.keys().cloned().collect();
+        service.replicas.retain(|host, _| world.has_host(host));
+        if service.replicas.is_empty() && !service.is_job {
+            problems.push(format!("{name}: it ran on {}, which left the cluster", english_list(recorded)));
+        }
+    }
+    problems.extend(data::check(&release, world, accept_data));
+
+    let stages = steps::compute(&release, world, Purpose::Rollback);
+    for (name, host) in steps::starts(&stages) {
+        let revision = (name.to_owned(), release.services[name].revision.clone());
+        if !world.hosts[host].survey.revisions.contains(&revision) {
+            problems.push(format!(
+                "{name}: {host} does not have that release: deploy its Compose file again instead"
+            ));
+        }
+    }
+
+    if problems.is_empty() { Ok(Plan { release, stages, ..Plan::default() }) } else { Err(problems) }
+}
+
+impl Plan {
+    fn add_service(
+        &mut self,
+        project: &Project,
+        name: &str,
+        hosts: &BTreeSet<String>,
+        world: &World,
+        options: &Options,
+    ) -> Result<(), String> {
+        let draft = &project.services[name];
+        let current = world.current_service(name);
+        let replicas = hosts.iter().map(|host| (host.clone(), draft.wishes.count)).collect();
+
+        if !hosts.iter().any(|host| world.hosts.contains_key(host)) {
+            let current =
+                current.filter(|current| current.replicas.keys().all(|host| world.skipped.contains(host)));
+            let current =
+                current.ok_or_else(|| format!("all of its hosts are skipped ({})", english_list(hosts)))?;
+            self.notes.push(format!("{name} is left as it is, because all of its hosts are skipped"));
+            self.release.services.insert(name.to_owned(), current.clone());
+            return Ok(());
+        }
+
+        let image = images::choose(project.name.as_str(), draft, hosts, current, world, options)?;
+        let (revision, definition) = draft.define(name, &image.pinned.tag);
+        let mut service =
+            Service { revision, image: image.pinned.clone(), replicas, ..draft.service.clone() };
+        if let Some(current) = current.filter(|current| current.revision == service.revision) {
+            service.is_job |= current.is_job;
+        }
+
+        add_implicit_data(&mut service, name, draft, &image, world);
+        apply_rules_for_data(&mut service, name, draft, world);
+        check_count(&service, draft)?;
+
+        self.release.services.insert(name.to_owned(), service);
+        self.definitions.insert(name.to_owned(), definition);
+        self.images.insert(name.to_owned(), image);
+        Ok(())
+    }
+}
+
+/// Adds the data that the Compose file does not show. An unedited PostgreSQL has all its data in an anonymous volume.
+fn add_implicit_data(service: &mut Service, name: &str, draft: &Draft, plan: &ImagePlan, world: &World) {
+    let targets = plan.image.iter().flat_map(|image| &image.volumes).map(|path| path.trim_end_matches('/'));
+    for target in targets.filter(|target| !draft.wishes.mount_targets.contains(*target)) {
+        service.mounts.push(Mount { target: target.to_owned(), data: Data::Anonymous, is_writable: true });
+    }
+
+    for old in world.replicas(name).flat_map(|(_, container)| &container.mounts) {
+        let stays = match &old.data {
+            // An image that has yet to be fetched probably asks for the same volumes as its predecessor.
+            Data::Anonymous => plan.image.is_none(),
+            // A copied file becomes data when the service writes to it.
+            Data::Path(path) => draft.uploads.contains_key(path),
+            Data::Volume(_) | Data::Remote(_) => false,
+        };
+        if stays && service.mounts.iter().all(|mount| mount.target != old.target) {
+            service.mounts.push(old.clone());
+        }
+    }
+
+    if service.is_job {
+        service.mounts.retain(|mount| mount.data != Data::Anonymous);
+    }
+}
+
+/// Keeps two replicas from writing to the same data, or from sharing the clients of different data.
+fn apply_rules_for_data(service: &mut Service, name: &str, draft: &Draft, world: &World) {
+    // A new replica beside the old one would get new anonymous volumes.
+    let has_anonymous_volume = service.written_data().any(|data| *data == Data::Anonymous);
+    let may_overlap = draft.wishes.starts_first && !has_anonymous_volume;
+
+    if service.written_data().next().is_some() && !may_overlap {
+        service.exclusive = service.exclusive.or(Some(Exclusive::Volume));
+        service.is_single = service.total_replicas() == 1 && !service.is_job;
+    }
+
+    let was_set_by_deployment = world.current_service(name).is_some_and(|current| current.is_single);
+    if world.is_single(name) && !was_set_by_deployment && !service.is_single {
+        service.exclusive = Some(Exclusive::SingleInstance);
+    }
+}
+
+fn check_count(service: &Service, draft: &Draft) -> Result<(), String> {
+    let count = draft.wishes.count;
+    let fixed_port = service.host_ports.iter().find(|port| !port.contains('-'));
+    if count > 1 && service.container_name.is_some() {
+        return Err(format!("{count} replicas on one host cannot have the same container_name: remove it"));
+    }
+    if let Some(port) = fixed_port.filter(|_| count > 1) {
+        return Err(format!(
+            "{count} replicas on one host cannot all publish port {port}: remove `ports`, and publish it with \
+             `cli service add --publish`"
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,216 @@
+//! Decides which hosts run each service. Nothing moves unless the Compose file says so.
+//!
+//! The first rule that applies decides for a whole group of services that must stay together:
+//!
+//! 1. `x-hosts` names the hosts.
+//! 2. The services stay where they run, or where their data is.
+//! 3. `--host` names the hosts.
+//! 4. A job runs beside a service that waits for it.
+//! 5. The project or the cluster has only one host.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use cli_common::section::english_list;
+
+use super::{Options, Problems, World, data, groups};
+use crate::project::{Draft, Hosts, Project};
+
+type HostSet = BTreeSet<String>;
+type Group<'a> = BTreeSet<&'a str>;
+
+/// Returns the hosts of every service.
+pub(super) fn place(
+    project: &Project,
+    world: &World,
+    options: &Options,
+    notes: &mut Vec<String>,
+) -> Result<BTreeMap<String, HostSet>, Problems> {
+    let placer = Placer { project, world };
+    let names = project.services.keys().map(String::as_str);
+    let mut placed = BTreeMap::new();
+    let mut unplaced = Vec::new();
+    let mut problems = Problems::new();
+
+    for group in groups::connected(names, |one, other| placer.must_stay_together(one, other)) {
+        match placer.place_group(&group, options, notes) {
+            Ok(hosts) if hosts.is_empty() => unplaced.push(group),
+            Ok(hosts) => placer.assign(&group, &hosts, &mut placed),
+            Err(why) => problems.push(why),
+        }
+    }
+    if !problems.is_empty() {
+        return Err(problems);
+    }
+
+    let mut homeless = Vec::new();
+    for group in unplaced {
+        match placer.obvious_host(&group, &placed) {
+            Some(host) => placer.assign(&group, &[host].into(), &mut placed),
+            None => homeless.extend(group),
+        }
+    }
+    if !homeless.is_empty() {
+        return Err(vec![format!(
+            "no host is chosen for {}: pass --host with one of {}, or set x-hosts in the Compose file",
+            english_list(homeless),
+            english_list(world.hosts.keys())
+        )]);
+    }
+    Ok(placed)
+}
+
+struct Placer<'a> {
+    project: &'a Project,
+    world: &'a World,
+}
+
+impl Placer<'_> {
+    fn draft(&self, name: &str) -> &Draft {
+        &self.project.services[name]
+    }
+
+    fn must_stay_together(&self, one: &str, other: &str) -> bool {
+        let (first, second) = (self.draft(one), self.draft(other));
+        first.service.joins.contains(other)
+            || groups::shares_data(&first.service, &second.service)
+            || !first.wishes.local_networks.is_disjoint(&second.wishes.local_networks)
+    }
+
+    /// Applies the first three rules. Returns no host if none of them applies.
+    fn place_group(
+        &self,
+        group: &Group<'_>,
+        options: &Options,
+        notes: &mut Vec<String>,
+    ) -> Result<HostSet, String> {
+        if let Some(hosts) = self.named_hosts(group)? {
+            return Ok(hosts);
+        }
+
+        let hosts = self.location(group)?;
+        if hosts.is_empty() {
+            return Ok(options.hosts.clone());
+        }
+        if !options.hosts.is_empty() && hosts != options.hosts {
+            notes.push(format!(
+                "--host places only new services, and does not move {} from {}. To do that, set x-hosts",
+                english_list(group),
+                english_list(&hosts)
+            ));
+        }
+        Ok(hosts)
+    }
+
+    /// Returns the hosts that the group's `x-hosts` name, if any service has that key.
+    fn named_hosts(&self, group: &Group<'_>) -> Result<Option<HostSet>, String> {
+        let mut choices = BTreeSet::new();
+        for name in group {
+            match &self.draft(name).wishes.hosts {
+                None => {}
+                Some(Hosts::All) => drop(choices.insert(self.all_hosts(name))),
+                Some(Hosts::Named(hosts)) => {
+                    if let Some(unknown) = hosts.iter().find(|host| !self.world.has_host(host)) {
+                        return Err(format!(
+                            "{name}: its x-hosts names {unknown}, but the cluster's hosts with Docker are {}",
+                            english_list(self.world.hosts.keys().chain(&self.world.skipped))
+                        ));
+                    }
+                    choices.insert(hosts.iter().cloned().collect());
+                }
+            }
+        }
+
+        if choices.len() > 1 {
+            return Err(format!(
+                "{} share a volume, a namespace or a local network, so they must have the same x-hosts",
+                english_list(group)
+            ));
+        }
+        Ok(choices.pop_first())
+    }
+
+    /// A skipped host may have no Docker, so it counts only if the service runs there already.
+    fn all_hosts(&self, service: &str) -> HostSet {
+        let recorded = self.recorded_hosts(service);
+        self.world.hosts.keys().cloned().chain(recorded).collect()
+    }
+
+    fn recorded_hosts(&self, service: &str) -> HostSet {
+        let recorded =
+            self.world.record.services.get(service).into_iter().flat_map(|entry| entry.replicas.keys());
+        recorded.filter(|host| self.world.has_host(host)).cloned().collect()
+    }
+
+    /// Returns the hosts on which the group runs now. The services that have data decide.
+    fn location(&self, group: &Group<'_>) -> Result<HostSet, String> {
+        let mut with_data = BTreeSet::new();
+        let mut others = HostSet::new();
+        for name in group {
+            let recorded = self.recorded_hosts(name);
+            let mut homes = data::homes(name, &self.draft(name).service, self.world);
+            homes.retain(|host| self.world.has_host(host));
+
+            if homes.len() > 1 && recorded.is_empty() {
+                return Err(format!(
+                    "{name}: it has data on {}. Set its x-hosts to the host whose data is current, or to all that \
+                     should run it",
+                    english_list(&homes)
+                ));
+            }
+            if !homes.is_empty() {
+                with_data.insert(if recorded.is_empty() { homes } else { recorded });
+            } else if recorded.is_empty() {
+                others.extend(self.world.hosts_with_containers(name));
+            } else {
+                others.extend(recorded);
+            }
+        }
+
+        if with_data.len() > 1 {
+            return Err(format!(
+                "{} must run together, but have their data on different hosts: choose their hosts with x-hosts",
+                english_list(group)
+            ));
+        }
+        Ok(with_data.pop_first().unwrap_or(others))
+    }
+
+    /// Applies the last two rules.
+    fn obvious_host(&self, group: &Group<'_>, placed: &BTreeMap<String, HostSet>) -> Option<String> {
+        let used: BTreeSet<&String> = placed.values().flatten().collect();
+        if group.iter().all(|name| self.draft(name).service.is_job) {
+            let waits =
+                |name: &str| group.iter().any(|job| self.draft(name).service.depends_on.contains_key(*job));
+            let beside = placed.iter().filter(|(name, _)| waits(name)).flat_map(|(_, hosts)| hosts);
+            if let Some(host) =
+                beside.chain(used.iter().copied()).find(|host| self.world.hosts.contains_key(*host))
+            {
+                return Some(host.clone());
+            }
+        }
+
+        let candidates =
+            if used.is_empty() { self.world.hosts.keys().chain(&self.world.skipped).collect() } else { used };
+        if candidates.len() > 1 {
+            return None;
+        }
+        candidates.first().copied().cloned()
+    }
+
+    fn assign(&self, group: &Group<'_>, hosts: &HostSet, placed: &mut BTreeMap<String, HostSet>) {
+        for name in group {
+            let mut hosts = hosts.clone();
+
+            // A migration runs once, even if it has inherited the application's x-hosts. A job that prepares a volume
+            // or a namespace of other services must run on each of their hosts.
+            let service = &self.draft(name).service;
+            if service.is_job && group.len() == 1 && !service.has_local_data() {
+                let recorded = self.recorded_hosts(name);
+                let preference =
+                    |host: &&String| (self.world.skipped.contains(*host), !recorded.contains(*host));
+                hosts = hosts.iter().min_by_key(preference).cloned().into_iter().collect();
+            }
+            placed.insert((*name).to_owned(), hosts);
+        }
+    }
+}

@@ -1,0 +1,401 @@
+//! Orders the starts and removals that take the hosts from their present containers to a release.
+//!
+//! The services are handled in the order of their dependencies. Within each layer of that order, the replicas that
+//! replace no running one start together, because the members of a cluster become healthy only once they find each
+//! other. Running replicas are then replaced one at a time.
+
+use std::{cmp::Reverse, collections::BTreeSet};
+
+use super::{HostState, World, groups};
+use crate::{
+    protocol::{Container, Hold, Launch, State},
+    release::{Data, Release, Service},
+};
+
+/// Steps that begin together. The next stage begins when all their replicas are ready.
+pub(crate) type Stage = Vec<Step>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Step {
+    pub(crate) host: String,
+    pub(crate) service: String,
+    pub(crate) action: Action,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Starts replicas, after draining the containers `drains`, which they replace.
+    Start {
+        launch: Launch,
+        hold: Hold,
+        drains: Vec<String>,
+    },
+    /// Waits for a replica that runs already.
+    Await {
+        container: String,
+    },
+    Remove {
+        container: String,
+        name: String,
+        drains: bool,
+    },
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose<'a> {
+    Deploy {
+        /// The services whose replicas are replaced even if they are current.
+        recreate: &'a BTreeSet<String>,
+        /// The services that are not in the release, but must stay as they are.
+        untouched: &'a BTreeSet<String>,
+    },
+    /// Returns to an earlier release on request. Its jobs do not run again.
+    Rollback,
+    /// Undoes a failed deployment, which has begun to change these services.
+    Restore { touched: &'a BTreeSet<String> },
+}
+
+pub(crate) fn compute(release: &Release, world: &World, purpose: Purpose<'_>) -> Vec<Stage> {
+    let mut planner = Planner {
+        release,
+        world,
+        purpose,
+        stages: Vec::new(),
+        replaced: BTreeSet::new(),
+        started: BTreeSet::new(),
+    };
+
+    let is_orphan = |container: &Container| {
+        !release.services.contains_key(&container.service) && planner.covers(&container.service)
+    };
+    let mut orphans: Vec<_> = world.containers().filter(|(_, container)| is_orphan(container)).collect();
+    // Clients stop before the services that they depend on.
+    let layers = world.current.as_ref().map(Release::layers).unwrap_or_default();
+    orphans.sort_by_key(|(_, container)| {
+        Reverse(layers.iter().position(|layer| layer.contains(&container.service.as_str())))
+    });
+
+    let (blocking, harmless): (Vec<_>, Vec<_>) =
+        orphans.into_iter().partition(|(host, container)| is_in_the_way(container, host, release));
+    planner.stages.extend(blocking.into_iter().map(|(host, container)| vec![remove(host, container, false)]));
+    for layer in release.layers() {
+        planner.add_layer(&layer);
+    }
+    planner.stages.extend(harmless.into_iter().map(|(host, container)| vec![remove(host, container, false)]));
+
+    planner.stages.retain(|stage| !stage.is_empty());
+    planner.stages
+}
+
+/// Returns each service with each host on which the stages start a replica of it.
+pub(crate) fn starts(stages: &[Stage]) -> BTreeSet<(&str, &str)> {
+    let starts = stages.iter().flatten().filter(|step| matches!(step.action, Action::Start { .. }));
+    starts.map(|step| (step.service.as_str(), step.host.as_str())).collect()
+}
+
+/// Returns whether the container of a removed service has something that another service needs, as after a rename.
+fn is_in_the_way(container: &Container, host: &str, release: &Release) -> bool {
+    release.services.values().any(|service| {
+        let has_conflict = !service.host_ports.is_disjoint(&container.host_ports)
+            || service.container_name.as_ref() == Some(&container.name);
+        groups::uses_data_of(container, service) || has_conflict && service.replicas.contains_key(host)
+    })
+}
+
+fn remove(host: &str, container: &Container, drains: bool) -> Step {
+    let action = Action::Remove {
+        container: container.id.clone(),
+        name: container.name.clone(),
+        drains: drains && container.is_running(),
+    };
+    Step { host: host.to_owned(), service: container.service.clone(), action }
+}
+
+struct Planner<'a> {
+    release: &'a Release,
+    world: &'a World,
+    purpose: Purpose<'a>,
+    stages: Vec<Stage>,
+    /// The services of which earlier stages replace a replica.
+    replaced: BTreeSet<&'a str>,
+    /// The services that earlier stages start, each with the host.
+    started: BTreeSet<(String, String)>,
+}
+
+/// The steps of one layer, in the order of the fields.
+#[derive(Default)]
+struct Layer {
+    /// The removals that must precede any start.
+    clearing: Vec<Step>,
+    together: Stage,
+    one_by_one: Vec<Step>,
+    /// The removals of replicas that have no successor.
+    surplus: Vec<Step>,
+}
+
+/// One service on one host.
+struct Site<'a> {
+    name: &'a str,
+    service: &'a Service,
+    host: &'a str,
+    wanted: usize,
+    /// The containers that can stay, beginning with the best.
+    current: Vec<&'a Container>,
+    outdated: Vec<&'a Container>,
+}
+
+impl Site<'_> {
+    fn step(&self, action: Action) -> Step {
+        Step { host: self.host.to_owned(), service: self.name.to_owned(), action }
+    }
+
+    fn start(&self, launch: Launch, hold: Hold) -> Step {
+        self.step(Action::Start { launch, hold, drains: Vec::new() })
+    }
+
+    fn wait_for(&self, container: &Container) -> Step {
+        self.step(Action::Await { container: container.id.clone() })
+    }
+}
+
+fn count(number: usize) -> u32 {
+    u32::try_from(number).unwrap_or(u32::MAX)
+}
+
+impl<'a> Planner<'a> {
+    fn covers(&self, service: &str) -> bool {
+        match self.purpose {
+            Purpose::Deploy { untouched, .. } => !untouched.contains(service),
+            Purpose::Rollback => true,
+            Purpose::Restore { touched } => touched.contains(service),
+        }
+    }
+
+    fn add_layer(&mut self, names: &[&'a str]) {
+        let mut layer = Layer::default();
+        for &name in names {
+            let service = &self.release.services[name];
+            let is_forced = self.is_forced(name, service);
+            // A service that has joined a namespace must follow its owner, even if the failure did not reach it.
+            if !self.covers(name) && service.joins.is_empty() {
+                continue;
+            }
+
+            for (host, state) in &self.world.hosts {
+                let site = self.site(name, host, state, is_forced);
+                if !site.outdated.is_empty() && site.wanted > 0 {
+                    self.replaced.insert(name);
+                }
+                if service.is_job {
+                    self.add_job(&site, is_forced, &mut layer);
+                } else {
+                    self.add_replicas(site, &mut layer);
+                }
+            }
+        }
+
+        let starts = layer
+            .together
+            .iter()
+            .chain(&layer.one_by_one)
+            .filter(|step| matches!(step.action, Action::Start { .. }));
+        let started: BTreeSet<_> = starts.map(|step| (step.service.clone(), step.host.clone())).collect();
+        self.stages.push(self.await_dependencies(&started));
+        self.started.extend(started);
+
+        self.stages.extend(layer.clearing.into_iter().map(|step| vec![step]));
+        self.stages.push(layer.together);
+        self.stages.extend(layer.one_by_one.into_iter().chain(layer.surplus).map(|step| vec![step]));
+    }
+
+    /// Returns whether the service's replicas must be replaced even if they have the right revision.
+    fn is_forced(&self, name: &str, service: &Service) -> bool {
+        let Purpose::Deploy { recreate, .. } = self.purpose else { return false };
+        let mut restarting = service.depends_on.iter().filter(|(_, dependency)| dependency.restarts);
+        recreate.contains(name) || restarting.any(|(needed, _)| self.replaced.contains(needed.as_str()))
+    }
+
+    fn site(&self, name: &'a str, host: &'a str, state: &'a HostState, is_forced: bool) -> Site<'a> {
+        let service = &self.release.services[name];
+
+        // A namespace ends with the container that owns it.
+        let owner_restarts =
+            service.joins.iter().any(|owner| self.started.contains(&(owner.clone(), host.to_owned())));
+        let exists = |id: &String| state.survey.containers.iter().any(|other| other.id == *id);
+        let can_stay = |container: &&Container| {
+            let has_owners = service.joins.is_empty() || container.joins.iter().all(exists);
+            container.revision == service.revision && has_owners && !owner_restarts && !is_forced
+        };
+
+        let (mut current, outdated): (Vec<_>, Vec<_>) = state.replicas(name).partition(can_stay);
+        current.sort_by_key(|container| {
+            Reverse((container.is_ready(), container.is_running(), container.uptime_ms))
+        });
+        let wanted = service.replicas.get(host).map_or(0, |wanted| *wanted as usize);
+        Site { name, service, host, wanted, current, outdated }
+    }
+
+    /// Returns whether a completed deployment has seen this revision work on this host.
+    fn is_proven(&self, site: &Site<'_>) -> bool {
+        let current = self.world.current_service(site.name);
+        current.is_some_and(|current| {
+            current.revision == site.service.revision && current.replicas.contains_key(site.host)
+        })
+    }
+
+    fn add_job(&self, site: &Site<'_>, is_forced: bool, layer: &mut Layer) {
+        // Only a deployment runs a job: an old migration must not run against a newer schema.
+        let is_deployment = matches!(self.purpose, Purpose::Deploy { .. });
+        let has_run = self.world.current_service(site.name).is_some_and(|current| {
+            let is_per_host = site.service.has_local_data();
+            current.revision == site.service.revision
+                && (!is_per_host || current.replicas.contains_key(site.host))
+        });
+        let is_due = is_deployment && site.wanted > 0 && (is_forced || !has_run);
+
+        let is_usable = |container: &&&Container| {
+            site.wanted > 0 && (container.has_completed() || container.is_running())
+        };
+        let kept: Vec<&Container> =
+            site.current.iter().filter(is_usable).take(site.wanted).copied().collect();
+        for container in
+            site.current.iter().chain(&site.outdated).filter(|container| !kept.contains(container))
+        {
+            // The container of a completed job is the proof that it need not run again.
+            if is_due || site.wanted == 0 || !container.has_completed() {
+                layer.clearing.push(remove(site.host, container, false));
+            }
+        }
+
+        if is_due {
+            layer.together.extend(kept.iter().map(|container| site.wait_for(container)));
+            if kept.is_empty() {
+                layer.together.push(site.start(Launch::Add(count(site.wanted)), Hold::None));
+            }
+        }
+    }
+
+    fn add_replicas(&self, mut site: Site<'_>, layer: &mut Layer) {
+        let service = site.service;
+        let stops_first = service.exclusive.is_some();
+        let running = self.world.replicas(site.name).filter(|(_, container)| container.is_running()).count();
+        // Draining and holding make sense only if another replica can take the traffic.
+        let has_others = !stops_first || service.total_replicas() > 1;
+        let hold =
+            |hold: Hold| if running > 0 && has_others && service.is_in_overlay { hold } else { Hold::None };
+        let drains = has_others && service.is_in_overlay && service.total_replicas() > 0;
+
+        let surplus = site.current.split_off(site.wanted.min(site.current.len()));
+        if site.wanted == 0 && service.written_data().next().is_some() {
+            // The old instance must not accept writes once the new one runs on another host.
+            layer.clearing.extend(
+                surplus.iter().chain(&site.outdated).map(|container| remove(site.host, container, drains)),
+            );
+            return;
+        }
+        for container in surplus {
+            // Compose would start a stopped container together with the new ones.
+            let steps = if container.is_running() { &mut layer.surplus } else { &mut layer.clearing };
+            steps.push(remove(site.host, container, drains));
+        }
+
+        let has_anonymous_volume = service.written_data().any(|data| *data == Data::Anonymous);
+        if stops_first
+            && site.current.is_empty()
+            && !site.outdated.is_empty()
+            && (site.wanted == 1 || has_anonymous_volume)
+        {
+            return Self::recreate(site, hold(Hold::Keep), layer);
+        }
+
+        let (mut serving, stopped): (Vec<&Container>, Vec<&Container>) =
+            site.outdated.iter().partition(|container| container.is_running());
+        layer.clearing.extend(stopped.iter().map(|container| remove(site.host, container, false)));
+        self.revive(&site, hold(Hold::Keep), layer);
+
+        let missing = site.wanted - site.current.len();
+        let additions = missing.saturating_sub(serving.len());
+        if additions > 0 {
+            layer.together.push(site.start(Launch::Add(count(additions)), hold(Hold::Discard)));
+        }
+
+        // The replicas that are not ready go first, so that the others keep serving for as long as possible.
+        serving.sort_by_key(|container| container.is_ready());
+        for (index, old) in serving.iter().enumerate() {
+            let removal = remove(site.host, old, drains);
+            if index >= missing {
+                layer.surplus.push(removal);
+            } else if stops_first {
+                layer.one_by_one.extend([removal, site.start(Launch::Add(1), hold(Hold::Keep))]);
+            } else {
+                layer.one_by_one.extend([site.start(Launch::Add(1), hold(Hold::Discard)), removal]);
+            }
+        }
+    }
+
+    /// Lets Compose replace the host's replicas, which preserves their numbers and their anonymous volumes.
+    fn recreate(mut site: Site<'_>, hold: Hold, layer: &mut Layer) {
+        site.outdated.sort_by_key(|container| Reverse((container.is_running(), container.uptime_ms)));
+        let surplus = site.outdated.split_off(site.wanted.min(site.outdated.len()));
+        layer
+            .clearing
+            .extend(surplus.iter().map(|container| remove(site.host, container, hold != Hold::None)));
+
+        let serving: Vec<String> = site
+            .outdated
+            .iter()
+            .filter(|container| container.is_running())
+            .map(|container| container.id.clone())
+            .collect();
+        let steps = if serving.is_empty() { &mut layer.together } else { &mut layer.one_by_one };
+        let drains = if hold == Hold::None { Vec::new() } else { serving };
+        steps.push(site.step(Action::Start { launch: Launch::Recreate(count(site.wanted)), hold, drains }));
+    }
+
+    /// Starts the current replicas that have stopped, and checks those that an interrupted command has left.
+    fn revive(&self, site: &Site<'_>, hold: Hold, layer: &mut Layer) {
+        let is_proven = self.is_proven(site);
+        for container in &site.current {
+            let may_have_completed = !is_proven && site.service.may_be_job && container.has_completed();
+            if matches!(container.state, State::Created | State::Exited) && !may_have_completed {
+                layer.together.push(site.start(Launch::Resume(container.id.clone()), hold));
+            } else if !is_proven && !matches!(self.purpose, Purpose::Restore { .. }) {
+                layer.together.push(site.wait_for(container));
+            }
+        }
+    }
+
+    /// Waits for the unchanged services that those about to start need in a healthy state.
+    fn await_dependencies(&self, starting: &BTreeSet<(String, String)>) -> Stage {
+        let dependencies = starting.iter().flat_map(|(name, _)| &self.release.services[name].depends_on);
+        let needed: BTreeSet<&String> =
+            dependencies.filter(|(_, how)| how.must_be_healthy).map(|(name, _)| name).collect();
+
+        let mut stage = Stage::new();
+        if !matches!(self.purpose, Purpose::Deploy { .. }) {
+            return stage;
+        }
+        for name in needed.into_iter().filter(|name| self.started.iter().all(|(started, _)| started != *name))
+        {
+            if self.world.replicas(name).any(|(_, container)| container.is_ready()) {
+                continue;
+            }
+
+            let is_removed =
+                |container: &Container| self.stages.iter().flatten().any(|step| step.removes(container));
+            let waiting = self.world.replicas(name).find(|(_, container)| !is_removed(container));
+            stage.extend(waiting.map(|(host, container)| Step {
+                host: host.clone(),
+                service: name.clone(),
+                action: Action::Await { container: container.id.clone() },
+            }));
+        }
+        stage
+    }
+}
+
+impl Step {
+    pub(crate) fn removes(&self, container: &Container) -> bool {
+        matches!(&self.action, Action::Remove { container: id, .. } if *id == container.id)
+    }
+}

@@ -1,0 +1,275 @@
+//! Tests the planner's decisions about hosts, data and images. The seeded `model` tests the order of its steps.
+
+use serde_json::{Value, json};
+
+use super::{
+    Options, Plan, describe,
+    images::Fetch,
+    model::{Model, image},
+    plan, records,
+};
+use crate::{
+    image::Image,
+    project::resolved_project,
+    protocol::Container,
+    release::{ADOPTED, Data, Mount, Release},
+};
+
+fn on(host: &str) -> Options {
+    Options { hosts: [host.to_owned()].into(), ..Options::default() }
+}
+
+fn accepting(service: &str) -> Options {
+    Options { accept_data: [service.to_owned()].into(), ..Options::default() }
+}
+
+fn try_plan(model: &Model, services: Value, options: &Options) -> Result<Plan, String> {
+    plan(&resolved_project(services), &model.world, options).map_err(|problems| problems.join("\n"))
+}
+
+#[track_caller]
+fn assert_refused(model: &Model, services: Value, why: &str) {
+    let problem = try_plan(model, services, &Options::default()).unwrap_err();
+    assert!(problem.contains(why), "{problem}");
+}
+
+fn hosts_of<'a>(plan: &'a Plan, service: &str) -> Vec<&'a str> {
+    plan.release.services[service].replicas.keys().map(String::as_str).collect()
+}
+
+fn database(volume: &str, hosts: Value) -> Value {
+    let mut services =
+        json!({"db": {"image": "app", "volumes": [{"type": "volume", "source": volume, "target": "/data"}]}});
+    services["db"]["x-hosts"] = hosts;
+    services
+}
+
+fn with_database() -> Model {
+    let mut model = Model::new();
+    model.deploy(database("data", Value::Null), &on("web1"));
+    model
+}
+
+#[test]
+fn service_without_x_hosts_stays_and_a_new_one_follows_a_project_on_one_host() {
+    let mut model = Model::new();
+    assert_refused(&model, json!({"web": {"image": "app"}}), "no host is chosen for web: pass --host");
+    model.deploy(json!({"web": {"image": "app"}}), &on("web2"));
+
+    let services = json!({"web": {"image": "app"}, "cron": {"image": "app"}});
+    assert_eq!(hosts_of(&try_plan(&model, services.clone(), &Options::default()).unwrap(), "cron"), ["web2"]);
+
+    let planned = try_plan(&model, services, &on("web3")).unwrap();
+    assert_eq!([hosts_of(&planned, "web"), hosts_of(&planned, "cron")], [["web2"], ["web3"]]);
+    assert!(planned.notes[0].contains("does not move web from web2"));
+}
+
+#[test]
+fn services_that_share_data_or_a_namespace_stay_together() {
+    let volume = |is_read_only: bool| json!([{"type": "volume", "source": "files", "target": "/f", "read_only": is_read_only}]);
+    let mut services = json!({
+        "writer": {"image": "app", "volumes": volume(false)},
+        "reader": {"image": "app", "volumes": volume(true), "x-hosts": ["web3"]},
+        "sidecar": {"image": "app", "network_mode": "service:writer"},
+    });
+    let planned = try_plan(&Model::new(), services.clone(), &on("web1")).unwrap();
+    assert_eq!([hosts_of(&planned, "writer"), hosts_of(&planned, "sidecar")], [["web3"]; 2]);
+
+    services["sidecar"]["x-hosts"] = json!("web2");
+    assert_refused(&Model::new(), services, "must have the same x-hosts");
+}
+
+#[test]
+fn migration_runs_on_one_host_even_if_it_names_all() {
+    let services = json!({
+        "web": {"image": "app", "x-hosts": "all", "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
+        "migrate": {"image": "app", "x-hosts": "all"},
+    });
+    let planned = try_plan(&Model::new(), services, &Options::default()).unwrap();
+    assert_eq!(hosts_of(&planned, "migrate"), ["web1"]);
+    assert_eq!(hosts_of(&planned, "web").len(), 3);
+}
+
+#[test]
+fn impossible_placements_are_refused_with_a_fix() {
+    let model = Model::new();
+    assert_refused(&model, json!({"web": {"image": "app", "x-hosts": ["web9"]}}), "names web9, but");
+
+    let twice =
+        |key: &str, value: Value| json!({"web": {"image": "app", "x-hosts": "all", "scale": 2, key: value}});
+    assert_refused(&model, twice("container_name", json!("web")), "same container_name");
+    assert_refused(&model, twice("ports", json!([{"published": "80"}])), "cannot all publish port 80/tcp");
+}
+
+#[test]
+fn writer_of_a_volume_is_a_single_instance_unless_it_names_several_hosts() {
+    let is_single = |hosts| {
+        try_plan(&Model::new(), database("data", hosts), &Options::default()).unwrap().release.services["db"]
+            .is_single
+    };
+    assert!(is_single(json!(["web1"])));
+    assert!(!is_single(json!(["web1", "web2"])));
+}
+
+#[test]
+fn every_way_to_lose_sight_of_the_data_needs_consent() {
+    type Event = fn(&mut Model);
+    let unchanged: Event = |_| {};
+    let pruned: Event = |model| model.world.hosts.get_mut("web1").unwrap().survey.data.clear();
+    let replaced: Event = |model| drop(model.world.hosts.remove("web1"));
+    let skipped: Event =
+        |model| model.world.skipped.extend(model.world.hosts.remove_entry("web1").map(|(name, _)| name));
+    let stale_copy: Event =
+        |model| model.world.hosts.get_mut("web2").unwrap().survey.data.extend(["shop_data".to_owned()]);
+    let undeployed: Event = |model| {
+        model.world.record = records::deployment(&Release::default(), &model.world, 0);
+        model.world.hosts.get_mut("web1").unwrap().survey.containers.clear();
+    };
+
+    for (event, volume, hosts, why) in [
+        (unchanged, "data", json!(["web2"]), "ssh root@web1 tar -C /var/lib/docker/volumes/shop_data"),
+        (unchanged, "data", json!("all"), "a replica on web2 would not have it"),
+        (unchanged, "renamed", Value::Null, "/data would be the empty shop_renamed instead of shop_data"),
+        (pruned, "data", Value::Null, "web1 no longer has shop_data"),
+        (replaced, "data", json!(["web2"]), "web1, which has left the cluster"),
+        (skipped, "data", json!(["web2"]), "web1, which is skipped"),
+        (stale_copy, "data", json!(["web2"]), "ssh root@web2 mv --backup=numbered"),
+        (undeployed, "data", json!(["web2"]), "its data is on web1"),
+    ] {
+        let mut model = with_database();
+        event(&mut model);
+        assert_refused(&model, database(volume, hosts.clone()), why);
+        try_plan(&model, database(volume, hosts), &accepting("db")).unwrap();
+    }
+}
+
+#[test]
+fn undeployed_project_returns_to_its_data_or_starts_afresh_without_it() {
+    let mut model = with_database();
+    model.world.record = records::deployment(&Release::default(), &model.world, 0);
+    model.world.hosts.get_mut("web1").unwrap().survey.containers.clear();
+    assert_eq!(
+        hosts_of(&try_plan(&model, database("data", Value::Null), &on("web2")).unwrap(), "db"),
+        ["web1"]
+    );
+
+    model.world.hosts.get_mut("web1").unwrap().survey.data.clear();
+    assert_eq!(
+        hosts_of(&try_plan(&model, database("data", Value::Null), &on("web2")).unwrap(), "db"),
+        ["web2"]
+    );
+}
+
+#[test]
+fn volume_of_the_image_counts_as_data() {
+    let mut model = Model::new();
+    for host in model.world.hosts.values_mut() {
+        host.survey
+            .images
+            .insert("app".to_owned(), Image { volumes: ["/data".to_owned()].into(), ..image("a", 1) });
+    }
+    model.deploy(json!({"db": {"image": "app"}}), &on("web1"));
+
+    let changed =
+        try_plan(&model, json!({"db": {"image": "app", "command": ["new"]}}), &Options::default()).unwrap();
+    let text = describe::describe(&changed, &model.world, None);
+    assert_eq!(
+        text,
+        "  db: replace 1 replica on web1 (new settings or files). It is briefly down, because it writes to a volume\n"
+    );
+    assert_refused(&model, json!({"db": {"image": "app", "x-hosts": "web2"}}), "anonymous volume on web1");
+    assert_refused(&model, database("data", Value::Null), "instead of an anonymous volume");
+}
+
+#[test]
+fn data_is_not_left_behind_by_a_renamed_service_or_a_changed_mount() {
+    let renamed =
+        |volume: Value, hosts: Value| json!({"pg": {"image": "app", "x-hosts": hosts, "volumes": [volume]}});
+    let named = |source: &str, target: &str| json!({"type": "volume", "source": source, "target": target});
+    let anonymous = json!({"type": "volume", "source": "", "target": "/data"});
+
+    let model = with_database();
+    for (services, why) in [
+        (json!({"db": {"image": "app"}}), "/data would no longer be shop_data on web1"),
+        (
+            json!({"db": {"image": "app", "volumes": [named("data", "/other")]}}),
+            "/data would no longer be shop_data",
+        ),
+        (json!({"db": {"image": "app", "volumes": [anonymous]}}), "instead of shop_data on web1"),
+        (
+            renamed(named("new", "/data"), json!("web2")),
+            "would be the empty shop_new instead of shop_data on web1",
+        ),
+        (renamed(named("data", "/data"), json!("web2")), "ssh root@web1 docker stop shop-db-1"),
+    ] {
+        assert_refused(&model, services, why);
+    }
+
+    for (hosts, options) in [(Value::Null, Options::default()), (json!("web2"), accepting("pg"))] {
+        let planned = try_plan(&model, renamed(named("data", "/data"), hosts), &options).unwrap();
+        assert_eq!(planned.stages[0][0].service, "db", "the old service must stop first");
+    }
+
+    let mut model = Model::new();
+    model.deploy(json!({"db": {"image": "app", "volumes": [anonymous]}}), &on("web1"));
+    assert_refused(&model, renamed(anonymous, json!("web1")), "instead of an anonymous volume on web1");
+}
+
+#[test]
+fn adopted_database_stays_with_its_active_instance() {
+    let mut model = Model::new();
+    for name in ["web2", "web3"] {
+        let survey = &mut model.world.hosts.get_mut(name).unwrap().survey;
+        let mounts = vec![Mount {
+            target: "/data".to_owned(),
+            data: Data::Volume("shop_data".to_owned()),
+            is_writable: true,
+        }];
+        survey.containers.push(Container {
+            id: name.to_owned(),
+            service: "db".to_owned(),
+            revision: ADOPTED.to_owned(),
+            mounts,
+            ..Container::default()
+        });
+        survey.data.insert("shop_data".to_owned());
+    }
+    assert_refused(&model, database("data", Value::Null), "it has data on web2 and web3");
+
+    model.world.single.insert("db".to_owned(), Some("web3".to_owned()));
+    assert_eq!(
+        hosts_of(&try_plan(&model, database("data", Value::Null), &on("web1")).unwrap(), "db"),
+        ["web3"]
+    );
+    assert_refused(&model, database("data", json!(["web2"])), "its data is on web3");
+}
+
+#[test]
+fn image_changes_only_for_a_newer_tag_nearby_or_a_local_build() {
+    let built = |fingerprint, created| Image { digests: Vec::new(), ..image(fingerprint, created) };
+    let services = json!({"web": {"image": "app", "x-hosts": ["web1", "web2"]}});
+
+    for (place, candidate, fingerprint, fetch) in [
+        ("web2", image("newer", 2), "newer", None),
+        ("web2", image("stale", 0), "a", None),
+        ("web3", image("pulled-elsewhere", 2), "a", None),
+        ("web3", built("built-elsewhere", 2), "built-elsewhere", None),
+        ("operator", image("pulled-on-a-laptop", 2), "a", None),
+        ("operator", built("reverted", 0), "reverted", Some(Fetch::Copy)),
+        ("operator", Image { architecture: "arm64".to_owned(), ..built("foreign", 2) }, "a", None),
+    ] {
+        let mut model = Model::new();
+        model.deploy(services.clone(), &Options::default());
+        let images = model
+            .world
+            .hosts
+            .get_mut(place)
+            .map_or(&mut model.world.own_images, |host| &mut host.survey.images);
+        images.insert("app".to_owned(), candidate);
+
+        let planned = try_plan(&model, services.clone(), &Options::default()).unwrap();
+        let chosen = &planned.images["web"];
+        assert_eq!((chosen.image.as_ref().unwrap().fingerprint.as_str(), chosen.fetch), (fingerprint, fetch));
+        assert_eq!(planned.stages.is_empty(), fingerprint == "a");
+    }
+}

@@ -1,0 +1,225 @@
+//! Reads the settings of a service that matter for planning. This module performs no I/O.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::{Result, bail, ensure};
+use overlay_api::containers::NETWORK;
+use serde_json::Value;
+
+use super::document::{fields, items, joined_services};
+use crate::{
+    protocol::ROOT,
+    release::{Data, Dependency, Exclusive, Mount, Service},
+};
+
+/// The maximum number of a service's replicas on one host.
+const MAX_REPLICAS: u64 = 250;
+/// The paths of a host that containers mount to work with the host, and not to store data.
+const SYSTEM_PATHS: [&str; 17] = [
+    "/boot",
+    "/dev",
+    "/etc/group",
+    "/etc/hosts",
+    "/etc/localtime",
+    "/etc/machine-id",
+    "/etc/passwd",
+    "/etc/timezone",
+    "/lib",
+    "/proc",
+    "/run",
+    "/sys",
+    "/tmp",
+    "/usr",
+    "/var/lib/docker",
+    "/var/log",
+    "/var/run",
+];
+
+/// The value of `x-hosts`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Hosts {
+    All,
+    Named(Vec<String>),
+}
+
+/// The wishes of a service about where and how it runs.
+#[derive(Debug, Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "these are independent settings of the Compose file")]
+pub(crate) struct Wishes {
+    pub(crate) hosts: Option<Hosts>,
+    /// The number of replicas on each host.
+    pub(crate) count: u32,
+    /// Whether the user has declared that two replicas may use the service's volumes at once.
+    pub(crate) starts_first: bool,
+    /// The bridge networks that exist only within one host.
+    pub(crate) local_networks: BTreeSet<String>,
+    pub(crate) always_pulls: bool,
+    pub(crate) never_pulls: bool,
+    pub(crate) platform: Option<String>,
+    pub(crate) has_restart_policy: bool,
+    /// The paths at which anything is mounted, so that they get no anonymous volume.
+    pub(crate) mount_targets: BTreeSet<String>,
+}
+
+pub(super) fn wishes(document: &Value, name: &str) -> Result<Wishes> {
+    let service = &document["services"][name];
+    let count = service["deploy"]["replicas"].as_u64().or(service["scale"].as_u64()).unwrap_or(1);
+    ensure!(
+        count <= MAX_REPLICAS,
+        "it asks for {count} replicas on each host, but the limit is {MAX_REPLICAS}"
+    );
+    ensure!(
+        service.get("provider").is_none(),
+        "it has a provider instead of containers, so run it with Compose"
+    );
+
+    let is_local = |key: &&String| {
+        let network = &document["networks"][key.as_str()];
+        network["name"] != NETWORK
+            && network["external"] != true
+            && network["driver"].as_str().is_none_or(|driver| driver == "bridge")
+    };
+    let volumes = items(&service["volumes"]).filter_map(|mount| mount["target"].as_str());
+    let tmpfs = items(&service["tmpfs"]).filter_map(|mount| mount.as_str()?.split(':').next());
+
+    Ok(Wishes {
+        hosts: hosts(service)?,
+        count: u32::try_from(count)?,
+        starts_first: service["deploy"]["update_config"]["order"] == "start-first",
+        local_networks: fields(&service["networks"]).map(|(key, _)| key).filter(is_local).cloned().collect(),
+        always_pulls: service["pull_policy"] == "always",
+        never_pulls: service["pull_policy"] == "never",
+        platform: service["platform"].as_str().map(str::to_owned),
+        has_restart_policy: restart_policy(service) != "no",
+        mount_targets: volumes.chain(tmpfs).map(|path| path.trim_end_matches('/').to_owned()).collect(),
+    })
+}
+
+fn hosts(service: &Value) -> Result<Option<Hosts>> {
+    // A misspelt key would silently leave the service where it is.
+    if let Some(key) = ["x-host", "x-machines"].into_iter().find(|key| service.get(key).is_some()) {
+        bail!("it has {key}, which Weft does not read: write x-hosts");
+    }
+
+    let names: Option<Vec<String>> = match &service["x-hosts"] {
+        Value::Null => return Ok(None),
+        Value::String(list) => Some(list.split(',').map(|name| name.trim().to_owned()).collect()),
+        Value::Array(names) => names.iter().map(|name| name.as_str().map(str::to_owned)).collect(),
+        _ => None,
+    };
+    match names {
+        Some(names) if names == ["all"] => Ok(Some(Hosts::All)),
+        Some(names) if !names.is_empty() && !names.contains(&String::new()) => Ok(Some(Hosts::Named(names))),
+        _ => bail!("its x-hosts must be `all`, or a list of names such as [web1, web2]"),
+    }
+}
+
+fn restart_policy(service: &Value) -> &str {
+    let condition = service["deploy"]["restart_policy"]["condition"].as_str();
+    match condition.or(service["restart"].as_str()) {
+        None | Some("none") => "no",
+        Some(policy) => policy,
+    }
+}
+
+/// Describes a service, without its image and placement. `own` is the service's project with the hosts' paths.
+pub(super) fn service(document: &Value, own: &Value, name: &str) -> Service {
+    let settings = &document["services"][name];
+    let depends_on = fields(&settings["depends_on"]).map(|(needed, how)| {
+        let must_be_healthy = how["condition"] == "service_healthy";
+        (needed.clone(), Dependency { must_be_healthy, restarts: how["restart"] == true })
+    });
+    let host_ports = items(&settings["ports"]).filter_map(|port| {
+        let number = port["published"].as_str().filter(|number| !["", "0"].contains(number))?;
+        Some(format!("{number}/{}", port["protocol"].as_str().unwrap_or("tcp")))
+    });
+
+    let policy = restart_policy(settings);
+    let keeps_running = policy != "no" && !policy.starts_with("on-failure")
+        || ["ports", "expose"].iter().any(|key| settings.get(key).is_some())
+        || settings["healthcheck"].get("test").is_some();
+    let mut others = fields(&document["services"]).map(|(_, other)| other);
+
+    let mut service = Service {
+        depends_on: depends_on.collect(),
+        joins: joined_services(settings),
+        mounts: items(&own["services"][name]["volumes"]).filter_map(|item| mount(own, item)).collect(),
+        host_ports: host_ports.collect(),
+        container_name: settings["container_name"].as_str().map(str::to_owned),
+        is_in_overlay: fields(&settings["networks"])
+            .any(|(key, _)| document["networks"][key]["name"] == NETWORK),
+        is_job: others
+            .any(|other| other["depends_on"][name]["condition"] == "service_completed_successfully"),
+        may_be_job: !keeps_running,
+        ..Service::default()
+    };
+    service.exclusive = exclusive(document, name, &service);
+    service
+}
+
+/// Returns what, apart from a volume, forbids two replicas of the service on one host.
+fn exclusive(document: &Value, name: &str, service: &Service) -> Option<Exclusive> {
+    let settings = &document["services"][name];
+    let is_fixed = |attachment: &Value| {
+        ["ipv4_address", "ipv6_address", "mac_address"].iter().any(|key| attachment.get(key).is_some())
+    };
+    let is_joined = fields(&document["services"]).any(|(_, other)| joined_services(other).contains(name));
+    let mode = settings["network_mode"].as_str().unwrap_or_default();
+
+    if service.container_name.is_some() {
+        Some(Exclusive::Name)
+    } else if !service.host_ports.is_empty() || mode == "host" {
+        Some(Exclusive::Port)
+    } else if is_fixed(settings) || fields(&settings["networks"]).any(|(_, attachment)| is_fixed(attachment))
+    {
+        Some(Exclusive::Address)
+    } else if is_joined || !service.joins.is_empty() || mode.starts_with("container:") {
+        Some(Exclusive::Namespace)
+    } else if settings.get("devices").is_some() {
+        Some(Exclusive::Device)
+    } else if settings["deploy"]["update_config"]["order"] == "stop-first" {
+        Some(Exclusive::Requested)
+    } else {
+        None
+    }
+}
+
+/// Returns the mount if it can hold data.
+fn mount(project: &Value, settings: &Value) -> Option<Mount> {
+    let data = match (settings["type"].as_str()?, settings["source"].as_str()) {
+        ("volume", None | Some("")) => Data::Anonymous,
+        ("volume", Some(key)) => volume(&project["volumes"][key])?,
+        ("bind", Some(path)) if holds_data(path) => Data::Path(path.trim_end_matches('/').to_owned()),
+        _ => return None,
+    };
+    let target = settings["target"].as_str()?.trim_end_matches('/').to_owned();
+    Some(Mount { target, data, is_writable: settings["read_only"] != true })
+}
+
+fn volume(settings: &Value) -> Option<Data> {
+    let name = settings["name"].as_str()?.to_owned();
+    let is_local_driver = settings["driver"].as_str().is_none_or(|driver| driver == "local");
+    let device = settings["driver_opts"]["device"].as_str();
+    match settings["driver_opts"]["type"].as_str().unwrap_or_default() {
+        "tmpfs" => None,
+        // The volume's own directory is empty while no container uses it.
+        "none" | "bind" if is_local_driver => {
+            Some(Data::Path(device.unwrap_or(&name).trim_end_matches('/').to_owned()))
+        }
+        "nfs" | "nfs4" | "cifs" | "smb3" | "ceph" | "glusterfs" => Some(Data::Remote(name)),
+        _ if is_local_driver => Some(Data::Volume(name)),
+        _ => Some(Data::Remote(name)),
+    }
+}
+
+/// Returns whether a path of the host can hold an application's data.
+pub fn holds_data(path: &str) -> bool {
+    let path = Path::new(path);
+    let is_copy =
+        path.strip_prefix(ROOT).is_ok_and(|rest| rest.iter().nth(1).is_some_and(|top| top == "files"));
+    let is_system = path == Path::new("/") || SYSTEM_PATHS.iter().any(|system| path.starts_with(system));
+    let is_application = path.starts_with("/usr/local")
+        || path.starts_with("/var/lib/docker/volumes/") && path.iter().count() > 5;
+
+    !is_copy && (!is_system || is_application) && path.extension().is_none_or(|extension| extension != "sock")
+}

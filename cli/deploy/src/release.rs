@@ -1,0 +1,230 @@
+//! A *release* is the complete state of a project that one deployment wants: which revision of each service runs
+//! where. The hosts keep the last two. This module performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+/// The revision of the containers that `cli deploy` has not created.
+pub const ADOPTED: &str = "adopted";
+
+/// The releases of a project. Every host has a copy, and the one with the highest generation counts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    pub(crate) generation: u64,
+    /// The release of the last deployment that has completed.
+    pub(crate) current: Option<Release>,
+    pub(crate) previous: Option<Release>,
+    /// Whether a later deployment has begun, and has neither completed nor been undone.
+    pub(crate) is_unfinished: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Release {
+    pub(crate) services: BTreeMap<String, Service>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent properties of a service")]
+pub(crate) struct Service {
+    /// The hash of the service's definition, which includes its image and its files.
+    pub(crate) revision: String,
+    pub(crate) image: PinnedImage,
+    /// The number of replicas on each host.
+    pub(crate) replicas: BTreeMap<String, u32>,
+    pub(crate) depends_on: BTreeMap<String, Dependency>,
+    /// The services whose namespaces or volumes this one joins.
+    pub(crate) joins: BTreeSet<String>,
+    pub(crate) mounts: Vec<Mount>,
+    /// The published ports, such as `80/tcp`.
+    pub(crate) host_ports: BTreeSet<String>,
+    pub(crate) container_name: Option<String>,
+    /// The reason why an old replica must stop before its successor starts, if there is one.
+    pub(crate) exclusive: Option<Exclusive>,
+    /// Whether only one instance may receive traffic.
+    pub(crate) is_single: bool,
+    pub(crate) is_in_overlay: bool,
+    /// Whether the service is known to run to completion.
+    pub(crate) is_job: bool,
+    /// Whether nothing in the service's settings says that it keeps running, so that it may turn out to be a job.
+    pub(crate) may_be_job: bool,
+    /// The TCP ports on which the replicas were seen to listen.
+    pub(crate) listening: BTreeSet<u16>,
+    /// The ports that the replicas declare, with `EXPOSE` or `expose`.
+    pub(crate) exposed: BTreeSet<u16>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PinnedImage {
+    /// The name in the Compose file, or the tag of a build.
+    pub(crate) name: String,
+    pub(crate) tag: String,
+    /// Whether the image came from an operator's Docker.
+    pub(crate) was_copied: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Dependency {
+    pub(crate) must_be_healthy: bool,
+    /// Whether the dependent service is replaced whenever this one is.
+    pub(crate) restarts: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Exclusive {
+    Port,
+    Name,
+    Address,
+    Device,
+    Namespace,
+    Volume,
+    /// `cli service add --single` was run for the service.
+    SingleInstance,
+    /// The service has `deploy.update_config.order: stop-first`.
+    Requested,
+}
+
+/// A place in a container that can hold data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mount {
+    pub target: String,
+    pub data: Data,
+    pub is_writable: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Data {
+    Volume(String),
+    /// A directory or file on the host.
+    Path(String),
+    /// A volume without a name, which Compose hands from a container to its successor.
+    Anonymous,
+    /// A volume on a file server, which all hosts can reach.
+    Remote(String),
+}
+
+impl Data {
+    /// Returns the name or path under which the data exists on one host.
+    pub(crate) fn local_name(&self) -> Option<&str> {
+        match self {
+            Self::Volume(name) | Self::Path(name) => Some(name),
+            Self::Anonymous | Self::Remote(_) => None,
+        }
+    }
+}
+
+impl Exclusive {
+    /// Completes the sentence "It stops first, because ...".
+    pub(crate) fn reason(self) -> &'static str {
+        match self {
+            Self::Port => "it uses a port of its host",
+            Self::Name => "it has a container_name",
+            Self::Address => "it has a fixed address",
+            Self::Device => "it uses a device",
+            Self::Namespace => "it shares a namespace with another service",
+            Self::Volume => "it writes to a volume",
+            Self::SingleInstance => "it is a single-instance service",
+            Self::Requested => "its update_config says so",
+        }
+    }
+}
+
+impl Service {
+    pub(crate) fn total_replicas(&self) -> u32 {
+        self.replicas.values().sum()
+    }
+
+    pub(crate) fn written_data(&self) -> impl Iterator<Item = &Data> {
+        self.mounts.iter().filter(|mount| mount.is_writable).map(|mount| &mount.data)
+    }
+
+    /// Returns whether the service has data that exists only on its hosts.
+    pub(crate) fn has_local_data(&self) -> bool {
+        self.written_data().any(|data| !matches!(data, Data::Remote(_)))
+    }
+
+    /// Returns whether the service's only replica must be recorded as its active instance.
+    pub(crate) fn needs_activation(&self) -> bool {
+        let is_single = self.is_single || self.exclusive == Some(Exclusive::SingleInstance);
+        is_single && self.is_in_overlay && !self.is_job && self.total_replicas() == 1
+    }
+}
+
+impl Release {
+    /// Returns whether both releases run the same revisions on the same hosts.
+    pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
+        self.summary().eq(other.summary())
+    }
+
+    fn summary(&self) -> impl Iterator<Item = (&String, &String, &BTreeMap<String, u32>)> {
+        self.services.iter().map(|(name, service)| (name, &service.revision, &service.replicas))
+    }
+
+    /// Groups the services so that each comes in a later group than those that it depends on.
+    pub(crate) fn layers(&self) -> Vec<Vec<&str>> {
+        let mut remaining: BTreeSet<&str> = self.services.keys().map(String::as_str).collect();
+        let mut layers = Vec::new();
+        while !remaining.is_empty() {
+            let is_ready = |name: &&str| {
+                self.services[*name].depends_on.keys().all(|needed| !remaining.contains(needed.as_str()))
+            };
+            let mut layer: Vec<&str> = remaining.iter().copied().filter(is_ready).collect();
+            if layer.is_empty() {
+                // Compose rejects cycles, but a history comes from a host.
+                layer.extend(&remaining);
+            }
+
+            remaining.retain(|name| !layer.contains(name));
+            layers.push(layer);
+        }
+        layers
+    }
+}
+
+impl History {
+    /// Records that `release` now runs.
+    pub(crate) fn complete(&mut self, release: Release) {
+        let replaced = self.current.take().filter(|current| !current.is_equivalent(&release));
+        if replaced.is_some() {
+            self.previous = replaced;
+        }
+        self.current = Some(release);
+        self.is_unfinished = false;
+    }
+
+    /// Returns the release that `--rollback` restores.
+    pub(crate) fn rollback_target(&self) -> Option<&Release> {
+        if self.is_unfinished { self.current.as_ref() } else { self.previous.as_ref() }
+    }
+
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&String, &Service)> {
+        self.current.iter().chain(&self.previous).flat_map(|release| &release.services)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn release(revision: &str) -> Release {
+        let service = Service { revision: revision.to_owned(), ..Service::default() };
+        Release { services: [("web".to_owned(), service)].into() }
+    }
+
+    #[test]
+    fn rollback_target_survives_a_repeated_deployment_and_follows_an_interrupted_one() {
+        let mut history = History::default();
+        for revision in ["a", "b", "b"] {
+            history.complete(release(revision));
+        }
+        assert_eq!(history.rollback_target(), Some(&release("a")));
+
+        history.is_unfinished = true;
+        assert_eq!(history.rollback_target(), Some(&release("b")));
+    }
+}
