@@ -1,0 +1,3 @@
+FROM busybox
+COPY www /www
+CMD ["busybox", "httpd", "-f", "-vv", "-p", "8080", "-h", "/www"]
