@@ -73,8 +73,11 @@ fn a_floating_address_changes_nothing(ingress: &Ingress<'_>) -> Result<()> {
 
 fn a_second_project_joins(ingress: &Ingress<'_>) -> Result<()> {
     ingress.import_application(WEB3, "blog")?;
-    ingress.write("blog/compose.yaml", &ingress.read(SHOP_FILE)?.replace("shop", "blog"))?;
-    ingress.run_block(&block("docs/guides/ingress.md#adding-a-second-project", 0)?)?;
+    ingress.write(
+        "blog/compose.yaml",
+        &ingress.read(SHOP_FILE)?.replace("shop", "blog").replace("x-hosts: all", ""),
+    )?;
+    ingress.deploy(&block("docs/guides/ingress.md#adding-a-second-project", 0)?.command()?)?;
     ingress.wait_for_replicas("blog.example.com", 1)?;
     let direct = on_web3(ingress, "! docker exec blog-web-1 wget -qO- http://web.shop:8080/ 2>&1")?;
     ensure!(direct.contains("refused"), "{direct}");
@@ -85,7 +88,7 @@ fn a_project_joins_through_the_proxy_network(ingress: &Ingress<'_>) -> Result<()
     let compose = manual::file("docs/guides/ingress.md#projects-with-an-external-proxy-network", "yaml")?;
     ingress.import_application(WEB3, "wiki")?;
     ingress.write("wiki/compose.yaml", &compose)?;
-    ingress.run("deploy wiki web3")?.ok()?;
+    ingress.deploy("cli deploy wiki --host web3")?;
     ingress.wait_for_replicas("wiki.example.com", 1)
 }
 
@@ -99,7 +102,7 @@ fn prometheus_scrapes_every_replica(ingress: &Ingress<'_>) -> Result<()> {
         "monitoring/prometheus.yml",
         &manual::file("docs/guides/ingress.md#the-scrape-configuration", "yaml")?,
     )?;
-    ingress.run_block(&block("docs/guides/ingress.md#the-scrape-configuration", 0)?)?;
+    ingress.deploy(&block("docs/guides/ingress.md#the-scrape-configuration", 0)?.command()?)?;
     wait_for("a scrape of every replica", TIMEOUT, || {
         let query = "docker logs --tail 5 monitoring-prometheus-1 >&2; busybox wget -qO- http://127.0.0.1:9090/api/v1/query?query=project_info";
         let output = ingress.hosts.machine(0)?.run(query)?;
@@ -130,8 +133,7 @@ fn ordinary_users_cannot_read_labels(ingress: &Ingress<'_>) -> Result<()> {
 fn certificates_are_installed_and_renewed(ingress: &Ingress<'_>) -> Result<()> {
     let issue = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=shop.example.com \
         -addext subjectAltName=DNS:shop.example.com -keyout privkey.pem -out fullchain.pem";
-    ingress
-        .write("edge/config/tls.yaml", &manual::file("docs/guides/ingress.md#tls-certificates", "yaml")?)?;
+    ingress.write("tls.yaml", &manual::file("docs/guides/ingress.md#tls-certificates", "yaml")?)?;
     for certificate in ["the first certificate", "the renewed certificate"] {
         ingress.run(issue)?.ok()?;
         ingress.run_block(&block("docs/guides/ingress.md#tls-certificates", 0)?)?;
@@ -199,6 +201,13 @@ fn swapped_addresses_misroute_no_request(ingress: &mut Ingress<'_>) -> Result<()
             "docker inspect --format '{{{{.NetworkSettings.Networks.weft.IPAddress}}}}' {first}-web-1 {second}-web-1"
         )
     };
+    // The update has given the replica of `shop` another number, and an address after that of `blog`.
+    on_web3(
+        ingress,
+        "docker rename shop-web-2 shop-web-1; docker stop shop-web-1 blog-web-1; docker start shop-web-1 blog-web-1",
+    )?;
+    ingress.wait_for_replicas("shop.example.com", HOSTS.len())?;
+    ingress.wait_for_replicas("blog.example.com", 1)?;
     let before = on_web3(ingress, &addresses("shop", "blog"))?;
     // Docker assigns the lowest free address, so `blog` gets that of `shop` if it starts first.
     on_web3(ingress, "docker update --restart no shop-web-1 wiki-web-1")?;

@@ -3,6 +3,7 @@
 
 mod application;
 mod cluster;
+mod deploy;
 mod docker_settings;
 mod image;
 mod ingress;

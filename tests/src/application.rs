@@ -1,4 +1,4 @@
-//! Runs the example application of `docs/start/application.md` on three booted machines, and counts the
+//! Runs an application on three booted machines with the manual commands of `docs/guides/compose.md`, and counts the
 //! requests that fail during events such as a redeployment or a power cut.
 //!
 //! | web1 | web2 | web3 |
@@ -16,11 +16,34 @@ use anyhow::{Result, ensure};
 use crate::compose_hosts::ComposeHosts;
 use crate::fabric::{Fabric, HOSTS};
 use crate::http_load::{self, Outcome, Request};
-use crate::manual::{self, block};
+use crate::manual::block;
 use crate::prepared;
 use crate::wait::{LONG, wait_for};
 
-const PROJECT: &str = "docs/start/application.md#the-example-project";
+/// The tutorial's project, with an image in place of its build, so that Swarm and earlier releases can run it too.
+const PROJECT: &str = r#"name: shop
+services:
+  proxy:
+    image: nginx
+    depends_on: [web]
+    ports: ["80:80"]
+    volumes: [./nginx.conf:/etc/nginx/nginx.conf:ro]
+    networks: [front]
+    restart: always
+  web:
+    image: my-shop
+    depends_on: [redis]
+    networks: [front, back]
+    restart: always
+  redis:
+    image: redis
+    networks: [back]
+    restart: always
+networks:
+  front:
+  back:
+"#;
+const NGINX: &str = include_str!("../../examples/shop/nginx.conf");
 /// The line of the example's `nginx.conf` that resolves `web` once, when nginx starts.
 const RESOLVE_ONCE: &str = "proxy_pass http://web:8080;";
 /// The directives that nginx needs instead if `web` has no stable address.
@@ -112,13 +135,13 @@ impl<'f> Application<'f> {
         }
         let shop = hosts.directory().join("shop");
         let blog = hosts.directory().join("blog");
-        let mut nginx = manual::file(PROJECT, "nginx")?;
+        let mut nginx = NGINX.to_owned();
         ensure!(nginx.contains(RESOLVE_ONCE), "the documented nginx.conf lacks `{RESOLVE_ONCE}`");
         if balancing == Balancing::Dns {
             nginx = nginx.replace(RESOLVE_ONCE, RESOLVE_EVERY_SECOND);
         }
         [&shop, &blog].into_iter().try_for_each(fs::create_dir)?;
-        fs::write(shop.join("compose.yaml"), manual::file(PROJECT, "yaml")?)?;
+        fs::write(shop.join("compose.yaml"), PROJECT)?;
         fs::write(shop.join("nginx.conf"), nginx)?;
         fs::write(blog.join("compose.yaml"), BLOG)?;
         Ok(Self { hosts, variant, balancing, is_on_swarm: false })
@@ -151,14 +174,14 @@ impl<'f> Application<'f> {
     pub fn start_shop(&self) -> Result<()> {
         let convert = match self.balancing {
             Balancing::VirtualIp => {
-                block("docs/start/application.md#deploying-across-the-hosts", 0)?.to_string()
+                block("docs/guides/compose.md#running-a-project-on-several-hosts-by-hand", 0)?.to_string()
             }
             // Hosts of earlier releases understand this override file too.
             Balancing::Dns => {
                 "cli network compose --file shop/compose.yaml >shop/compose.override.yaml\n".to_owned()
             }
         };
-        let start = block("docs/start/application.md#deploying-across-the-hosts", 1)?
+        let start = block("docs/guides/compose.md#running-a-project-on-several-hosts-by-hand", 1)?
             .with("web1 web2", "web1 web2 web3")?
             .with("redis web proxy", "proxy")?;
         let third = "ssh root@web3 'cd shop && docker compose up -d --no-deps redis web'";
@@ -213,7 +236,7 @@ impl<'f> Application<'f> {
     /// Fails if a command fails.
     pub fn redeploy(&self) -> Result<()> {
         let swarm = "ssh root@web1 docker service update --quiet --no-resolve-image --force web";
-        let weft = block("docs/start/application.md#performing-a-rolling-update", 0)?
+        let weft = block("docs/guides/compose.md#running-a-project-on-several-hosts-by-hand", 2)?
             .with("web1 web2", "web2 web3")?
             .with("break", "exit")?
             .to_string();

@@ -48,10 +48,8 @@ impl<'f> Ingress<'f> {
     /// Fails if a machine does not come up, or a command fails.
     pub fn start(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
         let ingress = Self { hosts: ComposeHosts::new(fabric)?, variant };
-        for host in PROXY_HOSTS {
-            ingress.import(host, "traefik.tar", "traefik:v3.7", &[r#"ENTRYPOINT ["/traefik"]"#])?;
-        }
-        (0..HOSTS.len()).try_for_each(|host| ingress.import_application(host, "shop"))?;
+        ingress.import(PROXY_HOSTS[0], "traefik.tar", "traefik:v3.7", &[r#"ENTRYPOINT ["/traefik"]"#])?;
+        ingress.import_application(WEB3, "shop")?;
         ingress
             .write("edge/compose.yaml", &manual::file("docs/guides/ingress.md#starting-traefik", "yaml")?)?;
         ingress
@@ -63,11 +61,11 @@ impl<'f> Ingress<'f> {
         ingress.hosts.create_cluster()?;
         let enable = block("docs/guides/ingress.md#enabling-discovery", 0)?.command()?;
         ingress.run(&format!("{enable} --yes"))?.ok()?;
-        ingress.run_block(&block("docs/guides/ingress.md#starting-traefik", 1)?)?;
+        ingress.deploy(&block("docs/guides/ingress.md#starting-traefik", 0)?.command()?)?;
         let [deploy, curl] = block("docs/guides/ingress.md#routing-to-the-application", 0)?
             .with("//web1", &format!("//{}", HOSTS[0]))?
             .commands()?;
-        ingress.run(&deploy)?.ok()?;
+        ingress.deploy(&deploy)?;
         ingress.wait_for_replicas("shop.example.com", HOSTS.len())?;
         ingress.run(&curl)?.ok()?;
         Ok(ingress)
@@ -121,13 +119,20 @@ impl<'f> Ingress<'f> {
         self.write(path, &text.replace(from, to))
     }
 
-    /// Runs commands in a shell of the operator that has the guide's function `deploy`.
+    /// Runs commands in a shell of the operator.
     ///
     /// # Errors
     /// Fails if the commands time out.
     pub fn run(&self, lines: &str) -> Result<Output> {
-        let function = block("docs/guides/ingress.md#starting-traefik", 0)?;
-        self.hosts.run(&format!("export no_proxy='*'\n{function}{lines}"))
+        self.hosts.run(&format!("export no_proxy='*'\n{lines}"))
+    }
+
+    /// Runs a `cli deploy` command, and confirms its plan.
+    ///
+    /// # Errors
+    /// Fails if the deployment fails.
+    pub fn deploy(&self, command: &str) -> Result<()> {
+        self.run(&format!("{command} --yes"))?.ok().map(drop)
     }
 
     /// Runs a block of the guide.
@@ -169,8 +174,8 @@ impl<'f> Ingress<'f> {
             Ok(ids.ok()?.lines().map(str::to_owned).collect())
         };
         let before = replicas()?;
-        (0..HOSTS.len()).try_for_each(|host| self.import_application(host, "shop"))?;
-        self.run_block(&block("docs/guides/ingress.md#updating-the-application", 0)?.with("break", "exit")?)?;
+        self.import_application(WEB3, "shop")?;
+        self.deploy(&block("docs/guides/ingress.md#updating-the-application", 0)?.command()?)?;
         ensure!(replicas()?.is_disjoint(&before), "a replica was not replaced");
         Ok(())
     }

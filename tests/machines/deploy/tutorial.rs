@@ -1,0 +1,86 @@
+//! Follows `docs/start/application.md` with the project in `examples/shop`. The operator can reach only SSH and the
+//! application.
+
+use anyhow::{Result, ensure};
+use weft_tests::command::expect_stdout;
+use weft_tests::compose_hosts::ComposeHosts;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::http_load::{self, Request};
+use weft_tests::manual::block;
+use weft_tests::wait::{TIMEOUT, wait_for};
+
+use super::Site;
+
+const EXAMPLES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples");
+
+#[test]
+fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let site = &Site(ComposeHosts::new(&fabric)?);
+    // These images stand in for the public ones. Only web1 has them.
+    site.import_nginx(0)?;
+    site.import(
+        0,
+        "debian-application/image.tar",
+        "redis",
+        &[r#"CMD ["/usr/bin/redis-server", "--protected-mode", "no"]"#],
+    )?;
+    site.ok(&format!("cp -r {EXAMPLES} ."))?;
+
+    let [up, deploy, curl] = block("docs/start/application.md#deploying-the-example", 0)?.commands()?;
+    let [readme_deploy, readme_curl] = block("README.md#three-hosts", 1)?.commands()?;
+    ensure!([&readme_deploy, &readme_curl] == [&deploy, &curl], "the README and the tutorial differ");
+    site.ok(&format!("{up} --yes"))?;
+    fabric.outside.nft("add table ip cloud; add chain ip cloud out { type filter hook output priority 0; }; add rule ip cloud out tcp dport 2379 reject")?;
+    site.expect(&deploy, 3, "redis: start 1 replica on web1, as a single instance")?;
+    ensure!(site.containers("shop")?.is_empty(), "a plan without confirmation has changed something");
+    site.expect(
+        &format!("{deploy} --yes"),
+        0,
+        "shop is deployed, with 7 replicas running on web1, web2 and web3",
+    )?;
+    site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop! This is visit 1,")?;
+    let images = site.ok("for host in web1 web2 web3; do ssh root@$host docker inspect -f {{.Image}} shop-web-1; done | sort -u")?;
+    ensure!(images.lines().count() == 1, "the replicas have different images: {images}");
+
+    let [ps, logs, exec] = block("docs/start/application.md#looking-at-the-application", 0)?.commands()?;
+    site.expect(&ps, 0, "web.shop    3 of 3  web1  shop-web-1")?;
+    site.expect(&logs, 0, "url:/")?;
+    site.expect(&exec, 0, "Welcome to the shop")?;
+
+    let unchanged = [site.containers("shop-proxy")?, site.containers("shop-redis")?];
+    site.expect("cd examples/shop && cli deploy", 0, "shop is up to date")?;
+    let requests = HOSTS.map(|host| Request {
+        server: (host, 80).into(),
+        host: "shop",
+        timeout: TIMEOUT,
+        expected: "This is visit",
+        foreign: "another project",
+    });
+    let outcome = http_load::during(&fabric.outside, &requests[..1], || {
+        let [edit, deploy] = block("docs/start/application.md#updating-the-application", 0)?.commands()?;
+        site.expect(&format!("{edit}\n{deploy} --yes"), 0, "web: replace 3 replicas on web1, web2 and web3")?;
+        site.expect(&format!("no_proxy='*' {curl}"), 0, "Hello again")?;
+
+        let rollback = block("docs/start/application.md#updating-the-application", 1)?.command()?;
+        site.ok(&format!("{rollback} --yes"))?;
+        site.expect(&format!("no_proxy='*' {curl}"), 0, "Welcome to the shop").map(drop)
+    })?;
+    ensure!(outcome.failed == 0, "{outcome:?}");
+    ensure!(
+        [site.containers("shop-proxy")?, site.containers("shop-redis")?] == unchanged,
+        "an unchanged service was touched"
+    );
+
+    fabric.outside.nft("delete table ip cloud")?;
+    let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
+    wait_for("the reason", TIMEOUT, || expect_stdout(&site.run(&reach)?, "refused by the label"))?;
+
+    let undeploy = block("docs/start/application.md#removing-the-application", 0)?.command()?;
+    site.expect(&format!("{undeploy} --yes"), 0, "shop is removed")?;
+    ensure!(site.containers("shop")?.is_empty(), "containers are left");
+    site.expect("cli service list", 0, "no service has a stable address")?;
+    let left = site.on(0, "docker volume ls -q; docker images -q 'weft.invalid/*'; cd /srv/weft/shop; find files revisions -type f")?;
+    ensure!(left == "shop_data", "{left}");
+    Ok(())
+}
