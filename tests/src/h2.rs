@@ -33,6 +33,8 @@ pub const CONTINUATION: u8 = 9;
 
 /// The error code for a stream that was refused before any processing (section 7).
 pub const REFUSED_STREAM: u32 = 7;
+/// The error code for a stream that is no longer needed.
+const CANCEL: u32 = 8;
 /// The error code for a client that causes excessive load.
 pub const ENHANCE_YOUR_CALM: u32 = 11;
 
@@ -260,10 +262,28 @@ impl H2 {
         for _ in 0..count {
             let (stream, request) = self.request("GET", path, &[], true);
             bytes.extend(request);
-            // Error code 8 is CANCEL.
-            bytes.extend(frame(RST_STREAM, 0, stream, &8_u32.to_be_bytes()));
+            bytes.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
         }
         self.send(&bytes)
+    }
+
+    /// Sends a gRPC call and its cancellation in one packet, as a server finds them after a pause.
+    ///
+    /// # Errors
+    /// See [`Self::get`].
+    pub fn call_and_cancel(&mut self, path: &str, body: &[u8]) -> Result<()> {
+        let (stream, mut bytes) = self.request("POST", path, &[("content-type", "application/grpc")], false);
+        bytes.extend(frame(DATA, END_STREAM, stream, body));
+        bytes.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+        self.send(&bytes)
+    }
+
+    /// Cancels a call.
+    ///
+    /// # Errors
+    /// See [`Self::get`].
+    pub fn cancel(&mut self, stream: u32) -> Result<()> {
+        self.send(&frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()))
     }
 
     /// Enlarges the flow-control window of a stream, or of the connection if `stream` is 0.

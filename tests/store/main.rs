@@ -2,6 +2,7 @@
 
 mod access;
 mod backup;
+mod cancellation;
 mod clocks;
 mod compat;
 mod consistency;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::REDIAL_DELAY;
 use super::dial::{Dialler, LinkError, PeerLink, dial};
 use super::send::{OutgoingSnapshot, TRANSFER_TIMEOUT, deliver};
-use super::send_queue::SendQueue;
+use super::send_queue::{CancellationCheck, SendQueue};
 use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::{now, steady_ns};
@@ -42,6 +42,7 @@ pub struct Peers {
     dialler: Dialler,
     inputs: SyncSender<Input>,
     runtime: tokio::runtime::Handle,
+    is_cancelled: Option<CancellationCheck>,
     /// The snapshot that raft's messages refer to.
     snapshot: Mutex<Option<Arc<OutgoingSnapshot>>>,
     /// How long a snapshot transfer may make no progress: [`TRANSFER_TIMEOUT`], except in tests.
@@ -64,12 +65,13 @@ impl Drop for PeerSender {
 }
 
 impl Peers {
-    /// Starts a dialling task for each of `others`.
+    /// Starts a dialling task for each of `others`. The links drop the queued proposals that `is_cancelled` names.
     pub fn start(
         others: Vec<PeerLink>,
         dialler: Dialler,
         inputs: SyncSender<Input>,
         runtime: tokio::runtime::Handle,
+        is_cancelled: Option<CancellationCheck>,
     ) -> Peers {
         let links = BTreeMap::new();
         let mut peers = Peers {
@@ -77,6 +79,7 @@ impl Peers {
             dialler,
             inputs,
             runtime,
+            is_cancelled,
             snapshot: Mutex::default(),
             transfer_timeout: TRANSFER_TIMEOUT,
         };
@@ -96,7 +99,7 @@ impl Peers {
     }
 
     fn link_to(&self, peer: PeerLink) -> PeerSender {
-        let queue = Arc::new(SendQueue::new(peer.stats.sent_counter()));
+        let queue = Arc::new(SendQueue::new(peer.stats.sent_counter(), self.is_cancelled.clone()));
         let link_task =
             maintain_link(peer.clone(), self.dialler.clone(), Arc::clone(&queue), self.inputs.clone());
         let link_task = self.runtime.spawn(link_task).abort_handle();

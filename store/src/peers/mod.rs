@@ -50,6 +50,7 @@ pub use first_start::{REMOVED_ADVICE, StartRefused, wait_for_start_permission};
 pub(crate) use join::members;
 pub use join::{JoinedCluster, join};
 pub use link::{Peers, send_reliably};
+pub use send_queue::CancellationCheck;
 pub use spool::Spool;
 pub use table::PeerTable;
 

@@ -2,7 +2,7 @@
 //!
 //! The raft thread writes directly to the connection as long as that does not block, because waking another
 //! thread would delay every message. The remaining messages wait in a bounded queue, and the link's task
-//! writes them later.
+//! writes them later. A forwarded write whose client gives up during that wait is not sent.
 
 use std::collections::VecDeque;
 use std::io;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use protobuf::Message as _;
-use raft::eraftpb::Message;
+use raft::eraftpb::{Entry, Message, MessageType};
 use tokio::io::{AsyncRead as _, AsyncWrite as _, AsyncWriteExt as _, ReadBuf};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -33,6 +33,9 @@ const BATCH_BYTES: usize = 4 * WRITE_BUFFER;
 /// How often [`SendQueue::switch_to`] checks whether the old connection has taken its last frame.
 const SWITCH_RETRY: Duration = Duration::from_millis(5);
 
+/// Tells whether an entry is the write of a client that has given up.
+pub type CancellationCheck = Arc<dyn Fn(&Entry) -> bool + Send + Sync>;
+
 /// The queue and connection to one peer. The raft thread writes without blocking, and the link's task writes
 /// the rest.
 #[derive(Default)]
@@ -42,6 +45,7 @@ pub(super) struct SendQueue {
     wake: Notify,
     /// Bytes written to all connections.
     sent: Arc<AtomicU64>,
+    is_cancelled: Option<CancellationCheck>,
 }
 
 #[derive(Default)]
@@ -60,6 +64,8 @@ struct SendQueueState {
     total: u64,
     /// The counter that is shared with [`SendQueue::sent`].
     sent: Arc<AtomicU64>,
+    /// A copy of [`SendQueue::is_cancelled`].
+    is_cancelled: Option<CancellationCheck>,
     /// The value of `total` at the last keep-alive check.
     total_at_last_check: u64,
     /// Why the connection is broken.
@@ -70,8 +76,8 @@ struct SendQueueState {
 
 impl SendQueue {
     /// Creates a queue without a connection. It counts the written bytes in `sent`.
-    pub(super) fn new(sent: Arc<AtomicU64>) -> SendQueue {
-        SendQueue { sent, ..SendQueue::default() }
+    pub(super) fn new(sent: Arc<AtomicU64>, is_cancelled: Option<CancellationCheck>) -> SendQueue {
+        SendQueue { sent, is_cancelled, ..SendQueue::default() }
     }
 
     /// Queues a message; `false` if the queue is full. Without a connection the message is dropped: it would be stale when there is one
@@ -116,6 +122,7 @@ impl SendQueue {
         *self.inner.lock() = SendQueueState {
             stream: Some(stream),
             sent: Arc::clone(&self.sent),
+            is_cancelled: self.is_cancelled.clone(),
             ..SendQueueState::default()
         };
         let _closed = ResetOnDrop(self);
@@ -266,9 +273,21 @@ impl SendQueueState {
     /// Encodes queued messages as frames, until the write buffer is full.
     fn fill(&mut self) -> Result<(), LinkError> {
         while self.frames.len() < WRITE_BUFFER
-            && let Some(message) = self.queue.pop_front()
+            && let Some(mut message) = self.queue.pop_front()
         {
             self.queued_bytes -= entry_bytes(&message);
+
+            // The replica has just checked the proposals that have not had to wait.
+            if self.blocked
+                && message.get_msg_type() == MessageType::MsgPropose
+                && let Some(is_cancelled) = &self.is_cancelled
+            {
+                message.entries.retain(|entry| !is_cancelled(entry));
+                if message.entries.is_empty() {
+                    continue;
+                }
+            }
+
             for message in split(message) {
                 let start = self.frames.len();
                 self.frames.extend([0; FRAME_HEADER_BYTES]);

@@ -16,6 +16,9 @@ use super::send_queue::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, SendQueue};
 use super::{IO_TIMEOUT, KEEP_ALIVE};
 use crate::wire::peer::{FRAME_HEADER_BYTES, PeerFrameKind};
 
+/// The content of the entries whose clients have given up.
+const CANCELLED: &[u8] = b"cancelled";
+
 /// A send queue, its task, and the peer's end of its connection.
 struct TestQueue {
     queue: Arc<SendQueue>,
@@ -26,7 +29,7 @@ struct TestQueue {
 /// Returns a queue that is already connected to a pipe with a capacity of `pipe` bytes.
 async fn setup(pipe: usize) -> TestQueue {
     let (local, remote) = duplex(pipe);
-    let queue = Arc::<SendQueue>::default();
+    let queue = Arc::new(SendQueue::new(Arc::default(), Some(Arc::new(|entry| entry.data == CANCELLED))));
     let served = Arc::clone(&queue);
     let task = tokio::spawn(async move { served.serve(Box::new(local)).await });
     tokio::task::yield_now().await;
@@ -217,4 +220,25 @@ async fn no_message_is_lost_or_cut_when_the_connection_is_replaced() {
     assert_eq!(fixture.next().await, message(2, 10));
     drop(fixture.remote);
     timeout(TIMEOUT, fixture.task).await.unwrap().unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancelled_writes_that_wait_behind_a_full_connection_are_not_sent() {
+    let with_entries = |msg_type, contents: &[&'static [u8]]| {
+        let entry = |content: &&'static [u8]| Entry { data: (*content).into(), ..Entry::default() };
+        Message { msg_type, entries: contents.iter().map(entry).collect(), ..Message::default() }
+    };
+    let mut fixture = setup(100).await;
+    assert!(fixture.send(message(1, 1 << 17)));
+    assert!(fixture.send(with_entries(MessageType::MsgPropose, &[CANCELLED])));
+    assert!(fixture.send(with_entries(MessageType::MsgPropose, &[CANCELLED, b"awaited"])));
+    assert!(fixture.send(with_entries(MessageType::MsgAppend, &[CANCELLED])));
+
+    assert_eq!(fixture.next().await.term, 1);
+    assert_eq!(fixture.next().await, with_entries(MessageType::MsgPropose, &[b"awaited"]));
+    assert_eq!(
+        fixture.next().await,
+        with_entries(MessageType::MsgAppend, &[CANCELLED]),
+        "the log must be sent whole"
+    );
 }

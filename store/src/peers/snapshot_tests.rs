@@ -81,7 +81,7 @@ async fn setup(faults: &'static [RelayFault]) -> SnapshotTransfer {
     let link = PeerLink { id: ids[0], urls: vec![url], stats: Arc::default() };
     let dialler = Dialler { cluster: identity.cluster_id, me: ids[1], ..Dialler::new(None) };
     let (sender, reports) = sync_channel(1024);
-    let mut peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current());
+    let mut peers = Peers::start(vec![link], dialler, sender, tokio::runtime::Handle::current(), None);
     peers.transfer_timeout = LONG;
     let mut machine = Machine::bootstrap(Membership::bootstrap(members));
     for n in 0..300 {

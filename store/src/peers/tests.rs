@@ -377,7 +377,7 @@ async fn logs_of_a_flapping_link_are_rate_limited() {
     let from = fixture.ids[0];
     let to = fixture.ids[1];
     let link = PeerLink { id: to, urls: vec![url], stats: Arc::default() };
-    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current());
+    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current(), None);
     for _ in 0..5 {
         // Sending makes the link notice that the peer has disconnected.
         let accepted = async {
@@ -414,7 +414,7 @@ async fn messages_to_an_unreachable_peer_are_not_queued() {
         urls: vec![Url::parse(&format!("http://{address}")).unwrap()],
         stats: Arc::default(),
     };
-    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current());
+    let peers = Peers::start(vec![link], fixture.dialler(0), sender, tokio::runtime::Handle::current(), None);
     let message = |term| {
         let mut message = Message { from: fixture.ids[0], to, term, ..Message::default() };
         message.set_msg_type(MessageType::MsgHeartbeat);

@@ -135,8 +135,8 @@ impl MemberHandle {
         }
     }
 
-    /// Proposes a command at once. The future waits until this member has applied it; dropping the future does not withdraw the
-    /// command, but a lost command is then not repeated.
+    /// Proposes a command at once. The future waits until this member has applied it; dropping the future withdraws the
+    /// command, unless it is already in the log or on its way to the leader.
     ///
     /// # Errors
     /// Returns code 300 if the command was not applied in time. It may still be applied later.

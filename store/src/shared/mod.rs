@@ -185,6 +185,11 @@ impl SharedState {
         shared
     }
 
+    /// Returns whether a client still waits for the proposal with this request number.
+    pub fn is_awaited(&self, number: u64) -> bool {
+        self.waiters.lock().contains_key(&number)
+    }
+
     /// Publishes the list of members, if it has changed.
     pub fn publish_members(&self, machine: &Machine) {
         let membership = &machine.membership;

@@ -25,6 +25,9 @@ impl World {
         }
         let pause = self.rng.between(50 * MILLI, 900 * MILLI);
         self.after(pause, SimEvent::Fault);
+        if self.rng.per_mille(300) {
+            self.cancel_pending_operations();
+        }
         let victim = self.victim();
         match self.rng.below(18) {
             0 | 1 => self.take_down(victim, true),
@@ -49,6 +52,15 @@ impl World {
                 self.refuse_connections(victim, &members);
             }
             _ => self.heal(),
+        }
+    }
+
+    /// Lets all waiting clients give up, long before their requests time out on the members.
+    fn cancel_pending_operations(&mut self) {
+        self.add_trace(|| "the waiting clients give up".to_owned());
+        let pending: Vec<usize> = self.clients.waiting.iter().flatten().copied().collect();
+        for op in pending {
+            self.cancel(op);
         }
     }
 

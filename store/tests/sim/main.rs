@@ -45,9 +45,10 @@ const EXTRA_SEEDS: std::ops::RangeInclusive<u64> = 16..=60;
 const MUTANT_SEEDS: u64 = 10;
 
 /// The coverage counters that the fixed and extra seeds must hit.
-const MUST_OCCUR: [&str; 80] = [
+const MUST_OCCUR: [&str; 81] = [
     "bulk writes",
     "checkpoint sync",
+    "clients: cancelled a write",
     "clients: gave up on an applied write",
     "backlog full: entries dropped",
     "expiry batch full",

@@ -5,7 +5,7 @@
 //! order. But the time is passed in, the threads run as events of the simulator, and outgoing messages are
 //! collected with their send times.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -137,6 +137,8 @@ pub(crate) struct MemberState {
     pub(crate) tasks: VecDeque<(Nanos, ApplyTask)>,
     /// Operations that wait for the request with this number.
     pub(crate) waiters: BTreeMap<u64, usize>,
+    /// The pending requests that belong to no client operation, such as bulk writes. Nobody cancels them.
+    background: BTreeSet<u64>,
     /// The pending renewals by request number, each with its lease ID and the time at which this member
     /// received it.
     renewals: BTreeMap<u64, (i64, Nanos)>,
@@ -214,6 +216,7 @@ impl RunningMember {
             last_change: 0,
             tasks: VecDeque::new(),
             waiters: BTreeMap::new(),
+            background: BTreeSet::new(),
             renewals: BTreeMap::new(),
             hub: Hub::default(),
             watches: {
@@ -265,6 +268,8 @@ impl RunningMember {
         let data = Bytes::from(CommandWithId { id, command }.encode());
         if let Some(op) = op {
             self.state.waiters.insert(number, op);
+        } else {
+            self.state.background.insert(number);
         }
         self.inputs.push_back(SimInput::Propose(Proposal {
             number,
@@ -300,6 +305,11 @@ impl RunningMember {
         }
         let round = self.replica.round(now, &self.state);
         let outcome = round.map_err(|error| format!("member {}: {error}", self.state.id))?;
+        for message in &outcome.messages {
+            if message.get_msg_type() == MessageType::MsgPropose {
+                message.entries.iter().for_each(|entry| context.checks.on_proposed(self.state.id, entry));
+            }
+        }
         let send_at = context.log.clock();
         results.outgoing.extend(outcome.messages.into_iter().map(|message| (send_at, message)));
         let Leadership { is_leader, term, .. } = self.replica.leadership();
@@ -307,6 +317,7 @@ impl RunningMember {
             let log = self.replica.log();
             let new = log.entries(last_before.min(log.last_index()) + 1, log.last_index() + 1, u64::MAX);
             for entry in new.map_err(|error| error.to_string())?.iter().filter(|entry| entry.term == term) {
+                context.checks.on_proposed(self.state.id, entry);
                 context.checks.on_leader_append(self.state.id, entry, now.wall_ns);
             }
         }
@@ -315,6 +326,7 @@ impl RunningMember {
         results.transferred_leadership =
             !transfer_requested && self.replica.is_backlog_full() && results.outgoing.iter().any(is_transfer);
         for Promise { number, ttl_s } in outcome.promises {
+            self.state.background.remove(&number);
             if let Some((lease, requested_at)) = self.state.renewals.remove(&number) {
                 results.promised += 1;
                 context.checks.v3.record_promise(lease, requested_at + ttl_s.unsigned_abs() * SECOND)?;
@@ -425,7 +437,9 @@ impl ReplicaContext for MemberState {
     }
 
     fn is_awaited(&self, number: u64) -> bool {
-        self.waiters.contains_key(&number) || self.renewals.contains_key(&number)
+        self.mutant == Some(Mutant::CancellationIgnored)
+            || self.waiters.contains_key(&number)
+            || self.background.contains(&number)
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {
@@ -519,6 +533,7 @@ impl MemberState {
                 context.checks.on_request_applied(request, index, context.now);
                 if request.member == self.id {
                     self.renewals.remove(&request.number);
+                    self.background.remove(&request.number);
                 }
             }
             let ends_leases = |command: &Command| matches!(command, Command::V3(request) if matches!(request.op, Some(V3Op::ExpireLeases(_))));

@@ -36,10 +36,12 @@ pub(crate) enum Mutant {
     CopiesAppended,
     /// A member that no longer leads passes a proposal on to the next leader, although its sender repeats it.
     ProposalOutlivesTerm,
+    /// A member proposes a queued write although its client has given up.
+    CancellationIgnored,
 }
 
 impl Mutant {
-    pub(crate) const ALL: [Mutant; 13] = [
+    pub(crate) const ALL: [Mutant; 14] = [
         Mutant::AckBeforeSync,
         Mutant::ApplyBeforeCommit,
         Mutant::StaleRead,
@@ -53,6 +55,7 @@ impl Mutant {
         Mutant::TtlByOwnClock,
         Mutant::CopiesAppended,
         Mutant::ProposalOutlivesTerm,
+        Mutant::CancellationIgnored,
     ];
 
     /// Implements the bugs that apply a write twice, by altering a message before its recipient gets it.

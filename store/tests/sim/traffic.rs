@@ -141,6 +141,20 @@ impl World {
         }
     }
 
+    /// Lets the client of an operation give up, unless it has its response. The member notices that at once.
+    pub(crate) fn cancel(&mut self, op: usize) {
+        let client = self.clients.give_up(op);
+        if client.is_some()
+            && let Some(request) = self.clients.ops[op].request
+            && let Some(running) = self.hosts.get_mut(&request.member).and_then(|host| host.running.as_mut())
+        {
+            running.state.waiters.remove(&request.number);
+            self.checks.cancelled.insert(request);
+            self.report.hit("clients: cancelled a write");
+        }
+        self.schedule_next_operation(client);
+    }
+
     /// Proposes a burst of writes that no client waits for, and sometimes a v3 compaction or lease operation.
     pub(crate) fn bulk(&mut self) {
         if self.faults_ended {

@@ -258,10 +258,7 @@ impl World {
             SimEvent::StartOperation { client } => self.start_operation(client),
             SimEvent::Bulk => self.bulk(),
             SimEvent::ServeRead { id, incarnation, op } => self.serve_read(id, incarnation, op)?,
-            SimEvent::ClientTimeout { op } => {
-                let client = self.clients.give_up(op);
-                self.schedule_next_operation(client);
-            }
+            SimEvent::ClientTimeout { op } => self.cancel(op),
             SimEvent::Watch { watcher } => self.watch(watcher),
             SimEvent::Members => self.change_members(),
             SimEvent::Fault => self.inject_fault(),

@@ -43,9 +43,11 @@ pub(super) async fn respond(
     mut response: ResponseFuture,
     mut sender: SendResponse<Bytes>,
 ) -> Result<(), SendError> {
-    let (mut head, body) = poll_fn(|cx| match response.as_mut().poll(cx) {
-        Poll::Pending => sender.poll_reset(cx).map(|reason| Err(reason?.into())),
-        ready @ Poll::Ready(_) => ready,
+    // The reset is checked first. After a pause of the member or of the network, it arrives together with its
+    // request, which must then not run.
+    let (mut head, body) = poll_fn(|cx| match sender.poll_reset(cx) {
+        Poll::Ready(reason) => Poll::Ready(Err(h2::Error::from(reason?))),
+        Poll::Pending => response.as_mut().poll(cx),
     })
     .await
     .inspect_err(|error| sender.send_reset(error.reason().unwrap_or(ABORTED)))?

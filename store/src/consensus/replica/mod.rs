@@ -477,7 +477,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
 
     /// Reports a new connection to member `id`. The last messages on the previous one may have been lost.
     pub fn report_connected(&mut self, id: u64) {
-        self.proposals.resend_to(&mut self.node, id);
+        self.proposals.record_connected(id);
         if id == self.node.leadership().leader {
             self.reads.repeat();
             self.is_retry_due = true;
@@ -577,6 +577,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(context);
+        self.proposals.resend(&mut self.node, now, context);
         let was_backlog_full = self.is_backlog_full();
         if was_backlog_full {
             self.proposals.defer(&mut self.node, now, context);

@@ -1,6 +1,9 @@
 //! Queues a replica's proposals until raft accepts them. The queue batches entries into messages, holds them
 //! while no leader is reachable, and refuses them when it is full. It also takes back the writes that were lost
 //! [in flight](super::in_flight).
+//!
+//! No entry leaves a queue after its client has given up, because that client may already have written a
+//! newer value through another member.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -42,7 +45,7 @@ pub struct Proposal {
     /// The TTL of the v2 node that the command writes, in nanoseconds. The leader computes the expiry time
     /// from it. `Some(0)` marks a v3 request that needs a timestamp from the leader's clock.
     pub ttl_ns: Option<i64>,
-    /// When the client stops waiting. The entry is not proposed after that.
+    /// When the request times out. The entry is not proposed after that, or after its client has cancelled it.
     pub deadline: Instant,
     /// Set if the command is a client's renewal of a v3 lease. The leader may acknowledge the renewal with a
     /// [`Promise`](super::Promise) before it is applied.
@@ -59,10 +62,8 @@ pub struct ProposalQueueFull;
 /// Where a queued entry has come from.
 #[derive(Debug, Clone, Copy)]
 enum Origin {
-    /// A client of this member has sent the request with this number.
+    /// A client of this member has sent the request with this number. It may have been lost with an earlier leader.
     Client { number: u64 },
-    /// The request with this number was lost with an earlier leader.
-    Lost { number: u64 },
     /// Another member has forwarded the entry. If it has named a term, the entry is valid only in that term.
     Peer { term: Option<u64> },
 }
@@ -71,7 +72,7 @@ impl Origin {
     fn is_valid_under(self, leadership: Leadership) -> bool {
         match self {
             Origin::Peer { term: Some(term) } => leadership.is_leader && leadership.term == term,
-            Origin::Peer { term: None } | Origin::Client { .. } | Origin::Lost { .. } => true,
+            Origin::Peer { term: None } | Origin::Client { .. } => true,
         }
     }
 }
@@ -88,9 +89,15 @@ impl WaitingEntry {
     /// Returns the number of the client's request, or `None` if another member has forwarded the entry.
     fn number(&self) -> Option<u64> {
         match self.origin {
-            Origin::Client { number } | Origin::Lost { number } => Some(number),
+            Origin::Client { number } => Some(number),
             Origin::Peer { .. } => None,
         }
+    }
+
+    /// Returns whether a client may still wait for this entry. Only the member that has received a request
+    /// learns of its cancellation.
+    fn is_wanted(&self, now: Now, context: &impl ReplicaContext) -> bool {
+        self.deadline > now.monotonic && self.number().is_none_or(|number| context.is_awaited(number))
     }
 
     /// Returns the size that this entry counts towards [`MAX_FORWARDED_BYTES`].
@@ -119,6 +126,8 @@ pub(super) struct Proposals {
     received: ReceivedAttempts,
     /// The sender of the last heartbeat.
     leader: Option<RemoteLeader>,
+    /// Whether there is a new connection to that leader, on which the attempts have not been sent yet.
+    is_resend_due: bool,
 }
 
 impl Proposals {
@@ -129,6 +138,7 @@ impl Proposals {
             in_flight: InFlight::new(member, incarnation),
             received: ReceivedAttempts::default(),
             leader: None,
+            is_resend_due: false,
         }
     }
 
@@ -197,8 +207,16 @@ impl Proposals {
         now: Now,
         context: &impl ReplicaContext,
     ) -> Vec<u64> {
-        let fresh = std::mem::take(&mut self.fresh);
-        self.propose(node, fresh, now, context)
+        let mut waiting = std::mem::take(&mut self.fresh);
+        if waiting.is_empty() {
+            return Vec::new();
+        }
+
+        // The client of a forwarded entry may have given up unnoticed, so its next write must not overtake it.
+        if self.held.iter().any(|held| held.number().is_none()) {
+            waiting.splice(..0, std::mem::take(&mut self.held));
+        }
+        self.propose(node, waiting, now, context)
     }
 
     /// Proposes the entries that waited for a leader. Returns the numbers of those that were refused.
@@ -212,7 +230,7 @@ impl Proposals {
         self.propose(node, held, now, context)
     }
 
-    /// Proposes the entries in as few messages as possible, without those past their deadline. Entries that
+    /// Proposes the entries in as few messages as possible, without those that no client waits for. Entries that
     /// raft does not accept wait for a leader, and so do those that would be lost on their way to it.
     fn propose<L: LogStore>(
         &mut self,
@@ -223,11 +241,7 @@ impl Proposals {
     ) -> Vec<u64> {
         let leadership @ Leadership { leader, is_leader, term } = node.leadership();
         waiting
-            .retain(|waiting| waiting.deadline > now.monotonic && waiting.origin.is_valid_under(leadership));
-        // A client that has given up may already have written a newer value.
-        waiting.retain(
-            |waiting| !matches!(waiting.origin, Origin::Lost { number } if !context.is_awaited(number)),
-        );
+            .retain(|waiting| waiting.is_wanted(now, context) && waiting.origin.is_valid_under(leadership));
         if waiting.is_empty() {
             return Vec::new();
         }
@@ -280,9 +294,27 @@ impl Proposals {
         self.leader.replace(leader).is_none_or(|previous| previous.term != term)
     }
 
-    /// Sends the attempts for member `id` again, because they may have been lost with the previous connection.
-    pub(super) fn resend_to<L: LogStore>(&self, node: &mut RaftNode<L>, id: u64) {
-        if let Some(leader) = self.leader.filter(|leader| leader.id == id) {
+    /// Records a new connection to member `id`. The attempts for it may have been lost with the previous one.
+    pub(super) fn record_connected(&mut self, id: u64) {
+        if self.leader.is_some_and(|leader| leader.id == id) {
+            self.is_resend_due = true;
+        }
+    }
+
+    /// Sends the attempts again if there is a new connection to their leader.
+    pub(super) fn resend<L: LogStore>(
+        &mut self,
+        node: &mut RaftNode<L>,
+        now: Now,
+        context: &impl ReplicaContext,
+    ) {
+        if !self.is_resend_due {
+            return;
+        }
+        self.is_resend_due = false;
+
+        self.forget_abandoned(now.monotonic, context);
+        if let Some(leader) = self.leader {
             self.forward(node, leader, &self.in_flight.entries(leader.term));
         }
     }
@@ -302,7 +334,7 @@ impl Proposals {
         let waiting = lost.into_iter().map(|Attempt { number, entry, deadline }| WaitingEntry {
             entry,
             deadline,
-            origin: Origin::Lost { number },
+            origin: Origin::Client { number },
             _memory: None,
         });
         self.held.splice(..0, waiting);

@@ -53,7 +53,7 @@ use crate::server::background::{mirror, retention};
 use crate::server::threads::apply::{Applier, TASK_QUEUE};
 use crate::server::threads::checkpoint::keyspace::KeyspaceWriter;
 use crate::server::threads::checkpoint::{CheckpointWriter, JOB_QUEUE};
-use crate::server::threads::driver::Driver;
+use crate::server::threads::driver::{Driver, cancellation_check};
 use crate::server::threads::raft_pair::RaftPair;
 use crate::server::threads::watching;
 use crate::shared::SharedState;
@@ -168,7 +168,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         let initial_hard_state = HardState { term: start.term.max(1), ..HardState::default() };
         log.reset(start, Some(&initial_hard_state))?;
     }
-    let peers = Peers::start(links, dialler, inputs.clone(), runtime::Handle::current());
+    let is_cancelled = Some(cancellation_check(&shared));
+    let peers = Peers::start(links, dialler, inputs.clone(), runtime::Handle::current(), is_cancelled);
     let disk =
         OpenedStorage { log, state, keyspace: KeyspaceWriter::new(keyspace_dirs, archive), identity, space };
     let (threads, mut failures) =

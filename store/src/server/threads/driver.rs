@@ -24,7 +24,7 @@ use crate::consensus::replica::{
 use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::os::clock::{now, now_ns, steady_ns, time_until};
-use crate::peers::{PeerTable, Peers};
+use crate::peers::{CancellationCheck, PeerTable, Peers};
 use crate::shared::inputs::{Input, ReceivedState};
 use crate::shared::read_group::ReadGroup;
 use crate::shared::{MemberView, ProposalResult, SharedState};
@@ -32,7 +32,7 @@ use crate::state_machine::membership::ClusterApi;
 use crate::state_machine::voters::RoleChange;
 use crate::state_machine::{CommandResponse, Machine};
 use crate::storage::raft_log::LogStore;
-use crate::wire::command::Command;
+use crate::wire::command::{Command, CommandWithId};
 
 /// The maximum number of inputs in one round of the loop.
 const MAX_BATCH: usize = 1024;
@@ -82,6 +82,15 @@ fn time() -> Now {
     Now { monotonic: now(), wall_ns: now_ns(), steady_ns: steady_ns() }
 }
 
+/// Returns the check with which the peer links recognize the cancelled writes of this member's clients.
+pub fn cancellation_check(shared: &Arc<SharedState>) -> CancellationCheck {
+    let shared = Arc::clone(shared);
+    Arc::new(move |entry| {
+        let id = CommandWithId::decode_id(&entry.data);
+        id.is_some_and(|id| id.member == shared.member_id && !shared.is_awaited(id.number))
+    })
+}
+
 impl ReplicaContext for DriverContext<'_> {
     fn is_connected(&self, member: u64) -> bool {
         self.peers.is_connected(member)
@@ -104,7 +113,7 @@ impl ReplicaContext for DriverContext<'_> {
     }
 
     fn is_awaited(&self, number: u64) -> bool {
-        self.shared.waiters.lock().contains_key(&number)
+        self.shared.is_awaited(number)
     }
 
     fn missing_secret(&self) -> Option<MissingSecret> {
@@ -382,7 +391,7 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let (inputs, _inputs) = sync_channel(1);
         let dialler = Dialler { cluster: 1, me: identity.member_id, ..Dialler::new(None) };
-        let peers = Peers::start(Vec::new(), dialler, inputs, runtime.handle().clone());
+        let peers = Peers::start(Vec::new(), dialler, inputs, runtime.handle().clone(), None);
         let context = DriverContext { peers: &peers, shared: &shared };
         assert_eq!(
             (context.next_consistency_check(), context.pending_alarm(), context.api()),

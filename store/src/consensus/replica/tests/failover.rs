@@ -14,7 +14,6 @@ fn heartbeat(fixture: &mut TestReplica, from: u64, term: u64, level: u64) -> Rou
 /// Returns a member that has forwarded the writes 1, 2 and 3 to member 2, a leader of this feature level.
 fn follower_with_writes(level: u64) -> TestReplica {
     let mut fixture = TestReplica::new(&[1, 2, 3]);
-    fixture.context.awaited = vec![1, 2, 3];
     heartbeat(&mut fixture, 2, 2, level);
     (1..=3).for_each(|number| fixture.propose(number, 5000));
     fixture.round();
@@ -51,9 +50,51 @@ fn commit_in_next_term(fixture: &mut TestReplica, after: Position) {
 #[test]
 fn only_a_lost_write_whose_client_still_waits_is_repeated() {
     let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
-    fixture.context.awaited = vec![1, 2];
+    fixture.context.cancelled = vec![3];
     commit_in_next_term(&mut fixture, START);
     assert_eq!(take_forwarded(&mut fixture), [2]);
+}
+
+#[test]
+fn a_cancelled_write_is_not_sent_on_a_new_connection() {
+    let mut fixture = follower_with_writes(raft_message::OWN_LEVEL);
+    fixture.context.cancelled = vec![2];
+    fixture.replica.report_connected(2);
+    fixture.round();
+    assert_eq!(take_forwarded(&mut fixture), [1, 3]);
+}
+
+#[test]
+fn a_write_that_is_cancelled_while_it_waits_for_a_leader_is_never_sent() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    (1..=3).for_each(|number| fixture.propose(number, 5000));
+    fixture.round();
+    fixture.context.cancelled = vec![2];
+    heartbeat(&mut fixture, 2, 2, raft_message::OWN_LEVEL);
+    assert_eq!(take_forwarded(&mut fixture), [1, 3]);
+}
+
+#[test]
+fn a_newer_write_does_not_overtake_a_forwarded_one_that_the_leader_holds() {
+    let mut fixture = TestReplica::new(&[1, 2, 3]);
+    fixture.become_leader();
+    fixture.take_commands();
+
+    // Raft accepts no entry during a leadership transfer.
+    fixture.replica.transfer_leadership(Some(&[3]));
+    fixture.step(MessageType::MsgPropose, |message| {
+        let data = TestReplica::command(1, "old").into();
+        message.term = 0;
+        message.set_entries(vec![Entry { data, ..Entry::default() }].into());
+    });
+    fixture.round();
+
+    fixture.replica.report_stopped(3);
+    fixture.propose(2, 5000);
+    fixture.round();
+    fixture.acknowledge(fixture.replica.log().last_index());
+    fixture.round();
+    assert_eq!(fixture.take_request_numbers(), [1, 2]);
 }
 
 #[test]

@@ -79,8 +79,8 @@ thread_local! {
 struct TestContext {
     /// There is no connection to any member.
     cut_off: bool,
-    /// The numbers of the requests whose clients wait.
-    awaited: Vec<u64>,
+    /// The numbers of the requests whose clients have given up.
+    cancelled: Vec<u64>,
     next_expiry: Option<i64>,
     busy: bool,
     api: ClusterApi,
@@ -105,7 +105,7 @@ impl ReplicaContext for TestContext {
         Ok(None)
     }
     fn is_awaited(&self, number: u64) -> bool {
-        self.awaited.contains(&number)
+        !self.cancelled.contains(&number)
     }
     fn missing_secret(&self) -> Option<MissingSecret> {
         self.missing_secret.clone()
