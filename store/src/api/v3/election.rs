@@ -29,12 +29,9 @@ pub(super) async fn campaign(
     request: CampaignRequest,
 ) -> Result<CampaignResponse, GrpcStatus> {
     let CampaignRequest { name, lease, value } = request;
-    let mut candidate = QueuedKey::enqueue(caller, &name, lease, value.clone()).await?;
+    let mut candidate = QueuedKey::enqueue(caller, &name, lease, value).await?;
     let leader =
         LeaderKey { name, key: candidate.key.clone(), rev: candidate.created, lease: candidate.lease };
-    if candidate.previous_value.as_ref().is_some_and(|before| *before != value) {
-        set(caller, leader.clone(), value).await?;
-    }
     candidate.wait().await?;
     if !candidate.still_exists()? {
         return Err(failed("election: session is expired"));
@@ -54,7 +51,7 @@ pub(super) async fn proclaim(
 
 async fn set(caller: &Caller, leader: LeaderKey, value: Bytes) -> Result<Option<ResponseHeader>, GrpcStatus> {
     let put = PutRequest { key: leader.key.clone(), value, lease: leader.lease, ..PutRequest::default() };
-    let txn = if_created_at(&leader.key, leader.rev, Request::RequestPut(put), None);
+    let txn = if_created_at(&leader.key, leader.rev, Request::RequestPut(put));
     let response = kv::write_txn(caller, txn).await?;
     if response.succeeded { Ok(response.header) } else { Err(failed("election: not leader")) }
 }
@@ -75,7 +72,7 @@ fn find_leader(caller: &Caller, prefix: &Bytes) -> Result<LeaderResponse, GrpcSt
 pub(super) async fn resign(caller: &Caller, request: ResignRequest) -> Result<ResignResponse, GrpcStatus> {
     let leader = request.leader.ok_or_else(missing_leader_key)?;
     let delete = DeleteRangeRequest { key: leader.key.clone(), ..DeleteRangeRequest::default() };
-    let txn = if_created_at(&leader.key, leader.rev, Request::RequestDeleteRange(delete), None);
+    let txn = if_created_at(&leader.key, leader.rev, Request::RequestDeleteRange(delete));
     Ok(ResignResponse { header: kv::write_txn(caller, txn).await?.header })
 }
 

@@ -3,7 +3,8 @@
 //! that has died does not block the others.
 //!
 //! The keys and requests match the recipes of etcd's Go client, so both implementations can take part in the
-//! same lock or election.
+//! same lock or election. The exception is that a repeated call writes its existing key again. The clean-up of an
+//! earlier, cancelled call may arrive late, and the new modification revision keeps it from deleting that key.
 
 use std::future::poll_fn;
 
@@ -11,7 +12,6 @@ use bytes::Bytes;
 use etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use etcd_proto::etcdserverpb::request_op::Request;
-use etcd_proto::etcdserverpb::response_op::Response;
 use etcd_proto::etcdserverpb::watch_create_request::FilterType;
 use etcd_proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
@@ -30,21 +30,21 @@ use crate::shared::watch_inbox::WatchStream;
 const SESSION_TTL_S: i64 = 60;
 
 /// A client's key in the queue below a name. Dropping it deletes the key, unless [`QueuedKey::keep`] was
-/// called.
+/// called or a later call has taken the key over.
 pub(super) struct QueuedKey {
     caller: Caller,
     pub(super) key: Bytes,
     pub(super) lease: i64,
     /// The revision at which the key was created.
     pub(super) created: i64,
-    /// The key's value, if the key already existed.
-    pub(super) previous_value: Option<Bytes>,
+    /// The revision at which this call wrote the key.
+    written: i64,
     prefix: Bytes,
     is_kept: bool,
 }
 
 impl QueuedKey {
-    /// Creates the key for a lease, or finds the existing one.
+    /// Creates the key for a lease, or takes over the existing one, which keeps its place in the queue.
     pub(super) async fn enqueue(
         caller: &Caller,
         name: &Bytes,
@@ -58,22 +58,15 @@ impl QueuedKey {
         };
         let prefix = prefix(name);
         let key = Bytes::from([&prefix[..], format!("{lease:x}").as_bytes()].concat());
-        let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
-        let get = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let txn = if_created_at(&key, 0, Request::RequestPut(put), Some(Request::RequestRange(get)));
+        let put = PutRequest { key: key.clone(), value, lease, prev_kv: true, ..PutRequest::default() };
         // etcd's recipes drop the gRPC code of this error, so do the same.
-        let txn_response = kv::write_txn(caller, txn).await.map_err(|status| match status.code {
+        let response = kv::put(caller, put).await.map_err(|status| match status.code {
             GrpcCode::NotFound => GrpcStatus::new(GrpcCode::Unknown, status.message),
             _ => status,
         })?;
-        let revision = txn_response.header.map_or(0, |header| header.revision);
-        let found = txn_response.responses.into_iter().find_map(|response| match response.response {
-            Some(Response::ResponseRange(range)) => range.kvs.into_iter().next(),
-            _ => None,
-        });
-        let (created, previous_value) =
-            found.map_or((revision, None), |found| (found.create_revision, Some(found.value)));
-        Ok(QueuedKey { caller: caller.clone(), key, lease, created, previous_value, prefix, is_kept: false })
+        let written = response.header.map_or(0, |header| header.revision);
+        let created = response.prev_kv.map_or(written, |previous| previous.create_revision);
+        Ok(QueuedKey { caller: caller.clone(), key, lease, created, written, prefix, is_kept: false })
     }
 
     /// Waits until all older keys have been deleted.
@@ -148,16 +141,20 @@ impl Drop for QueuedKey {
             return;
         }
         let caller = self.caller.clone();
-        let key = self.key.clone();
+        let clean_up = clean_up_txn(&self.key, self.written);
         // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             // If the delete fails, the key is removed when its lease expires.
-            let _ = caller
-                .propose(V3Op::DeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() }))
-                .await;
+            let _ = caller.propose(V3Op::Txn(clean_up)).await;
         });
     }
+}
+
+/// Builds the transaction that deletes a queued key if it has not changed since the revision `written`.
+fn clean_up_txn(key: &Bytes, written: i64) -> TxnRequest {
+    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
+    if_equal(key, CompareTarget::Mod, TargetUnion::ModRevision(written), Request::RequestDeleteRange(delete))
 }
 
 /// Reads a range from this member's local state, which is at least as new as the member's last response.
@@ -192,22 +189,79 @@ pub(super) fn oldest(prefix: &Bytes) -> RangeRequest {
     }
 }
 
-/// Builds a transaction that runs `then` if the key was created at `revision`, and `or` otherwise. Revision 0
-/// means that the key does not exist.
-pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request, or: Option<Request>) -> TxnRequest {
+/// Builds a transaction that runs `then` if the key was created at `revision`. Revision 0 means that the key
+/// does not exist.
+pub(super) fn if_created_at(key: &Bytes, revision: i64, then: Request) -> TxnRequest {
+    if_equal(key, CompareTarget::Create, TargetUnion::CreateRevision(revision), then)
+}
+
+fn if_equal(key: &Bytes, target: CompareTarget, expected: TargetUnion, then: Request) -> TxnRequest {
     let compare = Compare {
         result: CompareResult::Equal as i32,
-        target: CompareTarget::Create as i32,
+        target: target as i32,
         key: key.clone(),
-        target_union: Some(TargetUnion::CreateRevision(revision)),
+        target_union: Some(expected),
         ..Compare::default()
     };
-    let op = |request| RequestOp { request: Some(request) };
-    TxnRequest { compare: vec![compare], success: vec![op(then)], failure: or.map(op).into_iter().collect() }
+    TxnRequest {
+        compare: vec![compare],
+        success: vec![RequestOp { request: Some(then) }],
+        failure: Vec::new(),
+    }
 }
 
 /// Returns an error with the code `Unknown`. etcd implements these calls with its Go client, whose errors
 /// have no gRPC code.
 pub(super) fn failed(text: &'static str) -> GrpcStatus {
     GrpcStatus::new(GrpcCode::Unknown, text)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use super::*;
+    use crate::api::testing;
+    use crate::keyspace::v3::request::V3Request;
+    use crate::state_machine::{Machine, Position};
+    use crate::wire::command::{Command, CommandWithId, RequestId};
+
+    const KEY: Bytes = Bytes::from_static(b"lock/7");
+
+    /// Applies a request, and returns the new revision.
+    fn apply(machine: &mut Machine, op: V3Op) -> i64 {
+        let command = Command::V3(Box::new(V3Request::internal(0, op)));
+        let entry = CommandWithId { id: RequestId { member: 0, number: 0 }, command }.encode();
+        machine.apply(Position { index: machine.applied.index + 1, term: 1 }, &entry).unwrap();
+        machine.keyspace.revision()
+    }
+
+    fn enqueue(machine: &mut Machine) -> i64 {
+        apply(machine, V3Op::Put(PutRequest { key: KEY, ..PutRequest::default() }))
+    }
+
+    fn clean_up(machine: &mut Machine, written: i64) {
+        apply(machine, V3Op::Txn(clean_up_txn(&KEY, written)));
+    }
+
+    fn create_revision(machine: &Machine) -> Option<i64> {
+        let found = machine.keyspace.range(&RangeRequest { key: KEY, ..RangeRequest::default() }).unwrap();
+        found.kvs.first().map(|kv| kv.create_revision)
+    }
+
+    #[test]
+    fn late_clean_up_leaves_the_key_of_a_repeated_call() {
+        let mut machine = testing::machine();
+        let cancelled = enqueue(&mut machine);
+        let repeated = enqueue(&mut machine);
+
+        clean_up(&mut machine, cancelled);
+        assert_eq!(create_revision(&machine), Some(cancelled), "the key must keep its place in the queue");
+
+        clean_up(&mut machine, repeated);
+        assert_eq!(create_revision(&machine), None);
+
+        let recreated = enqueue(&mut machine);
+        clean_up(&mut machine, repeated);
+        assert_eq!(create_revision(&machine), Some(recreated));
+    }
 }
