@@ -295,6 +295,9 @@ fn migration_commands_switch_from_etcd_and_roll_back() -> Result<()> {
 /// The `etcdctl` command for the local etcd or store member.
 const ETCDCTL: &str = "ETCDCTL_API=2 /opt/etcd/bin/etcdctl --no-sync";
 
+/// The flags with which `cli` connects to the migrated store. Like etcd, the store requires a certificate.
+const TLS_FILES: &str = "--ca-file /opt/etcd/ssl/ca.pem --cert-file /opt/etcd/ssl/server.pem --key-file /opt/etcd/ssl/server-key.pem";
+
 fn starts_etcd_and_flanneld(site: &Site<'_>) -> Result<()> {
     // Since 3.4, etcd refuses a setting that comes both as a flag and as a variable.
     let etcd = r#"cp /root/weft.deb /tmp; cd /opt/etcd/bin; mv etcd real
@@ -328,16 +331,13 @@ fn migrates_and_rolls_back(site: &Site<'_>) -> Result<()> {
     on_all(&block("docs/install/migration.md#2-switch-to-weft", 0)?.to_string())?;
     has_the_keys("/usr/bin/store")?;
     wait_for("a healthy store", TIMEOUT, || {
-        expect_stdout(
-            &site.machines[0].run("cli health --ca-file /opt/etcd/ssl/ca.pem")?,
-            "cluster is healthy",
-        )
+        expect_stdout(&site.machines[0].run(&format!("cli health {TLS_FILES}"))?, "cluster is healthy")
     })?;
     site.on_container_hosts(block("docs/install/migration.md#2-switch-to-weft", 1)?)?;
     site.on_container_hosts(unit_runs_binary("flanneld", "/usr/bin/overlayd"))?;
     site.reaches_address("IPAddress")?;
     wait_for("encryption", TIMEOUT, || {
-        expect_stdout(&site.machines[0].run("cli ping-mesh --ca-file /opt/etcd/ssl/ca.pem")?, ENCRYPTED)
+        expect_stdout(&site.machines[0].run(&format!("cli ping-mesh {TLS_FILES}"))?, ENCRYPTED)
     })?;
 
     let [etcd @ .., flanneld] = block("docs/install/migration.md#rolling-back", 0)?.commands::<5>()?;

@@ -61,8 +61,9 @@ fn cluster_is_healthy(setup: &TutorialHosts<'_>) -> Result<()> {
     // Query individual members, through both the TLS and the plaintext listen URL.
     for endpoint in ["https://192.168.31.65:2379", "https://192.168.31.66:2379", "http://127.0.0.1:2379"] {
         let ca = ["--cacert", "/opt/etcd/ssl/ca.pem"];
+        let identity = ["--cert", "/opt/etcd/ssl/server.pem", "--key", "/opt/etcd/ssl/server-key.pem"];
         let url = format!("{endpoint}/health");
-        let argv = [&["curl", "-sS", "-f"], &ca[..], &[&url]].concat();
+        let argv = [&["curl", "-sS", "-f"], &ca[..], &identity[..], &[&url]].concat();
         let argv: Vec<String> = argv.into_iter().map(str::to_owned).collect();
         wait_for(&url, TIMEOUT, || {
             let out = weft_tests::command::run(&mut setup.hosts[0].command(&argv)?)?;

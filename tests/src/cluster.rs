@@ -79,7 +79,8 @@ pub struct Member<'f> {
 
 impl<'f> Cluster<'f> {
     /// Configures one TLS member on each of the fabric's hosts, with the flags from the manual installation
-    /// guide. `certs` holds `ca.pem`, `server.pem` and `server-key.pem`. Nothing is started yet.
+    /// guide, except that clients need no certificate. `certs` holds `ca.pem`, `server.pem` and `server-key.pem`.
+    /// Nothing is started yet.
     ///
     /// # Errors
     /// Fails if the program is missing.
@@ -110,6 +111,7 @@ impl<'f> Cluster<'f> {
             ] {
                 member.args.push(format!("--{flag}={}", certs.join(file).display()));
             }
+            member.push_flag("--client-cert-auth=false");
             members.push(member);
         }
         Ok(Self { members, _dir: dir })

@@ -29,6 +29,7 @@ mod revocations;
 mod shutdown;
 mod snapshots;
 mod stalls;
+mod strict_access;
 mod tls_clients;
 mod tls_peers;
 mod tools;

@@ -83,7 +83,7 @@ fn client_cert_auth_accepts_only_trusted_certificates() -> Result<()> {
     let other_key = file(&foreign, "server-key.pem");
 
     let mut cluster = Cluster::on_fabric(&fabric, Server::Weft, certs.path())?;
-    // The second member keeps the default, and does not require client certificates.
+    // The second member does not require client certificates.
     cluster.members[0].push_flag("--client-cert-auth");
     cluster.members[2].push_flag("--client-cert-auth");
     let both = "http://192.168.31.66:2379,https://192.168.31.66:2379,http://127.0.0.1:2379";

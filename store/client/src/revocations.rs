@@ -56,4 +56,16 @@ impl Client {
         }
         decode(&endpoint, &response, "the list of revocations").map(Some)
     }
+
+    /// Returns whether the member at `client_url` admits clients without a certificate despite its
+    /// `--trusted-ca-file`, because release 0.4.0 or earlier has created its data directory. A member that still
+    /// runs such a release does not report it.
+    ///
+    /// # Errors
+    /// Fails if the member is unreachable.
+    pub async fn ignores_client_ca(&self, client_url: &str) -> Result<bool, ClientError> {
+        let endpoint = self.endpoint(client_url)?;
+        let response = self.send_to(&endpoint, &HttpCall::get(PATH.to_owned())).await?;
+        Ok(response.headers.contains_key("x-ignores-client-ca"))
+    }
 }

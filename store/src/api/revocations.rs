@@ -3,6 +3,7 @@
 
 use std::net::SocketAddr;
 
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use pki::identity::Revocation;
@@ -58,5 +59,10 @@ pub(super) async fn serve(
 fn list(api: &ApiContext) -> Response<ResponseBody> {
     let revoked = api.handle.shared().revoked.to_vec().iter().map(ToString::to_string).collect();
     let list = Revocations { revoked, demands_certificates: api.requires_certificates };
-    json(StatusCode::OK, serde_json::to_vec(&list).expect("serializing strings cannot fail"))
+    let mut response =
+        json(StatusCode::OK, serde_json::to_vec(&list).expect("serializing strings cannot fail"));
+    if api.ignores_client_ca {
+        response.headers_mut().insert("x-ignores-client-ca", HeaderValue::from_static("true"));
+    }
+    response
 }

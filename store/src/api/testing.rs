@@ -48,6 +48,7 @@ pub(super) fn member(machine: Machine) -> (ApiContext, Receiver<Input>) {
         serves_v2: true,
         is_metrics_only: false,
         requires_certificates: false,
+        ignores_client_ca: false,
     };
     (api, queue)
 }

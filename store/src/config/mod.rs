@@ -30,7 +30,7 @@ pub use self::jwt::Jwt;
 pub use self::proxy::ProxySettings;
 pub use self::registry::Registry;
 pub(crate) use self::table::{takes_value, without_secrets};
-pub use self::tls::Tls;
+pub use self::tls::{ImpliedAuth, Tls};
 use self::tls::{both_tls, check_peer_ca, check_scheme, security_warnings};
 pub use self::url::{Scheme, Url, UrlError};
 use crate::keyspace::v3::retention::Retention;
@@ -150,8 +150,10 @@ pub struct Config {
     pub v3: V3,
     /// The prefix of the overlay network that is mirrored between the keyspaces, if any.
     pub mirror: Option<Prefix>,
-    /// The `Host` allowlist for loopback listeners, in addition to `localhost`. `*` allows any name.
+    /// The `Host` allowlist, in addition to `localhost`. `*` allows any name.
     pub hosts: Vec<String>,
+    /// The listeners that enforce `hosts`.
+    pub host_check: HostCheck,
     /// The allowed CORS origins. `*` allows all.
     pub origins: Vec<String>,
     /// Whether to refuse the removal of a member when too few of the others are connected.
@@ -172,6 +174,14 @@ pub struct Config {
     pub log_outputs: BTreeSet<LogOutput>,
     /// Messages about the configuration, to be logged once logging is set up.
     pub notes: Vec<Note>,
+}
+
+/// The `http` listeners that reject requests for unknown host names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HostCheck {
+    Loopback,
+    /// All of them, as in etcd with `--host-whitelist`.
+    Everywhere,
 }
 
 /// Whether the v2 API is served.
@@ -255,6 +265,10 @@ fn v2_support(parsed: &Parsed) -> Result<V2Support, ConfigError> {
             format!("\"{other}\" is not one of not-yet, write-only, write-only-drop-data, gone"),
         )),
     }
+}
+
+fn host_check(parsed: &Parsed) -> HostCheck {
+    if list(parsed, "host-whitelist").next().is_some() { HostCheck::Everywhere } else { HostCheck::Loopback }
 }
 
 const MAX_LEARNERS_FLAG: &str = "experimental-max-learners";
@@ -380,6 +394,7 @@ impl Config {
             v3: v3(parsed)?,
             mirror: mirror(parsed)?,
             hosts: list(parsed, "host-whitelist").chain(advertised).collect(),
+            host_check: host_check(parsed),
             origins: list(parsed, "cors").collect(),
             client_tls,
             peer_tls,

@@ -88,10 +88,11 @@ pub(super) const FLAGS: &[FlagRow] = &[
     ("mirror-overlay", Kind::Value, "", Full, "Key prefix of a flannel network to mirror between the v2 and v3 keyspaces."),
     ("cert-file", Kind::Value, "", Full, "Server certificate (PEM) for client connections."),
     ("key-file", Kind::Value, "", Full, "Private key (PEM) for --cert-file."),
-    ("trusted-ca-file", Kind::Value, "", Full, "CA certificate (PEM) for verifying client certificates."),
-    ("client-cert-auth", Kind::Bool, "false", Full, "Require a certificate from clients."),
+    ("trusted-ca-file", Kind::Value, "", Full, "CA certificate (PEM) for verifying client certificates. Clients \
+        then need one, unless --client-cert-auth=false is given or release 0.4.0 or earlier has created the data directory."),
+    ("client-cert-auth", Kind::Bool, "false", Full, "Require a certificate from clients, and use its common name as their user name."),
     ("host-whitelist", Kind::Value, "", Full, "Comma-separated list of additional host names that browsers \
-        may use to reach http URLs on a loopback address; '*' for any."),
+        may use to reach http URLs; '*' for any. Without it, only URLs on a loopback address check the name."),
     ("cors", Kind::Value, "", Full, "Comma-separated list of allowed CORS origins, such as https://example.com; '*' for all."),
     ("client-crl-file", Kind::Value, "", Full, "Certificate revocation list (PEM or DER). Clients must present a certificate that it does not list."),
     ("client-cert-allowed-hostname", Kind::Value, "", Full, "Comma-separated list of host names. Clients must present a certificate that is valid for one of them."),

@@ -375,8 +375,18 @@ fn unprotected_ports_cause_warnings() {
     assert!(warned(&[peer], "--listen-peer-urls"));
     assert!(!warned(&["--listen-peer-urls=http://127.0.0.1:2380"], "--listen-peer-urls"));
     let tls = ["--cert-file=c", "--key-file=k", "--trusted-ca-file=ca"];
-    assert!(warned(&tls, "--trusted-ca-file"));
-    assert!(!warned(&[&tls[..], &["--client-cert-auth"]].concat(), "--trusted-ca-file"));
+    assert!(warned(&[&tls[..], &["--client-cert-auth=false"]].concat(), "--client-cert-auth"));
+    assert!(!warned(&tls, "--client-cert-auth"));
+}
+
+#[test]
+fn a_client_ca_requires_certificates_unless_that_is_turned_off() {
+    let flags = ["--cert-file=c", "--key-file=k", "--trusted-ca-file=ca"];
+    let client_tls = |env| read(&flags, env).unwrap().client_tls;
+    assert!(client_tls(&[]).requires_client_cert());
+    assert!(!client_tls(&[]).cert_auth, "as in etcd, such a certificate must not name a user");
+    assert!(client_tls(&[("ETCD_CLIENT_CERT_AUTH", "")]).requires_client_cert());
+    assert!(!client_tls(&[("ETCD_CLIENT_CERT_AUTH", "false")]).requires_client_cert());
 }
 
 #[test]

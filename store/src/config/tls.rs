@@ -11,6 +11,18 @@ use super::{ConfigError, Note, Scheme, Url, invalid_value, list, number};
 const VALIDITY: &str = "self-signed-cert-validity";
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
+/// Whether `--trusted-ca-file` alone makes a client certificate mandatory. Such a certificate names no user.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ImpliedAuth {
+    /// There is no CA, or other flags decide.
+    #[default]
+    None,
+    /// Clients need a certificate, as in etcd 3.4 and later.
+    Enforced,
+    /// Clients need no certificate, because release 0.4.0 or earlier has created the data directory.
+    Waived,
+}
+
 /// The TLS settings for either client or peer connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
@@ -21,6 +33,7 @@ pub struct Tls {
     pub trusted_ca: Option<PathBuf>,
     /// Whether clients must present a certificate, whose common name is then their user name.
     pub cert_auth: bool,
+    pub implied_auth: ImpliedAuth,
     /// The certificate revocation list, in PEM or DER.
     pub crl_file: Option<PathBuf>,
     /// A separate certificate and key for outgoing connections.
@@ -43,13 +56,16 @@ impl Tls {
     /// Returns whether clients must present a certificate. A CRL or an allowlist requires one too, because a
     /// rejected client could otherwise connect without its certificate.
     pub(crate) fn requires_client_cert(&self) -> bool {
-        self.cert_auth || self.crl_file.is_some() || !self.allowed_hostnames.is_empty()
+        self.cert_auth
+            || self.implied_auth == ImpliedAuth::Enforced
+            || self.crl_file.is_some()
+            || !self.allowed_hostnames.is_empty()
     }
 }
 
 /// Returns the client and the peer TLS settings. Self-signed certificates get paths below `data_dir`.
 pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), ConfigError> {
-    let clients = tls(
+    let mut clients = tls(
         parsed,
         [
             "cert-file",
@@ -61,6 +77,11 @@ pub(super) fn both_tls(parsed: &Parsed, data_dir: &Path) -> Result<(Tls, Tls), C
             "client-cert-allowed-hostname",
         ],
     )?;
+    let is_decided = clients.requires_client_cert() || parsed.source("client-cert-auth").is_some();
+    if clients.trusted_ca.is_some() && !is_decided {
+        clients.implied_auth = ImpliedAuth::Enforced;
+    }
+
     let peers = tls(
         parsed,
         [
@@ -267,7 +288,8 @@ pub(super) fn security_warnings(listen_peer: &[Url], client_tls: &Tls, peer_tls:
     });
     let is_cert_optional = client_tls.trusted_ca.is_some() && !client_tls.requires_client_cert();
     let without_auth = is_cert_optional.then(|| {
-        "--trusted-ca-file does not restrict clients without --client-cert-auth: they need no certificate"
+        "--client-cert-auth=false: clients need no certificate, although etcd requires one whenever \
+        --trusted-ca-file is set. To require one, remove that setting"
             .to_owned()
     });
     let any_host = peer_tls.skip_san_verification.then(|| {

@@ -23,6 +23,12 @@ impl Marker {
         Marker(member_dir.join("restored"))
     }
 
+    /// Returns the marker which records that a release after 0.4.0 has created the directory of a member or a
+    /// proxy. The access flags then restrict clients as they do in etcd.
+    pub(crate) fn strict_access(dir: &Path) -> Marker {
+        Marker(dir.join("strict-access"))
+    }
+
     pub(crate) fn is_set(&self) -> bool {
         self.0.exists()
     }

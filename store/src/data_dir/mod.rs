@@ -96,6 +96,10 @@ pub(crate) fn open(config: &Config, joined: Option<JoinedCluster>) -> anyhow::Re
     let mut log = EngineLog::open(&log_dir)?;
     log.when_full(disk_space::when_full(&space));
     let is_new = !SledState::exists_in(&state_dir);
+    if is_unused(config) {
+        // The marker comes first, so that a crash cannot leave a new member that looks like an old one.
+        Marker::strict_access(&member_dir).set()?;
+    }
     let mut state = SledState::open(&state_dir)?;
     let keyspace_dirs = KeyspaceDirs::new(&member_dir);
     let (identity, machine, archive) = if let Some((identity, mut machine)) = state.load()? {
@@ -188,6 +192,16 @@ pub(crate) fn has_member(config: &Config) -> bool {
     SledState::exists_in(&config.data_dir.join("member").join("state"))
 }
 
+/// Returns whether no member has run in the data directory yet: it is empty, or has just been restored.
+fn is_unused(config: &Config) -> bool {
+    !has_member(config) || Marker::restored(&config.data_dir.join("member")).is_set()
+}
+
+/// Returns whether the data directory belongs to a member that first ran with release 0.4.0 or earlier.
+pub(crate) fn predates_strict_access(config: &Config) -> bool {
+    !is_unused(config) && !Marker::strict_access(&config.data_dir.join("member")).is_set()
+}
+
 /// Builds the initial state of a member that has joined a cluster. It contains only the membership, and the
 /// leader sends the rest.
 fn joining_state(joined: JoinedCluster) -> (MemberIdentity, Machine) {
@@ -266,6 +280,26 @@ mod tests {
         second.log.reset(second.machine.applied, None).unwrap();
         drop(second);
         assert!(!open(&config, None).unwrap().fresh);
+    }
+
+    #[test]
+    fn only_a_member_that_has_run_without_the_marker_predates_strict_access() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = config(dir.path(), &[]);
+        let member_dir = config.data_dir.join("member");
+        assert!(!predates_strict_access(&config));
+        drop(open(&config, None).unwrap());
+        assert!(!predates_strict_access(&config));
+
+        Marker::strict_access(&member_dir).remove().unwrap();
+        drop(open(&config, None).unwrap());
+        assert!(predates_strict_access(&config), "a restart must not lock out the clients of an old member");
+
+        Marker::restored(&member_dir).set().unwrap();
+        assert!(!predates_strict_access(&config));
+        drop(open(&config, None).unwrap());
+        Marker::restored(&member_dir).remove().unwrap();
+        assert!(!predates_strict_access(&config), "a restored member must stay strict after its first start");
     }
 
     #[test]

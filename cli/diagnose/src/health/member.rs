@@ -59,6 +59,8 @@ pub(super) struct MemberCheck {
     pub(super) ahead_s: Option<i64>,
     /// The time that the member's disk takes to persist a write.
     pub(super) save_time_ms: Option<u64>,
+    /// Whether the member admits clients without a certificate, although it has a client CA.
+    pub(super) ignores_client_ca: bool,
 }
 
 impl MemberCheck {
@@ -191,6 +193,9 @@ async fn check_once(client: &Client, member: Member) -> MemberCheck {
         check.peer_certificate = identity.peer_certificate;
         check.save_time_ms = identity.save_time_ms;
         check.ahead_s = identity.date.and_then(|date| clocks::ahead_s(&date, now));
+        if url.starts_with("https:") {
+            check.ignores_client_ca = client.ignores_client_ca(&url).await.unwrap_or_default();
+        }
         check.status = if health.healthy { MemberHealth::Healthy(url) } else { MemberHealth::Unhealthy(url) };
         check.alarms = health.alarms;
         check.reason = health.reason;

@@ -6,10 +6,11 @@
 //!
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects reports from
 //! the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining sections come
-//! from [`certificates`], [`clocks`], [`disks`], [`backups`] and [`containers`].
+//! from [`certificates`], [`client_auth`], [`clocks`], [`disks`], [`backups`] and [`containers`].
 
 mod backups;
 mod certificates;
+mod client_auth;
 mod clocks;
 mod direct;
 mod disks;
@@ -185,6 +186,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
         nodes,
         containers,
         certificates: certificates::evaluate(&uses, &ca_file, &urls, is_managed(), OffsetDateTime::now_utc()),
+        client_auth: client_auth::evaluate(&checks),
         clocks: clocks::evaluate(clock_offsets),
         disks: disks::evaluate(checks.iter().filter_map(disk).collect()),
         backups: read_backups(&store, &listed).await,

@@ -21,6 +21,7 @@ use store_client::{Alarm, Member, Printable};
 use super::{
     backups::Backups,
     certificates::{self, Certificates},
+    client_auth::{self, ClientAuth},
     clocks::{self, Clocks},
     disks::{self, Disks},
     member::{MemberCheck, MemberHealth, is_skip_reason},
@@ -44,6 +45,8 @@ pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) certificates: Option<Certificates>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) client_auth: Option<ClientAuth>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) clocks: Option<Clocks>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) disks: Option<Disks>,
@@ -53,10 +56,11 @@ pub(super) struct ExtraSections {
 
 impl ExtraSections {
     pub(super) fn problems(&self) -> impl Iterator<Item = &Problems> {
-        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
+        let Self { overlay, nodes, containers, certificates, client_auth, clocks, disks, backups } = self;
         let others = [
             containers.as_ref().map(|it| &it.problems),
             certificates.as_ref().map(|it| &it.problems),
+            client_auth.as_ref().map(|section| &section.problems),
             clocks.as_ref().map(|it| &it.problems),
             disks.as_ref().map(|it| &it.problems),
             backups.as_ref().map(|it| &it.problems),
@@ -66,11 +70,12 @@ impl ExtraSections {
     }
 
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
-        let Self { overlay, nodes, containers, certificates, clocks, disks, backups } = self;
+        let Self { overlay, nodes, containers, certificates, client_auth, clocks, disks, backups } = self;
         overlay.iter().try_for_each(|overlay| overlay::print_text(out, overlay))?;
         nodes.iter().try_for_each(|nodes| nodes::print_text(out, nodes))?;
         containers.iter().try_for_each(|containers| containers.print(out))?;
         certificates.iter().try_for_each(|certificates| certificates::print_text(out, certificates))?;
+        client_auth.iter().try_for_each(|section| client_auth::print_text(out, section))?;
         clocks.iter().try_for_each(|clocks| clocks::print_text(out, clocks))?;
         backups.iter().try_for_each(|backups| backups.print_text(out))?;
         disks.iter().try_for_each(|disks| disks::print_text(out, disks))

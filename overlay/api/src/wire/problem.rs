@@ -58,6 +58,7 @@ codes! {
     BackupMissed Warning "Daily backups exist, but one store host has not saved one in the last two days." => "Check `journalctl -u weft-backup` on that host.",
     NoBackup Warning "A cluster that was installed with `cli cluster` has no daily backup." => "Run `cli cluster up` to enable backups. If they are already enabled, check `journalctl -u weft-backup`.",
     Certificate Error "A certificate is invalid, or expires within 30 days." => "Run `cli cluster renew`, or the command in the message.",
+    ClientAuth Warning "A store member admits clients without a certificate despite its `--trusted-ca-file`, because release 0.4.0 or earlier has created its data directory." => "Give every client a certificate, and restart the member with `--client-cert-auth`. To keep admitting all clients, pass `--client-cert-auth=false`.",
     Clock Error "A host's clock is off by 10 seconds or more." => "Run `timedatectl set-ntp true` on that host.",
     Unread NotTested "`cli` could not read store keys or Kubernetes objects, or could not query the hosts." => "Check the permissions of the user or certificate that `cli` uses, or increase `--total-timeout`.",
     StoreAway Error "overlayd cannot reach the store or the Kubernetes API, or data that it needs is missing from them." => "Restore access, or create the data that the message reports as missing. Existing routes keep working in the meantime.",

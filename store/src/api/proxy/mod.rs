@@ -58,8 +58,13 @@ struct SavedMembers {
     peer_urls: Vec<String>,
 }
 
+/// Returns the directory in which a proxy keeps its files.
+pub(crate) fn directory(config: &Config) -> PathBuf {
+    config.data_dir.join("proxy")
+}
+
 fn members_file(config: &Config) -> PathBuf {
-    config.data_dir.join("proxy").join("cluster")
+    directory(config).join("cluster")
 }
 
 /// Loads the saved peer URLs. Returns `None` on the first start.
@@ -68,9 +73,9 @@ fn load_peer_urls(config: &Config) -> Option<Vec<Url>> {
     Some(parse(&saved.peer_urls)).filter(|urls| !urls.is_empty())
 }
 
-/// Returns whether a proxy has run with this data directory and saved the members there.
-pub(crate) fn has_run(config: &Config) -> bool {
-    load_peer_urls(config).is_some()
+/// Returns whether the flags allow a proxy, and one has already saved the members in the data directory.
+pub(crate) fn resumes(config: &Config) -> bool {
+    (config.proxy.is_on || config.discovery.is_some()) && load_peer_urls(config).is_some()
 }
 
 fn parse<'a>(urls: impl IntoIterator<Item = &'a String>) -> Vec<Url> {

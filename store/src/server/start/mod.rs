@@ -7,4 +7,5 @@ mod discovery;
 mod registered;
 mod registry;
 pub mod run;
+mod strict_access;
 mod waiting;

@@ -25,15 +25,15 @@ use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use super::discovery;
 use super::registered::Discovered;
+use super::{discovery, strict_access};
 use crate::api::admission::Admission;
 use crate::api::browser::BrowserPolicy;
 use crate::api::context::{ApiContext, CLUSTER_VERSION, V3Limits};
 use crate::api::identity::Authenticator;
 use crate::api::listen::{self, ClientPort};
 use crate::api::proxy;
-use crate::config::{Config, Discovery, Note, Url, V2Support};
+use crate::config::{Config, Discovery, HostCheck, ImpliedAuth, Note, Url, V2Support};
 use crate::consensus::raft_node::{RaftNode, RaftNodeConfig};
 use crate::consensus::replica::apply::EntryApplier;
 use crate::consensus::replica::backlog::MAX_UNAPPLIED;
@@ -97,6 +97,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     log_notes(&config);
     config.check_peer_verification()?;
     data_dir::claim(&config)?;
+    strict_access::adapt_to_data_dir(&mut config);
     let _certificate_locks = generate_certificates(&config)?;
     let mut signals = Signals::new()?;
     tokio::select! {
@@ -266,11 +267,11 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
         }
         return Ok(());
     }
-    if (config.proxy.is_on || config.discovery.is_some()) && proxy::has_run(config) {
+    if proxy::resumes(config) {
         tracing::info!(
             "this data directory was last used by a proxy: using the members in {0}, not those in the \
              flags. To use the flags, remove {0}",
-            config.data_dir.join("proxy").display()
+            proxy::directory(config).display()
         );
         return proxy::run(config).await;
     }
@@ -286,6 +287,7 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
         }
         Discovered::Member | Discovered::Full => {}
     }
+    strict_access::mark_new_proxy(config);
     proxy::run(config).await
 }
 
@@ -370,6 +372,7 @@ fn new_api(
         serves_v2: config.v2 == V2Support::Served,
         is_metrics_only: false,
         requires_certificates: requires_certificates(config),
+        ignores_client_ca: config.client_tls.implied_auth == ImpliedAuth::Waived,
     }
 }
 
@@ -603,7 +606,8 @@ async fn serve_when_published(
     }
     let api_for_url = |url: &Url| {
         let is_loopback = url.listen_addr().is_some_and(|address| address.ip().is_loopback());
-        if is_https(url) || !is_loopback {
+        let is_checked = is_loopback || config.host_check == HostCheck::Everywhere && url.socket().is_none();
+        if is_https(url) || !is_checked {
             return Arc::clone(&api);
         }
         let browsers = BrowserPolicy { checks_hosts: true, ..(*api.browser_policy).clone() };

@@ -1,0 +1,34 @@
+//! The client authentication section of `cli health`: reports store members that have a client CA, but admit
+//! clients without a certificate.
+
+use std::io::{self, Write};
+
+use serde::Serialize;
+
+use super::member::MemberCheck;
+use crate::problem::{Code, Problems};
+
+/// This section is reported only if it has a problem.
+#[derive(Debug, Serialize)]
+pub(super) struct ClientAuth {
+    /// The problems found, each with its fix.
+    pub(super) problems: Problems,
+}
+
+/// Reports the members that ignore their client CA, or returns `None` if there are none.
+pub(super) fn evaluate(checks: &[MemberCheck]) -> Option<ClientAuth> {
+    let mut problems = Problems::default();
+    for check in checks.iter().filter(|check| check.ignores_client_ca) {
+        let name = check.name();
+        let line = format!(
+            "{name} admits clients without a certificate, although it has --trusted-ca-file: give every client \
+             a certificate, and then restart the member with --client-cert-auth"
+        );
+        problems.add(Code::ClientAuth, [&name], line);
+    }
+    (!problems.is_empty()).then_some(ClientAuth { problems })
+}
+
+pub(super) fn print_text(out: &mut dyn Write, section: &ClientAuth) -> io::Result<()> {
+    section.problems.print_section(out, "client certificates: not required")
+}

@@ -1,0 +1,144 @@
+//! Tests that etcd's access flags keep a new store as closed as they keep etcd, and that an upgrade locks no
+//! client out.
+
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use anyhow::{Context, Result, ensure};
+use tempfile::TempDir;
+use weft_tests::cluster::Cluster;
+use weft_tests::command::{self, Output};
+use weft_tests::ports::free_addresses;
+use weft_tests::raw::RawConnection;
+use weft_tests::wait::{TIMEOUT, wait_for};
+use weft_tests::{pki, programs};
+
+/// A member or a proxy with `--trusted-ca-file`, and without `--client-cert-auth`. Nothing is started yet.
+struct TlsServer {
+    cluster: Cluster<'static>,
+    url: String,
+    certs: TempDir,
+}
+
+impl TlsServer {
+    fn new() -> Result<TlsServer> {
+        let certs = tempfile::tempdir()?;
+        pki::init(certs.path(), "--hosts 127.0.0.1 --out .")?;
+        let mut cluster = Cluster::standalone()?;
+        let [address] = free_addresses()?;
+        let url = format!("https://{address}");
+
+        let member = &mut cluster.members[0];
+        member.set_flag("listen-client-urls", &format!("http://{},{url}", member.endpoint().address))?;
+        member.set_flag("advertise-client-urls", &url)?;
+        for (flag, file) in [("cert", "server.pem"), ("key", "server-key.pem"), ("trusted-ca", "ca.pem")] {
+            member.push_flag(&format!("--{flag}-file={}", certs.path().join(file).display()));
+        }
+        Ok(TlsServer { cluster, url, certs })
+    }
+
+    /// Runs `cli` without a client certificate, unless `args` names one.
+    fn cli(&self, args: &str) -> Result<Output> {
+        let mut cli = Command::new(programs::ours("cli")?);
+        cli.args(args.split(' ')).args(["--endpoints", &self.url, "--ca-file", "ca.pem"]);
+        command::run(cli.current_dir(self.certs.path()))
+    }
+
+    fn assert_closed(&self) -> Result<()> {
+        self.cli("kv put a 1 --cert-file admin.pem --key-file admin-key.pem")?.ok()?;
+        let out = self.cli("kv put a 2")?;
+        ensure!(out.code != Some(0), "a client without a certificate has written: {out}");
+        ensure!(out.stderr.contains("with --cert-file and --key-file"), "{out}");
+        Ok(())
+    }
+
+    fn assert_open(&self) -> Result<()> {
+        self.cli("kv put a 2")?.ok().map(drop)
+    }
+
+    fn restart(&mut self) -> Result<()> {
+        self.cluster.members[0].kill9()?;
+        self.cluster.start()
+    }
+
+    fn data_dir(&self) -> &Path {
+        &self.cluster.members[0].data_dir
+    }
+}
+
+#[test]
+fn a_client_ca_closes_a_new_member_and_an_old_one_is_reported() -> Result<()> {
+    let mut server = TlsServer::new()?;
+    server.cluster.start()?;
+    server.assert_closed()?;
+    server.restart()?;
+    server.assert_closed()?;
+
+    // Release 0.4.0 did not write this file.
+    fs::remove_file(server.data_dir().join("member/strict-access"))?;
+    server.restart()?;
+    server.assert_open()?;
+    let health = server.cli("health")?;
+    ensure!(
+        health.ok()?.contains("[client-auth] member m0 admits clients without a certificate"),
+        "{health}"
+    );
+    Ok(())
+}
+
+#[test]
+fn an_explicit_flag_opens_a_new_member() -> Result<()> {
+    let mut server = TlsServer::new()?;
+    server.cluster.members[0].push_flag("--client-cert-auth=false");
+    server.cluster.start()?;
+    server.assert_open()?;
+    let health = server.cli("health")?;
+    ensure!(!health.ok()?.contains("[client-auth]"), "{health}");
+    Ok(())
+}
+
+#[test]
+fn a_client_ca_closes_a_new_proxy_but_not_an_old_one() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.start()?;
+    let mut proxy = TlsServer::new()?;
+    let members = cluster.members[0].flag("initial-cluster").context("there is no member")?;
+    proxy.cluster.members[0].set_flag("initial-cluster", members)?;
+    proxy.cluster.members[0].push_flag("--proxy=on");
+    proxy.cluster.start()?;
+    proxy.assert_closed()?;
+
+    wait_for("the saved members", TIMEOUT, || Ok(fs::metadata(proxy.data_dir().join("proxy/cluster"))?))?;
+    proxy.restart()?;
+    proxy.assert_closed()?;
+
+    fs::remove_file(proxy.data_dir().join("proxy/strict-access"))?;
+    proxy.restart()?;
+    proxy.assert_open()
+}
+
+fn status_line(address: SocketAddr, host: &str) -> Result<String> {
+    let request = format!("GET /v2/keys/ HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    RawConnection::open(address, request.as_bytes())?.head(TIMEOUT)
+}
+
+#[test]
+#[ignore = "listens on all addresses, so it needs its own network namespace: tests/run"]
+fn the_host_allowlist_of_a_new_member_applies_to_every_http_url() -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    let member = &mut cluster.members[0];
+    let address = member.endpoint().address;
+    member.set_flag("listen-client-urls", &format!("http://0.0.0.0:{}", address.port()))?;
+    member.push_flag("--host-whitelist=store.example.com");
+    cluster.start()?;
+    ensure!(status_line(address, "store.example.com")?.starts_with("HTTP/1.1 200"));
+    ensure!(status_line(address, "other.example.com")?.starts_with("HTTP/1.1 403"));
+
+    fs::remove_file(cluster.members[0].data_dir.join("member/strict-access"))?;
+    cluster.members[0].kill9()?;
+    cluster.start()?;
+    ensure!(status_line(address, "other.example.com")?.starts_with("HTTP/1.1 200"));
+    Ok(())
+}
