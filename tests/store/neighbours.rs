@@ -20,7 +20,7 @@ use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
 use store_client::v3::proto::etcdserverpb::watch_client::WatchClient;
 use store_client::v3::proto::etcdserverpb::watch_request::RequestUnion;
 use store_client::v3::proto::etcdserverpb::{
-    LeaseKeepAliveRequest, PutRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use store_client::v3::proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use tokio::runtime::Runtime;
@@ -213,6 +213,9 @@ fn connections_that_wait_take_turns() -> Result<()> {
     let held = unread_responses(&mut fixture)?;
     let waiting = |reads: usize| {
         let mut client = H2::open(fixture.endpoint.address, 0)?;
+        // This response takes the connection's place in the overflow, so that the others have to wait.
+        client.get("/v2/keys/read")?;
+        client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?;
         (0..reads).try_for_each(|_| client.get("/v2/keys/read").map(drop))?;
         let last = client.get("/version")?;
         client.wait(TIMEOUT, |frame| frame.is(h2::HEADERS, last))?;
@@ -245,6 +248,44 @@ fn hung_programs_do_not_delay_large_events_for_others_on_their_host() -> Result<
         fixture.put("large", 500_000)?;
         ensure!(fixture.next(&mut watch)?.events.len() == 1);
     }
+    fixture.assert_no_client_was_closed()
+}
+
+/// The hung watchers want more memory than their address has, in both size classes.
+#[test]
+fn many_hung_clients_do_not_delay_a_healthy_one_at_their_address() -> Result<()> {
+    let mut fixture = Fixture::new()?;
+    let mut hung = Vec::new();
+    for key in ["large", "larger"] {
+        let create = framed(&create_watch(key.into()))?;
+        for _ in 0..36 {
+            let mut client = H2::open(fixture.endpoint.address, 100)?;
+            let stream = client.begin_call(WATCH, &create)?;
+            client.wait(TIMEOUT, |frame| frame.is(h2::DATA, stream))?;
+            hung.push(client);
+        }
+    }
+    let healthy = fixture.client()?;
+    let mut watch = fixture.watch(&healthy, [b"large".to_vec(), b"larger".to_vec()])?;
+    ensure!(fixture.next(&mut watch)?.created);
+    ensure!(fixture.next(&mut watch)?.created);
+
+    for (key, bytes) in [("large", 1_000_000), ("larger", 1_500_000)] {
+        fixture.put(key, bytes)?;
+        ensure!(fixture.next(&mut watch)?.events.len() == 1);
+    }
+    for client in &mut hung {
+        client.wait(TIMEOUT, |frame| frame.kind == h2::DATA).context("the start of a hung client's event")?;
+    }
+
+    fixture.put("config", 30_000)?;
+    for key in ["config", "large", "larger"] {
+        let range = RangeRequest { key: key.into(), ..RangeRequest::default() };
+        let found = fixture.run(KvClient::new(healthy.channel()).range(range)).context(key)??;
+        ensure!(found.get_ref().kvs.len() == 1);
+    }
+    fixture.endpoint.set("/config", &"v".repeat(30_000))?;
+    ensure!(fixture.endpoint.value("/config", false)?.len() == 30_000);
     fixture.assert_no_client_was_closed()
 }
 
@@ -332,16 +373,14 @@ fn too_many_waiting(fixture: &mut Fixture) -> Result<HeldConnections> {
 }
 
 /// Exhausts the 16 MiB that one address has for responses of this size, which takes 18 connections. The last
-/// connection waits for memory.
+/// connection's response is in the overflow.
 fn unread_responses(fixture: &mut Fixture) -> Result<HeldConnections> {
     fixture.endpoint.set("/greedy", &"v".repeat(900 << 10))?;
     let mut clients = Vec::new();
-    for count in 1..=19 {
+    for _ in 0..19 {
         let mut client = H2::open(fixture.endpoint.address, 0)?;
         client.get("/v2/keys/greedy")?;
-        if count <= 18 {
-            ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
-        }
+        ensure!(client.wait(TIMEOUT, |frame| frame.kind == h2::HEADERS)?.status()? == 200);
         clients.push(client);
     }
     Ok(Box::new(clients))

@@ -46,6 +46,11 @@ pub(crate) const REQUEST_MEMORY: usize = 256 << 20;
 /// `(largest response, total budget)`. Separate classes ensure that a listing of a thousand keys does not
 /// wait for a client that fetches everything.
 pub(crate) const RESPONSE_MEMORY: [(usize, usize); 2] = [(1 << 20, 64 << 20), (48 << 20, 192 << 20)];
+/// The memory budget for responses that would have to wait for [`RESPONSE_MEMORY`], which hung clients may hold.
+/// It is capped at a sixteenth of the host's memory.
+pub(crate) const OVERFLOW_MEMORY: usize = 1 << 30;
+/// The largest response that may use [`OVERFLOW_MEMORY`]. By default, an event with its previous value fits.
+pub(crate) const MAX_OVERFLOW_RESPONSE_BYTES: usize = 4 << 20;
 /// The minimum time that the response to a completed write waits for [`RESPONSE_MEMORY`], before it is
 /// charged to [`REQUEST_MEMORY`] instead.
 pub(crate) const MIN_RESPONSE_WAIT: Duration = Duration::from_millis(500);

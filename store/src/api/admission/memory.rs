@@ -4,7 +4,8 @@
 //! A pool is divided in two ways, so that one client cannot take all of it. It is divided by size: small
 //! bodies have their own size class and do not wait for large ones. It is also divided by address: no address
 //! gets a whole size class. A body that exceeds every size class goes into a final class, which admits one
-//! body at a time. The memory for responses is also divided [by connection](super::connection_shares).
+//! body at a time. The memory for responses is also divided [by connection](super::connection_shares),
+//! and has an [overflow](super::overflow).
 //!
 //! Waiting connections are served round-robin. Only one request per connection is in the queue of a size
 //! class, and the connection's other requests wait behind it.
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::connection_shares::{BodyPermit, ConnectionShares};
+use super::overflow::{Overflow, OverflowPermit};
 use super::shares::Shares;
 use crate::net::host::host;
 use crate::shared::limits::UNCOUNTED_BYTES;
@@ -52,12 +54,16 @@ pub(crate) struct ClientMemory {
     from: SocketAddr,
     /// The connection's ID, if the client is limited to that connection's share.
     connection: Option<u64>,
+    /// The memory that the connection uses instead of waiting for the pool.
+    overflow: Option<Arc<Overflow>>,
 }
 
 /// Memory that is reserved in a [`MemoryPool`]. Dropping the reservation releases it.
 #[derive(Debug, Default)]
 pub(crate) struct Reservation {
     held: Option<Permits>,
+    /// Set instead of `held` if the memory is from the overflow.
+    overflow: Option<Box<OverflowPermit>>,
     bytes: usize,
 }
 
@@ -73,7 +79,7 @@ struct Permits {
 impl Reservation {
     /// Returns whether the reservation holds no memory from the pool.
     pub(crate) fn is_empty(&self) -> bool {
-        self.held.is_none()
+        self.held.is_none() && self.overflow.is_none()
     }
 }
 
@@ -94,12 +100,12 @@ impl MemoryPool {
 
     /// Returns the view of the pool for the client at `from`.
     pub(crate) fn for_client(self: &Arc<MemoryPool>, from: SocketAddr) -> ClientMemory {
-        ClientMemory { pool: Arc::clone(self), from, connection: None }
+        ClientMemory { pool: Arc::clone(self), from, connection: None, overflow: None }
     }
 
     /// Returns a view of the pool that is also limited to the share of the connection with this ID.
     pub(crate) fn for_connection(self: &Arc<MemoryPool>, from: SocketAddr, connection: u64) -> ClientMemory {
-        ClientMemory { pool: Arc::clone(self), from, connection: Some(connection) }
+        ClientMemory { pool: Arc::clone(self), from, connection: Some(connection), overflow: None }
     }
 
     /// Returns the index of the size class for `bytes` and the number of units to charge, or `None` for small
@@ -136,6 +142,11 @@ impl SizeClass {
 }
 
 impl ClientMemory {
+    /// Lets the connection use `overflow` whenever it would have to wait.
+    pub(super) fn with_overflow(self, overflow: &Arc<Overflow>) -> ClientMemory {
+        ClientMemory { overflow: Some(Arc::clone(overflow)), ..self }
+    }
+
     /// Grows a reservation to at least `bytes`. Returns `false` if there is not enough memory now.
     pub(crate) fn grow(&self, reservation: &mut Reservation, bytes: usize) -> bool {
         if let Some((class_index, units)) = self.pool.class(bytes).filter(|_| bytes > reservation.bytes) {
@@ -176,6 +187,7 @@ impl ClientMemory {
                 }
                 reservation.held =
                     Some(Permits { class: class_index, units, class_permit, address_permit, body_permit });
+                reservation.overflow = None;
             }
         }
         reservation.bytes = reservation.bytes.max(bytes);
@@ -185,7 +197,7 @@ impl ClientMemory {
     /// Releases the part of a reservation that exceeds `bytes`, unless `bytes` falls into another size class.
     pub(crate) fn shrink(&self, reservation: &mut Reservation, bytes: usize) {
         let Some((class_index, units)) = self.pool.class(bytes) else {
-            *reservation = Reservation { held: None, bytes };
+            *reservation = Reservation { bytes, ..Reservation::default() };
             return;
         };
         if let Some(held) =
@@ -206,29 +218,40 @@ impl ClientMemory {
             return reservation;
         }
         let Some((class_index, units)) = self.pool.class(bytes) else { return reservation };
+        let queue_permits = &self.pool.classes[class_index].queue_permits;
+        let _queue_permit = queue_permits.for_client((self.from, self.connection)).acquire_owned().await;
+
+        // Boxed, so that the futures of requests stay small.
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                held = self.wait_for_permits(class_index, units) => Reservation { held, overflow: None, bytes },
+                Some(permit) = self.wait_for_overflow(bytes) => {
+                    Reservation { held: None, overflow: Some(Box::new(permit)), bytes }
+                }
+            }
+        })
+        .await
+    }
+
+    async fn wait_for_overflow(&self, bytes: usize) -> Option<OverflowPermit> {
+        self.overflow.as_ref()?.take(self.connection?, bytes).await
+    }
+
+    async fn wait_for_permits(&self, class_index: usize, units: usize) -> Option<Permits> {
         let class = &self.pool.classes[class_index];
         let (class_count, address_count) = class.permits(units);
-        let _queue_permit =
-            class.queue_permits.for_client((self.from, self.connection)).acquire_owned().await;
+        let host = host(self.from.ip());
         let body_permit = match self.connection {
-            // Boxed, so that the futures of requests stay small.
-            Some(id) => Box::pin(class.connections.take(host(self.from.ip()), id, class_count)).await,
+            Some(id) => class.connections.take(host, id, class_count).await,
             None => None,
         };
+
         // Acquire the address's share first, so that a client over its share does not block others. No
         // semaphore is ever closed.
-        let address_permit =
-            class.addresses.for_client(host(self.from.ip())).acquire_many_owned(address_count).await;
-        let class_permit = Arc::clone(&class.units).acquire_many_owned(class_count).await;
-        let held = address_permit.ok().zip(class_permit.ok());
-        let held = held.map(|(address_permit, class_permit)| Permits {
-            class: class_index,
-            units,
-            class_permit,
-            address_permit,
-            body_permit,
-        });
-        Reservation { held, bytes }
+        let address_permit = class.addresses.for_client(host).acquire_many_owned(address_count).await.ok()?;
+        let class_permit = Arc::clone(&class.units).acquire_many_owned(class_count).await.ok()?;
+        Some(Permits { class: class_index, units, class_permit, address_permit, body_permit })
     }
 }
 

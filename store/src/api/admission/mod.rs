@@ -6,6 +6,7 @@
 pub(crate) mod activity;
 mod connection_shares;
 pub(crate) mod memory;
+mod overflow;
 pub(crate) mod permits;
 pub(crate) mod shares;
 pub(crate) mod slots;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use self::memory::{ClientMemory, MemoryPool, Reservation, UNIT};
+use self::overflow::Overflow;
 use self::permits::{LongPause, PermitPool};
 use self::slots::{ConnectionState, MAX_CLOSING, Slots};
 use crate::consensus::replica::ProposalMemory;
@@ -33,9 +35,9 @@ use crate::shared::event_queue::UnreadEvents;
 use crate::shared::inputs::INPUT_QUEUE;
 use crate::shared::limits::{
     LARGE_GETS, MAX_FORM_BYTES, MAX_HEADER_BYTES, MAX_PAUSED_SNAPSHOTS, MAX_REJECTING_CONNECTIONS,
-    MAX_RENEWALS, MAX_UNREAD_BYTES, MIN_DEFAULT_STREAMS, NARROW_WINDOW_BYTES, RENEWAL_BYTES, REQUEST_MEMORY,
-    RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES, WINDOW_BYTES_PER_STREAM,
-    WRITE_MEMORY,
+    MAX_RENEWALS, MAX_UNREAD_BYTES, MIN_DEFAULT_STREAMS, NARROW_WINDOW_BYTES, OVERFLOW_MEMORY, RENEWAL_BYTES,
+    REQUEST_MEMORY, RESPONSE_MEMORY, UNCOUNTED_BYTES, WIDE_WINDOW_FACTOR, WINDOW_BYTES,
+    WINDOW_BYTES_PER_STREAM, WRITE_MEMORY,
 };
 use crate::storage::raft_log::engine::Sizes;
 use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
@@ -118,6 +120,8 @@ pub struct Admission {
     decode_memory: Arc<MemoryPool>,
     /// Memory for responses that clients have not read yet.
     response_memory: Arc<MemoryPool>,
+    /// Memory for responses that would have to wait for `response_memory`.
+    response_overflow: Arc<Overflow>,
     /// Permits for encoding large GET responses.
     pub(super) large_gets: LargeGets,
     log_throttle: Mutex<LogThrottle<IpAddr>>,
@@ -184,6 +188,7 @@ impl Admission {
             request_memory: MemoryPool::new(&[(MAX_FORM_BYTES, 3 * quarter)]),
             decode_memory: MemoryPool::new(&[(MAX_FORM_BYTES, quarter)]),
             response_memory: pool(&RESPONSE_MEMORY),
+            response_overflow: Overflow::new(host_memory::cap_budget(2 * OVERFLOW_MEMORY) / 2),
             large_gets: LargeGets::new(&LARGE_GETS),
             log_throttle: Mutex::new(LogThrottle::new()),
         }
@@ -309,7 +314,7 @@ impl Admission {
 
     /// Returns this connection's view of the memory for responses and events.
     pub(super) fn response_memory(&self, from: SocketAddr, connection: u64) -> ClientMemory {
-        self.response_memory.for_connection(from, connection)
+        self.response_memory.for_connection(from, connection).with_overflow(&self.response_overflow)
     }
 
     /// Logs that a client has reached a limit. Repeated messages are rate-limited.

@@ -99,6 +99,7 @@ async fn write_response_is_not_blocked_by_clients_that_stop_reading() {
     };
     let respond = || event_body(&api, (FROM, 0), &event, now(), Reservation::default());
     let responses = fill(api.admission.response_memory(FROM, 0));
+    let _overflow = api.admission.response_memory(FROM, 0).reserve(100 << 10).await;
     let forms = fill(api.admission.request_memory(FROM));
     assert!(respond().await.starts_with(br#"{"action":"set","node":{"key":"/a","modifiedIndex":"#));
     drop(forms);
