@@ -9,6 +9,10 @@ use weft_tests::steady_writes::SteadyWrites;
 use weft_tests::tutorial::make_certificates;
 use weft_tests::wait::{TIMEOUT, wait_for};
 
+use crate::metrics::metrics;
+
+/// The counter of failed attempts to connect to a peer.
+const SEND_FAILURES: &str = "etcd_network_peer_sent_failures_total";
 const ALL: [usize; 3] = [0, 1, 2];
 
 #[test]
@@ -55,17 +59,36 @@ fn a_reset_link_loses_no_write_and_only_a_dead_leader_is_replaced_at_once() -> R
     };
     writes.during(&follower, || {
         writes.wait_more(50)?;
-        let rule = format!("ip saddr {} tcp dport 2380 reject with tcp reset", fabric.hosts[2].address);
+        let term =
+            cluster.members[leader].endpoint().get("/v2/keys/")?.header("X-Raft-Term").map(str::to_owned);
+        let failed_dials = |cluster: &Cluster<'_>, member: usize| -> Result<f64> {
+            let metrics = metrics(&cluster.members[member].endpoint())?;
+            let failures = metrics.iter().filter(|(name, _)| name.starts_with(SEND_FAILURES));
+            Ok(failures.map(|(_, count)| count).sum())
+        };
+        let before = [failed_dials(&cluster, 0)?, failed_dials(&cluster, 2)?];
+
+        // The leader's own connections stay open, so its heartbeats still arrive.
+        let rule = "tcp dport 2380 reject with tcp reset";
         host.nft(&format!(
             "table ip reset_link {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
         ))?;
-        wait_for("the follower to suspect the leader", TIMEOUT, || {
-            ensure!(refusals(&mut cluster, 2)? > 0, "its log names no refused connection");
-            Ok(())
-        })?;
+        for (member, before) in [0, 2].into_iter().zip(before) {
+            wait_for("a follower to be refused repeatedly", TIMEOUT, || {
+                ensure!(failed_dials(&cluster, member)? >= before + 4.0);
+                Ok(())
+            })?;
+        }
         host.nft("delete table ip reset_link")?;
         writes.wait_more(100)?;
-        ensure!(cluster.wait_leader(&ALL)? == leader, "one follower has deposed a healthy leader");
+        let response = cluster.members[leader].endpoint().get("/v2/keys/")?;
+        ensure!(
+            Some(response.header("X-Raft-Term").context("no term")?) == term.as_deref(),
+            "there was an election"
+        );
+        for member in [0, 2] {
+            ensure!(refusals(&mut cluster, member)? == 0, "a follower has given up on a healthy leader");
+        }
 
         cluster.members[leader].kill9()?;
         cluster.wait_leader(&[0, 2])?;

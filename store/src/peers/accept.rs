@@ -227,6 +227,7 @@ async fn serve(
         let Acceptor { snapshots, shared, inbox, .. } = acceptor;
         return snapshots.receive(stream, hello.from, shared, inbox.inputs()).await;
     }
+    let _incoming = peer.stats.mark_incoming();
     let mut stream = BufReader::with_capacity(WRITE_BUFFER, stream);
     loop {
         let Some((kind, body)) = read_frame(&mut stream).await? else { return Ok(()) };

@@ -27,8 +27,8 @@ use crate::wire::peer::LinkPurpose;
 /// peer.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// The delays before the first attempts to restore a lost link, which show whether the peer's process has
-/// ended. One attempt is not enough: the kernel closes the sockets of a process one by one, and a last message
-/// from a dead leader makes raft follow it again.
+/// ended. One attempt is not enough: the kernel closes the sockets of a process one by one, and this member may
+/// still be reading the peer's last messages.
 const QUICK_REDIALS: [Duration; 4] =
     [Duration::ZERO, Duration::from_millis(10), Duration::from_millis(40), Duration::from_millis(100)];
 /// The delay before a retry when the raft thread's queue is full.
@@ -246,8 +246,11 @@ async fn maintain_link(peer: PeerLink, dialler: Dialler, queue: Arc<SendQueue>, 
                 // rely on this counter.
                 stats.count_dropped();
                 log.log_fault(now(), "cannot link to peer", &url, &error);
+                // A firewall or a proxy can also refuse connections. But when a process ends, the kernel closes
+                // its connection to this member too.
+                let has_stopped = matches!(error, LinkError::NotListening(_)) && !stats.has_incoming();
                 // Later refusals are not reported, because a firewall may cause them for hours.
-                if is_quick_redial && matches!(error, LinkError::NotListening(_)) {
+                if is_quick_redial && has_stopped {
                     let _ = inputs.try_send(Input::PeerStopped(id));
                 }
             }

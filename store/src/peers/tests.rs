@@ -401,6 +401,56 @@ async fn logs_of_a_flapping_link_are_rate_limited() {
     );
 }
 
+/// Breaks the link to a peer whose port then refuses connections. Returns whether the peer is reported as stopped.
+async fn is_reported_as_stopped(keeps_own_connection: bool) -> bool {
+    let fixture = setup(&["127.0.0.1:9"]).await;
+    let id = fixture.ids[1];
+    let mut own_connection = Some(fixture.dial(1, false).await.unwrap());
+    let held = HeldPort::new().unwrap();
+    let listener = TcpListener::bind(held.address).await.unwrap();
+    let urls = vec![Url::parse(&format!("http://{}", held.address)).unwrap()];
+    let stats = Arc::clone(&fixture.members.get(id).unwrap().stats);
+    let (sender, inputs) = sync_channel(1024);
+    let links = vec![PeerLink { id, urls, stats: Arc::clone(&stats) }];
+    let _peers = Peers::start(links, fixture.dialler(0), sender, tokio::runtime::Handle::current(), None);
+
+    let (mut link, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
+    link.read_exact(&mut [0; crate::wire::peer::HELLO_BYTES]).await.unwrap();
+    link.write_all(&HelloReply::Welcome.encode()).await.unwrap();
+    next(&inputs, |input| matches!(input, Input::PeerConnected(_))).await;
+    // Only a link that has lasted this long is redialled at once. The clock is virtual.
+    tokio::time::sleep(REDIAL_DELAY).await;
+
+    if !keeps_own_connection {
+        own_connection = None;
+    }
+    let is_noticed = async {
+        while stats.has_incoming() != own_connection.is_some() {
+            tokio::time::sleep(TICK).await;
+        }
+    };
+    timeout(TIMEOUT, is_noticed).await.unwrap();
+    drop((listener, link));
+
+    // The loss of the link, and each refusal after it, is reported as unreachable.
+    for _ in 0..6 {
+        if let Input::PeerStopped(_) = next(&inputs, |_| true).await {
+            return true;
+        }
+    }
+    false
+}
+
+#[tokio::test]
+async fn a_peer_that_refuses_connections_has_not_stopped_while_its_own_is_open() {
+    assert!(!is_reported_as_stopped(true).await);
+}
+
+#[tokio::test]
+async fn a_peer_that_has_closed_both_connections_and_refuses_new_ones_has_stopped() {
+    assert!(is_reported_as_stopped(false).await);
+}
+
 /// Messages to an unreachable peer are dropped, and messages that are sent after it returns arrive.
 #[tokio::test]
 async fn messages_to_an_unreachable_peer_are_not_queued() {

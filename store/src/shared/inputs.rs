@@ -25,7 +25,7 @@ pub enum Input {
     Unreachable(u64),
     /// There is a new connection to a member.
     PeerConnected(u64),
-    /// A member has closed its connection, and refuses a new one.
+    /// A member has closed its connections in both directions, and refuses a new one.
     PeerStopped(u64),
     /// The result of sending a snapshot.
     SnapshotSent {

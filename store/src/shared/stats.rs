@@ -132,6 +132,8 @@ impl StoreStats {
 pub struct PeerStats {
     inner: Mutex<PeerCounts>,
     is_connected: AtomicBool,
+    /// The number of open connections on which the peer sends its raft messages.
+    incoming: AtomicU64,
     disconnects: AtomicU64,
     sent_bytes: Arc<AtomicU64>,
     received_bytes: AtomicU64,
@@ -145,6 +147,15 @@ impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
         self.0.is_connected.store(false, Ordering::Relaxed);
         self.0.disconnects.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// A guard that counts a connection from a peer until it is dropped.
+pub struct IncomingGuard<'a>(&'a PeerStats);
+
+impl Drop for IncomingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.incoming.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -210,6 +221,17 @@ struct Latency {
 }
 
 impl PeerStats {
+    /// Counts a connection on which the peer sends its raft messages, until the returned guard is dropped.
+    pub fn mark_incoming(&self) -> IncomingGuard<'_> {
+        self.incoming.fetch_add(1, Ordering::SeqCst);
+        IncomingGuard(self)
+    }
+
+    /// Returns whether the peer has an open connection for its raft messages.
+    pub fn has_incoming(&self) -> bool {
+        self.incoming.load(Ordering::SeqCst) > 0
+    }
+
     /// Marks the peer as connected until the returned guard is dropped.
     pub fn mark_connected(&self) -> ConnectedGuard<'_> {
         self.is_connected.store(true, Ordering::Relaxed);

@@ -54,7 +54,7 @@ pub(super) struct Failover {
 }
 
 impl<L: LogStore> RaftNode<L> {
-    /// Reports that member `id` has closed its connection, and refuses a new one.
+    /// Reports that member `id` has closed its connections in both directions, and refuses a new one.
     pub fn report_stopped(&mut self, id: u64) {
         if id == self.raw.raft.leader_id {
             self.give_up_on_leader("it refuses connections");

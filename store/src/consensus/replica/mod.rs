@@ -484,7 +484,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
     }
 
-    /// Reports that member `id` has closed its connection, and refuses a new one.
+    /// Reports that member `id` has closed its connections in both directions, and refuses a new one.
     pub fn report_stopped(&mut self, id: u64) {
         self.node.report_stopped(id);
     }
