@@ -1,6 +1,7 @@
-//! Tests what clients see when their member receives SIGTERM.
+//! Tests what clients see when their member, proxy or gateway receives SIGTERM.
 
 use std::net::TcpStream;
+use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use futures_util::stream::{self, StreamExt as _};
@@ -10,10 +11,14 @@ use store_client::v3::Code;
 use store_client::v3::proto::etcdserverpb::lease_client::LeaseClient;
 use store_client::v3::proto::etcdserverpb::watch_client::WatchClient;
 use store_client::v3::proto::etcdserverpb::{LeaseKeepAliveRequest, PutRequest};
+use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use weft_tests::api::{encoded, post};
-use weft_tests::cluster::{Cluster, Server};
+use weft_tests::cluster::{Cluster, Member, Server};
 use weft_tests::h2::{self, H2};
+use weft_tests::ports::free_addresses;
+use weft_tests::process::Process;
+use weft_tests::programs;
 use weft_tests::raw::RawConnection;
 use weft_tests::v2::MemberEndpoint;
 use weft_tests::wait::{TIMEOUT, wait_for};
@@ -154,4 +159,90 @@ fn endless_calls_fail_over_and_idle_connections_do_not_delay_the_stop() -> Resul
     }
     cluster.start()?;
     is_queued().context("the client must keep its place in the queue of the lock")
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Forwarder {
+    Proxy,
+    Gateway,
+}
+
+impl Forwarder {
+    /// Starts a process that forwards to the cluster that consists of `member`.
+    fn start(self, member: &Member<'_>, dir: &TempDir) -> Result<(Process, MemberEndpoint<'static>)> {
+        let [address] = free_addresses()?;
+        let mut command = Command::new(programs::ours("store")?);
+        match self {
+            Forwarder::Proxy => command
+                .args(["--proxy=on", &format!("--listen-client-urls=http://{address}")])
+                .args(["--initial-cluster", member.flag("initial-cluster").context("there is no member")?]),
+            Forwarder::Gateway => command
+                .args(["gateway", "start", &format!("--listen-addr={address}")])
+                .arg(format!("--endpoints={}", member.endpoint().address)),
+        };
+        command.current_dir(dir.path());
+        let process = Process::spawn("forwarder", command, &dir.path().join("log"))?;
+        let endpoint = MemberEndpoint { ns: None, address };
+        wait_for("the forwarder", TIMEOUT, || endpoint.healthy())?;
+        Ok((process, endpoint))
+    }
+}
+
+/// The member is paused, so that the writes are still pending when the signal arrives.
+fn check_drain(forwarder: Forwarder) -> Result<()> {
+    let mut cluster = Cluster::standalone()?;
+    cluster.start()?;
+    let dir = tempfile::tempdir()?;
+    let (mut process, endpoint) = forwarder.start(&cluster.members[0], &dir)?;
+    let put = framed(&PutRequest { key: "a".into(), ..PutRequest::default() })?;
+
+    let _idle = RawConnection::open(endpoint.address, b"")?;
+    let mut v2_watch = send(&endpoint, "GET /v2/keys/watched?wait=true", "")?;
+    v2_watch.head(TIMEOUT)?;
+    let mut grpc = H2::open(endpoint.address, 65_535)?;
+    let watch = grpc.begin_call("/etcdserverpb.Watch/Watch", &framed(&create_watch(b"watched".to_vec()))?)?;
+    grpc.wait(TIMEOUT, |frame| frame.is(h2::DATA, watch))?;
+    let mut pending = send(&endpoint, "GET /version", "")?;
+    let mut late = send(&endpoint, "GET /version", "")?;
+    for client in [&mut pending, &mut late] {
+        client.read_until(TIMEOUT, |output| output.ends_with(b"}"))?;
+    }
+
+    cluster.members[0].process()?.signal(Signal::SIGSTOP)?;
+    let write = grpc.call("/etcdserverpb.KV/Put", &put)?;
+    pending.send(request("PUT /v2/keys/a", "value=pending").as_bytes())?;
+    let late_request = request("PUT /v2/keys/b", "value=late");
+    let (late_start, late_rest) = late_request.as_bytes().split_at("PUT ".len());
+    late.send(late_start)?;
+    process.signal(Signal::SIGTERM)?;
+    grpc.wait(TIMEOUT, |frame| frame.kind == h2::GOAWAY)?;
+    wait_for("the listener to close", TIMEOUT, || {
+        ensure!(TcpStream::connect(endpoint.address).is_err());
+        Ok(())
+    })?;
+
+    // A watch has no pending request, so it ends while the writes still wait.
+    ensure!(!v2_watch.until_closed(b"", TIMEOUT)?.text().ends_with("0\r\n\r\n"), "the watch ended normally");
+    late.send(late_rest)?;
+    cluster.members[0].process()?.signal(Signal::SIGCONT)?;
+
+    let response = pending.until_closed(b"", TIMEOUT)?.text();
+    ensure!(response.contains(r#""value":"pending""#), "{response}");
+    let response = late.until_closed(b"", TIMEOUT)?.text();
+    ensure!(response.contains(r#""value":"late""#), "{response}");
+    ensure!(response.contains("Connection: close"), "{response}");
+    grpc.wait(TIMEOUT, |frame| frame.is(h2::DATA, write))?;
+    process.wait_exit(TIMEOUT)?;
+    ensure!(!process.log().contains("still in use"), "{}", process.log_tail());
+    Ok(())
+}
+
+#[test]
+fn a_proxy_finishes_its_requests_and_sends_its_clients_away() -> Result<()> {
+    check_drain(Forwarder::Proxy)
+}
+
+#[test]
+fn a_gateway_finishes_its_requests_and_sends_its_clients_away() -> Result<()> {
+    check_drain(Forwarder::Gateway)
 }

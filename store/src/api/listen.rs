@@ -32,7 +32,7 @@ const CLOSE_WAIT: Duration = Duration::from_millis(500);
 /// one.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// The maximum number of connections that are taken from a listener's backlog when the member stops.
-const MAX_FINAL_ACCEPTS: usize = 1024;
+pub(super) const MAX_FINAL_ACCEPTS: usize = 1024;
 /// An unencrypted fatal TLS alert, "internal error" (RFC 8446 section 6). A member at its connection limit
 /// sends it instead of the handshake.
 const OVERLOAD_TLS_ALERT: &[u8] = &[0x15, 3, 3, 0, 2, 2, 80];

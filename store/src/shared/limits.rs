@@ -18,6 +18,9 @@ pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of an idle connection. It is longer than the clients' own idle timeouts (90 seconds in Go), so
 /// that no request races with the close.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long shutdown waits for client requests. It exceeds the default request timeout, so that requests get
+/// a response even without a quorum, and is less than the 10 seconds after which Docker kills a container.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The idle timeout of a connection that is being drained. A busy client is about to send its next request, and
 /// would not know the outcome of that request if the connection closed at once.
 pub(crate) const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);

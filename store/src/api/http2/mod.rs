@@ -31,21 +31,21 @@ pub use self::requests::RequestFrames;
 use self::resets::ResetScanner;
 
 /// The size of a frame header (RFC 9113 section 4.1).
-const FRAME_HEAD: usize = 9;
+pub(super) const FRAME_HEAD: usize = 9;
 
 /// The header of an HTTP/2 frame.
 #[derive(Clone, Copy)]
-struct FrameHead {
+pub(super) struct FrameHead {
     /// The length of the payload in bytes.
-    length: usize,
-    kind: u8,
-    flags: u8,
-    stream: [u8; 4],
+    pub(super) length: usize,
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: [u8; 4],
 }
 
 impl FrameHead {
     /// Parses the frame header at the start of `bytes`. Returns `None` if it is incomplete.
-    fn read(bytes: &[u8]) -> Option<FrameHead> {
+    pub(super) fn read(bytes: &[u8]) -> Option<FrameHead> {
         let &[high, middle, low, kind, flags, ref stream @ ..] = bytes.first_chunk::<FRAME_HEAD>()?;
         let length = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
         Some(FrameHead { length, kind, flags, stream: *stream })

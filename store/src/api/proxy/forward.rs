@@ -16,6 +16,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weft_common::url::HostPort;
 
+use super::conversation::Conversation;
+use super::drain::{DrainSignal, Observed};
 use crate::api::stream::{send_and_close, tune};
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::os::clock::now;
@@ -148,25 +150,42 @@ impl Targets {
         None
     }
 
-    /// Forwards a connection until either side closes it. Returns `false` if no server was reachable.
-    pub(crate) async fn forward<S: AsyncRead + AsyncWrite + Unpin>(
+    /// Forwards a connection until either side closes it, or until it has been drained. Returns `false` if no
+    /// server was reachable.
+    pub(super) async fn forward<S: AsyncRead + AsyncWrite + Unpin>(
         &self,
         client: &mut S,
         access: ProxyAccess,
+        drain: &DrainSignal,
     ) -> bool {
         let mut first = Vec::with_capacity(FIRST_BYTES);
-        if !matches!(timeout(IDLE_TIMEOUT, client.read_buf(&mut first)).await, Ok(Ok(1..))) {
+        let has_request = tokio::select! {
+            read = timeout(IDLE_TIMEOUT, client.read_buf(&mut first)) => matches!(read, Ok(Ok(1..))),
+            () = drain.until_too_late() => false,
+        };
+        if !has_request {
             return true;
         }
-        let Some(mut server) = self.connect(first.starts_with(PREFACE)).await else { return false };
-        // I/O errors are ignored, because they only concern the client and the server.
-        let _ = match access {
-            ProxyAccess::All => match server.write_all(&first).await {
-                Ok(()) => copy_bidirectional(client, &mut server).await.map(drop),
-                Err(error) => Err(error),
-            },
-            ProxyAccess::Read => forward_reads(client, &mut server, first).await,
+        let Some(server) = self.connect(first.starts_with(PREFACE)).await else { return false };
+
+        let conversation = Mutex::new(Conversation::new(&first));
+        let forwarding = async {
+            let mut client = Observed::client(&mut *client, &conversation);
+            let mut server = Observed::member(server, &conversation);
+            if access == ProxyAccess::Read {
+                return forward_reads(&mut client, &mut server, first).await;
+            }
+            server.write_all(&first).await?;
+            copy_bidirectional(&mut client, &mut server).await.map(drop)
         };
+        tokio::select! {
+            // The forwarding is polled last, so that it notices at once when draining has begun.
+            biased;
+            () = drain.until_drained(&conversation) => {}
+            // I/O errors are ignored, because they only concern the client and the server.
+            _ = forwarding => return true,
+        }
+        send_and_close(client, b"").await;
         true
     }
 }
@@ -217,7 +236,7 @@ fn parse_head(bytes: &[u8]) -> ParsedHead {
 /// Forwards requests as long as they are reads. Any other request is rejected, and the connection is closed.
 async fn forward_reads<S: AsyncRead + AsyncWrite + Unpin>(
     client: &mut S,
-    server: &mut Box<dyn PeerStream>,
+    server: &mut (impl AsyncRead + AsyncWrite + Unpin),
     mut requests: Vec<u8>,
 ) -> io::Result<()> {
     let mut response = Vec::with_capacity(PIECE_BYTES);

@@ -48,7 +48,7 @@ fn target(endpoint: &str) -> anyhow::Result<ProxyTarget> {
 }
 
 impl Gateway {
-    /// Runs the gateway until the process receives a signal to stop.
+    /// Runs the gateway until the process receives a signal to stop, and then drains its connections.
     ///
     /// # Errors
     /// The gateway cannot start. The error names the responsible flag.
@@ -69,10 +69,18 @@ impl Gateway {
             let upstreams = Targets::new(None, DIAL_TIMEOUT, self.retry);
             upstreams.set(targets);
             let slots = Arc::new(Semaphore::new(process_connection_limit() / 2));
-            tokio::select! {
-                () = proxy::accept(Listener::Tcp(listener), None, Arc::new(upstreams), ProxyAccess::All, slots) => {}
-                _ = signals.next() => {}
-            }
+            let drain = proxy::Drain::default();
+            let listener = Listener::Tcp(listener);
+            tokio::spawn(proxy::accept(
+                listener,
+                None,
+                Arc::new(upstreams),
+                ProxyAccess::All,
+                slots,
+                drain.signal(),
+            ));
+            signals.next().await;
+            drain.run().await;
             Ok(())
         })
     }

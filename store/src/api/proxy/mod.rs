@@ -8,6 +8,8 @@
 //! Members see only the proxy's certificate. A proxy that verifies its clients must therefore reject revoked
 //! certificates and worker certificates itself.
 
+mod conversation;
+mod drain;
 mod forward;
 pub mod gateway;
 
@@ -17,15 +19,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::FutureExt as _;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::task::coop::unconstrained;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use weft_common::file::{self, Writers};
 use weft_common::url::socket_path;
 
+pub(crate) use self::drain::Drain;
+use self::drain::DrainSignal;
 use self::forward::{ProxyAccess, ProxyTarget, Targets};
 use super::admission::process_connection_limit;
+use super::listen::MAX_FINAL_ACCEPTS;
 use super::stream::{send_and_close, tune_client};
 use crate::config::{Config, Scheme, Url};
 use crate::logging::call_site::should_log;
@@ -107,11 +114,12 @@ fn warn_if_only_unix_sockets(member: &Member) {
     }
 }
 
-/// Serves clients until the future is dropped. It returns only on an error.
+/// Serves clients until `drain` runs, and follows the member list until the future is dropped. It returns only
+/// on an error.
 ///
 /// # Errors
 /// The proxy cannot start. The error names the responsible flag.
-pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
+pub(crate) async fn run(config: &Config, drain: &Drain) -> anyhow::Result<()> {
     let proxy = &config.proxy;
     let revoked = Arc::<RevocationList>::default();
     let server_tls = tls::server_config(&config.client_tls, false, &[tls::HTTP2, tls::HTTP1], &revoked)?;
@@ -141,7 +149,7 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
         let url = &urls[0];
         tracing::info!(%url, readonly = proxy.is_readonly, "forwarding clients to the members");
         let tls = server_tls.clone().filter(|_| url.scheme() == Scheme::Https);
-        tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots)));
+        tokio::spawn(accept(listener, tls, Arc::clone(&targets), access, Arc::clone(&slots), drain.signal()));
     }
     let dialler = Dialler::new(peer_port_tls);
     let initial_urls = || config.initial_cluster.values().flatten().cloned().collect();
@@ -185,45 +193,74 @@ pub(crate) async fn run(config: &Config) -> anyhow::Result<()> {
     }
 }
 
-/// Accepts clients on a listener and forwards them.
-pub(crate) async fn accept(
+/// Accepts clients on a listener and forwards them, until draining begins.
+async fn accept(
     listener: Listener,
     tls: Option<ServerTls>,
     targets: Arc<Targets>,
     access: ProxyAccess,
     slots: Arc<Semaphore>,
+    drain: DrainSignal,
 ) {
+    let start = |(socket, slot): (Socket, OwnedSemaphorePermit)| {
+        let tls = tls.clone();
+        let targets = Arc::clone(&targets);
+        let drain = drain.clone();
+        tokio::spawn(async move {
+            serve(socket, tls, &targets, access, &drain).await;
+            drop(slot);
+        });
+    };
     loop {
-        // At the limit, further clients wait in the listener's backlog.
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
-        let socket = match listener.accept().await {
-            Ok((socket, _)) => socket,
+        tokio::select! {
+            Some(client) = next_client(&listener, &slots) => start(client),
+            () = drain.draining() => break,
+        }
+    }
+
+    // Closing the listener resets the connections in its backlog, whose clients may have sent a request.
+    for _ in 0..MAX_FINAL_ACCEPTS {
+        let Some(Some(client)) = unconstrained(next_client(&listener, &slots)).now_or_never() else { break };
+        start(client);
+    }
+}
+
+/// Waits for a free slot and for a client. At the limit, further clients wait in the listener's backlog.
+async fn next_client(listener: &Listener, slots: &Arc<Semaphore>) -> Option<(Socket, OwnedSemaphorePermit)> {
+    let slot = Arc::clone(slots).acquire_owned().await.ok()?;
+    loop {
+        match listener.accept().await {
+            Ok((socket, _)) => return Some((socket, slot)),
             Err(error) => {
                 if let Some(Admitted { held_back }) = should_log(&error.to_string()) {
                     tracing::warn!(%error, held_back, "cannot accept clients");
                 }
                 sleep(RETRY_DELAY).await;
-                continue;
             }
-        };
-        let tls = tls.clone();
-        let targets = Arc::clone(&targets);
-        tokio::spawn(async move {
-            serve(socket, tls, &targets, access).await;
-            drop(slot);
-        });
+        }
     }
 }
 
-async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, access: ProxyAccess) {
+async fn serve(
+    mut socket: Socket,
+    tls: Option<ServerTls>,
+    targets: &Targets,
+    access: ProxyAccess,
+    drain: &DrainSignal,
+) {
     tune_client(&socket, ACK_TIMEOUT);
     let Some(server_tls) = tls else {
-        if !targets.forward(&mut socket, access).await {
+        if !targets.forward(&mut socket, access, drain).await {
             send_and_close(&mut socket, NO_ENDPOINTS_RESPONSE).await;
         }
         return;
     };
-    match timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(Arc::clone(&server_tls.config)).accept(socket)).await {
+    let handshake = TlsAcceptor::from(Arc::clone(&server_tls.config)).accept(socket);
+    let accepted = tokio::select! {
+        accepted = timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
+        () = drain.until_too_late() => return,
+    };
+    match accepted {
         Ok(Ok(stream)) => {
             let Ok(guard) = server_tls.guard(stream.get_ref().1, None) else { return };
             let host = guard.as_ref().map(Guard::identity).and_then(|identity| identity.host.as_ref());
@@ -231,7 +268,7 @@ async fn serve(mut socket: Socket, tls: Option<ServerTls>, targets: &Targets, ac
             let mut stream = Guarded::new(stream, guard);
             if is_worker {
                 send_and_close(&mut stream, WORKER_FORBIDDEN_RESPONSE).await;
-            } else if !targets.forward(&mut stream, access).await {
+            } else if !targets.forward(&mut stream, access, drain).await {
                 send_and_close(&mut stream, NO_ENDPOINTS_RESPONSE).await;
             }
         }

@@ -60,6 +60,7 @@ use crate::shared::SharedState;
 use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::shared::handle::{MemberHandle, request_timeout};
 use crate::shared::inputs::{INPUT_QUEUE, Input};
+use crate::shared::limits::DRAIN_TIMEOUT;
 use crate::state_machine::membership::Member;
 use crate::storage::checkpoint::MemberIdentity;
 use crate::storage::checkpoint::sled::SledState;
@@ -100,9 +101,8 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     strict_access::adapt_to_data_dir(&mut config);
     let _certificate_locks = generate_certificates(&config)?;
     let mut signals = Signals::new()?;
-    tokio::select! {
-        outcome = discover_or_run_proxy(&mut config) => outcome?,
-        signal = signals.next() => return Ok(ShutdownReason::Signal(signal)),
+    if let Some(reason) = run_unless_member(&mut config, &mut signals).await? {
+        return Ok(reason);
     }
     let revoked = Arc::<RevocationList>::default();
     let client_tls = tls::server_config(&config.client_tls, false, tls::CLIENT_PROTOCOLS, &revoked)?;
@@ -258,9 +258,23 @@ fn generate_certificates(config: &Config) -> anyhow::Result<[Option<Flock<fs::Fi
     ])
 }
 
+/// Runs discovery or the proxy until a signal arrives. Returns `None` once it is clear that this process is a member.
+async fn run_unless_member(
+    config: &mut Config,
+    signals: &mut Signals,
+) -> anyhow::Result<Option<ShutdownReason>> {
+    let drain = proxy::Drain::default();
+    let signal = tokio::select! {
+        outcome = discover_or_run_proxy(config, &drain) => return outcome.map(|()| None),
+        signal = signals.next() => signal,
+    };
+    drain.run().await;
+    Ok(Some(ShutdownReason::Signal(signal)))
+}
+
 /// Decides whether this process is a member or a proxy, running discovery if necessary. For a member, it
 /// returns once the initial cluster is known. For a proxy, it serves clients instead.
-async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
+async fn discover_or_run_proxy(config: &mut Config, drain: &proxy::Drain) -> anyhow::Result<()> {
     if data_dir::has_member(config) {
         if config.proxy.is_on {
             tracing::warn!("--proxy has no effect: the data directory belongs to a member");
@@ -273,7 +287,7 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
              flags. To use the flags, remove {0}",
             proxy::directory(config).display()
         );
-        return proxy::run(config).await;
+        return proxy::run(config, drain).await;
     }
     match discovery::discover(config).await? {
         Discovered::Member if !config.proxy.is_on => {
@@ -288,7 +302,7 @@ async fn discover_or_run_proxy(config: &mut Config) -> anyhow::Result<()> {
         Discovered::Member | Discovered::Full => {}
     }
     strict_access::mark_new_proxy(config);
-    proxy::run(config).await
+    proxy::run(config, drain).await
 }
 
 /// Starts the background tasks, which propose commands as clients do.
@@ -429,9 +443,6 @@ type Failures = mpsc::UnboundedReceiver<(&'static str, anyhow::Error)>;
 const MIN_RESERVED_PEERS: usize = 2;
 /// How long a member with data waits for a quorum before it serves reads without one.
 const QUORUM_WAIT: Duration = Duration::from_secs(5);
-/// How long shutdown waits for client requests. It exceeds the default request timeout, so that requests get
-/// a response even without a quorum, and is less than the 10 seconds after which Docker kills a container.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long shutdown waits for the clients and the threads together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
