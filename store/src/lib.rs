@@ -53,7 +53,7 @@ pub mod wire;
 pub fn version_text(version: &str) -> String {
     format!(
         "etcd Version: {}\nGit SHA: weft-store-{version}\nGo Version: none (Rust)\nGo OS/Arch: {}/{}\n",
-        api::context::ETCD_VERSION,
+        wire::version::EtcdVersion::DEFAULT,
         std::env::consts::OS,
         match std::env::consts::ARCH {
             "x86_64" => "amd64",

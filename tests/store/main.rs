@@ -40,3 +40,4 @@ mod v3;
 mod v3_checks;
 mod v3_clients;
 mod v3_streams;
+mod version;

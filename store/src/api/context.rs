@@ -13,12 +13,6 @@ use crate::peers::PeerTable;
 use crate::shared::handle::MemberHandle;
 use crate::wire::v2::ApiError;
 
-/// The version of etcd whose API this store serves; clients parse it. kubeadm refuses an external etcd before 3.5.24. From 3.5.13
-/// on, Kubernetes serves consistent reads from its cache, and relies on the answers to progress requests of watches for that.
-pub const ETCD_VERSION: &str = "3.5.30";
-/// The cluster version that corresponds to [`ETCD_VERSION`].
-pub const CLUSTER_VERSION: &str = "3.5.0";
-
 /// The limits of v3 requests.
 #[derive(Debug, Clone, Copy)]
 pub struct V3Limits {

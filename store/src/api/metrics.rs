@@ -8,12 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use etcd_proto::etcdserverpb::RangeRequest;
 use nix::sys::resource::{Resource, UsageWho, getrlimit, getrusage};
 
-use super::context::{ApiContext, ETCD_VERSION};
+use super::context::ApiContext;
 use crate::client::pem;
 use crate::metrics::Metrics;
 use crate::os::clock::{now, unix_seconds, wall_clock};
 use crate::shared::SharedState;
 use crate::shared::stats::PeerStats;
+use crate::state_machine::RAISED_WITHOUT_MEMBER;
 use crate::state_machine::membership::Member;
 
 /// The key in which `cli backup rotate` records its newest backup. The value begins with the time.
@@ -83,7 +84,7 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
     gauge("etcd_server_proposals_committed_total", "Entries of the raft log that are committed.", committed);
     gauge("etcd_server_proposals_applied_total", "Entries of the raft log that are applied.", applied);
     gauge("etcd_server_proposals_pending", "Writes that are waiting for their result.", waiting as u64);
-    let labels = format!("{{server_version=\"{ETCD_VERSION}\"}}");
+    let labels = format!("{{server_version=\"{}\"}}", shared.reported_version);
     add(text, "etcd_server_version", "The version of etcd whose API is served.", [(labels, 1)]);
     let labels = format!("{{server_id=\"{:x}\"}}", shared.member_id);
     add(text, "etcd_server_id", "The ID of this member.", [(labels, 1)]);
@@ -92,7 +93,7 @@ fn server(text: &mut String, shared: &SharedState, metrics: &Metrics) {
     let known: Vec<_> = shared.members.borrow().members.iter().map(pair).collect();
     add(text, "etcd_network_known_peers", "The known members, including this one.", known);
     // The cluster version is absent until the members have agreed on it.
-    let version = shared.machine.read().membership.version.clone();
+    let version = shared.reported_version.cluster_version(&shared.machine.read().membership.version);
     let version =
         version.rsplit_once('.').map(|(major_minor, _)| format!("{{cluster_version=\"{major_minor}\"}}"));
     let help = "The version of etcd whose API all members serve.";
@@ -135,9 +136,14 @@ fn maintenance(text: &mut String, api: &ApiContext) {
     let request = RangeRequest { key: NEWEST_BACKUP.into(), ..RangeRequest::default() };
     let (alarms, selected) = {
         let machine = shared.machine.read();
-        (machine.alarms.iter().count(), machine.keyspace.select(&request))
+        (machine.alarms.clone(), machine.keyspace.select(&request))
     };
-    add(text, "weft_store_alarms", "Alarms of all members.", [("", alarms)]);
+    add(text, "weft_store_alarms", "Alarms of all members.", [("", alarms.iter().count())]);
+    let raised = alarms.iter().map(|(member, kind, text)| {
+        let member = if text == RAISED_WITHOUT_MEMBER { 0 } else { member };
+        (format!("{{alarm_type=\"{kind}\",server_id=\"{member:x}\"}}"), 1)
+    });
+    add(text, "etcd_debugging_server_alarms", "The alarms that are raised, by type and member.", raised);
     let found =
         selected.ok().and_then(|it| it.load(&request).ok()).and_then(|found| found.kvs.into_iter().next());
     let saved_s =

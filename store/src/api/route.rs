@@ -10,7 +10,7 @@ use hyper::{Method, Response, StatusCode, Version};
 use percent_encoding::percent_decode_str;
 
 use super::body::{RequestBody, ResponseBody, discard};
-use super::context::{ApiContext, ETCD_VERSION};
+use super::context::ApiContext;
 use super::response::{json, message, not_allowed, not_found, text};
 use super::v2::{keys, members, stats, users};
 use super::v3::{gateway, grpc};
@@ -183,12 +183,7 @@ fn metrics(api: &ApiContext) -> Response<ResponseBody> {
 }
 
 fn version(api: &ApiContext) -> Response<ResponseBody> {
-    let machine = api.handle.shared().machine.read();
-    let cluster = match machine.membership.version.as_str() {
-        "" => "not_decided",
-        version => version,
-    };
-    json(StatusCode::OK, format!("{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{cluster}\"}}"))
+    json(StatusCode::OK, api.handle.shared().version_body())
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ pub use self::url::{Scheme, Url, UrlError};
 use crate::keyspace::v3::retention::Retention;
 use crate::logging::outputs::LogOutput;
 use crate::state_machine::mirror::Prefix;
+use crate::wire::version::EtcdVersion;
 
 /// A configuration error that prevents the store from starting.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -148,6 +149,8 @@ pub struct Config {
     pub v2: V2Support,
     /// Settings of the v3 API.
     pub v3: V3,
+    /// The version of etcd that clients see.
+    pub reported_version: EtcdVersion,
     /// The prefix of the overlay network that is mirrored between the keyspaces, if any.
     pub mirror: Option<Prefix>,
     /// The `Host` allowlist, in addition to `localhost`. `*` allows any name.
@@ -392,6 +395,7 @@ impl Config {
             max_streams: max_streams(parsed)?,
             v2: v2_support(parsed)?,
             v3: v3(parsed)?,
+            reported_version: reported_version(parsed)?,
             mirror: mirror(parsed)?,
             hosts: list(parsed, "host-whitelist").chain(advertised).collect(),
             host_check: host_check(parsed),
@@ -585,6 +589,15 @@ fn mirror(parsed: &Parsed) -> Result<Option<Prefix>, ConfigError> {
     let text = parsed.value(NAME).unwrap_or_default();
     let prefix = Some(text).filter(|text| !text.is_empty()).map(Prefix::parse).transpose();
     prefix.map_err(|why| invalid_value(NAME, format!("\"{text}\" {why}")))
+}
+
+fn reported_version(parsed: &Parsed) -> Result<EtcdVersion, ConfigError> {
+    const NAME: &str = "reported-version";
+    let Some(text) = parsed.value(NAME).filter(|text| !text.is_empty()) else {
+        return Ok(EtcdVersion::DEFAULT);
+    };
+    EtcdVersion::parse(text)
+        .ok_or_else(|| invalid_value(NAME, format!("\"{text}\" is not a version of etcd 3, such as 3.6.5")))
 }
 
 fn millis(parsed: &Parsed, name: &'static str) -> Result<Duration, ConfigError> {

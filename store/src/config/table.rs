@@ -85,6 +85,8 @@ pub(super) const FLAGS: &[FlagRow] = &[
         'write-only', 'write-only-drop-data' and 'gone' imply --enable-v2=false."),
     ("enable-grpc-gateway", Kind::Bool, "true", Full, "Serve the v3 API as JSON too, below /v3."),
     ("experimental-watch-progress-notify-interval", Kind::Value, "10m", Full, "Time between progress notifications, for v3 watches that ask for them."),
+    ("reported-version", Kind::Value, "", Full, "Version of etcd to report to clients, such as 3.6.5, if they \
+        refuse the one that --version prints. It does not change how requests are served."),
     ("mirror-overlay", Kind::Value, "", Full, "Key prefix of a flannel network to mirror between the v2 and v3 keyspaces."),
     ("cert-file", Kind::Value, "", Full, "Server certificate (PEM) for client connections."),
     ("key-file", Kind::Value, "", Full, "Private key (PEM) for --cert-file."),

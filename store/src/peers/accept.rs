@@ -21,6 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use super::dial::{LinkError, PeerStream, set_socket_options};
 use super::frames::{read_frame, send_frame};
 use super::handshakes::HandshakeSlot;
+use super::http;
 use super::inbox::{Inbox, MAX_BYTES};
 use super::join::MemberListResponse;
 use super::receive::SnapshotReceiver;
@@ -329,7 +330,15 @@ async fn accept_hello(
         }
     };
     let mut bytes = [0; HELLO_BYTES];
-    let hello = match stream.read_exact(&mut bytes).await {
+    let (start, rest) = bytes.split_at_mut(http::GET.len());
+    let mut read = stream.read_exact(start).await;
+    if read.is_ok() && *start == http::GET {
+        return http::answer(&mut stream, &acceptor.shared).await.map(|()| None);
+    }
+    if read.is_ok() {
+        read = stream.read_exact(rest).await;
+    }
+    let hello = match read {
         Ok(_) => Hello::decode(&bytes),
         Err(error) => return Err(certificate_error.unwrap_or_else(|| error.into())),
     };

@@ -12,6 +12,7 @@
 //! | `split` | splits large appends into several messages |
 //! | `accept` | accepts connections and reads their messages |
 //! | `handshakes` | limits connections that have not sent their hello yet |
+//! | `http` | answers `GET /version` |
 //! | `inbox` | passes messages to the raft thread, within a memory limit |
 //! | `frames` | reads and writes frames |
 //! | `table` | keeps the per-peer state in sync with the member list |
@@ -25,6 +26,7 @@ mod dial;
 mod first_start;
 mod frames;
 mod handshakes;
+mod http;
 mod inbox;
 mod join;
 mod link;

@@ -47,6 +47,7 @@ use crate::storage::raft_log::progress::AppendProgress;
 use crate::storage::segments::{self, ArchiveSize, DiskArchive};
 use crate::storage::snapshot::Snapshot;
 use crate::tls::RevocationList;
+use crate::wire::version::EtcdVersion;
 
 /// A copy of the membership in the applied state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -74,6 +75,8 @@ pub struct SharedState {
     /// The cluster id in hex, for response headers.
     pub cluster_header: HeaderValue,
     pub name: String,
+    /// The version of etcd that this member reports.
+    pub reported_version: EtcdVersion,
     /// The time at which this member started.
     pub started: SystemTime,
     /// The replicated state. Written by the apply thread only.
@@ -148,6 +151,7 @@ impl SharedState {
             cluster_header: HeaderValue::from_str(&format!("{:x}", identity.cluster_id))
                 .expect("hex digits are a valid header value"),
             name,
+            reported_version: EtcdVersion::DEFAULT,
             started: wall_clock(),
             reads_wait: AtomicBool::new(false),
             api: AtomicU8::default(),
@@ -183,6 +187,11 @@ impl SharedState {
         shared.publish_members(&shared.machine.read());
         shared.publish_state(&shared.machine.read());
         shared
+    }
+
+    /// Returns the body of `/version`, which both ports serve.
+    pub fn version_body(&self) -> String {
+        self.reported_version.body(&self.machine.read().membership.version)
     }
 
     /// Returns whether a client still waits for the proposal with this request number.

@@ -11,3 +11,4 @@ pub mod v2_body;
 mod v2_path;
 pub mod v2_request;
 pub mod v3_request;
+pub mod version;

@@ -6,14 +6,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use etcd_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
-    HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
-    StatusRequest, StatusResponse,
+    DowngradeInfo, DowngradeRequest, HashKvRequest, HashKvResponse, HashRequest, HashResponse,
+    MoveLeaderRequest, MoveLeaderResponse, StatusRequest, StatusResponse,
 };
 
 use super::caller::Caller;
-use crate::api::context::ETCD_VERSION;
 use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::auth::access::AccessLevel;
 use crate::state_machine::{AlarmKind, Alarms, RAISED_BY_CLIENT, RAISED_WITHOUT_MEMBER};
@@ -24,6 +24,9 @@ use crate::wire::command::{Command, encoded_len};
 const LEADER_WAIT: Duration = Duration::from_secs(3);
 /// How long an alarm request waits to catch up with alarms that other members have raised.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+
+const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, restore a backup of the earlier \
+    release with that release. To change the version of etcd that it reports, use --reported-version";
 
 /// Returns the status of this member.
 pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<StatusResponse, GrpcStatus> {
@@ -38,7 +41,8 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
     let raised = alarms(&machine.alarms, None).into_iter().map(|alarm| alarm.text());
     Ok(StatusResponse {
         header: caller.header(machine.keyspace.revision()),
-        version: ETCD_VERSION.to_owned(),
+        version: shared.reported_version.to_string(),
+        storage_version: shared.reported_version.series(),
         db_size: bytes(disk.size),
         db_size_in_use: bytes(disk.in_use),
         leader: leadership.leader,
@@ -48,8 +52,17 @@ pub(super) async fn status(caller: &Caller, _request: StatusRequest) -> Result<S
         raft_applied_index: applied,
         errors: leaderless.into_iter().chain(raised).collect(),
         is_learner: machine.membership.voters.learners.contains(&shared.member_id),
-        ..StatusResponse::default()
+        downgrade_info: Some(DowngradeInfo { enabled: false, target_version: String::new() }),
     })
+}
+
+/// Refuses to downgrade. The call prepares etcd's files for an earlier etcd, and this store has no such files.
+pub(super) fn refuse_downgrade(request: &DowngradeRequest) -> GrpcStatus {
+    if request.action() == DowngradeAction::Cancel {
+        // Clients that clean up after a downgrade recognize this text.
+        return GrpcStatus::new(GrpcCode::FailedPrecondition, "etcdserver: no inflight downgrade job");
+    }
+    GrpcStatus::new(GrpcCode::Unimplemented, NO_DOWNGRADE)
 }
 
 /// Lists, raises or clears alarms. Members raise their own alarms automatically, and raise them again while

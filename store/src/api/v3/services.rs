@@ -103,7 +103,7 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
     match path {
         "/grpc.health.v1.Health/Check" => return serve!(health::check),
         "/etcdserverpb.Maintenance/Downgrade" => {
-            return Err(GrpcStatus::new(GrpcCode::Unimplemented, NO_DOWNGRADE));
+            return Err(maintenance::refuse_downgrade(&decode(request)?));
         }
         "/etcdserverpb.Cluster/MemberList" => return serve!(cluster::member_list),
         "/etcdserverpb.Maintenance/Status" => return serve!(maintenance::status),
@@ -150,8 +150,6 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
         _ => Err(unknown(path)),
     }
 }
-
-const NO_DOWNGRADE: &str = "this store cannot prepare a downgrade; to go back, restore a backup of the earlier release with that release";
 
 /// Returns the error for an unknown call.
 pub(super) fn unknown(path: &str) -> GrpcStatus {

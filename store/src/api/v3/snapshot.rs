@@ -14,6 +14,8 @@ use crate::api::grpc_status::{GrpcCode, GrpcStatus};
 use crate::storage::backup;
 
 pub(super) const PATH: &str = "/etcdserverpb.Maintenance/Snapshot";
+/// The version of etcd whose database format a backup has, whatever version the member reports.
+const FORMAT_VERSION: &str = "3.5.0";
 /// The number of backup bytes in each response.
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of responses that are buffered ahead of the client.
@@ -52,7 +54,8 @@ impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
         self.left = self.left.saturating_sub(self.chunk.len() as u64);
         let blob = std::mem::take(&mut self.chunk).into();
-        let response = SnapshotResponse { blob, remaining_bytes: self.left, ..SnapshotResponse::default() };
+        let version = FORMAT_VERSION.to_owned();
+        let response = SnapshotResponse { header: None, blob, remaining_bytes: self.left, version };
         // This fails when the client has disconnected.
         self.sender.blocking_send(Ok(encode(&response))).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }

@@ -29,7 +29,7 @@ use super::registered::Discovered;
 use super::{discovery, strict_access};
 use crate::api::admission::Admission;
 use crate::api::browser::BrowserPolicy;
-use crate::api::context::{ApiContext, CLUSTER_VERSION, V3Limits};
+use crate::api::context::{ApiContext, V3Limits};
 use crate::api::identity::Authenticator;
 use crate::api::listen::{self, ClientPort};
 use crate::api::proxy;
@@ -61,6 +61,7 @@ use crate::shared::disk_space::{self, DiskSpaceMonitor};
 use crate::shared::handle::{MemberHandle, request_timeout};
 use crate::shared::inputs::{INPUT_QUEUE, Input};
 use crate::shared::limits::DRAIN_TIMEOUT;
+use crate::state_machine::Machine;
 use crate::state_machine::membership::Member;
 use crate::storage::checkpoint::MemberIdentity;
 use crate::storage::checkpoint::sled::SledState;
@@ -69,6 +70,7 @@ use crate::storage::raft_log::engine::EngineLog;
 use crate::storage::raft_log::queued::QueuedLog;
 use crate::tls::{self, ClientTls, RevocationList, ServerTls};
 use crate::wire::command::Command;
+use crate::wire::version::CLUSTER_VERSION;
 
 /// The reason why the store shut down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -144,9 +146,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
     let dialler =
         Dialler { cluster: identity.cluster_id, me, ..Dialler::for_member(&config, peer_client_tls) };
     let admission = new_admission(&config, links.len());
-    let mut shared = SharedState::new(identity, config.name.clone(), machine);
-    shared.watches.set_progress_interval(config.v3.progress);
-    shared.revoked = revoked;
+    let mut shared = new_shared_state(&config, identity, machine, revoked);
     shared.disk = Arc::clone(space.lock().status());
     shared.archive = Mutex::new(Some(Arc::clone(&archive)));
     let shared = Arc::new(shared);
@@ -346,6 +346,19 @@ async fn join(config: &Config, tls: Option<ClientTls>) -> anyhow::Result<Option<
         return Ok(None);
     }
     Ok(Some(peers::join(config, &Dialler::for_member(config, tls)).await?))
+}
+
+fn new_shared_state(
+    config: &Config,
+    identity: MemberIdentity,
+    machine: Machine,
+    revoked: Arc<RevocationList>,
+) -> SharedState {
+    let mut shared = SharedState::new(identity, config.name.clone(), machine);
+    shared.watches.set_progress_interval(config.v3.progress);
+    shared.revoked = revoked;
+    shared.reported_version = config.reported_version;
+    shared
 }
 
 fn new_admission(config: &Config, peers: usize) -> Arc<Admission> {
