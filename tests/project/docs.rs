@@ -201,6 +201,7 @@ const READ_ONLY: &[(&str, usize)] = &[
 /// manually.
 const RUN_MANUALLY: &[(&str, usize)] = &[
     ("docs/guides/kubernetes.md#migrating-from-flannel-and-rolling-back", 0),
+    ("docs/guides/kubernetes.md#replacing-a-stacked-etcd", 0),
     ("docs/guides/kubernetes.md#setting-up-a-cluster-manually", 0),
     ("docs/guides/kubernetes.md#containers", 0),
     ("docs/guides/kubernetes.md#binaries", 0),
