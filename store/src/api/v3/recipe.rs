@@ -141,7 +141,7 @@ impl Drop for QueuedKey {
             return;
         }
         let caller = self.caller.clone();
-        let clean_up = clean_up_txn(&self.key, self.written);
+        let clean_up = clean_up_txn(&self.prefix, &self.key, self.created, self.written);
         // There is no runtime while this member stops.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
@@ -151,10 +151,28 @@ impl Drop for QueuedKey {
     }
 }
 
-/// Builds the transaction that deletes a queued key if it has not changed since the revision `written`.
-fn clean_up_txn(key: &Bytes, written: i64) -> TxnRequest {
-    let delete = DeleteRangeRequest { key: key.clone(), ..DeleteRangeRequest::default() };
-    if_equal(key, CompareTarget::Mod, TargetUnion::ModRevision(written), Request::RequestDeleteRange(delete))
+/// Builds the transaction that deletes a queued key if it has not changed since the revision `written`, and if no
+/// other call can have acquired the lock with it.
+fn clean_up_txn(prefix: &Bytes, key: &Bytes, created: i64, written: i64) -> TxnRequest {
+    let delete = Request::RequestDeleteRange(DeleteRangeRequest { key: key.clone(), ..Default::default() });
+    let delete_if_unchanged = if_equal(key, CompareTarget::Mod, TargetUnion::ModRevision(written), delete);
+    if written == created {
+        return delete_if_unchanged;
+    }
+
+    // An earlier call has created the key. Once the key is the oldest one, that call may have returned.
+    let is_oldest = Compare {
+        result: CompareResult::Greater as i32,
+        target: CompareTarget::Create as i32,
+        key: prefix.clone(),
+        range_end: oldest(prefix).range_end,
+        target_union: Some(TargetUnion::CreateRevision(created - 1)),
+    };
+    TxnRequest {
+        compare: vec![is_oldest],
+        success: Vec::new(),
+        failure: vec![RequestOp { request: Some(Request::RequestTxn(delete_if_unchanged)) }],
+    }
 }
 
 /// Reads a range from this member's local state, which is at least as new as the member's last response.
@@ -226,6 +244,7 @@ mod tests {
     use crate::wire::command::{Command, CommandWithId, RequestId};
 
     const KEY: Bytes = Bytes::from_static(b"lock/7");
+    const HOLDER: Bytes = Bytes::from_static(b"lock/8");
 
     /// Applies a request, and returns the new revision.
     fn apply(machine: &mut Machine, op: V3Op) -> i64 {
@@ -235,12 +254,12 @@ mod tests {
         machine.keyspace.revision()
     }
 
-    fn enqueue(machine: &mut Machine) -> i64 {
-        apply(machine, V3Op::Put(PutRequest { key: KEY, ..PutRequest::default() }))
+    fn enqueue(machine: &mut Machine, key: Bytes) -> i64 {
+        apply(machine, V3Op::Put(PutRequest { key, ..PutRequest::default() }))
     }
 
-    fn clean_up(machine: &mut Machine, written: i64) {
-        apply(machine, V3Op::Txn(clean_up_txn(&KEY, written)));
+    fn clean_up(machine: &mut Machine, created: i64, written: i64) {
+        apply(machine, V3Op::Txn(clean_up_txn(&"lock/".into(), &KEY, created, written)));
     }
 
     fn create_revision(machine: &Machine) -> Option<i64> {
@@ -251,17 +270,44 @@ mod tests {
     #[test]
     fn late_clean_up_leaves_the_key_of_a_repeated_call() {
         let mut machine = testing::machine();
-        let cancelled = enqueue(&mut machine);
-        let repeated = enqueue(&mut machine);
+        enqueue(&mut machine, HOLDER);
+        let cancelled = enqueue(&mut machine, KEY);
+        let repeated = enqueue(&mut machine, KEY);
 
-        clean_up(&mut machine, cancelled);
+        clean_up(&mut machine, cancelled, cancelled);
         assert_eq!(create_revision(&machine), Some(cancelled), "the key must keep its place in the queue");
 
-        clean_up(&mut machine, repeated);
+        clean_up(&mut machine, cancelled, repeated);
         assert_eq!(create_revision(&machine), None);
 
-        let recreated = enqueue(&mut machine);
-        clean_up(&mut machine, repeated);
+        let recreated = enqueue(&mut machine, KEY);
+        clean_up(&mut machine, cancelled, repeated);
         assert_eq!(create_revision(&machine), Some(recreated));
+    }
+
+    #[test]
+    fn clean_up_never_releases_the_lock_of_an_earlier_call() {
+        let mut machine = testing::machine();
+        enqueue(&mut machine, HOLDER);
+        let earlier = enqueue(&mut machine, KEY);
+        let cancelled = enqueue(&mut machine, KEY);
+        enqueue(&mut machine, "lock/9".into());
+        apply(&mut machine, V3Op::Txn(if_created_at(&HOLDER, earlier - 1, unlock(HOLDER))));
+
+        clean_up(&mut machine, earlier, cancelled);
+        assert_eq!(create_revision(&machine), Some(earlier));
+    }
+
+    #[test]
+    fn clean_up_releases_a_lock_that_only_the_cancelled_call_has_asked_for() {
+        let mut machine = testing::machine();
+        let cancelled = enqueue(&mut machine, KEY);
+
+        clean_up(&mut machine, cancelled, cancelled);
+        assert_eq!(create_revision(&machine), None);
+    }
+
+    fn unlock(key: Bytes) -> Request {
+        Request::RequestDeleteRange(DeleteRangeRequest { key, ..DeleteRangeRequest::default() })
     }
 }
