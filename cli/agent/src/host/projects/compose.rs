@@ -169,5 +169,7 @@ pub(super) async fn finish(command: &mut Command) -> Result<[String; 2]> {
     if lines.is_empty() {
         bail!("{}", output.status);
     }
-    bail!("{}", lines[lines.len().saturating_sub(ERROR_LINES)..].join("\n    "))
+
+    // The operator's side escapes the line breaks in a host's error.
+    bail!("{}", lines[lines.len().saturating_sub(ERROR_LINES)..].join("; "))
 }
