@@ -233,7 +233,7 @@ pub struct Survey {
     pub containers: Vec<Container>,
     /// The requested images that exist, and all pinned tags of the project.
     pub images: BTreeMap<String, Image>,
-    /// The requested volumes and paths that exist.
+    /// The volumes and paths that exist, among those that were requested or that the containers use.
     pub data: BTreeSet<String>,
     /// Those of the paths that are not directories.
     pub files: BTreeSet<String>,

@@ -110,7 +110,7 @@ pub enum Data {
 
 impl Data {
     /// Returns the name or path under which the data exists on one host.
-    pub(crate) fn local_name(&self) -> Option<&str> {
+    pub fn local_name(&self) -> Option<&str> {
         match self {
             Self::Volume(name) | Self::Path(name) => Some(name),
             Self::Anonymous | Self::Remote(_) => None,

@@ -133,7 +133,7 @@ impl Agent {
                 self.replicas()?.end_drains().await?;
                 json(self.directory()?.history())
             }
-            Request::Survey { images, data } => {
+            Request::Survey { images, mut data } => {
                 let (docker, directory) = (self.docker()?, self.directory()?);
                 let mut survey = Survey {
                     containers: containers::list(docker, Some(directory.project())).await?,
@@ -141,6 +141,10 @@ impl Agent {
                     revisions: directory.revisions(),
                     ..Survey::default()
                 };
+
+                // Only this host knows which copied files have been written to, and so count as data.
+                let mounts = survey.containers.iter().flat_map(|container| &container.mounts);
+                data.extend(mounts.filter_map(|mount| mount.data.local_name()).map(str::to_owned));
                 containers::find_data(docker, data, &mut survey).await?;
                 json(survey)
             }
