@@ -133,6 +133,7 @@ fn written_file(site: &Site<'_>) -> Result<()> {
 }
 
 fn bad_input(site: &Site<'_>) -> Result<()> {
+    site.write("bad/Dockerfile", "FROM busybox\nRUN echo no compiler; exit 1\n")?;
     for (service, why) in [
         ("[", "Compose rejects the project"),
         ("{image: busybox, env_file: missing.env}", "bad/missing.env"),
@@ -140,7 +141,7 @@ fn bad_input(site: &Site<'_>) -> Result<()> {
         ("{image: busybox, x-hosts: [web9]}", "its x-hosts names web9"),
         ("{image: busybox, x-hosts: {a: b}}", "its x-hosts must be"),
         ("{image: '127.0.0.1:1/missing'}", "cannot pull 127.0.0.1:1/missing"),
-        ("{build: {dockerfile_inline: \"FROM busybox\\nRUN echo no compiler; exit 1\"}}", "no compiler"),
+        ("{build: .}", "no compiler"),
     ] {
         site.write("bad/compose.yaml", &format!("services:\n  web: {service}\n"))?;
         site.expect("cli deploy bad --host web1 --yes", 3, why)?;
