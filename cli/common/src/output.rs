@@ -102,7 +102,7 @@ fn plain_or_quoted<'a>(text: &'a str, allowed_punctuation: &str) -> Cow<'a, str>
 
 /// Quotes `text` as one word of a POSIX shell, unless it needs no quotes.
 pub fn shell_word(text: &str) -> Cow<'_, str> {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_.,:=+-/@".contains(c);
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "%+,-./:=@_".contains(c);
     if !text.is_empty() && text.chars().all(is_plain) {
         return Cow::Borrowed(text);
     }

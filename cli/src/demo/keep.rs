@@ -15,12 +15,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use cli_common::output::shell_word;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use serde::{Deserialize, Serialize};
 
-use super::cluster::command_lines::{shell_line, shell_word, store_options};
+use super::cluster::command_lines::{shell_line, store_options};
 use super::leftovers;
 use super::network::namespace::NamespaceRef;
 use super::plan::{DemoPlan, Paths};

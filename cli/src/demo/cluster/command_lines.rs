@@ -1,5 +1,7 @@
 //! The command lines of `store`, `overlayd` and `cli`, and the network configuration, with the demo's addresses and files.
 
+use cli_common::output::shell_word;
+
 use crate::demo::network::hosts::{CLIENT_PORT, DemoHost, HOSTS, endpoints};
 use crate::demo::plan::{Datapath, Paths};
 
@@ -81,16 +83,6 @@ pub(crate) fn store_options(paths: &Paths) -> [String; 4] {
 /// Joins arguments into a shell-quoted command line for display.
 pub(crate) fn shell_line(args: &[String]) -> String {
     args.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ")
-}
-
-/// Quotes an argument for the shell if it is empty or contains special characters.
-pub(crate) fn shell_word(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "%+,-./:=@_".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
 }
 
 #[cfg(test)]
