@@ -6,6 +6,7 @@
 //! | [`output`], [`section`], [`inconclusive`] | print results and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
+//! | [`json`] | read JSON whose parts may be missing |
 //! | [`hosts`] | the inventory of a cluster's hosts |
 //! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
 //! | [`backup`] | download and rotate backups |
@@ -19,6 +20,7 @@ pub mod connect;
 pub mod exit;
 pub mod hosts;
 pub mod inconclusive;
+pub mod json;
 pub mod kube;
 pub mod member;
 pub mod network;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cli_common::output::name;
+use cli_common::{json::items, output::name};
 use overlay_api::containers::RESOLV_CONF;
 use serde_json::Value;
 
@@ -78,10 +78,6 @@ pub(super) fn entries(value: &Value) -> Settings {
     };
     let listed = items(value).filter_map(scalar).map(pair);
     listed.chain(value.as_object().cloned().into_iter().flatten()).collect()
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
 }
 
 fn has_value(value: &Value) -> bool {

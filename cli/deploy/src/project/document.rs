@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result};
+use cli_common::json::{fields, items};
 use cli_compose::parse_documents;
 use serde_json::{Map, Value, json};
 
@@ -41,14 +42,6 @@ fn map_strings(value: &Value, change: &dyn Fn(&str) -> String, includes_keys: bo
             .collect(),
         other => other.clone(),
     }
-}
-
-pub(crate) fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-pub(crate) fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    value.as_object().into_iter().flatten()
 }
 
 /// Returns the services whose namespaces or volumes a service joins.

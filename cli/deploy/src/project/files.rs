@@ -13,10 +13,10 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use cli_common::json::{fields, items};
 use serde_json::{Map, Value};
 
 use super::{
-    document::{fields, items},
     ignore::Ignore,
     paths::{Mirror, normalize, relative},
     tree::Tree,

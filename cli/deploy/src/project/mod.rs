@@ -22,12 +22,12 @@ mod tree;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::output;
+use cli_common::{json::fields, output};
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::{Value, json};
 
 pub use self::settings::holds_data;
-use self::{document::fields, files::Rewriter, resolve::Resolver};
+use self::{files::Rewriter, resolve::Resolver};
 pub(crate) use self::{
     files::Uploads,
     resolve::Compose,
@@ -242,7 +242,7 @@ fn share_builds(services: &mut BTreeMap<String, Draft>) {
 pub(crate) fn resolved_project(mut services: Value) -> Project {
     let mut volumes = json!({});
     for service in services.as_object_mut().unwrap().values_mut() {
-        for mount in document::items(&service["volumes"]).filter(|mount| mount["type"] == "volume") {
+        for mount in cli_common::json::items(&service["volumes"]).filter(|mount| mount["type"] == "volume") {
             let key = mount["source"].as_str().unwrap();
             volumes[key] = json!({"name": format!("shop_{key}")});
         }

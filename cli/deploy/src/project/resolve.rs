@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, anyhow, ensure};
-use cli_common::output::with_causes;
+use cli_common::{json::items, output::with_causes};
 use cli_compose::{Files, parse_documents};
 use serde_json::{Value, json};
 
@@ -169,9 +169,7 @@ impl<'a, C: Compose> Resolver<'a, C> {
         config.files.insert(path, query.to_string());
 
         let answer = document::parse(&self.run(config).await?.output)?;
-        Ok(document::items(&answer[VALUES])
-            .map(|value| value.as_str().unwrap_or_default().to_owned())
-            .collect())
+        Ok(items(&answer[VALUES]).map(|value| value.as_str().unwrap_or_default().to_owned()).collect())
     }
 
     /// Returns the resolved project with the services of the enabled profiles, and the variables that have no value.

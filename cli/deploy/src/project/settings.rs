@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Result, bail, ensure};
+use cli_common::json::{fields, items};
 use overlay_api::containers::NETWORK;
 use serde_json::Value;
 
-use super::document::{fields, items, joined_services};
+use super::document::joined_services;
 use crate::{
     protocol::ROOT,
     release::{Data, Dependency, Exclusive, Mount, Service},

@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use cli_common::json::{fields, items};
 use cli_deploy::{
     holds_data,
     protocol::{Container, IMAGE_LABEL, REVISION_LABEL, ROOT, State, Survey},
@@ -74,14 +75,6 @@ pub(super) async fn find_data(
         survey.data.extend(volumes.into_iter().filter(exists));
     }
     Ok(())
-}
-
-fn items(value: &Value) -> impl Iterator<Item = &Value> {
-    value.as_array().into_iter().flatten()
-}
-
-fn fields(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    value.as_object().into_iter().flatten()
 }
 
 /// Returns `None` for a container that is no replica, such as one of `compose run`.

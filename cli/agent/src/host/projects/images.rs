@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
+use cli_common::json::items;
 use cli_deploy::image::{Image, is_pinned_tag};
 use overlay_api::containers::Name;
 use serde_json::Value;
@@ -29,10 +30,7 @@ async fn pinned_tags(api: &Docker<'_>, project: &Name) -> Result<Vec<String>> {
     // The filter is `{"reference":["*/*:PROJECT.*"]}`.
     let query = format!("images/json?filters=%7B%22reference%22%3A%5B%22*%2F*%3A{project}.*%22%5D%7D");
     let images: Vec<Value> = api.get(&query).await?;
-    let tags = images
-        .iter()
-        .flat_map(|image| image["RepoTags"].as_array().into_iter().flatten())
-        .filter_map(Value::as_str);
+    let tags = images.iter().flat_map(|image| items(&image["RepoTags"])).filter_map(Value::as_str);
     Ok(tags.filter(|tag| is_pinned_tag(project.as_str(), tag)).map(str::to_owned).collect())
 }
 

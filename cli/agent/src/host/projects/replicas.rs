@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
+use cli_common::json::{fields, items};
 use cli_deploy::protocol::{Container, Hold, Launch, State};
 use serde_json::Value;
 
@@ -130,14 +131,14 @@ impl Replicas<'_> {
         let settings = self.directory.settings(&container.service, &container.revision);
         let text = |value: &Value| value.as_str().map(|text| text.replace("$$", "$"));
 
-        for hook in settings["pre_stop"].as_array().into_iter().flatten() {
+        for hook in items(&settings["pre_stop"]) {
             let mut exec = docker(["exec"]);
             exec.args(text(&hook["user"]).map(|user| format!("--user={user}")));
             exec.args(text(&hook["working_dir"]).map(|directory| format!("--workdir={directory}")));
             if hook["privileged"] == true {
                 exec.arg("--privileged");
             }
-            for (name, value) in hook["environment"].as_object().into_iter().flatten() {
+            for (name, value) in fields(&hook["environment"]) {
                 let value = text(value).unwrap_or_default();
 
                 // Every user of the host can read arguments, so values go through the environment, unless they would change the client.
@@ -149,8 +150,7 @@ impl Replicas<'_> {
             }
 
             // A hook that fails must not keep a replica from being replaced.
-            exec.args(["--", &container.id])
-                .args(hook["command"].as_array().into_iter().flatten().filter_map(text));
+            exec.args(["--", &container.id]).args(items(&hook["command"]).filter_map(text));
             let _ = output(&mut exec).await;
         }
     }
