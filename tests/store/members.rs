@@ -392,6 +392,42 @@ fn a_member_moves_to_another_address_and_one_that_nobody_added_is_refused() -> R
 }
 
 #[test]
+fn a_member_that_was_down_finds_a_leader_that_has_moved() -> Result<()> {
+    let mut cluster = cluster(4)?;
+    cluster.members[..3].iter_mut().try_for_each(Member::start)?;
+    cluster.wait_healthy()?;
+    cluster.members[1].kill9()?;
+
+    let endpoint = cluster.members[0].endpoint();
+    let url = peer_url(&cluster.members[3])?;
+    move_to(&mut cluster, 2, &url, &endpoint)?;
+    cluster.move_leader(2, &[0, 2])?;
+
+    cluster.members[1].start()?;
+    cluster.members[1].wait_healthy(TIMEOUT)
+}
+
+#[test]
+fn a_member_that_was_down_finds_a_leader_that_has_joined() -> Result<()> {
+    let mut cluster = cluster(4)?;
+    for member in &mut cluster.members[..3] {
+        member.push_flag("--strict-reconfig-check=false");
+        member.start()?;
+    }
+    cluster.wait_healthy()?;
+    cluster.members[1].kill9()?;
+
+    let endpoint = cluster.members[0].endpoint();
+    add(&endpoint, &peer_url(&cluster.members[3])?)?;
+    cluster.members[3].start()?;
+    wait_until_voter(&endpoint, "m3")?;
+    cluster.move_leader(3, &[0, 2, 3])?;
+
+    cluster.members[1].start()?;
+    cluster.members[1].wait_healthy(TIMEOUT)
+}
+
+#[test]
 #[ignore = "needs etcdctl: tests/run"]
 fn etcdctl_moves_the_leader_and_adds_a_learner_and_promotes_it() -> Result<()> {
     let mut cluster = cluster(4)?;

@@ -28,7 +28,6 @@ use super::receive::SnapshotReceiver;
 use super::spool::Spool;
 use super::table::{PeerConnections, PeerTable};
 use super::{DIAL_TIMEOUT, REDIAL_DELAY, WRITE_BUFFER};
-use crate::config::Url;
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::net::host::canonical;
 use crate::net::socket::{Listener, Socket};
@@ -96,12 +95,8 @@ impl Acceptor {
 
     /// Checks that the certificate belongs to the member that the hello names as its sender.
     fn check_certificate(&self, certificate: &CertificateDer<'_>, hello: &Hello) -> anyhow::Result<()> {
-        let member_list = self.shared.members.borrow();
-        let member = member_list.members.iter().find(|member| member.id == hello.from);
-        let urls = member.map_or(&[][..], |member| &member.peer_urls);
-        let mut urls: Vec<Url> = urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
-        urls.extend(member.into_iter().flat_map(|member| self.members.extra_urls(member)).cloned());
-        tls::belongs_to(certificate, &urls)
+        let sender = self.members.links().into_iter().find(|link| link.id == hello.from);
+        tls::belongs_to(certificate, &sender.map(|link| link.urls).unwrap_or_default())
     }
 
     /// Checks that a hello is meant for this member, and comes from a member that may take part in the cluster.
@@ -363,7 +358,7 @@ async fn accept_hello(
     if hello.purpose == LinkPurpose::Join {
         send_reply(&mut stream, HelloReply::Welcome).await?;
         let revoked = acceptor.shared.revoked.to_vec();
-        let members = MemberListResponse::new(&acceptor.shared.machine.read().membership, revoked).encode();
+        let members = MemberListResponse::new(&acceptor.shared.machine.read(), revoked).encode();
         send_frame(&mut stream, PeerFrameKind::Members, &[&members]).await?;
         let _ = stream.shutdown().await;
         return Ok(None);

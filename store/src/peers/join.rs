@@ -14,7 +14,8 @@ use crate::config::{Config, Url};
 use crate::logging::throttle::{Admitted, LogThrottle};
 use crate::net::peer_urls;
 use crate::os::clock::now;
-use crate::state_machine::membership::{Member, Membership};
+use crate::state_machine::Machine;
+use crate::state_machine::membership::Member;
 use crate::wire::peer::{LinkPurpose, PeerFrameKind};
 
 /// How long to retry while the member lists do not include this member, because those lists may lag behind.
@@ -23,8 +24,11 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The list of members, as it is sent to a new member or a proxy.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MemberListResponse {
-    cluster: u64,
+    pub(super) cluster: u64,
     pub(crate) members: Vec<Member>,
+    /// The log index at which the list was current, or 0 from a member of release 0.4.0 or earlier.
+    #[serde(default)]
+    pub(super) applied: u64,
     /// The revoked certificates, which a proxy needs. Members of earlier releases neither send nor read this
     /// field.
     #[serde(default)]
@@ -32,10 +36,11 @@ pub(crate) struct MemberListResponse {
 }
 
 impl MemberListResponse {
-    pub(super) fn new(membership: &Membership, revoked: Vec<Revocation>) -> MemberListResponse {
+    pub(super) fn new(machine: &Machine, revoked: Vec<Revocation>) -> MemberListResponse {
         MemberListResponse {
-            cluster: membership.cluster_id,
-            members: membership.members().cloned().collect(),
+            cluster: machine.membership.cluster_id,
+            members: machine.membership.members().cloned().collect(),
+            applied: machine.applied.index,
             revoked,
         }
     }
@@ -162,7 +167,7 @@ pub(crate) async fn members(
     None
 }
 
-async fn request_members(url: &Url, dialler: &Dialler) -> Result<MemberListResponse, LinkError> {
+pub(super) async fn request_members(url: &Url, dialler: &Dialler) -> Result<MemberListResponse, LinkError> {
     let dialled = dial(0, std::slice::from_ref(url), dialler, LinkPurpose::Join).await;
     let (mut stream, _) = dialled.map_err(|(_, error)| error)?;
     match read_frame(&mut stream).await? {

@@ -17,11 +17,13 @@
 //! | `frames` | reads and writes frames |
 //! | `table` | keeps the per-peer state in sync with the member list |
 //! | `join` | fetches the member list from a running cluster |
+//! | `catch_up` | finds a leader that has moved or joined while this member was down |
 //! | `send`, `receive` | transfer snapshots, each on its own connection |
 //! | `spool` | keeps a snapshot on disk while it arrives |
 //! | `first_start` | asks the others whether a member without a raft log may start |
 
 mod accept;
+mod catch_up;
 mod dial;
 mod first_start;
 mod frames;
@@ -46,6 +48,7 @@ mod tests;
 use std::time::Duration;
 
 pub use accept::{Acceptor, accept};
+pub use catch_up::follow_member_list;
 pub(crate) use dial::PeerStream;
 pub use dial::{Dialler, PeerLink};
 pub use first_start::{REMOVED_ADVICE, StartRefused, wait_for_start_permission};

@@ -25,6 +25,7 @@ pub struct PeerTable {
     /// The value of `--extra-peer-urls`.
     extra_urls: BTreeMap<String, Vec<Url>>,
     peers: RwLock<BTreeMap<u64, Arc<PeerConnections>>>,
+    links: RwLock<Vec<PeerLink>>,
     pub(super) handshakes: Arc<Mutex<Handshakes>>,
 }
 
@@ -46,7 +47,13 @@ impl PeerTable {
     /// Creates an empty table for the member `me`.
     pub fn new(me: u64) -> PeerTable {
         let handshakes = Arc::new(Mutex::new(Handshakes::new(BTreeMap::new())));
-        PeerTable { me, extra_urls: BTreeMap::new(), peers: RwLock::default(), handshakes }
+        PeerTable {
+            me,
+            extra_urls: BTreeMap::new(),
+            peers: RwLock::default(),
+            links: RwLock::default(),
+            handshakes,
+        }
     }
 
     /// Adds peer URLs by member name. Changing the member list needs a quorum, so most members could otherwise
@@ -57,7 +64,7 @@ impl PeerTable {
     }
 
     /// Returns the URLs that a member has in addition to those in the member list.
-    pub(super) fn extra_urls(&self, member: &Member) -> &[Url] {
+    fn extra_urls(&self, member: &Member) -> &[Url] {
         self.extra_urls.get(&member.name).map_or(&[], Vec::as_slice)
     }
 
@@ -82,7 +89,14 @@ impl PeerTable {
             let urls = [self.extra_urls(member), &urls(member)].concat();
             PeerLink { id: member.id, urls, stats: Arc::clone(&peer.stats) }
         };
-        others.iter().map(link).filter(|link| !link.urls.is_empty()).collect()
+        let links: Vec<PeerLink> = others.iter().map(link).filter(|link| !link.urls.is_empty()).collect();
+        self.links.write().clone_from(&links);
+        links
+    }
+
+    /// Returns the peers that this member connects to, as of the last update.
+    pub(super) fn links(&self) -> Vec<PeerLink> {
+        self.links.read().clone()
     }
 
     pub(super) fn get(&self, id: u64) -> Option<Arc<PeerConnections>> {

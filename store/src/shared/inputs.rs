@@ -8,6 +8,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::read_group::ReadGroup;
 use crate::consensus::replica::Proposal;
 use crate::state_machine::Machine;
+use crate::state_machine::membership::Member;
 use crate::storage::segments::DiskArchive;
 
 /// The capacity of the Raft thread's input queue.
@@ -48,7 +49,15 @@ pub enum Input {
         /// The ID of the reporting member.
         by: u64,
     },
+    NewerMembers(NewerMembers),
     Stop,
+}
+
+/// The member list of a peer that has applied more of the log than this member.
+pub struct NewerMembers {
+    /// The log index at which the list was current.
+    pub index: u64,
+    pub members: Vec<Member>,
 }
 
 /// A message from another member, and the memory that it has reserved.

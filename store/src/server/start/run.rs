@@ -169,6 +169,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         let initial_hard_state = HardState { term: start.term.max(1), ..HardState::default() };
         log.reset(start, Some(&initial_hard_state))?;
     }
+    tokio::spawn(peers::follow_member_list(shared.clone(), table.clone(), dialler.clone(), inputs.clone()));
     let is_cancelled = Some(cancellation_check(&shared));
     let peers = Peers::start(links, dialler, inputs.clone(), runtime::Handle::current(), is_cancelled);
     let disk =

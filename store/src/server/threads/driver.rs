@@ -25,7 +25,7 @@ use crate::keyspace::v3::request::V3Response;
 use crate::keyspace::v3::stored::LeaseTimes;
 use crate::os::clock::{now, now_ns, steady_ns, time_until};
 use crate::peers::{CancellationCheck, PeerTable, Peers};
-use crate::shared::inputs::{Input, ReceivedState};
+use crate::shared::inputs::{Input, NewerMembers, ReceivedState};
 use crate::shared::read_group::ReadGroup;
 use crate::shared::{MemberView, ProposalResult, SharedState};
 use crate::state_machine::membership::ClusterApi;
@@ -65,6 +65,9 @@ struct DriverContext<'a> {
 struct MemberLinks {
     list: watch::Receiver<MemberView>,
     table: Arc<PeerTable>,
+    /// The log index of the last member list that came from a peer. The table keeps that list until this member
+    /// has applied the index, because its own lists are older until then.
+    adopted_index: u64,
 }
 
 impl DriverContext<'_> {
@@ -158,7 +161,7 @@ impl<L: LogStore> Driver<L> {
     ) -> Driver<L> {
         let applied = shared.applied.load(Ordering::Acquire);
         let replica = Replica::new(raft_node, applied, settings, now());
-        let members = MemberLinks { list: shared.members.subscribe(), table };
+        let members = MemberLinks { list: shared.members.subscribe(), table, adopted_index: 0 };
         Driver {
             replica,
             inputs,
@@ -268,10 +271,26 @@ impl<L: LogStore> Driver<L> {
 
     /// Updates the peer links if the list of members has changed.
     fn update_peers(&mut self) {
+        if self.shared.applied.load(Ordering::SeqCst) < self.members.adopted_index {
+            return;
+        }
+
         if self.members.list.has_changed().unwrap_or(false) {
             let links = self.members.table.update(&self.members.list.borrow_and_update().members);
             self.peers.set_peers(links);
         }
+    }
+
+    /// Connects to the members in a peer's list, unless a list at least as new is in use.
+    fn adopt_members(&mut self, list: &NewerMembers) {
+        let applied = self.shared.applied.load(Ordering::SeqCst);
+        if list.index <= applied.max(self.members.adopted_index) {
+            return;
+        }
+
+        self.members.adopted_index = list.index;
+        self.members.list.mark_changed();
+        self.peers.set_peers(self.members.table.update(&list.members));
     }
 
     fn handle_input(&mut self, input: Input) {
@@ -304,6 +323,7 @@ impl<L: LogStore> Driver<L> {
             Input::Wake => {}
             Input::TransferLeadership(candidates) => self.replica.transfer_leadership(candidates.as_deref()),
             Input::Removed { by } => self.shared.members.send_modify(|view| view.removed_by = Some(by)),
+            Input::NewerMembers(list) => self.adopt_members(&list),
             Input::Stop => self.stopping = true,
         }
     }
