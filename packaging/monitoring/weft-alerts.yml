@@ -97,6 +97,20 @@ groups:
         annotations:
           summary: DNS for containers is failing at {{ $labels.instance }} ({{ $labels.code }}).
           description: Run `cli health`, which suggests a fix.
+      - alert: WeftServiceDown
+        expr: max by (cluster, service) (overlayd_service_replicas_unavailable{code="service-down"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: The service {{ $labels.service }} has no available replica.
+          description: Run `cli health`, and read the logs of the service's containers.
+      - alert: WeftServiceDegraded
+        expr: max by (cluster, service) (overlayd_service_replicas_unavailable) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The service {{ $labels.service }} lacks {{ $value }} of its replicas.
+          description: Run `cli health`, and read the logs of the service's containers.
       - alert: WeftProtectionEnded
         expr: overlayd_problems{code="protection-ended"} > 0
         for: 1m

@@ -90,6 +90,9 @@ impl Host {
             summary.extend(
                 list.guests().into_iter().map(|(owner, guest)| format!("{} in {}", name(guest), name(owner))),
             );
+            summary.extend(
+                list.restarting.iter().map(|(service, count)| format!("{count} of {service} restarting")),
+            );
             summary.sort();
             ensure!(summary.join(", ") == wanted, "it has {summary:?}, not {wanted}");
             Ok(())
@@ -165,6 +168,15 @@ fn list_tracks_docker_containers_even_while_dockerd_is_down() -> Result<()> {
     let _dockerd = host.start("dockerd", DOCKERD)?;
     host.wait_for_list("10.1.2.7, cache, kv")?;
     host.run("$client kill cache")?;
+    host.wait_for_list("")?;
+
+    host.run(
+        "label='--label com.docker.compose'
+        $client run -d --name side --network none --restart always \
+            $label.project=shop $label.service=web $label.container-number=1 box /bin/sleep invalid",
+    )?;
+    host.wait_for_list("1 of web.shop restarting")?;
+    host.run("$client stop side")?;
     host.wait_for_list("")?;
 
     host.run("kill -KILL $(cat /run/watcher.started)")?;

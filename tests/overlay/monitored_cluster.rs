@@ -126,6 +126,19 @@ impl<'f> MonitoredCluster<'f> {
         Ok(())
     }
 
+    /// Lists replicas of `web.shop` on the faulty host.
+    pub(crate) fn list_replicas(&mut self, running: u32, restarting: usize) -> Result<()> {
+        let replica = |number| {
+            let compose = serde_json::json!({"project": "shop", "service": "web", "replica": number});
+            serde_json::from_value(
+                serde_json::json!({"id": format!("web{number}"), "runtime": "docker", "compose": compose}),
+            )
+        };
+        let list = List::new((1..=running).map(replica).collect::<Result<_, _>>()?, Vec::new());
+        let list = list.with_restarting(vec!["web.shop".parse()?; restarting]);
+        Ok(self.list.as_mut().context("no list")?.write(&list)?)
+    }
+
     pub(crate) fn start_upstream(&mut self) -> Result<()> {
         self.upstream = Some(crate::dns::name_server(&self.overlay, &self.fabric.outside, "--local=/test/")?);
         Ok(())

@@ -103,6 +103,20 @@ const FAULTS: &[Fault] = &[
         fix: Fix::Do(|it| it.write_list()),
     },
     Fault {
+        name: "a service whose only replica crashes",
+        inject: |it| it.list_replicas(0, 1),
+        alert: "WeftServiceDown",
+        finding: Some(("service-down", &["web.shop", "0/1"])),
+        fix: Fix::Do(|it| it.list_replicas(1, 0)),
+    },
+    Fault {
+        name: "one of two replicas that crashes",
+        inject: |it| it.list_replicas(1, 1),
+        alert: "WeftServiceDegraded",
+        finding: Some(("service-degraded", &["web.shop", "1/2"])),
+        fix: Fix::Do(|it| it.list_replicas(0, 0)),
+    },
+    Fault {
         name: "disabled forwarding",
         inject: |it| it.paste("sysctl -w net.ipv4.ip_forward=0"),
         alert: "WeftProblem",
@@ -282,8 +296,8 @@ impl Fault {
                 findings.iter().filter(move |it| it["code"] == code).filter_map(|it| it["text"].as_str())
             };
             let message = texts(code).find(is_expected);
-            // A crash loop is only a warning, because overlayd is running again.
-            let must_fail = is_present && code != "crash-loop";
+            // These are only warnings, because overlayd is running again, and the service still has a replica.
+            let must_fail = is_present && !["crash-loop", "service-degraded"].contains(&code);
             ensure!(message.is_some() == is_present && (!must_fail || out.code == Some(1)), "{findings:#?}");
             ensure!(code == "overlayd-stopped" || texts("overlayd-stopped").count() == 0, "{findings:#?}");
             ensure!(is_present || texts("no-report").count() == 0, "{findings:#?}");

@@ -70,6 +70,7 @@ impl<'f> ServiceHost<'f> {
         let container = serde_json::from_value(json!({
             "id": id, "runtime": "docker", "name": format!("{project}-{service}-1"),
             "compose": {"project": project, "service": service, "replica": 1},
+            "has_local_data": service == "db",
             "networks": [{"name": "weft", "addresses": [self.server.address]}],
         }))?;
         Ok(self.list.write(&List::new(vec![container], Vec::new()))?)
@@ -257,7 +258,7 @@ fn old_database_that_returns_gets_no_traffic_until_the_operator_chooses_it() -> 
     overlay.store.start()?;
     wait_for_servers(&b.client.ns, db, &[&a])?;
     wait_for_failure(&fabric, "cli health --strict", "[service-instance] db.shop: a second instance")?;
-    ensure!(!cli(&fabric, "cli containers")?.contains("share the clients"));
+    ensure!(!cli(&fabric, "cli containers")?.contains("[service-duplicate]"));
 
     a.list.write(&List::default())?;
     wait_for_refusal(&b.client.ns, db)?;

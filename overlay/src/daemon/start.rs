@@ -117,7 +117,8 @@ pub(super) async fn start(
     let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).map_err(|error| DaemonError::Health { address, error })?;
-        tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, netlink.clone()).boxed());
+        let table = dns.map(|dns| dns.subscribe().1);
+        tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, table, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
     let on_node = node_observer(&mailbox, &isolation);

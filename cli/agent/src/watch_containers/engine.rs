@@ -52,6 +52,7 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Runt
         known: BTreeMap::new(),
         is_partial: true,
         stopping: BTreeMap::new(),
+        restarting: BTreeMap::new(),
         services: None,
         names: BTreeSet::new(),
         flags: BTreeSet::new(),
@@ -69,6 +70,7 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Runt
         // Containers can outlive their runtime's API: always with podman, and with Docker under live-restore
         // or after a crash.
         watcher.known.retain(|id, running| is_alive(id, running.pid));
+        watcher.restarting.clear();
         watcher
             .report(is_socket_disabled || !matches!(error, ApiError::Stopped) || !watcher.known.is_empty());
         sleep(RETRY_DELAY).await;
@@ -90,6 +92,8 @@ struct RuntimeWatcher<'a> {
     is_partial: bool,
     /// The containers that have received a stop signal, each with its PID at that time.
     stopping: BTreeMap<FullId, u32>,
+    /// The containers that wait to be restarted, each with its Compose service.
+    restarting: BTreeMap<FullId, Name>,
     /// The Compose services. A service whose containers were removed stays until the next listing.
     services: Option<BTreeSet<Name>>,
     /// The names of all containers, in any state. A removed container's name stays until the next listing.
@@ -183,7 +187,7 @@ impl RuntimeWatcher<'_> {
             }
         }
         let listed = engine::listed_ids(&api.get(&format!("/v{version}/containers/json")).await?)?;
-        Ok(listed.into_iter().chain(self.known.keys().cloned()).collect())
+        Ok(listed.into_iter().chain(self.known.keys().chain(self.restarting.keys()).cloned()).collect())
     }
 
     /// Records a stop signal, and returns whether the event was one. An inspection would show no change until
@@ -200,11 +204,16 @@ impl RuntimeWatcher<'_> {
     fn record_inspection(
         &mut self,
         id: FullId,
-        inspection: Result<Option<Running>, ApiError>,
+        inspection: Result<Inspection, ApiError>,
     ) -> Result<bool, ApiError> {
+        let was_restarting = self.restarting.remove(&id).is_some();
         let running = match inspection {
-            Ok(running) => running,
-            Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
+            Ok(Inspection::Running(running)) => Some(*running),
+            Ok(Inspection::Restarting(service)) => {
+                self.restarting.insert(id.clone(), service);
+                None
+            }
+            Ok(Inspection::Stopped) | Err(ApiError::Refused(StatusCode::NOT_FOUND)) => None,
             Err(error @ (ApiError::Stopped | ApiError::Closed | ApiError::Connect(_))) => return Err(error),
             Err(error) => {
                 print_stderr(format_args!(
@@ -221,10 +230,12 @@ impl RuntimeWatcher<'_> {
             self.known.get(&id).and_then(name).inspect(|before| _ = self.names.remove(before));
             self.names.extend(name(current));
         }
-        Ok(match running {
-            Some(running) => self.known.insert(id, running.clone()) != Some(running),
-            None => self.known.remove(&id).is_some(),
-        })
+
+        if let Some(running) = running {
+            return Ok(self.known.insert(id, running.clone()) != Some(running));
+        }
+        let was_running = self.known.remove(&id).is_some();
+        Ok(was_running || was_restarting != self.restarting.contains_key(&id))
     }
 
     fn report(&mut self, is_unreachable: bool) {
@@ -246,6 +257,7 @@ impl RuntimeWatcher<'_> {
             is_partial: self.is_partial,
             services: self.services.clone(),
             stopped,
+            restarting: self.restarting.values().cloned().collect(),
             has_internal: self.flags.contains(INTERNAL),
             has_own_dns: self.flags.contains(OWN_DNS),
             is_unreachable,
@@ -261,12 +273,28 @@ impl RuntimeWatcher<'_> {
     }
 }
 
+enum Inspection {
+    Running(Box<Running>),
+    /// The container of this Compose service waits to be restarted.
+    Restarting(Name),
+    Stopped,
+}
+
+impl Inspection {
+    fn parse(json: &[u8], runtime: Runtime) -> Result<Self, ApiError> {
+        if let Some(running) = engine::parse_inspect(json, runtime)? {
+            return Ok(Self::Running(Box::new(running)));
+        }
+        Ok(engine::restarting_service(json).map_or(Self::Stopped, Self::Restarting))
+    }
+}
+
 async fn inspect(
     api: &Api<'_>,
     version: ApiVersion,
     runtime: Runtime,
     id: FullId,
-) -> (FullId, Result<Option<Running>, ApiError>) {
+) -> (FullId, Result<Inspection, ApiError>) {
     let path = format!("/v{version}/containers/{}/json", id.as_str());
     let mut response = api.get(&path).await;
     // podman returns a server error while it is removing the container, so retry once.
@@ -274,7 +302,7 @@ async fn inspect(
         sleep(RETRY_DELAY).await;
         response = api.get(&path).await;
     }
-    (id, response.and_then(|json| Ok(engine::parse_inspect(&json, runtime)?)))
+    (id, response.and_then(|json| Inspection::parse(&json, runtime)))
 }
 
 /// Polls the modification time of podman's database. podman emits no event when it begins to stop a

@@ -78,6 +78,8 @@ struct RuntimeState {
     services: Option<BTreeSet<Name>>,
     /// The names of the stopped containers.
     stopped: BTreeSet<Name>,
+    /// The Compose service of each container that waits to be restarted.
+    restarting: Vec<Name>,
     /// Whether a container in any state has the label `weft.internal`.
     has_internal: bool,
     /// Whether a container in any state has the label `weft.dns`.
@@ -168,6 +170,7 @@ fn merge(states: &RuntimeStates) -> List {
     let answered = RUNTIMES.into_iter().zip(states).filter(|(_, it)| it.as_ref().is_some_and(is_complete));
     List { has_internal, has_own_dns, answered: answered.map(|(runtime, _)| runtime).collect(), ..list }
         .with_services(states.iter().flatten().flat_map(|state| state.services.iter().flatten().cloned()))
+        .with_restarting(states.iter().flatten().flat_map(|state| state.restarting.iter().cloned()))
         .with_stopped(states.iter().flatten().flat_map(|state| state.stopped.iter().cloned()))
 }
 

@@ -1,8 +1,8 @@
 //! Checks the container inventory, and produces the problems and notes that `cli containers` and `cli health`
 //! print.
 //!
-//! Problems are missing container lists and containers outside the overlay. Notes describe setups that may be
-//! intentional, such as a DNS name that several hosts use.
+//! Problems include missing container lists, containers outside the overlay and failing services. Notes describe
+//! setups that may be intentional, such as a DNS name that several hosts use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -17,6 +17,7 @@ use serde::Serialize;
 use super::{
     discovery,
     inventory::{Entry, Host, Inventory, is_attached_to},
+    replicas,
     shadowed::shadowed,
 };
 use crate::problem::{Code, Problems};
@@ -47,6 +48,8 @@ impl Findings {
         }));
         let outside = outside_overlay(&entries, inventory.is_managed).into_iter();
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
+        replicas::check_availability(inventory, &mut problems);
+        replicas::check_duplicates(&inventory.registry, &entries, &mut problems);
         discovery::check_prefixes(inventory, &mut problems);
         let differing_labels = discovery::check_labels(&entries, &mut problems);
         let invalid_names = group_by_finding(entries.iter().filter_map(invalid_name_note));
@@ -58,7 +61,6 @@ impl Findings {
                 group_by_finding(shadowed(inventory, &entries)),
                 group_by_finding(inventory.hosts.iter().filter_map(drained_note)),
                 differing_labels,
-                shared_service_notes(inventory, &entries),
                 shared_name_notes(&entries),
                 invalid_names,
                 group_by_finding(entries.iter().filter_map(dns_unreachable_note)),
@@ -203,22 +205,6 @@ fn drained_note(host: &Host) -> Option<(String, &Host)> {
         format!("drained, so DNS prefers other hosts' containers: `cli drain --undo {name}` ends the drain"),
         host,
     ))
-}
-
-/// Returns a note for each set of hosts that run the same Compose services. A second database that
-/// `depends_on` started by accident looks the same as an intended replica.
-fn shared_service_notes(inventory: &Inventory, entries: &[Entry<'_>]) -> Vec<String> {
-    let is_balanced =
-        |name: &Name| inventory.registry.get(name.as_str()).is_none_or(|it| it.single.is_none());
-    let service = |inside: &Container| Vec::from_iter(inside.service_name().filter(is_balanced));
-    let line = |(hosts, names): (String, Vec<Name>)| {
-        let names = english_list(&names);
-        format!(
-            "{hosts} each run {names}, and share the clients. If `depends_on` has started one by mistake, \
-             remove it, and use `up --no-deps`"
-        )
-    };
-    shared_names(entries, service).into_iter().map(line).collect()
 }
 
 /// Returns the names that more than one host uses, grouped by the formatted list of those hosts. `names`

@@ -10,7 +10,11 @@ use cli_common::hosts;
 use overlay_api::{
     containers::{Container, List, Name},
     dns::{drain::Drain, published::Published, records::HostContainers},
-    services::{Registry, hosts::Hosts},
+    services::{
+        Registry,
+        availability::{self, Availability},
+        hosts::Hosts,
+    },
     wire::lease::{Lease, LeaseName},
 };
 use overlay_types::Subnet;
@@ -103,6 +107,10 @@ impl Inventory {
         let inside = self.entries().into_iter().filter_map(|entry| entry.inside);
         let running: BTreeSet<Name> = inside.flat_map(|it| it.names().into_keys()).collect();
         self.services.iter().filter(|(service, _)| !running.contains(*service)).collect()
+    }
+
+    pub(super) fn availability(&self) -> BTreeMap<Name, Availability> {
+        availability::count(&self.registry, self.hosts.iter().filter_map(|host| host.published.as_ref()))
     }
 
     /// Returns all containers, sorted by host and then by name.

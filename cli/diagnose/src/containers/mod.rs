@@ -5,6 +5,7 @@
 //!
 //! - [`inventory`] joins the container lists with the leases.
 //! - [`findings`] reports problems and notes, which `cli health` also prints.
+//! - [`replicas`] finds services that lack replicas, or have unintended ones.
 //! - [`shadowed`] finds DNS names that resolve to the wrong container.
 //! - [`discovery`] finds conflicts between the labels that proxies read.
 //! - [`forget`] selects the services that `--forget` removes.
@@ -15,9 +16,12 @@
 mod discovery;
 pub mod drain;
 pub(crate) mod findings;
+#[cfg(test)]
+mod findings_tests;
 mod forget;
 mod inventory;
 pub(crate) mod reach;
+mod replicas;
 pub mod service;
 mod shadowed;
 mod show;

@@ -13,9 +13,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::discovery::Metadata;
+use super::mounts::Mount;
 use super::{
-    ALLOW, Compose, Container, Health, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS, RESOLV_CONF,
-    Runtime, Text, health_check, looks_generated,
+    ALLOW, Compose, Container, Health, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS, Runtime, Text,
+    health_check, looks_generated,
 };
 use crate::dns::ZONE;
 use crate::wire::mesh::reach::Port;
@@ -208,7 +209,7 @@ fn signal(text: &str) -> Option<i32> {
 /// # Errors
 /// Fails if the response has an unexpected format.
 pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidResponse> {
-    let Inspected { id, name, args, state, config, host_config, mounts, network_settings } =
+    let Inspected { id, name, args, state, restart_count, config, host_config, mounts, network_settings } =
         parse(json, "a container")?;
     let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
@@ -264,8 +265,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     if networks.is_empty() && matches!(mode.as_str(), "host" | "none") {
         networks.push(Network { name: Text::lossy(&mode), addresses: Vec::new(), aliases: Vec::new() });
     }
-    let is_ours = |mount: &Mount| (&*mount.source, &*mount.destination) == (RESOLV_CONF, "/etc/resolv.conf");
-    let asks_overlayd = mounts.iter().flatten().any(is_ours);
+    let mounts = mounts.unwrap_or_default();
     let id = Text::lossy(id.short());
     let name = Some(Text::lossy(name));
     let allow = labels.remove(ALLOW).map(Into::into);
@@ -280,7 +280,9 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         has_reused_address: false,
         own_health: None,
         is_temporary,
-        asks_overlayd,
+        has_crashed: restart_count > 0,
+        has_local_data: mounts.iter().any(Mount::holds_local_data),
+        asks_overlayd: mounts.iter().any(Mount::is_our_resolv_conf),
         allow,
         member_of: labels.get(NETWORKS).cloned().map(Into::into),
         is_internal: has_flag(&labels, INTERNAL),
@@ -294,6 +296,16 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let [test, args, env] = [healthcheck.and_then(|it| it.test), args, env].map(Option::unwrap_or_default);
     container.local.checked_names = health_check::checked_names(&container, &test, &args, &env);
     Ok(Some(Running { container, metadata, pid: state.pid, stop_signal }))
+}
+
+/// Returns the Compose service of a container that waits to be restarted, given the response to
+/// `GET /containers/ID/json`.
+pub fn restarting_service(json: &[u8]) -> Option<Name> {
+    let inspected: Inspected = serde_json::from_slice(json).ok()?;
+    if inspected.state.status != "restarting" {
+        return None;
+    }
+    compose(&inspected.config?.labels?)?.service_name()
 }
 
 /// Returns whether a label's key was probably meant to be [`ALLOW`]. In a Compose list of labels, a colon
@@ -334,17 +346,12 @@ struct Inspected {
     name: String,
     args: Option<Vec<String>>,
     state: State,
+    #[serde(default)]
+    restart_count: u64,
     config: Option<Config>,
     host_config: Option<HostConfig>,
     mounts: Option<Vec<Mount>>,
     network_settings: Option<NetworkSettings>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Mount {
-    source: String,
-    destination: String,
 }
 
 #[derive(Deserialize)]

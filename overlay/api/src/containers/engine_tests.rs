@@ -241,3 +241,21 @@ fn misspelt_allow_label_is_recorded() {
         assert!(!is_recorded(json!({key: "shop"})), "{key}");
     }
 }
+
+#[test]
+fn only_writable_local_volumes_and_data_directories_are_local_data() {
+    for (kind, driver, target, is_writable, expected) in [
+        ("volume", "local", "/srv", true, true),
+        ("volume", "local", "/srv", false, false),
+        ("volume", "rclone", "/srv", true, false),
+        ("bind", "", "/var/lib/postgresql/data", true, true),
+        ("bind", "", "/var/lib/docker/containers", true, false),
+        ("bind", "", "/app", true, false),
+        ("tmpfs", "", "/data", true, false),
+    ] {
+        let mounts = json!([{"Type": kind, "Driver": driver, "Destination": target, "RW": is_writable}]);
+        let response = modified_response(|response| response["Mounts"] = mounts);
+        let container = parse_inspect(&response, Runtime::Docker).unwrap().unwrap().container;
+        assert_eq!(container.has_local_data, expected, "{kind} {driver} {target} {is_writable}");
+    }
+}

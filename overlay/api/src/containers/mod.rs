@@ -11,6 +11,7 @@ pub mod discovery;
 pub mod engine;
 pub mod file;
 pub mod health_check;
+mod mounts;
 mod port_set;
 #[cfg(test)]
 mod tests;
@@ -82,6 +83,9 @@ pub struct List {
     /// The names of the containers that exist but are not running.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub stopped: BTreeSet<Name>,
+    /// For each Compose service, the number of containers that have exited and wait for their runtime to restart them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub restarting: BTreeMap<Name, u32>,
     /// The summary of the containers' listings, if the host shares labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discovery: Option<Box<Summary>>,
@@ -127,6 +131,12 @@ pub struct Container {
     /// exits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_temporary: bool,
+    /// Whether the runtime has restarted the container because of its restart policy.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_crashed: bool,
+    /// Whether the container can write to a volume that exists only on its host.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_local_data: bool,
     /// Whether the container has mounted [`RESOLV_CONF`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub asks_overlayd: bool,
@@ -288,6 +298,18 @@ impl List {
         self
     }
 
+    /// Counts the restarting containers, given the service of each, up to the list's limits.
+    #[must_use]
+    pub fn with_restarting(mut self, services: impl IntoIterator<Item = Name>) -> Self {
+        for service in services.into_iter().take(MAX_SERVICES) {
+            *self.restarting.entry(service).or_default() += 1;
+        }
+        if !self.restarting.is_empty() && self.to_json().len() > MAX_LIST_BYTES {
+            self.restarting.clear();
+        }
+        self
+    }
+
     /// Parses the output of [`List::to_json`].
     ///
     /// # Errors
@@ -341,6 +363,8 @@ impl Container {
             has_reused_address: false,
             own_health: None,
             is_temporary: false,
+            has_crashed: false,
+            has_local_data: false,
             asks_overlayd: false,
             allow: None,
             member_of: None,

@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::deployment::Deployment;
+use super::deployment::{DeployedService, Deployment};
 use super::ports::PortMapping;
 use super::single::Single;
 use crate::containers::Name;
@@ -51,6 +51,9 @@ pub struct Service {
     pub state: State,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub single: Option<Single>,
+    /// Whether `--no-single` has declared that several replicas are intended, even if each has its own data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_replicated: bool,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub published: BTreeSet<PortMapping>,
 }
@@ -163,6 +166,13 @@ impl Registry {
     /// Returns the service, unless it has been removed.
     pub fn get(&self, name: &str) -> Option<&Service> {
         self.services.get(name).filter(|service| service.is_assigned())
+    }
+
+    /// Returns the record that `cli deploy` keeps of a service such as `web.shop`.
+    pub fn deployed(&self, name: &str) -> Option<&DeployedService> {
+        let (service, project) = name.rsplit_once('.')?;
+        let mut services = self.deployments.get(project)?.services.iter();
+        services.find(|(other, _)| other.eq_ignore_ascii_case(service)).map(|(_, record)| record)
     }
 
     /// Returns the services that have not been removed.

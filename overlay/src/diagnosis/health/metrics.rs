@@ -1,11 +1,13 @@
 //! Renders overlayd's response to `GET /metrics` in the Prometheus text format (version 0.0.4). This module
 //! performs no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write};
 use std::time::{Instant, SystemTime};
 
 use netlink_packet_route::link::Stats64;
+use overlay_api::containers::Name;
+use overlay_api::services::availability::Availability;
 use overlay_api::wire::mesh::monitor::FailingPath;
 use overlay_api::wire::mesh::node_report::TIME_METRIC;
 use overlay_api::wire::problem::Code;
@@ -140,6 +142,19 @@ pub(crate) fn add_failing_paths(text: &mut String, paths: &[FailingPath]) {
         |FailingPath { peer, code, .. }: &FailingPath| (format!("{{peer=\"{peer}\",code=\"{code}\"}}"), 1);
     let samples: BTreeSet<_> = paths.iter().map(sample).collect();
     add(text, "path_failing", "The monitored paths to other hosts on which probes keep failing.", samples);
+}
+
+/// Appends the services that lack replicas. Every host exports them, so the other services get no sample.
+pub(crate) fn add_unavailable_replicas(text: &mut String, services: &BTreeMap<Name, Availability>) {
+    let samples = services.iter().filter_map(|(name, replicas)| {
+        Some((format!("{{service=\"{name}\",code=\"{}\"}}", replicas.problem()?), replicas.unavailable()))
+    });
+    add(
+        text,
+        "service_replicas_unavailable",
+        "The crashing, unhealthy or missing replicas on all hosts.",
+        samples,
+    );
 }
 
 /// Appends the state and the packet counters of the eBPF fast path.

@@ -6,6 +6,7 @@
 
 mod metrics;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
@@ -15,13 +16,21 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{Response, StatusCode};
+use overlay_api::containers::Name;
+use overlay_api::dns::records;
+use overlay_api::services::availability::{self, Availability};
 use overlay_datapath::status::Source;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 use tracing::debug;
 
-use self::metrics::{add_certificate, add_failing_paths, add_problems, add_refusals, render, render_times};
+use self::metrics::{
+    add_certificate, add_failing_paths, add_problems, add_refusals, add_unavailable_replicas, render,
+    render_times,
+};
 use super::Reporter;
+use crate::dns::table::{Origin, Table};
 use crate::host::kernel::netlink::Netlink;
 use crate::problem::{self, stats};
 
@@ -48,6 +57,7 @@ impl Health {
         ready: watch::Receiver<bool>,
         datapath: watch::Receiver<Option<Arc<dyn Source>>>,
         reporter: watch::Receiver<Option<Arc<Reporter>>>,
+        table: Option<watch::Receiver<Table>>,
         netlink: Netlink,
     ) {
         LazyLock::force(&STARTED);
@@ -56,9 +66,10 @@ impl Health {
             let datapath = datapath.borrow().clone();
             let netlink = netlink.clone();
             let reporter = reporter.borrow().clone();
+            let table = table.clone();
             async move {
                 match path.as_str() {
-                    "/metrics" => Box::pin(metrics(is_ready, datapath, reporter, &netlink)).await,
+                    "/metrics" => Box::pin(metrics(is_ready, datapath, reporter, table, &netlink)).await,
                     path => respond(path, is_ready),
                 }
             }
@@ -71,6 +82,7 @@ async fn metrics(
     is_ready: bool,
     datapath: Option<Arc<dyn Source>>,
     reporter: Option<Arc<Reporter>>,
+    table: Option<watch::Receiver<Table>>,
     netlink: &Netlink,
 ) -> Response<Full<Bytes>> {
     let report = datapath.map(|datapath| datapath.report());
@@ -98,6 +110,12 @@ async fn metrics(
     if let Some(reporter) = &reporter {
         add_refusals(&mut text, reporter.isolation.refused().await);
     }
+    if let Some(table) = table {
+        add_unavailable_replicas(
+            &mut text,
+            &spawn_blocking(move || count_replicas(&table)).await.unwrap_or_default(),
+        );
+    }
     let codes = match reporter {
         Some(reporter) => {
             let report = reporter.report().await;
@@ -110,6 +128,19 @@ async fn metrics(
     let mut response = Response::new(Full::new(text.into()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; version=0.0.4"));
     response
+}
+
+/// Counts the replicas in the store's records. It parses a copy, so that it does not delay updates of the table.
+fn count_replicas(table: &watch::Receiver<Table>) -> BTreeMap<Name, Availability> {
+    let table = table.borrow();
+    if table.origin() != Origin::Store {
+        return BTreeMap::new();
+    }
+
+    let registry = Arc::clone(table.registry());
+    let stored = table.records().clone();
+    drop(table);
+    availability::count(&registry, &records::hosts(&stored))
 }
 
 fn respond(path: &str, ready: bool) -> Response<Full<Bytes>> {

@@ -47,7 +47,9 @@ pub(super) fn add(cluster: &Cluster<'_>, registry: &mut Registry, args: &AddArgs
         let service = registry.add(name.clone());
         if args.no_single {
             service.single = None;
+            service.is_replicated = true;
         } else if args.single || args.instance.is_some() {
+            service.is_replicated = false;
             let replicas = replicas.remove(name).unwrap_or_default();
             choose_instance(service.single.get_or_insert_default(), &replicas, args)?;
         }

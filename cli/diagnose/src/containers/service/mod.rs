@@ -99,7 +99,7 @@ struct AddArgs {
     /// Make this instance the one that receives the traffic: a host, a container, or HOST/CONTAINER. Implies --single
     #[arg(long, value_name = "NAME")]
     instance: Option<String>,
-    /// Balance over all replicas again
+    /// Balance over all replicas, even if each has its own volume
     #[arg(long, conflicts_with_all = ["single", "instance"])]
     no_single: bool,
     /// Open a port on every host, such as 80:8080 or 514:5514/udp. May be repeated

@@ -24,6 +24,8 @@ pub(super) struct Status<'a> {
     /// The host of the active instance, even if that instance is not running.
     pub(super) active_host: Option<&'a str>,
     pub(super) replicas: Vec<Replica<'a>>,
+    /// The number of replicas that should run.
+    wanted: u64,
 }
 
 /// A running container of a service. It is displayed as `HOST/CONTAINER`.
@@ -98,6 +100,7 @@ pub(super) fn replicas(inventory: &Inventory) -> BTreeMap<Name, Vec<Replica<'_>>
 /// Returns the status of every service that has a stable address.
 pub(super) fn all<'a>(inventory: &'a Inventory, registry: &'a Registry) -> Vec<Status<'a>> {
     let mut running = replicas(inventory);
+    let availability = inventory.availability();
     let status = |(name, service): (&'a Name, &'a Service)| {
         let mut replicas = running.remove(name).unwrap_or_default();
         if let Some(single) = &service.single {
@@ -115,6 +118,7 @@ pub(super) fn all<'a>(inventory: &'a Inventory, registry: &'a Registry) -> Vec<S
             single: service.single.is_some(),
             active_host: active.map(|active| running_on.unwrap_or(active.hostname.as_str())),
             replicas,
+            wanted: availability.get(name).map_or(0, |replicas| replicas.wanted()),
         }
     };
     registry.assigned().map(status).collect()
@@ -133,7 +137,7 @@ impl Status<'_> {
         [
             self.name.to_string(),
             join(self.addresses.iter().map(ToString::to_string).collect()),
-            format!("{ready}/{}", self.replicas.len()),
+            format!("{ready}/{}", self.wanted.max(self.replicas.len() as u64)),
             join(self.published.iter().map(ToString::to_string).collect()),
             instance,
         ]

@@ -78,6 +78,7 @@ fn options_are_validated_and_kept_until_they_are_changed() {
         let output = add(&inventory, &mut registry, line);
         assert!(output.contains(expected), "{line}: {output}");
     }
+    assert!(registry.get("db.shop").unwrap().is_replicated);
     registry.remove(&"db.shop".parse().unwrap());
     assert!(add(&inventory, &mut registry, "shop").contains("db.shop was removed"));
     registry.remove(&"shop".parse().unwrap());

@@ -1,0 +1,97 @@
+//! Tests which problems `cli health` finds in the hosts' container records.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use overlay_api::{
+    containers::List,
+    dns::{published::Published, records},
+};
+use serde_json::{Value, json};
+
+use super::{findings::Findings, inventory::Inventory};
+use crate::ping_mesh::fixtures::lease;
+
+/// Returns a list with one replica of `db.shop`, which has these additional fields.
+fn running(mut fields: Value) -> Value {
+    fields["id"] = json!("shop-db-1");
+    fields["runtime"] = json!("docker");
+    fields["compose"] = json!({"project": "shop", "service": "db", "replica": 1});
+    if fields["networks"].is_null() {
+        fields["networks"] = json!([{"name": "weft", "addresses": ["172.17.HOST.2"]}]);
+    }
+    json!({"containers": [fields]})
+}
+
+fn deployed(record: &Value) -> Value {
+    json!({"deployments": {"shop": {"services": {"db": record}}}})
+}
+
+/// Checks the only finding for the hosts web1, web2 and so on. An empty text stands for no finding.
+#[track_caller]
+fn assert_finding(registry: &Value, lists: &[&Value], expected: &str) {
+    let mut all = records::Records::new();
+    let mut leases = Vec::new();
+    for (number, list) in (1..).zip(lists) {
+        let list = List::parse(list.to_string().replace("HOST", &format!("{number}")).as_bytes()).unwrap();
+        all.extend(records::for_host(&lease(number).name(), &format!("web{number}"), Some(&list)));
+        leases.push(lease(number));
+    }
+
+    let registry = serde_json::from_value(registry.clone()).unwrap();
+    let published = Published { hosts: records::hosts(&all), registry, ..Published::default() };
+    let findings = Findings::from_inventory(&Inventory::new(&leases, published, &[]));
+    let mut out = Vec::new();
+    findings.problems.print(&mut out, "").unwrap();
+    let text = String::from_utf8(out).unwrap();
+
+    assert!(text.contains(expected), "{text}");
+    assert_eq!(findings.problems.lines().len(), usize::from(!expected.is_empty()), "{text}");
+    assert_eq!(findings.notes, [""; 0]);
+}
+
+#[test]
+fn crashing_and_unhealthy_replicas_are_reported_but_starting_and_drained_ones_are_not() {
+    let registry = &json!({});
+    let crashing = &json!({"containers": [], "restarting": {"db.shop": 1}});
+    let unhealthy = &running(json!({"health": "unhealthy"}));
+    let starting = &running(json!({"health": "starting"}));
+    let restarted = &running(json!({"health": "starting", "has_crashed": true}));
+    let recovered = &running(json!({"health": "healthy", "has_crashed": true}));
+    let drained = &running(json!({"health": "unhealthy", "is_withdrawn": true, "own_health": "healthy"}));
+
+    assert_finding(
+        registry,
+        &[crashing, restarted],
+        "[service-down] db.shop: 0/2 replicas are available (2 restarting)",
+    );
+    assert_finding(registry, &[recovered, unhealthy], "[service-degraded] db.shop: 1/2");
+    assert_finding(registry, &[recovered, unhealthy], "(1 unhealthy). `docker compose logs` on web2 ");
+    assert_finding(registry, &[starting, drained, recovered], "");
+}
+
+#[test]
+fn deployed_services_are_compared_with_their_record() {
+    let two = &deployed(&json!({"replicas": {"web1": 1, "web2": 1}}));
+    let empty = &json!({"containers": []});
+    let ready = &running(json!({}));
+
+    assert_finding(two, &[empty, empty], "[service-down] db.shop: 0/2");
+    assert_finding(two, &[ready, empty], "[service-degraded] db.shop: 1/2");
+    assert_finding(two, &[ready, &running(json!({"networks": [{"name": "host"}]}))], "");
+    assert_finding(two, &[ready, ready, &running(json!({"health": "unhealthy"}))], "");
+    assert_finding(&deployed(&json!({"replicas": {"web1": 1}, "is_job": true})), &[empty], "");
+    assert_finding(&deployed(&json!({"data_hosts": ["web1"]})), &[empty], "");
+}
+
+#[test]
+fn second_instance_with_a_volume_is_reported_unless_it_is_declared() {
+    let with_volume = running(json!({"has_local_data": true}));
+    let both = &[&with_volume; 2];
+    let expected =
+        "[service-duplicate] db.shop: its clients are divided between 2 separate volumes, on web1 and web2";
+
+    assert_finding(&json!({}), both, expected);
+    assert_finding(&deployed(&json!({"replicas": {"web1": 1}})), both, expected);
+    assert_finding(&deployed(&json!({"replicas": {"web1": 1, "web2": 1}})), both, "");
+    assert_finding(&json!({"services": {"db.shop": {"addresses": [], "is_replicated": true}}}), both, "");
+    assert_finding(&json!({}), &both[..1], "");
+}
