@@ -36,6 +36,7 @@ mod mesh;
 mod mesh_backends;
 mod mesh_faults;
 mod mesh_pair;
+mod mesh_protocols;
 mod mirror;
 mod monitored_cluster;
 mod monitoring;

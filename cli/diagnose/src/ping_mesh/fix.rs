@@ -37,7 +37,7 @@ const PURPOSES: [&str; 3] = [FIX, "to let their packets through", "to mend that"
 ///
 /// `(a|b)` is an alternative, and `<kind>` is a placeholder that [`Requirements::allows`] validates.
 /// `IPTABLES` and `NFT` expand to the constants below.
-const COMMANDS: [&str; 24] = [
+const COMMANDS: [&str; 27] = [
     "sysctl -w net.ipv4.ip_forward=1",
     "sysctl -w net.ipv6.conf.all.forwarding=1",
     "sysctl -w net.ipv4.conf.(<bridge>|<sysctl tunnel>).forwarding=1",
@@ -49,6 +49,8 @@ const COMMANDS: [&str; 24] = [
     "IPTABLES -s <network> -d <network> -j ACCEPT",
     "IPTABLES -p ipv6-icmp -j ACCEPT",
     "IPTABLES (|-s <sender> )-p (udp --dport <port>|<ipip>) -j ACCEPT",
+    "IPTABLES -d <network> -p (udp|tcp) --dport 53 -j ACCEPT",
+    "NFT (ip|ip6) daddr <network> (udp|tcp) dport 53 accept",
     "NFT (iifname|oifname) <tunnel> accept",
     "NFT (ip saddr <network> ip|ip6 saddr <network> ip6) daddr <network> accept",
     "NFT (ether type arp|arp ptype ip) accept",
@@ -58,6 +60,7 @@ const COMMANDS: [&str; 24] = [
     "nft (insert|add) rule arp <name> <name>(| position <handle>) (iifname|oifname) <name> accept",
     "ufw (|prepend |delete )allow (in|out) <port>/udp",
     "ufw (|prepend |delete )allow in proto udp from <sender> to any port <port>",
+    "ufw (|prepend |delete )allow in to <network> port 53",
     "ufw route (|prepend |delete )allow (in|out) on <tunnel>",
     "ufw route (|prepend |delete )allow from <network> to <network>",
     "firewall-cmd --permanent --zone=trusted --add-source=<network>",

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use overlay_api::wire::dns;
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
@@ -23,6 +24,8 @@ pub(crate) enum TrafficKind {
     Tcp,
     /// ARP or neighbour discovery between the host and its containers.
     Arp,
+    /// DNS queries from containers to this host.
+    Dns,
     /// Echo probes to or from overlayd itself, through the tunnel. Containers do not depend on them.
     Echoes,
 }
@@ -68,6 +71,7 @@ impl ProbingHost {
                 return None;
             }
             TCP => TrafficKind::Tcp,
+            _ if self.endpoint == Some(from) && packet.ports[1] == dns::PORT => TrafficKind::Dns,
             _ if from == own || to == own => TrafficKind::Echoes,
             _ if self.subnet.contains(to) && self.endpoint != Some(to) => TrafficKind::Container(to),
             _ => TrafficKind::Containers,

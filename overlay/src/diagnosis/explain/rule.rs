@@ -99,7 +99,9 @@ pub(crate) fn fault(
     tunnel: Tunnel<'_>,
 ) -> Fault {
     let Rule { program, family, table, chain, text, .. } = rule;
-    let concerns_some = kinds.iter().all(|kind| matches!(kind, TrafficKind::Container(_) | TrafficKind::Tcp));
+    let concerns_some = kinds
+        .iter()
+        .all(|kind| matches!(kind, TrafficKind::Container(_) | TrafficKind::Tcp | TrafficKind::Dns));
     let concerns_tunnel =
         kinds.iter().all(|kind| matches!(kind, TrafficKind::TunnelIngress | TrafficKind::TunnelEgress));
     let traffic = kinds.first().map_or_else(String::new, |kind| describe_traffic(*kind, kinds.len() - 1));
@@ -154,6 +156,7 @@ fn describe_traffic(kind: TrafficKind, more: usize) -> String {
         TrafficKind::Containers => "packets between containers of different hosts".to_owned(),
         TrafficKind::Container(to) if more == 0 => format!("packets from other hosts' containers to {to}"),
         TrafficKind::Container(to) => format!("packets from other hosts' containers to {to} and {more} more"),
+        TrafficKind::Dns => "the DNS queries of containers".to_owned(),
         TrafficKind::Echoes => "the probes of other hosts".to_owned(),
     }
 }
@@ -195,7 +198,7 @@ fn command_for(
     config: &FirewallConfig,
     tunnel: Tunnel<'_>,
 ) -> String {
-    let Rule { program, family, table, chain, number, .. } = rule;
+    let Rule { program, family, .. } = rule;
     let network = config.network;
     let is_discovery = |kind: &TrafficKind| *kind == TrafficKind::Arp && network.family() == Family::V6;
     let encapsulation = |kind: &TrafficKind| match kind {
@@ -229,6 +232,7 @@ fn command_for(
             (Some(FirewallManager::Firewalld), ..) => {
                 format!("firewall-cmd --permanent --zone=trusted --add-source={network}")
             }
+            _ if *kind == TrafficKind::Dns => rule.accept_dns(network),
             (Some(FirewallManager::Ufw), _, Encapsulation::Udp(port)) => {
                 let incoming = from.map(|from| format!("in proto udp from {from} to any port {port}"));
                 rule.ufw("", &incoming.unwrap_or_else(|| format!("out {port}/udp")))
@@ -253,18 +257,12 @@ fn command_for(
                         format!("{0} saddr {network} {0} daddr {network}", nftables::family(network.family()))
                     }
                 };
-                // Insert the new rule as late as possible, so that earlier rules still drop what they are meant
-                // to.
-                let verb = if *number == 0 { "add" } else { "insert" };
-                let position = rule.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
                 let from = from
                     .map(|it| format!(" {} saddr {it}", nftables::family(it.family())))
                     .unwrap_or_default();
-                format!("nft {verb} rule {family} {table} {chain}{position}{from} {packets} accept")
+                rule.accept_before(&format!("{from} {packets}"))
             }
             (None, _, encapsulation) => {
-                let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
-                let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
                 let packets = match encapsulation {
                     Encapsulation::Udp(port) => format!("-p udp --dport {port}"),
                     Encapsulation::IpInIp => "-p 4".to_owned(),
@@ -272,7 +270,7 @@ fn command_for(
                     Encapsulation::Direct => format!("-s {network} -d {network}"),
                 };
                 let from = from.map(|from| format!(" -s {from}")).unwrap_or_default();
-                format!("{program}{table} {place}{from} {packets} -j ACCEPT")
+                rule.accept_before(&format!("{from} {packets}"))
             }
         };
     let mut commands: Vec<String> = Vec::new();
@@ -306,6 +304,35 @@ fn firewalld(from: Option<Subnet>, encapsulation: Encapsulation) -> String {
 }
 
 impl Rule {
+    /// Returns the command that accepts packets just before this rule, so that earlier rules still drop what they
+    /// are meant to. `matches` begins with a space.
+    fn accept_before(&self, matches: &str) -> String {
+        let Self { program, family, table, chain, number, .. } = self;
+        if *program == "nft" {
+            let verb = if *number == 0 { "add" } else { "insert" };
+            let position = self.handle.map(|handle| format!(" position {handle}")).unwrap_or_default();
+            return format!("nft {verb} rule {family} {table} {chain}{position}{matches} accept");
+        }
+
+        let table = if table == "filter" { String::new() } else { format!(" -t {table}") };
+        let place = if *number == 0 { format!("-A {chain}") } else { format!("-I {chain} {number}") };
+        format!("{program}{table} {place}{matches} -j ACCEPT")
+    }
+
+    /// Returns the commands that accept DNS queries. They match the destination, because containers outside the
+    /// overlay use the same server.
+    fn accept_dns(&self, network: Subnet) -> String {
+        if self.manager() == Some(FirewallManager::Ufw) {
+            return self.ufw("", &format!("in to {network} port 53"));
+        }
+
+        let matches = |protocol| match self.program {
+            "nft" => format!(" {} daddr {network} {protocol} dport 53", nftables::family(network.family())),
+            _ => format!(" -d {network} -p {protocol} --dport 53"),
+        };
+        ["udp", "tcp"].map(|protocol| self.accept_before(&matches(protocol))).join(" && ")
+    }
+
     /// Returns the source address, if this is an iptables rule that matches a single sender.
     fn only_sender(&self) -> Option<IpAddr> {
         let source = self.text.strip_prefix("-s ").filter(|_| self.manager().is_none())?.split(' ').next()?;

@@ -129,8 +129,7 @@ impl Prober {
         // miss.
         let sample = sample_peers(targets);
         let (examines, examines_loss) = Step::runs_diagnosis(request.step.as_ref());
-        let examining =
-            async { if examines { self.examine(&sample, false).await } else { Findings::default() } };
+        let examining = async { if examines { self.examine(&sample).await } else { Findings::default() } };
         let (ports, mut probes, paths, from_docker0, mut findings) = tokio::join!(
             biased;
             self.test_ports(id, &peers, &before, deadline, is_listening),

@@ -81,6 +81,8 @@ struct EndpointState {
     bursts: BTreeMap<u64, BurstTest>,
     ttl_chooser: TtlChooser,
     heard: EchoCounts,
+    /// The source port of the last DNS query that was answered.
+    answered_dns_port: Option<u16>,
     has_duplicate: bool,
     /// Whether the address is certainly free, so that it may be used.
     is_settled: bool,
@@ -252,6 +254,9 @@ impl ProbeEndpoint {
             Some(ReceivedFrame::Solicitation { answer }) if self.with_state(|state| state.is_settled) => {
                 self.send(&answer);
             }
+            Some(ReceivedFrame::DnsReply { port }) => {
+                self.with_state(|state| state.answered_dns_port = Some(port));
+            }
             Some(ReceivedFrame::PacketTooBig { to, length }) => {
                 self.with_state(|state| {
                     state.rounds.values_mut().for_each(|round| round.packet_too_big(to, length));
@@ -305,6 +310,20 @@ impl ProbeEndpoint {
     /// Sends a TCP SYN from this source port, like a container that opens a connection.
     pub(super) fn connect(&self, to: IpAddr, port: u16) {
         self.send(&self.address.connect(self.bridge.mac, to, port));
+    }
+
+    /// Sends a DNS query as a container does, and returns whether a reply arrives within `time`.
+    pub(super) async fn query_dns(&self, server: IpAddr, query: &[u8], time: Duration) -> bool {
+        // A stateful firewall would let a query pass that has the port of an earlier one.
+        let port = 0xc000 | rand::random::<u16>();
+        self.send(&self.address.dns_query(self.bridge.mac, server, port, query));
+
+        let reply = async {
+            while self.with_state(|state| state.answered_dns_port != Some(port)) {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        timeout(time, reply).await.is_ok()
     }
 
     /// Sends an echo as a container does.

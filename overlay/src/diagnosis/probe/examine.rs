@@ -36,12 +36,12 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::nftables::{ISOLATION, SERVICES, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
-use crate::host::kernel::traced::{RuleId, TraceEvent};
+use crate::host::kernel::traced::RuleId;
 use crate::netfilter::rules::sources::SPOOFED;
 use crate::problem;
 
 /// The timeout for answers.
-const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
+pub(super) const REPLY_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long an answer may take from the tunnel to a container, once the other answers have arrived.
 const DELIVERY_DELAY: Duration = Duration::from_millis(30);
 /// How long to wait for the peers' probes, which start at the same time or a little later.
@@ -83,13 +83,23 @@ struct Lost {
 }
 
 impl Prober {
-    /// Probes the path to these peers and back, and reports what blocks it on this host. If earlier probes `were_lost`, the
-    /// peers are probing now too, and the trace shows what happens to their packets here.
-    pub(super) async fn examine(&self, peers: &[ProbeTarget], were_lost: bool) -> Findings {
-        self.examine_from(&self.endpoint, peers, were_lost).await
+    /// Reports what on this host keeps containers from reaching these peers, or from resolving names.
+    pub(super) async fn examine(&self, peers: &[ProbeTarget]) -> Findings {
+        let mut findings = if peers.is_empty() {
+            Findings { has_passed: true, ..Findings::default() }
+        } else {
+            self.examine_from(&self.endpoint, peers, false).await
+        };
+
+        if let Some(fault) = Box::pin(self.check_dns()).await {
+            findings.faults.push(fault);
+            findings.has_passed = false;
+        }
+        findings
     }
 
-    /// Works like [`Self::examine`], but probes from the bridge of the given endpoint.
+    /// Probes the path from the endpoint's bridge to these peers and back, and reports what blocks it on this host. If earlier
+    /// probes `were_lost`, the peers are probing now too, and the trace shows what happens to their packets here.
     pub(super) async fn examine_from(
         &self,
         slot: &EndpointSlot,
@@ -122,19 +132,11 @@ impl Prober {
                 None
             }
         };
-        let ((lost, events), conflict) =
+        let ((lost, mut drops), conflict) =
             tokio::join!(self.traced(probes, endpoint.as_deref().map(ProbeEndpoint::address)), conflict);
         if conflict.is_some() {
             return Findings::from_faults(conflict);
         }
-        let host = ProbingHost {
-            network: self.me.network,
-            subnet: self.me.subnet,
-            encapsulation: self.me.encapsulation,
-            underlay: Family::of(self.me.public_ip),
-            endpoint: endpoint.as_deref().map(ProbeEndpoint::address),
-        };
-        let mut drops = drops(&host, &events);
         debug!(?lost, ?drops, "probed with tracing on");
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
         // The source check is meant to drop the probes of hosts without a lease.
@@ -201,12 +203,38 @@ impl Prober {
         }
     }
 
-    /// Runs `probes` and collects their trace events.
-    async fn traced(
+    /// Runs `probes`, and returns the firewall rule that meanwhile drops this kind of traffic to or from the host
+    /// itself. The caller must hold the lock `examining`.
+    pub(super) async fn find_dropping_rule(
         &self,
-        probes: impl Future<Output = Lost>,
+        kind: TrafficKind,
         endpoint: Option<IpAddr>,
-    ) -> (Lost, Vec<TraceEvent>) {
+        probes: impl Future,
+    ) -> Option<Fault> {
+        let legacy_before = rule_lookup::legacy_counters(self.me.subnet.family()).await.unwrap_or_default();
+        let probing = async {
+            probes.await;
+            self.isolation.drain_queue().await;
+        };
+        let ((), drops) = self.traced(probing, endpoint).await;
+
+        for (id, kinds) in &drops {
+            // Network isolation treats the probe endpoint as an unknown container.
+            if kinds.contains(&kind) && !id.table.starts_with(ISOLATION) {
+                return Some(self.fault_of(&rule_lookup::rule(id).await, &[kind].into()));
+            }
+        }
+
+        let (chain, fault) = self.dropped_by_legacy(kind, &legacy_before).await?;
+        if chain == "FORWARD" { None } else { Some(fault) }
+    }
+
+    /// Runs `probes` with tracing on, and also returns the rules that have dropped packets.
+    async fn traced<T>(
+        &self,
+        probes: impl Future<Output = T>,
+        endpoint: Option<IpAddr>,
+    ) -> (T, BTreeMap<RuleId, BTreeSet<TrafficKind>>) {
         let probes = pin!(probes);
         let tunnel = self.context.firewall.device;
         let port = Attachment::Main.device(&self.me);
@@ -219,13 +247,22 @@ impl Prober {
             devices,
             probe_endpoint: endpoint,
         };
-        match Tracing::start(&scope) {
+        let (outcome, events) = match Tracing::start(&scope) {
             Ok(tracing) => tracing.during(probes).await,
             Err(error) => {
                 debug!("cannot start nftables tracing: {error}");
                 (probes.await, Vec::new())
             }
-        }
+        };
+
+        let host = ProbingHost {
+            network: self.me.network,
+            subnet: self.me.subnet,
+            encapsulation: self.me.encapsulation,
+            underlay: Family::of(self.me.public_ip),
+            endpoint,
+        };
+        (outcome, drops(&host, &events))
     }
 
     /// Sends all three kinds of probes, to at most `max_containers` local containers, and returns which were

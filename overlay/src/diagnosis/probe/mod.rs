@@ -10,6 +10,7 @@
 
 mod address_conflict;
 mod container_path;
+mod dns_check;
 pub(super) mod encryption;
 mod endpoint;
 pub(super) mod examine;

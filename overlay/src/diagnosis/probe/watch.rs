@@ -23,6 +23,8 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
         let now = || Instant::now().into_std();
         let mut blockers = Blockers::new(now());
         let mut problems: BTreeMap<Code, Problems> = BTreeMap::new();
+        let mut targets = prober.context.targets.clone();
+        let mut was_alone = false;
         loop {
             let due = blockers.due();
             tokio::select! {
@@ -30,13 +32,19 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
                     blockers.record_change(now());
                     continue;
                 }
+                Ok(()) = targets.changed(), if was_alone => {
+                    blockers.record_change(now());
+                    continue;
+                }
                 () = sleep_until(due.unwrap_or_else(now).into()), if due.is_some() => {}
                 // The kernel has no nftables.
                 else => std::future::pending().await,
             }
-            let peers = sample_peers(prober.context.targets.borrow().as_deref().unwrap_or_default());
-            // There is nothing to test without peers or without a container bridge.
-            if peers.is_empty() || prober.bridge(None).await.is_empty() {
+            let peers = sample_peers(targets.borrow_and_update().as_deref().unwrap_or_default());
+            was_alone = peers.is_empty();
+
+            // Without peers there is only DNS to test, and without a container bridge there is nothing.
+            if was_alone && !prober.context.firewall.dns || prober.bridge(None).await.is_empty() {
                 sleep(DELAY).await;
                 continue;
             }
@@ -61,7 +69,7 @@ pub(crate) async fn watch(prober: Arc<Prober>) {
 }
 
 async fn check(prober: &Prober, peers: &[ProbeTarget]) -> CheckResult {
-    let findings = prober.examine(peers, false).await;
+    let findings = prober.examine(peers).await;
     if findings.has_passed {
         return CheckResult::Passed;
     }

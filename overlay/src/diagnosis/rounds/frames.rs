@@ -16,6 +16,7 @@ use etherparse::{
     ArpEthIpv4Packet, ArpOperation, Icmpv4Type, Icmpv6Slice, Icmpv6Type, IpHeaders, LaxIpSlice, NetSlice,
     PacketBuilder, PacketBuilderStep, SlicedPacket, TransportSlice,
 };
+use overlay_api::wire::dns;
 use overlay_api::wire::mesh::{ECHO_BYTES, Echo, PORT, ip_header_bytes, probe_address};
 use overlay_types::{Family, Subnet, ipv4, ipv6, number};
 
@@ -55,6 +56,8 @@ pub(crate) enum ReceivedFrame {
         /// The length of its IP packet.
         length: u16,
     },
+    /// A DNS server's reply to the query from this port.
+    DnsReply { port: u16 },
     /// An ICMP error that reports a packet as too big. Containers then send smaller packets, so nothing is
     /// lost.
     PacketTooBig { to: IpAddr, length: u16 },
@@ -176,6 +179,14 @@ impl EndpointAddress {
         frame
     }
 
+    /// Builds the datagram that carries a DNS query from this source port.
+    pub(crate) fn dns_query(&self, bridge: [u8; 6], server: IpAddr, port: u16, query: &[u8]) -> Vec<u8> {
+        let mut frame = Vec::new();
+        // Writing to a vector does not fail.
+        let _ = self.packet(bridge, server, DEFAULT_TTL).udp(port, dns::PORT).write(&mut frame, query);
+        frame
+    }
+
     /// Parses a frame from the bridge. Returns `None` if it is irrelevant to this endpoint.
     pub(crate) fn parse_frame(&self, frame: &[u8]) -> Option<ReceivedFrame> {
         let packet = SlicedPacket::from_ethernet(frame).ok()?;
@@ -192,6 +203,9 @@ impl EndpointAddress {
             }
         };
         match packet.transport? {
+            TransportSlice::Udp(udp) if to == self.ip && udp.source_port() == dns::PORT => {
+                Some(ReceivedFrame::DnsReply { port: udp.destination_port() })
+            }
             TransportSlice::Udp(udp) => {
                 let (datagram, padding) = udp.payload().split_at_checked(ECHO_BYTES)?;
                 let is_ours = to == self.ip && padding.iter().all(|byte| *byte == 0);

@@ -1,7 +1,7 @@
 //! Uses nftables tracing to find which nftables or `iptables-nft` rule drops overlayd's connectivity probes.
 //!
 //! ```text
-//! our tables      run first, and set nftrace on port 8473 (also when encapsulated) and on ARP/NDP for the probe endpoint
+//! our tables      run first, and set nftrace on port 8473 (also when encapsulated) and on ARP, NDP and DNS of the probe endpoint
 //! the kernel      sends NFT_MSG_TRACE to the group NFNLGRP_NFTRACE, for each rule and policy that a marked packet matches
 //! ```
 //!
@@ -12,8 +12,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_sys::{AsyncSocket as _, AsyncSocketExt as _, SocketAddr};
 use nix::libc;
+use overlay_api::wire::dns;
 use overlay_api::wire::mesh::{PORT, ip_header_bytes};
-use overlay_types::{Encapsulation, Family, Vni};
+use overlay_types::{Encapsulation, Family, Octets, Vni};
 use tracing::debug;
 
 use super::bulk::enlarge_receive_buffer;
@@ -60,6 +61,7 @@ impl Tracing {
         let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
         let mut table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
         let mut ip = ip_rules(scope.family, scope.encapsulation);
+        ip.extend(scope.probe_endpoint.map(dns_rule));
         let mut arp = Vec::new();
         match scope.probe_endpoint {
             Some(IpAddr::V4(address)) => arp.extend(arp_rules(address)),
@@ -146,6 +148,13 @@ fn ip_rules(family: Family, encapsulation: Encapsulation) -> Vec<Vec<u8>> {
     let plain = |protocol, at| [match_protocol(protocol), port(at, PORT)].concat();
     let all = [plain(UDP, 0), plain(UDP, 2), plain(TCP, 0), plain(TCP, 2), error].into_iter();
     all.chain(inner(0)).chain(inner(2)).map(|conditions| rule(&conditions)).collect()
+}
+
+/// Returns a rule that traces the probe endpoint's DNS queries.
+fn dns_rule(probe_endpoint: IpAddr) -> Vec<u8> {
+    let source = if probe_endpoint.is_ipv4() { load(1, 12, 4) } else { load(1, 8, 16) };
+    let is_query = [match_protocol(UDP), load(2, 2, 2), equal(&dns::PORT.to_be_bytes())].concat();
+    rule(&[is_query, source, equal(&Octets::of(probe_endpoint))].concat())
 }
 
 /// Returns rules that trace ARP packets with the probe endpoint as sender (offset 14) or target (offset 24).

@@ -110,7 +110,7 @@ pub struct Fault {
     /// The fix, with any command after `run: `. It is empty if `what` already includes the fix.
     #[serde(rename = "cure")]
     pub fix: String,
-    /// Whether the fault affects only some containers, so that probes still pass.
+    /// Whether the fault affects only some containers or protocols, so that the probes between hosts still pass.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub concerns_some: bool,
     /// Whether the fault is only a possible cause, reported because no other explanation was found on this

@@ -1,0 +1,55 @@
+//! Tests that the diagnosis notices the faults that leave pings intact, and affect only the protocols that
+//! applications use.
+
+use std::net::Ipv4Addr;
+
+use anyhow::{Result, ensure};
+use overlay_api::dns::ZONE;
+use overlay_api::dns::client::DnsClient;
+use weft_tests::fabric::{Fabric, HOSTS};
+use weft_tests::nodes::Overlay;
+use weft_tests::wait::{ONE_TRY, SOON, TIMEOUT, wait_for};
+
+use crate::mesh_pair::{CONFIG, ContainerPair};
+
+/// A usual input chain, which admits only replies, pings, the tunnel and the UDP probes.
+const INPUT_POLICY: &str = "table inet filter { chain input { type filter hook input priority 0; policy drop; \
+    ct state established,related accept; meta l4proto icmp accept; udp dport { 8472, 8473 } accept; }; }";
+const DROPPED_QUERIES: &str = "drops the DNS queries of containers: `policy drop`";
+
+fn wait_for_finding(fabric: &Fabric, is_present: bool) -> Result<()> {
+    wait_for("cli health", TIMEOUT, || {
+        let out = fabric.cli("health")?;
+        ensure!(out.ok()?.contains(DROPPED_QUERIES) == is_present, "{out}");
+        Ok(())
+    })
+}
+
+#[test]
+fn input_policy_that_drops_dns_is_reported_with_a_working_fix() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, CONFIG)?;
+    let node = overlay.node(1, &["-dns"])?;
+    let container = node.container("box1")?;
+    let server = Ipv4Addr::from_bits(node.env.base.to_bits() + 1).into();
+    let client = container.ns.enter(|| DnsClient::new(server, ONE_TRY))??;
+
+    // Even a host without peers checks its DNS server.
+    fabric.hosts[1].ns.nft(INPUT_POLICY)?;
+    ensure!(client.lookup(ZONE).is_err());
+    wait_for_finding(&fabric, true)?;
+
+    let peer = overlay.node(0, &[])?;
+    let containers = vec![peer.container("box0")?, container];
+    let pair = ContainerPair { fabric: &fabric, nodes: vec![peer, node], containers, overlay };
+    let out = wait_for("cli ping-mesh", SOON, || {
+        let out = pair.cli(&["ping-mesh"])?;
+        ensure!(out.exits(1)?.contains(DROPPED_QUERIES), "{out}");
+        ensure!(out.stdout.contains("2 of 2 paths"), "{out}");
+        Ok(out)
+    })?;
+
+    pair.apply_fix(&out)?;
+    wait_for("a DNS reply", SOON, || Ok(client.lookup(ZONE)?))?;
+    wait_for_finding(&fabric, false)
+}
