@@ -53,3 +53,32 @@ fn input_policy_that_drops_dns_is_reported_with_a_working_fix() -> Result<()> {
     wait_for("a DNS reply", SOON, || Ok(client.lookup(ZONE)?))?;
     wait_for_finding(&fabric, false)
 }
+
+#[test]
+fn path_that_loses_or_corrupts_only_tcp_is_broken() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let pair = ContainerPair::new(&fabric, &[])?;
+    for host in &fabric.hosts {
+        // A veth device would otherwise pass on packets whose checksums nobody computes or verifies.
+        host.ns.run("ethtool", "-K eth0 tx off")?.ok()?;
+    }
+
+    // The offsets are those of the inner IP protocol, and of a part of the inner TCP payload.
+    for fault in ["drop", "ip length > 1000 drop", "ip length > 1000 @th,1600,16 set 1 udp checksum set 0"] {
+        fabric.outside.nft(&format!(
+            "table bridge nic {{ chain c {{ type filter hook forward priority 0; udp dport 8472 @th,312,8 6 {fault}; }}; }}"
+        ))?;
+        wait_for(fault, TIMEOUT, || {
+            let out = fabric.cli("ping-mesh")?;
+            ensure!(out.exits(1)?.contains("[path-tcp]"), "{out}");
+            ensure!(out.stdout.contains("ethtool -K"), "{out}");
+            Ok(())
+        })?;
+        fabric.outside.nft("delete table bridge nic")?;
+    }
+
+    // Containers do not need the TCP connections of their hosts.
+    fabric.hosts[0].ns.nft(INPUT_POLICY)?;
+    fabric.hosts[1].ns.run("iptables", "-A OUTPUT -p tcp -d 172.17.0.0/16 -j DROP")?.ok()?;
+    pair.wait_complete()
+}

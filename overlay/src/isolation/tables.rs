@@ -371,15 +371,19 @@ fn add_guards(layout: &mut Layout, rules: &Rules, view: View) {
 fn add_unknown_addresses(layout: &mut Layout, rules: &Rules, networks: &[Subnet], view: View) {
     let chain = format!("unknown_{}", view.name());
     let is_probe_port = |field| Is(field, PROBE_PORT.to_be_bytes().to_vec());
-    let echo = vec![IsUdp, is_probe_port(view.port())];
-    let other_probe = match view.side {
-        Side::Egress => vec![Is(Field::Protocol, vec![Protocol::Tcp as u8]), is_probe_port(view.port())],
+    let mut probes = vec![
+        vec![IsUdp, is_probe_port(view.port())],
+        vec![Is(Field::Protocol, vec![Protocol::Tcp as u8]), is_probe_port(view.port())],
+    ];
+    if view.side == Side::Ingress {
         // conntrack does not see an injected echo, so the reply starts a new flow to a dynamic port.
-        Side::Ingress => {
-            let client_port = View { is_reply: !view.is_reply, ..view }.port();
-            vec![IsUdp, is_probe_port(client_port), Between(view.port(), vec![0xc0, 0], vec![0xff, 0xff])]
-        }
-    };
+        let client_port = View { is_reply: !view.is_reply, ..view }.port();
+        probes.push(vec![
+            IsUdp,
+            is_probe_port(client_port),
+            Between(view.port(), vec![0xc0, 0], vec![0xff, 0xff]),
+        ]);
+    }
     for network in networks {
         let family = network.family();
         let set = named("probes", family);
@@ -387,7 +391,7 @@ fn add_unknown_addresses(layout: &mut Layout, rules: &Rules, networks: &[Subnet]
         let [subject, _] = view.subject_and_peer(family);
         let [_, server] = view.ends(family);
         let addresses = [is_family(family), In(vec![subject], &set), is_in(server, *network)];
-        for ports in [&echo, &other_probe] {
+        for ports in &probes {
             layout.chain(&chain).rule([&addresses[..], ports, &[Return]].concat());
         }
     }

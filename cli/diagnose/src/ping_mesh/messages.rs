@@ -22,6 +22,10 @@ use crate::{problem::Code, response::NoResponse};
 pub(crate) const ENCRYPTION_CAVEAT: &str =
     "not covered: published ports, and other packets to or from addresses outside the leased subnets";
 
+const TCP_ADVICE: &str = "UDP passes, but TCP does not; unless a firewall drops TCP, a NIC's offloads are faulty, as \
+    is common on VMware. To disable them until the next boot, run on both hosts, with the name of the NIC: \
+    ethtool -K NIC tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off tx off";
+
 /// Joins the first few names, and appends the number of remaining ones.
 pub(crate) fn join_truncated(names: impl IntoIterator<Item = impl ToString>) -> String {
     const MAX_NAMES: usize = 5;
@@ -231,6 +235,8 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
                 hosts.join(" and ")
             )
         }
+        PathFault::Tcp if is_explained => "UDP passes, but TCP does not".to_owned(),
+        PathFault::Tcp => TCP_ADVICE.to_owned(),
         PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
 }

@@ -8,6 +8,7 @@
 //! 3. The hosts forward container traffic.
 //! 4. The path MTU allows full-size packets.
 //! 5. The eBPF fast path works, on hosts that use it.
+//! 6. TCP connections carry data.
 
 use overlay_api::wire::mesh::{HostState, PathDetails, Probe, Unprobed};
 use overlay_types::{Encapsulation, Routing};
@@ -52,6 +53,8 @@ pub(super) enum PathFault {
     /// Packets pass on the slow path but are lost on the fast path. The fields indicate which of the hosts
     /// use the fast path.
     FastPath { here: bool, there: bool },
+    /// UDP passes, but TCP does not.
+    Tcp,
     /// Only IPv4 passes in a dual-stack network. The IPv6 mesh has the details.
     Ipv6,
 }
@@ -71,6 +74,7 @@ impl PathFault {
             Self::Forwarding { .. } | Self::ReportedByHost => Code::PathForwarding,
             Self::PathMtu { .. } => Code::PathLength,
             Self::FastPath { .. } => Code::PathFastPath,
+            Self::Tcp => Code::PathTcp,
             Self::Ipv6 => Code::PathIpv6,
         }
     }
@@ -96,6 +100,7 @@ impl PathFault {
             Self::RepliesOnly { .. }
                 | Self::Forwarding { .. }
                 | Self::ReportedByHost
+                | Self::Tcp
                 | Self::PathMtu { .. }
                 | Self::FastPath { .. }
                 | Self::Ipv6
@@ -176,8 +181,14 @@ fn classify_probes(probe: &Probe, from: PathSide<'_>, to: Option<PathSide<'_>>) 
             let there = to.and_then(|to| to.details.containers?.by_fast_path);
             // A host tests its fast path in both directions, so its result also applies to a peer without a
             // fast path.
-            let fault = PathFault::FastPath { here: here.is_some(), there: there.is_some() };
-            (here.or(there) == Some(false)).then_some(fault)
+            if here.or(there) == Some(false) {
+                return Some(PathFault::FastPath { here: here.is_some(), there: there.is_some() });
+            }
+
+            // On a path that loses packets of all kinds, a transfer can fail by chance.
+            let is_lossy = (1..probe.sent).contains(&probe.received);
+            let is_conclusive = !is_lossy && to.is_some_and(|to| to.host.accepts_tcp);
+            if is_conclusive && containers.carries_tcp == Some(false) { Some(PathFault::Tcp) } else { None }
         }
         Some(containers) if containers.longest > 0 => Some(PathFault::PathMtu {
             longest: if containers.is_unfinished { 0 } else { containers.longest },
@@ -304,6 +315,23 @@ mod tests {
         assert_eq!(fault_for([Some(false); 2]), Some(PathFault::FastPath { here: true, there: true }));
         assert_eq!(fault_for([Some(false), None]), Some(PathFault::FastPath { here: true, there: false }));
         assert_eq!(fault_for([None, Some(false)]), Some(PathFault::FastPath { here: false, there: true }));
+    }
+
+    #[test]
+    fn failed_transfer_counts_only_if_the_peer_accepts_tcp_and_the_path_is_not_lossy() {
+        for (carries_tcp, accepts_tcp, received, fault) in [
+            (Some(false), true, 3, Some(PathFault::Tcp)),
+            (Some(false), true, 0, Some(PathFault::Tcp)),
+            (Some(false), true, 2, None),
+            (Some(false), false, 3, None),
+            (Some(true), true, 3, None),
+            (None, true, 3, None),
+        ] {
+            let containers = Some(ContainerPath { longest: 1450, carries_tcp, ..ContainerPath::default() });
+            let details = PathDetails { containers, ..PathDetails::default() };
+            let side = PathSide { host: &HostState { accepts_tcp, ..host(None) }, details };
+            assert_eq!(first_fault(&probe(2, 3, received), side, Some(side)), fault);
+        }
     }
 
     #[test]

@@ -122,6 +122,7 @@ fn cell(path: Option<&PathResult>) -> String {
             PathFault::PathMtu { longest: 0, .. } => "full size lost".to_owned(),
             PathFault::PathMtu { longest, .. } => format!(">{longest} bytes lost"),
             PathFault::FastPath { .. } => "fast path broken".to_owned(),
+            PathFault::Tcp => "TCP lost".to_owned(),
             PathFault::Ipv6 => "IPv4 only".to_owned(),
             PathFault::RepliesOnly { encapsulation: Encapsulation::IpInIp } => "replies only".to_owned(),
             PathFault::RepliesOnly { .. } => "port closed".to_owned(),

@@ -266,7 +266,12 @@ fn inconclusive_reason(
     let Some(ends @ [from, to]) = ends else { return Some(Inconclusive::Differs) };
     let needs_probe_endpoints = matches!(
         path.fault(),
-        Some(PathFault::Forwarding { .. } | PathFault::PathMtu { .. } | PathFault::FastPath { .. })
+        Some(
+            PathFault::Forwarding { .. }
+                | PathFault::PathMtu { .. }
+                | PathFault::FastPath { .. }
+                | PathFault::Tcp
+        )
     );
     let agrees = match (first.and_then(PathResult::fault), path.fault()) {
         (Some(PathFault::PathMtu { longest: before, .. }), Some(PathFault::PathMtu { longest, .. })) => {

@@ -124,6 +124,7 @@ codes! {
     PathLength Error "The path MTU between two hosts is too small for the overlay's MTU: small packets arrive, but full-size packets are lost." => "Raise the MTU of the network between the hosts, or lower `Backend.MTU` in the network config.",
     #[serde(rename = "path-shortcut")]
     PathFastPath Error "Packets between two hosts are lost only when they take the eBPF fast path." => "Restart overlayd with `-datapath-fast-path=false` (`-datapath-shortcut=false` up to 0.3.0), and report the bug.",
+    PathTcp Error "UDP passes between the containers of two hosts, but TCP connections fail or carry no data." => "Disable the tunnel offloads of the hosts' NICs with `ethtool -K`, or remove the firewall rule that drops TCP.",
     PathIpv6 Error "IPv4 works between two hosts of a dual-stack network, but IPv6 does not." => "Fix the IPv6 failure that the rest of the message describes.",
     PathLoss Warning "Some of the probes between two hosts were lost, both on the first attempt and on the retry." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",
     PathSustainedLoss Error "The continuous probes between two hosts keep losing packets." => "Measure the loss with `cli ping-mesh --count 50`, and check the underlay network.",

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use overlay_api::wire::dns;
+use overlay_api::wire::mesh::PORT;
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use crate::host::kernel::traced::{IP_IN_IP, RuleId, TCP, TraceEvent, TracedPacket, icmp};
@@ -28,6 +29,8 @@ pub(crate) enum TrafficKind {
     Dns,
     /// Echo probes to or from overlayd itself, through the tunnel. Containers do not depend on them.
     Echoes,
+    /// The connections of overlayd itself to remote probe endpoints. Containers do not depend on them either.
+    TcpProbes,
 }
 
 /// The properties of this host that are needed to classify traced packets.
@@ -65,6 +68,9 @@ impl ProbingHost {
         }
         Some(match packet.protocol {
             _ if !self.network.contains(from) => return None,
+            TCP if from == own && packet.ports[1] == PORT || to == own && packet.ports[0] == PORT => {
+                TrafficKind::TcpProbes
+            }
             // This is a remote container's reply to a probe, or a remote probe endpoint connecting to this
             // host itself. Containers depend on neither.
             protocol if [icmp(packet.family), TCP].contains(&protocol) && [from, to].contains(&own) => {

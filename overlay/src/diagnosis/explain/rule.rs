@@ -142,6 +142,7 @@ pub(crate) fn relevant_drops(
     let relevant = kinds.iter().filter_map(|kind| match kind {
         TrafficKind::Container(to) if mentions(to) => Some(*kind),
         TrafficKind::Container(_) => drops_all.then_some(TrafficKind::Containers),
+        TrafficKind::TcpProbes => None,
         kind => Some(*kind),
     });
     relevant.collect()
@@ -157,6 +158,7 @@ fn describe_traffic(kind: TrafficKind, more: usize) -> String {
         TrafficKind::Container(to) if more == 0 => format!("packets from other hosts' containers to {to}"),
         TrafficKind::Container(to) => format!("packets from other hosts' containers to {to} and {more} more"),
         TrafficKind::Dns => "the DNS queries of containers".to_owned(),
+        TrafficKind::TcpProbes => "the TCP probes of this host".to_owned(),
         TrafficKind::Echoes => "the probes of other hosts".to_owned(),
     }
 }

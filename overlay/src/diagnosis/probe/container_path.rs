@@ -1,5 +1,5 @@
 //! Runs the tests of `cli ping-mesh` for the container-to-container path: probes between probe endpoints
-//! (emulated containers), the fast path test and the tunnel port test. If packets are lost, it looks for the
+//! (emulated containers), and the tests of the fast path, TCP and the tunnel port. If packets are lost, it looks for the
 //! cause on this host.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -79,6 +79,7 @@ impl Prober {
             is_ip_in_ip: self.me.encapsulation == Encapsulation::IpInIp,
             routing: self.context.routing,
             answers_port_test: ports.is_answering,
+            accepts_tcp: true,
             vni: Some(self.me.vni.get()),
             mtu: self.me.mtu.get(),
             bridge_mtu,
@@ -170,6 +171,9 @@ impl Prober {
             sleep_until(deadline).await;
             findings = self.examine_from(suspect, &peers, true).await;
         }
+        if examines_loss {
+            Box::pin(self.discard_filtered_tcp(&remotes, &mut paths)).await;
+        }
         for probe in &mut probes {
             probe.details = Some(PathDetails {
                 heard: heard(probe.subnet.base()),
@@ -204,6 +208,7 @@ impl Prober {
         if has_fast_path {
             self.probe_fast_path(endpoint, id, remotes, &mut paths).await;
         }
+        self.probe_tcp(self.me.mtu.get().min(endpoint.bridge_mtu()), remotes, &mut paths, time).await;
         endpoint.count_heard(id, remotes, &mut paths, end.into_std()).await;
         paths
     }

@@ -26,9 +26,10 @@ use tracing::debug;
 
 use super::{BURST, Identity, REPLIES_PER_S};
 use crate::diagnosis::rounds::burst::{BurstTest, TtlChooser};
-use crate::diagnosis::rounds::frames::{EndpointAddress, ReceivedFrame};
+use crate::diagnosis::rounds::frames::{EndpointAddress, ReceivedFrame, max_segment_size};
 use crate::diagnosis::rounds::heard::EchoCounts;
 use crate::diagnosis::rounds::path_mtu::PathMtuProbe;
+use crate::diagnosis::rounds::tcp_sink::{Segment, TcpSink};
 use crate::host::claim::belongs_to_other_network;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
@@ -81,6 +82,7 @@ struct EndpointState {
     bursts: BTreeMap<u64, BurstTest>,
     ttl_chooser: TtlChooser,
     heard: EchoCounts,
+    tcp_sink: TcpSink,
     /// The source port of the last DNS query that was answered.
     answered_dns_port: Option<u16>,
     has_duplicate: bool,
@@ -274,8 +276,22 @@ impl ProbeEndpoint {
                 self.with_state(|state| state.heard.count(echo.id, from));
                 self.send_to(from, &Echo { reply: true, ..echo }, length);
             }
-            Some(ReceivedFrame::Solicitation { .. } | ReceivedFrame::Echo { .. }) | None => {}
+            Some(ReceivedFrame::Tcp(segment))
+                if self.network.contains(segment.client.ip()) && limit.take(now()) =>
+            {
+                self.respond_to_tcp(&segment);
+            }
+            Some(ReceivedFrame::Solicitation { .. } | ReceivedFrame::Echo { .. } | ReceivedFrame::Tcp(_))
+            | None => {}
         }
+    }
+
+    fn respond_to_tcp(&self, segment: &Segment) {
+        let mss = max_segment_size(self.network.family(), self.bridge_mtu());
+        let Some(reply) = self.with_state(|state| state.tcp_sink.respond(segment, mss)) else { return };
+
+        let ttl = self.with_state(|state| state.ttl_chooser.next_ttl(0));
+        self.send(&self.address.tcp_reply(self.bridge.mac, segment.client.ip(), reply, ttl));
     }
 
     /// Sends a frame. A failed write counts as packet loss.

@@ -26,6 +26,7 @@ mod prober;
 mod redirect;
 mod refusals;
 mod rule_lookup;
+mod tcp_check;
 mod underlay;
 pub(crate) mod watch;
 
@@ -143,13 +144,17 @@ pub(crate) async fn respond(prober: Arc<Prober>) {
 
 /// Opens a socket bound to this host's overlay address. Without a tunnel, that address has only a local route and is on no device,
 /// so IPv6 needs `IPV6_FREEBIND`.
-fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM.nonblocking(), None)?;
+fn bound_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), kind.nonblocking(), None)?;
     if address.is_ipv6() {
         socket.set_freebind_v6(true)?;
     }
     socket.bind(&address.into())?;
-    UdpSocket::from_std(socket.into())
+    Ok(socket)
+}
+
+fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
+    UdpSocket::from_std(bound_socket(address, Type::DGRAM)?.into())
 }
 
 async fn answer(socket: &UdpSocket, prober: &Prober) -> io::Result<()> {

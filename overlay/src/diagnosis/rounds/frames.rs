@@ -14,11 +14,13 @@ use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::icmpv6::NeighborAdvertisementHeader;
 use etherparse::{
     ArpEthIpv4Packet, ArpOperation, Icmpv4Type, Icmpv6Slice, Icmpv6Type, IpHeaders, LaxIpSlice, NetSlice,
-    PacketBuilder, PacketBuilderStep, SlicedPacket, TransportSlice,
+    PacketBuilder, PacketBuilderStep, SlicedPacket, TcpHeader, TcpSlice, TransportSlice,
 };
 use overlay_api::wire::dns;
 use overlay_api::wire::mesh::{ECHO_BYTES, Echo, PORT, ip_header_bytes, probe_address};
 use overlay_types::{Family, Subnet, ipv4, ipv6, number};
+
+use super::tcp_sink::Segment;
 
 const BROADCAST: [u8; 6] = [0xff; 6];
 /// The TTL that containers send with.
@@ -32,6 +34,12 @@ const SOLICITED_NODE_PREFIX: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xf
 pub(crate) fn min_packet_length(family: Family) -> u16 {
     const _: () = assert!(ECHO_BYTES == 24);
     ip_header_bytes(family) + 8 + 24
+}
+
+/// Returns the largest TCP payload that fits into a packet of `mtu` bytes.
+pub(crate) fn max_segment_size(family: Family, mtu: u16) -> u16 {
+    const TCP_HEADER_BYTES: u16 = 20;
+    mtu.saturating_sub(ip_header_bytes(family) + TCP_HEADER_BYTES)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +64,8 @@ pub(crate) enum ReceivedFrame {
         /// The length of its IP packet.
         length: u16,
     },
+    /// A TCP segment for the probe port.
+    Tcp(Segment),
     /// A DNS server's reply to the query from this port.
     DnsReply { port: u16 },
     /// An ICMP error that reports a packet as too big. Containers then send smaller packets, so nothing is
@@ -179,6 +189,14 @@ impl EndpointAddress {
         frame
     }
 
+    /// Builds a TCP segment without a payload.
+    pub(crate) fn tcp_reply(&self, bridge: [u8; 6], to: IpAddr, header: TcpHeader, ttl: u8) -> Vec<u8> {
+        let mut frame = Vec::new();
+        // Writing to a vector does not fail.
+        let _ = self.packet(bridge, to, ttl).tcp_header(header).write(&mut frame, &[]);
+        frame
+    }
+
     /// Builds the datagram that carries a DNS query from this source port.
     pub(crate) fn dns_query(&self, bridge: [u8; 6], server: IpAddr, port: u16, query: &[u8]) -> Vec<u8> {
         let mut frame = Vec::new();
@@ -216,6 +234,9 @@ impl EndpointAddress {
                 });
                 echo.map(|echo| ReceivedFrame::Echo { from, echo, length })
             }
+            TransportSlice::Tcp(tcp) if to == self.ip && tcp.destination_port() == PORT => {
+                self.parse_tcp(&tcp, from)
+            }
             TransportSlice::Icmpv4(icmp) => {
                 use DestUnreachableHeader::FragmentationNeeded;
                 let is_too_big = matches!(
@@ -233,6 +254,23 @@ impl EndpointAddress {
             }
             _ => None,
         }
+    }
+
+    /// Ignores a segment with a wrong checksum, as a container does. Faulty offloads produce such segments.
+    fn parse_tcp(&self, tcp: &TcpSlice<'_>, from: IpAddr) -> Option<ReceivedFrame> {
+        let checksum = match self.ip {
+            IpAddr::V4(own) => tcp.calc_checksum_ipv4(ipv4(from).octets(), own.octets()),
+            IpAddr::V6(own) => tcp.calc_checksum_ipv6(ipv6(from).octets(), own.octets()),
+        };
+        if checksum.ok()? != tcp.checksum() {
+            return None;
+        }
+
+        Some(ReceivedFrame::Tcp(Segment {
+            client: (from, tcp.source_port()).into(),
+            header: tcp.to_header(),
+            payload_bytes: tcp.payload().len().try_into().ok()?,
+        }))
     }
 
     /// Interprets a neighbour discovery message, given its source IP and MAC addresses.

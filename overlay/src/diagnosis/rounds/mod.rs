@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`round`], [`heard`] | the path between two daemons, and which direction fails |
 //! | [`path_mtu`], [`frames`] | the path of containers' packets, between probe endpoints (emulated containers) |
+//! | [`tcp_sink`] | whether TCP connections carry data |
 //! | [`burst`] | the eBPF fast path |
 //! | [`port_check`] | whether each host can start a flow through a stateful firewall |
 //! | [`keepalive`] | whether an idle path stays open, if the tunnel has no port or its port is blocked |
@@ -22,3 +23,4 @@ pub(super) mod monitor;
 pub(super) mod path_mtu;
 pub(super) mod port_check;
 pub(crate) mod round;
+pub(super) mod tcp_sink;

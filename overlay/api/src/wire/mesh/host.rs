@@ -10,6 +10,7 @@ use crate::wire::problem::Code;
 
 /// The state of a host that affects container traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "independent fields of a report")]
 pub struct HostState {
     /// The UDP port of the tunnel, or 0.
     pub port: u16,
@@ -21,6 +22,9 @@ pub struct HostState {
     /// test, and in reports of earlier releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers_port_test: Option<bool>,
+    /// Whether the host's probe endpoint accepts TCP connections. Up to release 0.4.0 it does not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_tcp: bool,
     /// The VXLAN network identifier; `None` from an earlier release.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vni: Option<u32>,
@@ -198,4 +202,8 @@ pub struct ContainerPath {
     /// path or the result is unknown.
     #[serde(rename = "by_shortcut", default, skip_serializing_if = "Option::is_none")]
     pub by_fast_path: Option<bool>,
+    /// Whether a TCP connection to the peer's probe endpoint has carried several segments. It is `None` if that was
+    /// not tested.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub carries_tcp: Option<bool>,
 }
