@@ -2,12 +2,13 @@
 //! tests write overlayd's container lists themselves.
 
 use std::collections::BTreeSet;
-use std::io::{ErrorKind, Read as _, Write as _};
+use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
-use overlay_api::containers::List;
+use nix::sys::socket::{setsockopt, sockopt::Linger};
 use overlay_api::containers::file::Writer;
+use overlay_api::containers::{List, Runtime};
 use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
@@ -32,6 +33,8 @@ const PORT: u16 = 8080;
 struct Fixture<'f> {
     nodes: Vec<Node<'f>>,
     lists: Vec<Writer>,
+    /// Whether the lists prove that a container which they omit has stopped.
+    has_docker_answered: bool,
     containers: Vec<Container>,
     /// The sockets of each replica.
     servers: Vec<(TcpListener, UdpSocket)>,
@@ -68,8 +71,16 @@ impl<'f> Fixture<'f> {
         for offset in [1, 2] {
             containers.push(fabric.hosts[A].add_neighbour_at(&containers[NEAR], offset)?);
         }
-        let mut this =
-            Self { nodes, lists, containers, servers, service: Vec::new(), _overlay: overlay, fabric };
+        let mut this = Self {
+            nodes,
+            lists,
+            has_docker_answered: false,
+            containers,
+            servers,
+            service: Vec::new(),
+            _overlay: overlay,
+            fabric,
+        };
         this.list(NEAR, None)?;
         this.start(FAR)?;
         wait_for("the service", SOON, || {
@@ -105,7 +116,10 @@ impl<'f> Fixture<'f> {
             entry["networks"] = json!([{"name": "weft", "addresses": [address, ipv6]}]);
             serde_json::from_value(entry)
         });
-        let list = List::new(entries.collect::<Result<_, _>>()?, Vec::new());
+        let mut list = List::new(entries.collect::<Result<_, _>>()?, Vec::new());
+        if self.has_docker_answered {
+            list.answered.insert(Runtime::Docker);
+        }
         Ok(self.lists[replica].write(&list)?)
     }
 
@@ -424,14 +438,71 @@ fn connections_to_a_superseded_instance_are_reset() -> Result<()> {
     fixture.list(FAR, None)?;
     fixture.start(NEAR)?;
     fixture.wait_for_rules(&[NEAR])?;
-    for Connection { mut client, server: _server } in connections {
-        client.set_nonblocking(true)?;
-        wait_for("a reset", SOON, || {
-            let outcome =
-                client.write(b"?").and_then(|_| client.read(&mut [0])).map_err(|error| error.kind());
-            ensure!(outcome == Err(ErrorKind::ConnectionReset), "{outcome:?}");
-            Ok(())
-        })?;
+    connections.iter().try_for_each(|connection| wait_for_reset(&connection.client))
+}
+
+/// Checks that the client gets a reset while it only waits for data.
+fn wait_for_reset(mut client: &TcpStream) -> Result<()> {
+    let outcome = client.read(&mut [0]).map_err(|error| error.kind());
+    ensure!(outcome == Err(ErrorKind::ConnectionReset), "{client:?}: {outcome:?}");
+    Ok(())
+}
+
+#[test]
+fn waiting_clients_are_reset_when_their_replica_leaves_but_not_by_a_short_partition() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN, "--publish 80:8080")?;
+    fixture.has_docker_answered = true;
+
+    for replica in [FAR, NEAR] {
+        fixture.start(replica)?;
+        let mut connections = Vec::new();
+        for (&target, (port, _)) in fixture.service.iter().zip(published()?) {
+            for (from, target) in
+                [(fixture.ns(CLIENT), target), (&fabric.hosts[A].ns, target), (&fabric.outside, port)]
+            {
+                connections.push(fixture.connect_to(from, target, replica)?);
+            }
+        }
+
+        if replica == FAR {
+            // The replica loses one connection unnoticed, as it does when its host reboots.
+            let lost = fixture.connect_to(fixture.ns(CLIENT), fixture.service[0], FAR)?;
+            fabric.outside.nft(
+                "table bridge cut { chain c { type filter hook forward priority 0; udp dport 8472 drop; }; }",
+            )?;
+            fixture.wait_for_rules(&[])?;
+            setsockopt(&lost.server, Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
+            drop(lost.server);
+            fabric.outside.nft("delete table bridge cut")?;
+
+            wait_for_reset(&lost.client)?;
+            connections.iter().try_for_each(|connection| connection.exchange(64))?;
+        }
+
+        fixture.list(replica, None)?;
+        connections.iter().try_for_each(|connection| wait_for_reset(&connection.client))?;
+    }
+    Ok(())
+}
+
+#[test]
+fn datagrams_leave_an_unhealthy_replica_and_connections_stay() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN, "")?;
+    let mut flows = Vec::new();
+    for &target in &fixture.service {
+        let connection = fixture.connect_to(fixture.ns(CLIENT), target, FAR)?;
+        let datagrams = udp(fixture.ns(CLIENT), target)?;
+        fixture.wait_for_echo(&datagrams, FAR)?;
+        flows.push((connection, datagrams));
+    }
+
+    fixture.start(NEAR)?;
+    fixture.list(FAR, Some(json!({"health": "unhealthy"})))?;
+    for (connection, datagrams) in flows {
+        fixture.wait_for_echo(&datagrams, NEAR)?;
+        connection.exchange(64)?;
     }
     Ok(())
 }

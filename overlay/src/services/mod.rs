@@ -4,11 +4,13 @@
 //! | module | purpose | free of I/O |
 //! |---|---|---|
 //! | `planner` | turns the DNS table into the load balancer's plan | |
+//! | `departures` | finds the replicas that have stopped | yes |
 //! | [`balancer`] | programs the kernel | |
 //! | `registrar` | writes new addresses and active instances to the store | |
 //! | `failover` | decides which instance of a single-instance service becomes active | yes |
 
 pub(crate) mod balancer;
+mod departures;
 mod failover;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]

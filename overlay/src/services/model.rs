@@ -350,6 +350,24 @@ fn replicas_that_are_not_healthy_are_used_while_there_is_no_better_one() {
 }
 
 #[test]
+fn connections_outlast_a_short_partition_and_a_stopped_daemon_but_not_a_lost_host() {
+    let mut cluster = Cluster::new(false);
+    for (event, seconds, expected) in [
+        (Start(0), 1, &[][..]),
+        (Start(1), 1, &[]),
+        (Daemon(0, false), 2 * TTL, &[]),
+        (Daemon(0, true), 1, &[]),
+        (Power(0, false), TTL / 2, &[]),
+        (Power(0, false), TTL, &[0]),
+        (Stop(1), 1, &[]),
+    ] {
+        cluster.after(event, seconds);
+        let replaced = cluster.hosts[3].table.backends(SERVICE).replaced;
+        assert_eq!(replaced.into_iter().map(host_of).collect::<Vec<_>>(), expected, "{event:?}");
+    }
+}
+
+#[test]
 fn dns_waits_until_the_kernel_has_the_address_and_a_replica() {
     let mut cluster = Cluster::new(false);
     cluster.after(Start(0), 1);

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::balancer::{Plan, PublishedPort, Range, Service};
+use super::departures::Departures;
 use crate::dns::table::{Backends, Origin, Table};
 use crate::dns::{LivenessChecks, Scope};
 
@@ -32,6 +33,7 @@ pub(super) async fn run(
 ) {
     let deadline = Instant::now() + STARTUP_TIMEOUT;
     let mut checked = Arc::default();
+    let mut departures = Departures::default();
     loop {
         let started = Instant::now();
         let registry = Arc::clone(table.borrow_and_update().registry());
@@ -43,9 +45,10 @@ pub(super) async fn run(
         if let Some(network) = &*network.borrow_and_update() {
             let table = table.borrow();
             if is_known(&table) && (!may_wait || is_settled(&table)) {
-                let plan = Some(plan(&table, network));
-                if *plans.borrow() != plan {
-                    plans.send_replace(plan);
+                let mut plan = plan(&table, network);
+                departures.add_to(&mut plan, &table);
+                if plans.borrow().as_ref() != Some(&plan) {
+                    plans.send_replace(Some(plan));
                 }
             }
         }
@@ -97,7 +100,7 @@ pub(super) fn plan(table: &Table, network: &NetworkConfig) -> Plan {
     let is_free = |mapping: &&PortMapping| reserved.iter().all(|(port, _)| *port != mapping.host);
     let mut services = BTreeMap::new();
     for (name, record) in table.registry().assigned() {
-        let Backends { replicas, draining } = table.backends(name.as_str());
+        let Backends { replicas, draining, failing, replaced } = table.backends(name.as_str());
         let addresses =
             record.addresses.iter().filter(|ip| ranges.iter().any(|it| it.services.contains(**ip)));
         let published = record.published.iter().filter(is_free).map(|it| PublishedPort {
@@ -109,6 +112,8 @@ pub(super) fn plan(table: &Table, network: &NetworkConfig) -> Plan {
             addresses: addresses.copied().collect(),
             replicas,
             draining,
+            failing,
+            gone: replaced,
             is_single: record.single.is_some(),
             published: published.collect(),
         };

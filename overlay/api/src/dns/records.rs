@@ -62,6 +62,8 @@ struct HostRecord {
     left_out: usize,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     services: BTreeSet<Name>,
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    answered: BTreeSet<Runtime>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     restarting: BTreeMap<Name, u32>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -94,6 +96,7 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         left_out: list.map_or(0, |list| list.left_out),
         services: list.map(|list| list.services.clone()).unwrap_or_default(),
         restarting: list.map(|list| list.restarting.clone()).unwrap_or_default(),
+        answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
         discovery: list.and_then(summary),
     };
     let containers = list.iter().flat_map(|list| &list.containers);
@@ -144,7 +147,7 @@ pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
 /// Parses a host record. The returned host has no containers, because they have their own records.
 pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
     let lease = Some(key).filter(|key| !key.contains('/')).and_then(LeaseName::parse)?;
-    let HostRecord { hostname, has_list, unreachable, left_out, services, restarting, discovery } =
+    let HostRecord { hostname, has_list, unreachable, left_out, services, answered, restarting, discovery } =
         serde_json::from_str(value).ok()?;
     let list = has_list.then_some(List {
         unreachable,
@@ -152,6 +155,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         services,
         restarting,
         discovery,
+        answered,
         ..List::default()
     });
     let host = HostContainers { subnet: lease.subnet, ipv6: lease.ipv6(), hostname, list };

@@ -29,6 +29,9 @@ pub struct Host {
     unreachable: Vec<Runtime>,
     #[serde(default)]
     left_out: usize,
+    /// The runtimes that have listed their containers. Releases up to 0.4.0 do not publish them.
+    #[serde(default)]
+    answered: BTreeSet<Runtime>,
     /// The services that the host's containers belong to or depend on, whether or not they run.
     #[serde(default)]
     pub services: BTreeSet<Name>,
@@ -73,6 +76,11 @@ impl Host {
     /// Returns whether a container that the host does not list is known not to run.
     pub fn has_complete_list(&self) -> bool {
         self.has_list && self.unreachable.is_empty() && self.left_out == 0
+    }
+
+    /// Returns whether the list is complete, and the runtime itself has confirmed its part of it.
+    pub fn lists_all_of(&self, runtime: Runtime) -> bool {
+        self.has_complete_list() && self.answered.contains(&runtime)
     }
 
     pub fn networks(&self) -> impl Iterator<Item = Subnet> {

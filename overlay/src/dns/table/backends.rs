@@ -8,13 +8,17 @@ use overlay_api::containers::Name;
 
 use super::{Instance, Liveness, Origin, Table, Verdict};
 
-/// The addresses of a service's running replicas, in both families.
+/// The addresses of a service's replicas, in both families.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Backends {
     /// The replicas that receive new connections.
     pub(crate) replicas: BTreeSet<IpAddr>,
     /// The replicas that only keep their existing connections.
     pub(crate) draining: BTreeSet<IpAddr>,
+    /// The replicas that fail their health check while a better one exists.
+    pub(crate) failing: BTreeSet<IpAddr>,
+    /// The replicas that another one has replaced, although they may still run.
+    pub(crate) replaced: BTreeSet<IpAddr>,
 }
 
 /// The kinds of replicas that can receive new connections, beginning with the best.
@@ -60,11 +64,36 @@ impl Table {
             // A replica in several overlay networks must not get a larger share.
             set.extend(replica.container.addresses().filter(IpAddr::is_ipv4).min());
             set.extend(replica.container.addresses().filter(IpAddr::is_ipv6).min());
+
+            if best.is_some() && !is_eligible && !replica.container.checked_health().is_ready() {
+                backends.failing.extend(replica.container.addresses());
+            }
         }
+
         // The connections to a single instance have nowhere else to go, so they outlast an interruption.
         let unreachable = others.iter().filter(|it| is_single && it.liveness != Liveness::Gone);
         backends.draining.extend(unreachable.flat_map(|it| it.container.addresses()));
+
+        let has_alternative = !backends.replicas.is_empty();
+        for replica in self.replicas(name) {
+            if has_alternative && self.has_lost_host(&replica) || self.is_inactive_instance(name, &replica) {
+                backends.replaced.extend(replica.container.addresses());
+            }
+        }
         backends
+    }
+
+    /// Returns whether the replica's host does not respond, and has been cut off for so long that its records have expired.
+    fn has_lost_host(&self, replica: &Instance<'_>) -> bool {
+        self.origin() == Origin::Store
+            && replica.liveness == Liveness::Unconfirmed
+            && self.is_answering(replica.host) == Some(false)
+    }
+
+    /// Returns whether another instance of a single-instance service is the active one.
+    fn is_inactive_instance(&self, name: &str, replica: &Instance<'_>) -> bool {
+        let active = self.single(name).and_then(|single| single.active.as_ref());
+        active.is_some_and(|active| !active.is_same(&self.identify(replica.host, replica.container)))
     }
 
     /// Returns the Compose services that have a container in the overlay. A service may occur twice.

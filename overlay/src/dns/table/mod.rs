@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_api::containers::{Compose, Container, List, Name, Text};
+use overlay_api::containers::{Compose, Container, List, Name, Runtime, Text};
 use overlay_api::dns::counts::Counts;
 use overlay_api::dns::drain::{self, Drain};
 use overlay_api::dns::known::{self, HostServices, KnownNames};
@@ -67,6 +67,8 @@ pub struct Table {
     stopped: BTreeSet<Name>,
     /// Whether it is known which containers this host has.
     has_list: bool,
+    /// The local runtimes of which all running containers are known.
+    complete_runtimes: BTreeSet<Runtime>,
     /// All DNS records in the store, including this host's.
     records: Records,
     /// Stale records: the last known containers of hosts that have no entry in `records` now.
@@ -88,6 +90,8 @@ pub struct Table {
     is_complete: bool,
     /// Counts the changes of records and peers.
     version: u64,
+    /// Counts how often all records have been replaced.
+    reloads: u64,
 }
 
 /// The properties of a local container that affect how its queries are resolved.
@@ -150,6 +154,11 @@ impl Table {
         self.stopped.clone_from(&list.stopped);
         self.upstreams = Upstreams::new(list);
         self.has_list = true;
+
+        self.complete_runtimes.clear();
+        if list.left_out == 0 && list.unreachable.is_empty() {
+            self.complete_runtimes.extend(&list.answered);
+        }
     }
 
     /// Loads records that were saved before a reboot. Container records are marked as stale, because their
@@ -218,6 +227,7 @@ impl Table {
         }
         self.version += u64::from(!self.is_complete);
         self.is_complete = true;
+        self.reloads += 1;
     }
 
     /// Applies one put or deletion from the store, and updates the indexes.
@@ -271,6 +281,19 @@ impl Table {
     /// Returns a counter that increases whenever records or peers change.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Returns a counter that increases whenever the records may have returned to an earlier state, as after a restore.
+    pub(crate) fn reloads(&self) -> u64 {
+        self.reloads
+    }
+
+    /// Returns whether the table has all running containers of this runtime on `host`.
+    pub(crate) fn lists_all_of(&self, host: Subnet, runtime: Runtime) -> bool {
+        if self.is_own(host.base()) {
+            return self.complete_runtimes.contains(&runtime);
+        }
+        self.peers.contains(&host) && self.hosts().get(&host).is_some_and(|host| host.lists_all_of(runtime))
     }
 
     /// Returns whether the address is in one of this host's subnets.

@@ -144,7 +144,7 @@ impl Table {
         service.into_iter().flat_map(|it| &it.published).map(|it| Port { number: it.target, ..it.host })
     }
 
-    fn single(&self, name: &str) -> Option<&Single> {
+    pub(super) fn single(&self, name: &str) -> Option<&Single> {
         self.registry().get(name)?.single.as_ref()
     }
 

@@ -114,14 +114,22 @@ impl Entry {
 /// # Errors
 /// Fails if a netlink request fails.
 pub(crate) fn list(is_wanted: impl Fn(&Entry) -> bool) -> io::Result<Vec<Entry>> {
-    list_by_reply(|entry, _| is_wanted(entry))
+    select(|entry, _| Some(entry).filter(&is_wanted))
 }
 
-/// Like [`list`], but also tells `is_wanted` whether the entry has seen a reply.
+/// How far the flow of an entry has progressed.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Progress {
+    pub is_answered: bool,
+    /// Whether it is a TCP connection that neither side has closed.
+    pub is_established: bool,
+}
+
+/// Like [`list`], but returns the values that `choose` derives from the entries.
 ///
 /// # Errors
 /// Fails if a netlink request fails.
-pub(crate) fn list_by_reply(is_wanted: impl Fn(&Entry, bool) -> bool) -> io::Result<Vec<Entry>> {
+pub(crate) fn select<T>(choose: impl Fn(Entry, Progress) -> Option<T>) -> io::Result<Vec<T>> {
     query(&Socket::new(PROTOCOL)?, LIST, 0, &[], |entry| {
         let field = |kind| responses::attribute(entry, 4, kind);
         let original = field(ORIGINAL)?;
@@ -131,8 +139,14 @@ pub(crate) fn list_by_reply(is_wanted: impl Fn(&Entry, bool) -> bool) -> io::Res
         let [server, _] = parse_tuple(field(REPLY)?)?;
         let is_translated = status & HAS_DESTINATION_NAT != 0;
         let has_worked = protocol != TCP || status & IS_ASSURED != 0;
-        Some(Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() })
-            .filter(|entry| is_wanted(entry, status & HAS_SEEN_REPLY != 0))
+        let progress = Progress {
+            is_answered: status & HAS_SEEN_REPLY != 0,
+            is_established: tcp_state(entry) == Some(ESTABLISHED),
+        };
+        choose(
+            Entry { protocol, client, server, is_translated, has_worked, original: original.to_vec() },
+            progress,
+        )
     })
 }
 
@@ -150,15 +164,20 @@ fn protocol(tuple: &[u8]) -> Option<u8> {
     responses::attribute(responses::attribute(tuple, 0, 2)?, 0, 1)?.first().copied()
 }
 
+/// Returns the TCP state of a dumped entry (`CTA_PROTOINFO_TCP_STATE` in `CTA_PROTOINFO_TCP`).
+fn tcp_state(entry: &[u8]) -> Option<u8> {
+    let tcp = responses::attribute(responses::attribute(entry, 4, STATE)?, 0, 1)?;
+    responses::attribute(tcp, 0, 1)?.first().copied()
+}
+
 /// Builds the messages that delete and recreate a dumped entry, if it is an established TCP connection with
 /// SNAT to `source`.
 fn replacement(entry: &[u8], source: IpAddr) -> Option<Vec<u8>> {
     let field = |kind| responses::attribute(entry, 4, kind);
     let status = u32::from_be_bytes(field(STATUS)?.try_into().ok()?);
-    let tcp_state = responses::attribute(responses::attribute(field(STATE)?, 0, 1)?, 0, 1)?;
     let [client, original_destination] = parse_tuple(field(ORIGINAL)?)?;
     let [server, masqueraded] = parse_tuple(field(REPLY)?)?;
-    if tcp_state != [ESTABLISHED]
+    if tcp_state(entry)? != ESTABLISHED
         || masqueraded.ip() != source
         || status & (HAS_SOURCE_NAT | IS_RELATED) != HAS_SOURCE_NAT
     {

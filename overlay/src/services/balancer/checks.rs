@@ -7,12 +7,13 @@ use std::time::Duration;
 use overlay_api::wire::problem::Code;
 use overlay_types::Family;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use super::Receipts;
 use super::installer::SharedInstaller;
 use super::plan::{Plan, Range};
 use super::translations::HostState;
+use super::{Receipts, challenge};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::system::cpu_time::measure_cpu_time;
@@ -42,6 +43,7 @@ pub(super) struct Checks {
     /// The earliest time of the next search for stale flows, which reads the entire conntrack table.
     next_sweep: Instant,
     is_sweep_due: bool,
+    challenges: JoinSet<()>,
     scan_problems: Problems,
 }
 
@@ -69,6 +71,7 @@ impl Checks {
             next_check: now,
             next_sweep: now,
             is_sweep_due: false,
+            challenges: JoinSet::new(),
             scan_problems: Problems::new(Code::LoadBalancer),
         }
     }
@@ -97,10 +100,22 @@ impl Checks {
 
     /// Deletes stale flows, with at most a tenth of a CPU.
     async fn sweep(&mut self) {
-        if self.is_sweep_due && Instant::now() >= self.next_sweep {
-            let (is_done, cost) = self.installer.with(|it| measure_cpu_time(|| it.sweep())).await;
-            self.is_sweep_due = !is_done;
-            self.next_sweep = Instant::now() + if is_done { cost * 9 } else { self.interval };
+        if !self.is_sweep_due || Instant::now() < self.next_sweep {
+            return;
+        }
+
+        let (connections, cost) =
+            self.installer.with(|installer| measure_cpu_time(|| installer.sweep())).await;
+        let Some(connections) = connections else {
+            self.next_sweep = Instant::now() + self.interval;
+            return;
+        };
+        self.is_sweep_due = false;
+        self.next_sweep = Instant::now() + cost * 9;
+
+        while self.challenges.try_join_next().is_some() {}
+        if !connections.is_empty() {
+            self.challenges.spawn(challenge::run(connections.into()));
         }
     }
 }

@@ -34,12 +34,24 @@ impl Flow {
             return !is_connection && (was_ours || current.is_in_range(self.dialled.ip()));
         };
         let is_running = pool.running.contains(&server);
-        if is_connection {
-            // Other connections stay, because a replica that seems lost may still serve them.
-            pool.is_single && !is_running && self.server != self.dialled && current.network.contains(server)
-        } else {
-            !is_running || self.server.port() != port
+        if !is_connection {
+            return !is_running || pool.failing.contains(&server) || self.server.port() != port;
         }
+        if is_running || self.server == self.dialled || !current.network.contains(server) {
+            return false;
+        }
+
+        // Other connections stay, because a replica that seems lost may still serve them.
+        let has_successor = pool.is_single && !pool.running.is_empty();
+        has_successor || pool.gone.contains(&server)
+    }
+
+    /// Returns whether the flow's replica is back after an absence. It has lost its connections if its host has
+    /// rebooted, but not if that host was only cut off.
+    pub(super) fn has_returned(self, current: &Translations, previous: Option<&Translations>) -> bool {
+        let is_running =
+            |translations| Some(self.target(translations)?.0.running.contains(&self.server.ip()));
+        is_running(current) == Some(true) && previous.and_then(is_running) == Some(false)
     }
 
     /// Returns the replicas and the port to which a new flow with this destination would be sent.

@@ -14,13 +14,14 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::debug;
 
+use super::challenge::Connection;
 use super::flows::Flow;
 use super::plan::Plan;
 use super::ports::PortCheck;
 use super::table;
 use super::translations::{HostState, Translations};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
-use crate::host::kernel::conntrack::{self, Entry};
+use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::family_number;
 use crate::host::kernel::nftables::layout::ManagedTable;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
@@ -136,17 +137,12 @@ impl Installer {
         Ok(if is_intact { Outcome::Written } else { Outcome::Repaired })
     }
 
-    /// Deletes the stale conntrack entries. Returns whether that has succeeded.
-    pub(super) fn sweep(&mut self) -> bool {
-        let Some(current) = &self.installed else { return true };
-        let is_stale = |entry: &Entry, is_answered| {
-            let protocol = Protocol::ALL.into_iter().find(|it| *it as u8 == entry.protocol);
-            protocol.zip(entry.destination()).is_some_and(|(protocol, dialled)| {
-                Flow { protocol, dialled, server: entry.server, is_answered }
-                    .is_stale(current, self.swept.as_ref())
-            })
-        };
-        let failure = conntrack::list_by_reply(is_stale).and_then(conntrack::delete).err();
+    /// Deletes the stale conntrack entries. Returns the connections whose clients must be challenged, or `None` after a
+    /// failure.
+    pub(super) fn sweep(&mut self) -> Option<Vec<Connection>> {
+        let Some(current) = &self.installed else { return Some(Vec::new()) };
+        let result = delete_stale_flows(current, self.swept.as_ref());
+        let failure = result.as_ref().err();
         self.is_sweep_due = failure.is_some();
         if failure.is_none() {
             self.swept = Some(current.clone());
@@ -157,7 +153,7 @@ impl Installer {
                  run `modprobe nf_conntrack_netlink`"
             )
         }));
-        !self.is_sweep_due
+        result.ok()
     }
 
     /// Withdraws all services and their flows, before the table is removed.
@@ -169,6 +165,38 @@ impl Installer {
             self.sweep();
         }
     }
+}
+
+/// Returns the established connections that have lost their entry, or whose replica may have lost them.
+fn delete_stale_flows(
+    current: &Translations,
+    previous: Option<&Translations>,
+) -> io::Result<Vec<Connection>> {
+    let affected = conntrack::select(|entry, progress| {
+        let protocol = Protocol::ALL.into_iter().find(|protocol| *protocol as u8 == entry.protocol)?;
+        let flow = Flow {
+            protocol,
+            dialled: entry.destination()?,
+            server: entry.server,
+            is_answered: progress.is_answered,
+        };
+        let is_affected = flow.is_stale(current, previous) || flow.has_returned(current, previous);
+        is_affected.then_some((entry, flow, progress))
+    })?;
+
+    let mut stale = Vec::new();
+    let mut connections = Vec::new();
+    for (entry, flow, progress) in affected {
+        if progress.is_established {
+            connections.push(Connection { client: entry.client, dialled: flow.dialled });
+        }
+        if flow.is_stale(current, previous) {
+            stale.push(entry);
+        }
+    }
+
+    conntrack::delete(stale)?;
+    Ok(connections)
 }
 
 /// Makes the replies of local replicas pass conntrack even if their client is on the same bridge, or is the

@@ -49,8 +49,11 @@ pub struct Service {
     pub replicas: BTreeSet<IpAddr>,
     /// The replicas that are still running, but only keep their existing connections.
     pub draining: BTreeSet<IpAddr>,
-    /// Whether only one instance may receive traffic. Established connections are then ended unless their
-    /// server is in `replicas` or `draining`.
+    /// The draining replicas that keep only their established connections, and lose their UDP flows.
+    pub failing: BTreeSet<IpAddr>,
+    /// The replicas that are known to be gone or replaced. Their connections are reset.
+    pub gone: BTreeSet<IpAddr>,
+    /// Whether only one instance may receive traffic. While that instance runs, all other connections are reset.
     pub is_single: bool,
     pub published: Vec<PublishedPort>,
 }

@@ -25,6 +25,7 @@ fn translations(is_single: bool, listeners: &str) -> Translations {
         draining: addresses("10.1.3.2"),
         is_single,
         published: published.into(),
+        ..Service::default()
     };
     let plan = Plan {
         vni: Vni::DEFAULT,
@@ -93,4 +94,16 @@ fn datagrams_move_to_a_program_that_takes_the_port() {
         |protocol, server| flow(protocol, "192.0.2.1:80", server, true).is_stale(&after, Some(&before));
     assert!(is_stale(Udp, "10.1.1.2:8080"));
     assert!(!is_stale(Tcp, "10.1.1.2:8080") && !is_stale(Udp, "192.0.2.1:80"));
+}
+
+#[test]
+fn connection_to_a_single_instance_outlasts_the_loss_of_its_record() {
+    let mut current = translations(true, "");
+    let connection = flow(Tcp, "10.1.0.1:53", "10.1.2.2:53", true);
+
+    current.addresses.values_mut().next().unwrap().running.clear();
+    assert!(!connection.is_stale(&current, None));
+
+    current.addresses.values_mut().next().unwrap().gone = addresses("10.1.2.2");
+    assert!(connection.is_stale(&current, None));
 }

@@ -28,6 +28,10 @@ pub(super) struct Pool {
     pub eligible: Vec<IpAddr>,
     /// The replicas that keep their connections, including the eligible ones.
     pub running: BTreeSet<IpAddr>,
+    /// The running replicas that lose their UDP flows.
+    pub failing: BTreeSet<IpAddr>,
+    /// The replicas whose connections are reset.
+    pub gone: BTreeSet<IpAddr>,
     pub is_single: bool,
 }
 
@@ -64,6 +68,8 @@ impl Translations {
                 name: name.clone(),
                 eligible: service.replicas.iter().copied().filter(is_in_network).collect(),
                 running: service.replicas.union(&service.draining).copied().filter(is_in_network).collect(),
+                failing: service.failing.clone(),
+                gone: service.gone.clone(),
                 is_single: service.is_single,
             };
             if let Some(address) = service.addresses.iter().find(|it| this.is_in_range(**it)) {
