@@ -106,3 +106,17 @@ fn state_outlives_the_process_and_is_removed_with_the_last_service() {
         }
     });
 }
+
+#[test]
+fn conntrack_is_made_to_keep_half_closed_connections_and_late_packets() {
+    in_own_namespace(async || {
+        sh(HOST);
+        let plans = watch::Sender::new(Some(plan(1)));
+        tokio::spawn(balancer::run(SETTINGS, plans.subscribe()));
+
+        let settings =
+            "cd /proc/sys/net/netfilter; cat nf_conntrack_tcp_be_liberal nf_conntrack_tcp_timeout_close_wait";
+        wait_for_lines("chain refuse", 2).await;
+        wait_until(settings, |lines| lines == ["1", "3600"]).await;
+    });
+}

@@ -121,28 +121,55 @@ pub(crate) fn accept_local(device: &str) -> io::Result<()> {
 /// error if conntrack is not loaded, because a rule could load it later with the default values, which would
 /// break connections.
 pub(crate) fn track_sampled_connections() -> anyhow::Result<Vec<String>> {
-    let path = |name| format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}");
-    let read = |name| fs::read_to_string(path(name)).ok()?.trim().parse::<u64>().ok();
-    let established = read("timeout_established")
+    let established = read_tcp_tracking("timeout_established")
         .context("conntrack is not loaded, so it cannot be configured: run `modprobe nf_conntrack`")?;
-    let minimums = [
+    raise_tcp_tracking(&[
         // Otherwise packets and resets outside the tracked window would be INVALID.
         ("be_liberal", 1),
         ("ignore_invalid_rst", 1),
         // Conntrack sees data without its acknowledgement, and would expire an idle connection after five
         // minutes.
         ("timeout_unacknowledged", established),
-    ];
-    let too_low =
-        minimums.into_iter().filter(|(name, minimums)| read(name).is_some_and(|current| current < *minimums));
-    let raise = |(name, value): (&'static str, u64)| {
-        let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={value}");
-        match write(&path(name), &value.to_string()) {
-            Ok(()) => Ok(setting),
-            Err(error) => bail!("overlayd cannot set {setting} ({error}): set it with sysctl"),
+    ])
+}
+
+/// Makes conntrack keep translating the TCP connections that both ends still use. Returns the settings that were
+/// changed.
+///
+/// # Errors
+/// Fails if a parameter cannot be written.
+pub(crate) fn track_translated_connections() -> anyhow::Result<Vec<String>> {
+    raise_tcp_tracking(&[
+        // NAT skips a packet outside the tracked window, and its receiver responds with a reset.
+        ("be_liberal", 1),
+        // By default, a client that has closed its side loses a response that takes more than a minute.
+        ("timeout_close_wait", 3600),
+    ])
+}
+
+fn tcp_tracking_path(name: &str) -> String {
+    format!("/proc/sys/net/netfilter/nf_conntrack_tcp_{name}")
+}
+
+fn read_tcp_tracking(name: &str) -> Option<u64> {
+    fs::read_to_string(tcp_tracking_path(name)).ok()?.trim().parse().ok()
+}
+
+/// Raises conntrack's TCP parameters to these minimums, and returns the settings that were changed.
+fn raise_tcp_tracking(minimums: &[(&str, u64)]) -> anyhow::Result<Vec<String>> {
+    let mut changed = Vec::new();
+    for &(name, minimum) in minimums {
+        if read_tcp_tracking(name).is_none_or(|current| current >= minimum) {
+            continue;
         }
-    };
-    too_low.map(raise).collect()
+
+        let setting = format!("net.netfilter.nf_conntrack_tcp_{name}={minimum}");
+        if let Err(error) = write(&tcp_tracking_path(name), &minimum.to_string()) {
+            bail!("overlayd cannot set {setting} ({error}): set it with sysctl");
+        }
+        changed.push(setting);
+    }
+    Ok(changed)
 }
 
 /// Returns the ephemeral port range, which the kernel also uses for VXLAN's outer source ports.

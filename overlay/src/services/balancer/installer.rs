@@ -24,9 +24,10 @@ use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, 
 use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::family_number;
 use crate::host::kernel::nftables::layout::ManagedTable;
+use crate::host::kernel::sysctl;
 use crate::netfilter::reconciler::{Outcome, OutcomeReporter};
 use crate::netfilter::rules::services::ServiceAccess;
-use crate::problem::Problems;
+use crate::problem::{Problems, log_info, log_warn};
 
 /// A handle through which asynchronous code uses an [`Installer`].
 #[derive(Clone)]
@@ -116,6 +117,11 @@ impl Installer {
             "the rules for service addresses were removed or changed: they are set again",
             "the rules for service addresses are set",
         );
+
+        // Writing the table has loaded conntrack.
+        if links_changed {
+            configure_conntrack();
+        }
         Some(access)
     }
 
@@ -164,6 +170,17 @@ impl Installer {
         if self.write(wanted).is_ok() {
             self.sweep();
         }
+    }
+}
+
+fn configure_conntrack() {
+    match sysctl::track_translated_connections() {
+        Ok(changed) => {
+            for setting in changed {
+                log_info(&format!("service addresses need {setting}, which is set now"));
+            }
+        }
+        Err(error) => log_warn(&format!("connections to service addresses may end early, because {error}")),
     }
 }
 
