@@ -27,6 +27,7 @@ fn plan(count: u128) -> Plan {
         protocol,
         host_port: 80,
         target_port: 8080,
+        bound_to: None,
     });
     let service = |n| Service {
         addresses: ranges.map(|it| add(it.services.base(), n)).into(),

@@ -539,3 +539,20 @@ fn published_port_is_left_to_a_listening_program_and_prefers_local_replicas() ->
         )
     })
 }
+
+#[test]
+fn bound_port_is_open_only_on_its_addresses() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let fixture = Fixture::new(&fabric, VXLAN, "--publish 80:8080")?;
+    let [(first, _), (ipv6, _)] = published()?;
+    let second = (HOSTS[B], 80).into();
+
+    for (address, open) in [("192.168.31.63", first), ("192.168.31.64/26", second), ("[fd99::63]", ipv6)] {
+        fabric.cli(&format!("service add web.shop --publish {address}:80:8080"))?.ok()?;
+        for closed in [first, second, ipv6].into_iter().filter(|target| *target != open) {
+            fixture.check_refused(&fabric.outside, closed)?;
+        }
+        fixture.connect_to(&fabric.outside, open, FAR)?;
+    }
+    Ok(())
+}

@@ -100,6 +100,8 @@ pub(crate) fn publish_networks(
     mut networks: Vec<watch::Receiver<BTreeSet<Subnet>>>,
     facts: watch::Sender<BalancerFacts>,
 ) -> impl Future<Output = ()> {
+    facts.send_modify(|facts| facts.binds_ports = true);
+
     let publish = move |networks: &[watch::Receiver<BTreeSet<Subnet>>]| {
         let all = networks.iter().flat_map(|family| family.borrow().clone()).take(MAX_NETWORKS).collect();
         facts.send_modify(|facts| facts.networks = all);

@@ -107,6 +107,7 @@ pub(super) fn plan(table: &Table, network: &NetworkConfig) -> Plan {
             protocol: it.host.protocol,
             host_port: it.host.number,
             target_port: it.target,
+            bound_to: it.bound_to,
         });
         let service = Service {
             addresses: addresses.copied().collect(),

@@ -52,6 +52,9 @@ pub struct BalancerFacts {
     /// Whether the store has refused to let this host change the registry.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_read_only: bool,
+    /// Whether the host can publish a port on selected addresses. Release 0.4.0 cannot.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub binds_ports: bool,
 }
 
 impl BalancerFacts {

@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `registry` | the keys and values in the store | yes |
 //! | [`pool`] | the allocation of addresses | yes |
-//! | [`ports`] | published ports | yes |
+//! | [`ports`], `stored_ports` | published ports | yes |
 //! | [`single`] | the active instance of a single-instance service | yes |
 //! | [`deployment`] | the replicas that `cli deploy` wants | yes |
 //! | [`availability`] | the replicas that each service lacks | yes |
@@ -20,6 +20,7 @@ pub mod ports;
 mod registry;
 pub mod single;
 pub mod store;
+mod stored_ports;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;

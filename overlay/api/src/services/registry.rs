@@ -54,7 +54,7 @@ pub struct Service {
     /// Whether `--no-single` has declared that several replicas are intended, even if each has its own data.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_replicated: bool,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    #[serde(flatten, with = "super::stored_ports")]
     pub published: BTreeSet<PortMapping>,
 }
 

@@ -120,9 +120,29 @@ fn restore_keeps_the_current_deployments_and_fills_gaps_from_the_backup() {
 }
 
 #[test]
+fn ports_with_an_address_are_stored_where_release_0_4_0_ignores_them() {
+    let stored = r#"{"addresses":[],"state":"assigned","published":["80:1/tcp"],"bound":["192.0.2.1:81:1/tcp","10.0.0.0/24:82:1/tcp","[fd00::1]:83:1/udp"]}"#;
+    let service: super::Service = serde_json::from_str(stored).unwrap();
+    assert_eq!(service.published.len(), 4);
+    assert_eq!(serde_json::to_string(&service).unwrap(), stored);
+}
+
+#[test]
 fn port_mappings_are_parsed_strictly() {
     assert_eq!("514:5514/UDP".parse::<PortMapping>().unwrap().to_string(), "514:5514/udp");
-    for text in ["", "80", "0:80", "80:0", "80:65536", "127.0.0.1:80:80", "80-81:80-81", "80:80/sctp"] {
+    for text in [
+        "",
+        "80",
+        "0:80",
+        "80:0",
+        "80:65536",
+        "127.0.0.1:80:80",
+        "[fe80::1]:80:80",
+        "fd00::1:80:80",
+        "web1:80:80",
+        "80-81:80-81",
+        "80:80/sctp",
+    ] {
         assert!(text.parse::<PortMapping>().is_err(), "{text}");
     }
 }

@@ -63,6 +63,7 @@ impl Flow {
         let target = translations.ports.get(&Port { protocol: self.protocol, number })?;
         let is_published = translations.host.addresses.contains(&address)
             && is_publishable(address)
+            && target.bound_to.is_none_or(|network| network.contains(address))
             && !target.except.contains(&address);
         is_published.then_some((&target.pool, target.port))
     }

@@ -64,9 +64,16 @@ pub struct PublishedPort {
     pub protocol: Protocol,
     pub host_port: u16,
     pub target_port: u16,
+    /// If set, the port is open only on the addresses in this network.
+    pub bound_to: Option<Subnet>,
 }
 
 impl PublishedPort {
+    /// Returns whether a program that listens at this address would compete for the port's clients.
+    pub(super) fn conflicts_with(self, listener: IpAddr) -> bool {
+        listener.is_unspecified() || self.bound_to.is_none_or(|network| network.contains(listener))
+    }
+
     pub(super) fn on_host(self) -> Port {
         Port { protocol: self.protocol, number: self.host_port }
     }

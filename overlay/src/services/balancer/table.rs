@@ -112,6 +112,14 @@ fn add_ports(layout: &mut Layout, translations: &Translations) {
         for (port, target) in translations.ports.iter().filter(|(port, _)| port.protocol == protocol) {
             let name = format!("{REPLICA_CHAINS}{protocol}_{}", port.number);
             let chain = layout.chain(&name);
+            if let Some(network) = target.bound_to {
+                let is_elsewhere = if network.len() == family.bits() {
+                    IsNot(to, bytes(network.base()))
+                } else {
+                    is_outside(to, network)
+                };
+                chain.rule([is_elsewhere, Accept]).comment(&format!("bound to {network}"));
+            }
             for address in &target.except {
                 chain
                     .rule([Is(to, bytes(*address)), Accept])

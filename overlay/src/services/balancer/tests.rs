@@ -17,7 +17,12 @@ fn addresses<T: FromIterator<IpAddr>>(text: &str) -> T {
 fn translations(is_single: bool, listeners: &str) -> Translations {
     let [services, network, own] =
         ["10.1.0.0/24", "10.1.0.0/16", "10.1.1.0/24"].map(|it| it.parse().unwrap());
-    let published = [Tcp, Udp].map(|protocol| PublishedPort { protocol, host_port: 80, target_port: 8080 });
+    let published = [Tcp, Udp].map(|protocol| PublishedPort {
+        protocol,
+        host_port: 80,
+        target_port: 8080,
+        bound_to: None,
+    });
     let occupied: Occupied = published.map(|it| (it.on_host(), addresses(listeners))).into();
     let service = Service {
         addresses: addresses("fd00::1 10.1.0.1"),

@@ -40,6 +40,7 @@ pub(super) struct Pool {
 pub(super) struct PortTarget {
     pub pool: Pool,
     pub port: u16,
+    pub bound_to: Option<Subnet>,
     /// The host's addresses at which another program has the port.
     pub except: BTreeSet<IpAddr>,
 }
@@ -79,10 +80,19 @@ impl Translations {
                 pool.eligible.retain(|it| own.contains(*it));
             }
             for published in &service.published {
+                if published.bound_to.is_some_and(|network| network.family() != family) {
+                    continue;
+                }
+
                 let listeners = || occupied.get(&published.on_host()).into_iter().flatten().copied();
                 if !listeners().any(|it| it.is_unspecified()) {
                     let except = listeners().filter(|it| Family::of(*it) == family).collect();
-                    let target = PortTarget { pool: pool.clone(), port: published.target_port, except };
+                    let target = PortTarget {
+                        pool: pool.clone(),
+                        port: published.target_port,
+                        bound_to: published.bound_to,
+                        except,
+                    };
                     this.ports.insert(published.on_host(), target);
                 }
             }

@@ -80,6 +80,9 @@ fn publish(cluster: &Cluster<'_>, registry: &mut Registry, args: &AddArgs) -> Re
         if let Some(purpose) = cluster.purpose_of(port) {
             bail!("the hosts need port {port} for {purpose}: publish another port");
         }
+        if let Some(obstacle) = findings::binding_obstacle(cluster, *mapping) {
+            bail!(obstacle);
+        }
         ensure!(
             publish.iter().all(|other| other.host != port || other == mapping) && !unpublish.contains(&port),
             "the options contradict each other about port {port}: name it only once"

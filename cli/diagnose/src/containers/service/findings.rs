@@ -1,7 +1,8 @@
 //! Finds the problems of service addresses, which `cli service` and `cli health` print. This module performs no I/O.
 
 use cli_common::section::english_list;
-use overlay_api::services::{Registry, hosts::Host};
+use overlay_api::services::{Registry, Service, hosts::Host, ports::PortMapping};
+use overlay_types::Family;
 
 use super::{
     Cluster,
@@ -34,7 +35,8 @@ pub(super) fn check(cluster: &Cluster<'_>, registry: &Registry) -> Problems {
             let (port, purpose) = (mapping.host, cluster.purpose_of(mapping.host)?);
             Some(format!("the hosts need the published port {port} for {purpose}: close it with --unpublish {port}"))
         });
-        addresses.chain(ports).map(move |text| (name.to_string(), Code::ServiceAddress, text))
+        let bindings = service.published.iter().filter_map(|mapping| binding_obstacle(cluster, *mapping));
+        addresses.chain(ports).chain(bindings).map(move |text| (name.to_string(), Code::ServiceAddress, text))
     }));
     check_allocation(cluster, registry, &mut problems);
     problems.add_each(status::all(cluster.inventory, registry).iter().filter_map(|service| {
@@ -52,6 +54,50 @@ pub(super) fn notes(cluster: &Cluster<'_>, registry: &Registry) -> Vec<String> {
     Vec::from_iter(
         (is_in_use(registry) && !names.is_empty()).then(|| format!("{}: {text}", english_list(names))),
     )
+}
+
+/// Returns the reason why a port cannot be published on the addresses that it names.
+pub(super) fn binding_obstacle(cluster: &Cluster<'_>, mapping: PortMapping) -> Option<String> {
+    let family = mapping.bound_to?.family();
+    if !cluster.families.contains(&family) {
+        return Some(format!(
+            "{mapping} needs {family} in the overlay network: enable it, or name another address"
+        ));
+    }
+
+    let is_outdated = |host: &&Host| host.balancer.as_ref().is_some_and(|facts| !facts.binds_ports);
+    let outdated = cluster.inventory.service_hosts.values().find(is_outdated)?;
+    Some(format!(
+        "the release of overlayd on {} cannot bind {mapping} to an address: upgrade all hosts, for example with \
+         `cli cluster upgrade`",
+        outdated.hostname
+    ))
+}
+
+/// Returns notes on who can and cannot reach the service's published ports.
+pub(super) fn port_notes(cluster: &Cluster<'_>, service: &Service) -> Vec<String> {
+    let mut notes = Vec::new();
+    if !service.published.is_empty() {
+        notes.push("published ports bypass ufw and the INPUT chain, as Docker's do. `cli help services` shows how to restrict them".to_owned());
+    }
+
+    if service.published.iter().any(|mapping| mapping.bound_to.is_none()) {
+        for family in Family::ALL.into_iter().filter(|family| !cluster.families.contains(family)) {
+            notes.push(format!(
+                "{family} clients cannot reach the published ports, because the overlay network has no {family}. See \
+                 `cli help services`, or use `ports` in the Compose file"
+            ));
+        }
+    }
+
+    for network in service.published.iter().filter_map(|mapping| mapping.bound_to) {
+        if !cluster.inventory.hosts.iter().any(|host| network.contains(host.address)) {
+            notes.push(format!(
+                "no host advertises an address in {network}. The port is open only where a host has one"
+            ));
+        }
+    }
+    notes
 }
 
 /// Returns the names of the hosts that run a release without service addresses.

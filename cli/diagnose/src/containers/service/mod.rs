@@ -39,6 +39,7 @@ use overlay_api::{
         mesh::reach::{Port, Protocol},
     },
 };
+use overlay_types::{Family, Subnet};
 use serde_json::json;
 use store_client::Printable;
 use tokio::time::{Instant, sleep};
@@ -102,8 +103,9 @@ struct AddArgs {
     /// Balance over all replicas, even if each has its own volume
     #[arg(long, conflicts_with_all = ["single", "instance"])]
     no_single: bool,
-    /// Open a port on every host, such as 80:8080 or 514:5514/udp. May be repeated
-    #[arg(long, short, value_name = "HOST_PORT:CONTAINER_PORT")]
+    /// Open a port on every host, such as 80:8080 or 514:5514/udp. ADDRESS limits it to one address, or to the hosts'
+    /// addresses in a network such as 10.0.0.0/24. May be repeated
+    #[arg(long, short, value_name = "[ADDRESS:]HOST_PORT:CONTAINER_PORT")]
     publish: Vec<PortMapping>,
     /// Close a published port, such as 80 or 514/udp. May be repeated
     #[arg(long, value_name = "HOST_PORT")]
@@ -133,6 +135,8 @@ fn selects(name: &Name, service: &Name) -> bool {
 struct Cluster<'a> {
     inventory: &'a Inventory,
     pool: Pool,
+    /// The address families of the overlay network.
+    families: Vec<Family>,
     /// The ports that no service may publish, each with its purpose.
     reserved: Vec<(Port, &'static str)>,
 }
@@ -143,6 +147,7 @@ impl<'a> Cluster<'a> {
         let mut cluster = Self {
             inventory,
             pool: Pool::new(config, obstacles(leases, hosts)),
+            families: config.networks().map(Subnet::family).collect(),
             reserved: ports::reserved(config),
         };
         cluster.reserve(
@@ -280,7 +285,10 @@ fn print(
     let excluded = registry.services.iter().filter(|(name, it)| it.is_excluded() && is_selected(name));
     let excluded: Vec<&Name> = excluded.map(|(name, _)| name).collect();
     let problems = findings::check(cluster, registry);
-    let notes = findings::notes(cluster, registry);
+    let mut notes = findings::notes(cluster, registry);
+    if let Some(service) = name.and_then(|name| registry.get(name.as_str())) {
+        notes.extend(findings::port_notes(cluster, service));
+    }
     if is_json {
         let report = json!({
             "services": services, "projects": projects, "excluded": excluded,

@@ -99,3 +99,24 @@ fn outdated_host_or_overlapping_network_is_refused_first_and_reported_later() {
         assert!(output.contains("[service-address]") && output.contains(expected), "{output}");
     }
 }
+
+#[test]
+fn publishing_a_port_says_who_can_reach_it() {
+    let mut inventory = inventory(Some(BalancerFacts::default()));
+    let output = add(&inventory, &mut Registry::default(), "db.shop --publish 192.168.31.1:80:80");
+    assert!(output.starts_with("refused: the release of overlayd on web1"), "{output}");
+
+    for host in inventory.service_hosts.values_mut() {
+        host.balancer.as_mut().unwrap().binds_ports = true;
+    }
+    for (mapping, expected) in [
+        ("80:80", "note: IPv6 clients cannot reach"),
+        ("80:80", "bypass ufw"),
+        ("192.168.31.1:80:80", "2/2 192.168.31.1:80:80/tcp"),
+        ("192.168.13.0/24:80:80", "no host advertises an address in 192.168.13.0/24"),
+        ("[fd00::1]:80:80", "refused: [fd00::1]:80:80/tcp needs IPv6"),
+    ] {
+        let output = add(&inventory, &mut Registry::default(), &format!("db.shop --publish {mapping}"));
+        assert!(output.contains(expected), "{mapping}: {output}");
+    }
+}

@@ -1,0 +1,31 @@
+//! The format of a service's published ports in the store. Release 0.4.0 would discard a service whose `published` field
+//! names an address, so such ports have their own field. They stay closed on hosts with that release.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use super::ports::PortMapping;
+
+#[derive(Serialize, Deserialize)]
+struct Fields {
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    published: Vec<PortMapping>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    bound: Vec<PortMapping>,
+}
+
+pub(super) fn serialize<S: Serializer>(
+    ports: &BTreeSet<PortMapping>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    let (bound, published) = ports.iter().partition(|mapping| mapping.bound_to.is_some());
+    Fields { published, bound }.serialize(serializer)
+}
+
+pub(super) fn deserialize<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<BTreeSet<PortMapping>, D::Error> {
+    let Fields { published, bound } = Fields::deserialize(deserializer)?;
+    Ok(published.into_iter().chain(bound).collect())
+}
