@@ -25,9 +25,9 @@ pub const AGENT: &str = "projects-v1";
 /// `/var/lib/weft*`, and the applications' data must outlive that.
 pub const ROOT: &str = "/srv/weft";
 /// The label with the revision of a container's definition.
-pub const REVISION_LABEL: &str = "weft.revision";
+pub const REVISION_LABEL: &str = overlay_api::containers::REVISION;
 /// The label with the image's name in the Compose file.
-pub const IMAGE_LABEL: &str = "weft.image";
+pub const IMAGE_LABEL: &str = overlay_api::containers::IMAGE;
 /// The directory that stands for the agent's temporary one in the response to [`Request::Config`].
 pub const MIRROR: &str = "/.weft-project";
 /// The name of the only top-level entry of an archive for [`Request::Unpack`].

@@ -15,7 +15,7 @@ use overlay_api::{
 use serde::Serialize;
 
 use super::{
-    discovery,
+    discovery, ineffective,
     inventory::{Entry, Host, Inventory, is_attached_to},
     replicas,
     shadowed::shadowed,
@@ -50,6 +50,7 @@ impl Findings {
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
         replicas::check_availability(inventory, &mut problems);
         replicas::check_duplicates(&inventory.registry, &entries, &mut problems);
+        ineffective::check(inventory, &entries, &mut problems);
         discovery::check_prefixes(inventory, &mut problems);
         let differing_labels = discovery::check_labels(&entries, &mut problems);
         let invalid_names = group_by_finding(entries.iter().filter_map(invalid_name_note));

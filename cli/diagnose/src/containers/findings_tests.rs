@@ -95,3 +95,45 @@ fn second_instance_with_a_volume_is_reported_unless_it_is_declared() {
     assert_finding(&json!({"services": {"db.shop": {"addresses": [], "is_replicated": true}}}), both, "");
     assert_finding(&json!({}), &both[..1], "");
 }
+
+fn sharing(prefixes: &str, mut list: Value) -> Value {
+    list["discovery"] = json!({
+        "prefixes": prefixes, "version": {"boot": "a", "time_ms": 1},
+        "complete": [], "records": 0, "omitted": 0, "omitted_names": [],
+    });
+    list
+}
+
+#[test]
+fn constraint_on_a_label_that_is_not_shared_is_reported() {
+    let proxy = |uses_discovery| {
+        running(
+            json!({"uses_discovery": uses_discovery, "constraint_keys": ["com.docker.compose.project", "tier"]}),
+        )
+    };
+    let expected = "[discovery-constraint] web1: the constraint of shop-db-1 tests the label \"tier\"";
+
+    assert_finding(&json!({}), &[&sharing("traefik.", proxy(true))], expected);
+    assert_finding(&json!({}), &[&sharing("traefik.,tier", proxy(true))], "");
+    assert_finding(&json!({}), &[&sharing("traefik.", proxy(false))], "");
+}
+
+#[test]
+fn settings_without_an_effect_are_reported() {
+    let host = json!([{"name": "host"}]);
+    let dashboard = running(json!({"uses_discovery": true, "enables_traefik": true, "networks": host}));
+    for (list, expected) in [
+        (running(json!({"unknown_label": "weft.interal"})), "[no-effect] web1: the label weft.interal"),
+        (running(json!({"allow": "shop", "networks": host})), "it uses the host's network"),
+        (running(json!({"uses_discovery": true})), "the discovery API, which is disabled"),
+        (sharing("traefik.", dashboard), "omits shop-db-1 despite its Traefik labels"),
+        (sharing("traefik.", running(json!({"uses_discovery": true, "enables_traefik": true}))), ""),
+    ] {
+        assert_finding(&json!({}), &[&list], expected);
+    }
+
+    for (name, expected) in [("bd.shop", "[no-effect] bd.shop: its options"), ("db.shop", "")] {
+        let registry = json!({"services": {name: {"addresses": [], "published": ["80:80"]}}});
+        assert_finding(&registry, &[&running(json!({}))], expected);
+    }
+}

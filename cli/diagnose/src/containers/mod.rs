@@ -8,6 +8,7 @@
 //! - [`replicas`] finds services that lack replicas, or have unintended ones.
 //! - [`shadowed`] finds DNS names that resolve to the wrong container.
 //! - [`discovery`] finds conflicts between the labels that proxies read.
+//! - [`ineffective`] finds labels and options that have no effect.
 //! - [`forget`] selects the services that `--forget` removes.
 //! - [`show`] prints the result.
 //! - [`service`] implements `cli service`.
@@ -19,6 +20,7 @@ pub(crate) mod findings;
 #[cfg(test)]
 mod findings_tests;
 mod forget;
+mod ineffective;
 mod inventory;
 pub(crate) mod reach;
 mod replicas;

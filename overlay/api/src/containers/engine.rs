@@ -12,11 +12,11 @@ use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::discovery::Metadata;
+use super::discovery::{Metadata, traefik};
 use super::mounts::Mount;
 use super::{
-    ALLOW, Compose, Container, Health, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS, Runtime, Text,
-    health_check, looks_generated,
+    ALLOW, Compose, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS,
+    REVISION, Runtime, Text, health_check, looks_generated,
 };
 use crate::dns::ZONE;
 use crate::wire::mesh::reach::Port;
@@ -270,6 +270,8 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let name = Some(Text::lossy(name));
     let allow = labels.remove(ALLOW).map(Into::into);
     let misspelt_label = labels.keys().find(|key| allow.is_none() && resembles_allow(key));
+    let unknown_label = labels.keys().find(|key| is_unknown_label(key) && Some(*key) != misspelt_label);
+    let [test, args, env] = [healthcheck.and_then(|it| it.test), args, env].map(Option::unwrap_or_default);
     let mut container = Container {
         id,
         runtime,
@@ -287,13 +289,16 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         member_of: labels.get(NETWORKS).cloned().map(Into::into),
         is_internal: has_flag(&labels, INTERNAL),
         misspelt_label: misspelt_label.map(|key| Text::lossy(key)),
+        unknown_label: unknown_label.map(|key| Text::lossy(key)),
+        uses_discovery: mounts.iter().any(Mount::is_discovery_api),
+        constraint_keys: traefik::constraint_keys(&args, &env),
+        enables_traefik: has_flag(&labels, "traefik.enable"),
         network_of,
         local,
         networks,
         host_ports,
         listings: Vec::new(),
     };
-    let [test, args, env] = [healthcheck.and_then(|it| it.test), args, env].map(Option::unwrap_or_default);
     container.local.checked_names = health_check::checked_names(&container, &test, &args, &env);
     Ok(Some(Running { container, metadata, pid: state.pid, stop_signal }))
 }
@@ -306,6 +311,11 @@ pub fn restarting_service(json: &[u8]) -> Option<Name> {
         return None;
     }
     compose(&inspected.config?.labels?)?.service_name()
+}
+
+fn is_unknown_label(key: &str) -> bool {
+    key.to_ascii_lowercase().starts_with("weft.")
+        && ![ALLOW, NETWORKS, INTERNAL, OWN_DNS, REVISION, IMAGE].contains(&key)
 }
 
 /// Returns whether a label's key was probably meant to be [`ALLOW`]. In a Compose list of labels, a colon

@@ -259,3 +259,38 @@ fn only_writable_local_volumes_and_data_directories_are_local_data() {
         assert_eq!(container.has_local_data, expected, "{kind} {driver} {target} {is_writable}");
     }
 }
+
+#[test]
+fn unknown_labels_with_our_prefix_are_recorded() {
+    for (key, expected) in [
+        ("weft.interal", true),
+        ("Weft.networks", true),
+        ("weft.alow", false),
+        (REVISION, false),
+        (OWN_DNS, false),
+        ("tier", false),
+    ] {
+        let response = modified_response(|response| response["Config"]["Labels"] = json!({key: "true"}));
+        let container = parse_inspect(&response, Runtime::Docker).unwrap().unwrap().container;
+        assert_eq!(container.unknown_label.is_some(), expected, "{key}");
+    }
+}
+
+#[test]
+fn keys_of_a_traefik_constraint_are_recorded_without_their_values() {
+    let constraint = r#"!Label(`tier`, `a="b"`) && (LabelRegex( "example.com/zone", `(a|b)`))"#;
+    for (args, env) in [
+        (json!([format!("--providers.Docker.constraints={constraint}")]), json!([])),
+        (json!(["--providers.docker.constraints", constraint]), json!([])),
+        (json!([]), json!([format!("TRAEFIK_PROVIDERS_DOCKER_CONSTRAINTS={constraint}")])),
+    ] {
+        let response = modified_response(|response| {
+            response["Args"] = args;
+            response["Config"]["Env"] = env;
+            response["Mounts"] = json!([{"Source": "/run/weft/docker"}]);
+        });
+        let container = parse_inspect(&response, Runtime::Docker).unwrap().unwrap().container;
+        assert!(container.uses_discovery);
+        assert_eq!(json!(container.constraint_keys), json!(["tier", "example.com/zone"]));
+    }
+}

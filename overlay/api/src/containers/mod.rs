@@ -47,6 +47,10 @@ pub const NETWORKS: &str = "weft.networks";
 pub const INTERNAL: &str = "weft.internal";
 /// The label that makes overlayd forward a container's queries to the servers in its own `dns` setting.
 pub const OWN_DNS: &str = "weft.dns";
+/// The label in which `cli deploy` records a container's revision.
+pub const REVISION: &str = "weft.revision";
+/// The label in which `cli deploy` records the name of a container's image.
+pub const IMAGE: &str = "weft.image";
 
 /// The maximum number of containers in one host's list.
 pub const MAX_CONTAINERS: usize = 2000;
@@ -152,6 +156,18 @@ pub struct Container {
     /// The key of a label that looks like a misspelling of [`ALLOW`], if the container lacks that label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub misspelt_label: Option<Text>,
+    /// The key of a label that begins with `weft.`, but has no meaning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unknown_label: Option<Text>,
+    /// Whether the container has mounted the discovery API's socket or its directory.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub uses_discovery: bool,
+    /// The keys of the labels that the container tests in a Traefik constraint.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub constraint_keys: Vec<Label>,
+    /// Whether the container has the label `traefik.enable=true`, even if that label is not shared.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub enables_traefik: bool,
     /// The ID or name of the container whose network namespace this container shares, as in a pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network_of: Option<Text>,
@@ -370,6 +386,10 @@ impl Container {
             member_of: None,
             is_internal: false,
             misspelt_label: None,
+            unknown_label: None,
+            uses_discovery: false,
+            constraint_keys: Vec::new(),
+            enables_traefik: false,
             network_of: None,
             local: LocalNames::default(),
             networks,

@@ -25,6 +25,12 @@ impl Mount {
         self.source == RESOLV_CONF && self.destination == "/etc/resolv.conf"
     }
 
+    /// Returns whether the mount contains the discovery API's socket at its default path.
+    pub(super) fn is_discovery_api(&self) -> bool {
+        // `/var/run` is a link to `/run`.
+        Path::new(self.source.trim_start_matches("/var")).starts_with("/run/weft/docker")
+    }
+
     pub(super) fn holds_local_data(&self) -> bool {
         if !self.is_writable {
             return false;

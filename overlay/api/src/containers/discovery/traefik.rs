@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 
 use super::Listing;
+use crate::containers::Label;
 
 pub const PREFIX: &str = "traefik.";
+/// The maximum number of keys that are read from one constraint.
+const MAX_CONSTRAINT_KEYS: usize = 16;
 
 /// A router, service or middleware. The label `traefik.http.routers.shop.rule` sets the option `rule` of the
 /// object with the protocol `http`, the kind `routers` and the name `shop`. Only the name is case-sensitive.
@@ -39,4 +42,27 @@ pub fn objects(listing: &Listing) -> BTreeMap<Object, BTreeMap<String, &str>> {
         }
     }
     objects
+}
+
+/// Returns the keys of the labels that the constraint of Traefik's Docker provider tests, given Traefik's arguments and
+/// environment. The values are omitted, because they may be secrets.
+pub(crate) fn constraint_keys(args: &[String], env: &[String]) -> Vec<Label> {
+    const NAMES: [&str; 2] = ["--providers.docker.constraints", "TRAEFIK_PROVIDERS_DOCKER_CONSTRAINTS"];
+    let joined = args.iter().chain(env).filter_map(|setting| setting.split_once('='));
+    let separate = args.windows(2).map(|pair| (pair[0].as_str(), pair[1].as_str()));
+    let setting =
+        joined.chain(separate).find(|(name, _)| NAMES.iter().any(|known| name.eq_ignore_ascii_case(known)));
+    let Some((_, mut rest)) = setting else { return Vec::new() };
+
+    // The key is the first string in each call, as in Label(`tier`, `internal`).
+    let mut keys = Vec::new();
+    while let Some(start) = rest.find(['`', '"']) {
+        let quote = &rest[start..=start];
+        let Some((text, after)) = rest[start + 1..].split_once(quote) else { break };
+        if rest[..start].trim_end().ends_with('(') && keys.len() < MAX_CONSTRAINT_KEYS {
+            keys.push(text.to_owned().into());
+        }
+        rest = after;
+    }
+    keys
 }
