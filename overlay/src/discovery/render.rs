@@ -9,6 +9,8 @@ use overlay_api::containers::Health;
 use overlay_api::wire::mesh::reach::{Port, Protocol};
 use serde::Serialize;
 use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use super::catalog::{Action, Entry, Event, NETWORK};
 
@@ -22,10 +24,14 @@ const VERSION: &str = env!("CARGO_PKG_VERSION");
 struct Summary<'a> {
     id: &'a str,
     names: [String; 1],
+    /// The creation time as Unix time, or 0 if it is unknown.
+    created: i64,
+    /// The image is not shared, but Docker's Python SDK needs the field.
+    image: Value,
     labels: BTreeMap<&'a str, &'a str>,
     ports: Vec<SummaryPort>,
     state: &'static str,
-    status: String,
+    status: &'static str,
     host_config: HostConfig,
     network_settings: NetworkSettings,
 }
@@ -77,13 +83,23 @@ pub(super) fn health(entry: &Entry) -> Option<&'static str> {
 /// Appends one element of the container list to `out`.
 pub(super) fn append_summary(entry: &Entry, out: &mut Vec<u8>) {
     let port = |port: &Port| SummaryPort { private_port: port.number, r#type: port.protocol };
+    let created = entry.listing.created.as_ref().and_then(|text| OffsetDateTime::parse(text, &Rfc3339).ok());
+    let status = match entry.listing.health {
+        Health::Starting => "Up (health: starting)",
+        Health::Healthy => "Up (healthy)",
+        Health::Unhealthy => "Up (unhealthy)",
+        Health::Unchecked => "Up",
+    };
+
     let summary = Summary {
         id: &entry.id,
         names: [format!("/{}", entry.name)],
+        created: created.map_or(0, OffsetDateTime::unix_timestamp),
+        image: Value::Null,
         labels: entry.labels(),
         ports: entry.listing.ports.iter().map(port).collect(),
         state: "running",
-        status: health(entry).map_or_else(|| "Up".to_owned(), |health| format!("Up ({health})")),
+        status,
         host_config: HostConfig { network_mode: NETWORK },
         network_settings: NetworkSettings { networks: networks(entry) },
     };
@@ -106,6 +122,8 @@ pub(super) fn inspection(entry: &Entry) -> Value {
     json!({
         "Id": entry.id,
         "Name": format!("/{}", entry.name),
+        "Created": entry.listing.created,
+        "Image": null,
         "State": state,
         "Config": {"Labels": entry.labels(), "ExposedPorts": ports(json!({}))},
         "HostConfig": HostConfig { network_mode: NETWORK },
@@ -149,4 +167,41 @@ pub(super) fn info() -> Value {
 
 pub(super) fn network() -> Value {
     json!({"Id": NETWORK, "Name": NETWORK, "Driver": "weft", "Scope": "global", "Labels": {}})
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use overlay_api::containers::discovery::Version;
+    use overlay_api::containers::engine::parse_inspect;
+    use overlay_api::containers::{List, Runtime, Text};
+
+    use super::*;
+
+    #[test]
+    fn creation_time_status_and_image_have_the_form_that_clients_expect() {
+        let response = json!({
+            "Id": "a".repeat(64), "Name": "/web", "Created": "2023-11-14T22:13:20.123456789Z", "Image": "private",
+            "State": {"Status": "running", "Health": {"Status": "starting"}},
+            "Config": {"Labels": {"traefik.enable": "true"}},
+            "NetworkSettings": {"Networks": {"weft": {"IPAddress": "10.1.1.2"}}},
+        });
+        let running = parse_inspect(response.to_string().as_bytes(), Runtime::Docker).unwrap().unwrap();
+        let prefixes = "traefik.".parse().unwrap();
+        let metadata = [(running.container.id.clone(), running.metadata)].into();
+        let version = Version { boot: Text::lossy("boot"), time_ms: 1 };
+        let list =
+            List::new(vec![running.container], Vec::new()).with_listings(&prefixes, &metadata, version);
+        let entry =
+            Entry::all_of(&list.containers[0], "10.1.1.0/24".parse().unwrap(), None, &prefixes).remove(0);
+
+        let mut summary = Vec::new();
+        append_summary(&entry, &mut summary);
+        let summary: Value = serde_json::from_slice(&summary).unwrap();
+        assert_eq!(summary["Created"], 1_700_000_000);
+        assert_eq!(summary["Status"], "Up (health: starting)");
+        assert_eq!(summary.get("Image"), Some(&Value::Null));
+        assert_eq!(inspection(&entry)["Created"], response["Created"]);
+        assert_eq!(inspection(&entry).get("Image"), Some(&Value::Null));
+    }
 }

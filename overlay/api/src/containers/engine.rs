@@ -209,8 +209,18 @@ fn signal(text: &str) -> Option<i32> {
 /// # Errors
 /// Fails if the response has an unexpected format.
 pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidResponse> {
-    let Inspected { id, name, args, state, restart_count, config, host_config, mounts, network_settings } =
-        parse(json, "a container")?;
+    let Inspected {
+        id,
+        name,
+        created,
+        args,
+        state,
+        restart_count,
+        config,
+        host_config,
+        mounts,
+        network_settings,
+    } = parse(json, "a container")?;
     let health = match (state.status.as_str(), state.health.and_then(|health| health.status).as_deref()) {
         ("paused", _) | ("running", Some("unhealthy")) => Health::Unhealthy,
         ("running", Some("healthy")) => Health::Healthy,
@@ -231,7 +241,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let ports = exposed_ports.iter().chain(network_settings.iter().flat_map(|settings| &settings.ports));
     let ports = ports.flatten().filter_map(|(port, _)| port.parse().ok()).collect();
     let host_ports = network_settings.as_ref().map(NetworkSettings::host_ports).unwrap_or_default();
-    let metadata = Arc::new(Metadata { health, labels: labels.clone(), ports });
+    let metadata = Arc::new(Metadata { created, health, labels: labels.clone(), ports });
     let name = name.trim_start_matches('/');
     let compose = compose(&labels);
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
@@ -354,6 +364,7 @@ fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, Inva
 struct Inspected {
     id: FullId,
     name: String,
+    created: Option<String>,
     args: Option<Vec<String>>,
     state: State,
     #[serde(default)]

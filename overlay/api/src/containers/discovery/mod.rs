@@ -39,6 +39,9 @@ pub struct Listing {
     pub name: Text,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compose: Option<Compose>,
+    /// The creation time in RFC 3339 format. Release 0.4.0 does not publish it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created: Option<String>,
     /// The result of the container's health check, even while the container is drained.
     pub health: Health,
     /// The prefixes by which `labels` were selected.
@@ -52,6 +55,7 @@ pub struct Listing {
 /// All labels and ports of a container. This type is not serializable, because any label may hold a secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metadata {
+    pub created: Option<String>,
     pub health: Health,
     pub labels: BTreeMap<String, String>,
     pub ports: BTreeSet<Port>,
@@ -146,6 +150,7 @@ impl Metadata {
             id: container.id.clone(),
             name: container.name.as_ref().unwrap_or(&container.id).clone(),
             compose: container.compose.clone(),
+            created: self.created.clone(),
             health: self.health,
             prefixes: prefixes.clone(),
             labels,
