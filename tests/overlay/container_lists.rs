@@ -93,6 +93,10 @@ impl Host {
             summary.extend(
                 list.restarting.iter().map(|(service, count)| format!("{count} of {service} restarting")),
             );
+            ensure!(
+                list.containers.iter().all(|container| list.pids.contains_key(&container.id)),
+                "a PID is missing"
+            );
             summary.sort();
             ensure!(summary.join(", ") == wanted, "it has {summary:?}, not {wanted}");
             Ok(())

@@ -1,14 +1,14 @@
 //! Tests service addresses and published ports with real packets, over TCP and UDP in both address families. The
 //! tests write overlayd's container lists themselves.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::socket::{setsockopt, sockopt::Linger};
 use overlay_api::containers::file::Writer;
-use overlay_api::containers::{List, Runtime};
+use overlay_api::containers::{List, Runtime, Text};
 use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
 use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
@@ -17,6 +17,8 @@ use weft_tests::flows::connection::Connection;
 use weft_tests::flows::{Path, Ports};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
+use weft_tests::process::Process;
+use weft_tests::programs;
 use weft_tests::testbed::{A, B, DUAL_STACK, HOST_GW, VXLAN, WIREGUARD};
 use weft_tests::wait::{ONE_TRY, SOON, wait_for};
 
@@ -35,6 +37,7 @@ struct Fixture<'f> {
     lists: Vec<Writer>,
     /// Whether the lists prove that a container which they omit has stopped.
     has_docker_answered: bool,
+    pids: BTreeMap<Text, u32>,
     containers: Vec<Container>,
     /// The sockets of each replica.
     servers: Vec<(TcpListener, UdpSocket)>,
@@ -75,6 +78,7 @@ impl<'f> Fixture<'f> {
             nodes,
             lists,
             has_docker_answered: false,
+            pids: BTreeMap::new(),
             containers,
             servers,
             service: Vec::new(),
@@ -117,6 +121,7 @@ impl<'f> Fixture<'f> {
             serde_json::from_value(entry)
         });
         let mut list = List::new(entries.collect::<Result<_, _>>()?, Vec::new());
+        list.pids.clone_from(&self.pids);
         if self.has_docker_answered {
             list.answered.insert(Runtime::Docker);
         }
@@ -553,6 +558,38 @@ fn bound_port_is_open_only_on_its_addresses() -> Result<()> {
             fixture.check_refused(&fabric.outside, closed)?;
         }
         fixture.connect_to(&fabric.outside, open, FAR)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn reach_says_when_nothing_listens() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let mut fixture = Fixture::new(&fabric, VXLAN, "")?;
+    let dir = tempfile::tempdir()?;
+    let mut sleep = fixture.ns(FAR).command(programs::tool("sleep")?)?;
+    sleep.arg("600");
+    let init = Process::spawn("init", sleep, &dir.path().join("init.log"))?;
+    fixture.pids.insert(Text::lossy(&format!("shop-web-{FAR}")), init.pid());
+    fixture.start(FAR)?;
+    let _listeners = fixture
+        .ns(FAR)
+        .enter(|| anyhow::Ok([TcpListener::bind("127.0.0.1:82")?, TcpListener::bind("0.0.0.0:83")?]))??;
+
+    for (port, expected) in [
+        ("81", "port 81: allowed, but nothing listens"),
+        ("82", "only at 127.0.0.1: make it listen at 0.0.0.0"),
+        ("83", "port 83: allowed\n"),
+        ("83", "only at 0.0.0.0: make it listen at ::"),
+        ("83/udp", "no program in shop-web-1 listens on port 83/udp"),
+    ] {
+        fixture.wait_cli_prints(&format!("reach app.shop web.shop:{port}"), expected)?;
+    }
+
+    for port in ["8080", "8080/udp"] {
+        let report: Value =
+            serde_json::from_str(fabric.cli(&format!("reach app.shop web.shop:{port} -o json"))?.ok()?)?;
+        ensure!([0, 1].iter().all(|family| report["connections"][family]["listening"] == true), "{report}");
     }
     Ok(())
 }

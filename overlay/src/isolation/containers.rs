@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use overlay_api::containers::file::Follower;
 use overlay_api::containers::{Runtime, Text, UNIT};
 use overlay_api::dns::records::{self, HostContainers};
-use overlay_api::wire::mesh::reach::Reply;
+use overlay_api::wire::mesh::reach::{Flow, Reply};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
 use tokio::sync::watch;
@@ -22,6 +22,7 @@ use super::rules::Rules;
 use crate::dns::table::Table;
 use crate::dns::{LocalList, answer};
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
+use crate::host::kernel::container_sockets;
 use crate::host::system::file;
 use crate::problem::Problems;
 
@@ -221,6 +222,21 @@ impl Containers {
             written.unwrap_or_else(|error| debug!("{} cannot be written: {error}", self.file.display()));
             self.saved = inventory;
         }
+    }
+
+    /// Returns the addresses at which the server of each flow listens.
+    pub(super) fn listeners(&self, flows: &[Flow]) -> Vec<Option<BTreeSet<IpAddr>>> {
+        let LocalList::Present(list) = self.list.borrow().clone() else { return Vec::new() };
+
+        // Many clients can have the same server, and its socket table can be long.
+        let mut known = BTreeMap::new();
+        let look_up = |&Flow { server, port, .. }: &Flow| {
+            known
+                .entry((server, port))
+                .or_insert_with(|| container_sockets::listeners(&list, server, port))
+                .clone()
+        };
+        flows.iter().map(look_up).collect()
     }
 
     /// Returns the addresses at which a client's connections to a name or an address would arrive.

@@ -391,7 +391,11 @@ impl Enforcer {
             (ReachQuery::Resolve { client, name }, Source::Containers(containers)) => {
                 reply = containers.resolve(&name, client);
             }
-            (ReachQuery::Judge(flows), _) => {
+            (ReachQuery::Judge(flows), source) => {
+                if let Source::Containers(containers) = source {
+                    reply.listeners = containers.listeners(&flows);
+                }
+
                 // Reconcile first, so that the reply reflects the kernel's tables.
                 self.check();
                 let evaluate =

@@ -254,6 +254,7 @@ impl RuntimeWatcher<'_> {
         (self.report)(RuntimeState {
             containers,
             metadata,
+            pids: self.known.values().map(|running| (running.container.id.clone(), running.pid)).collect(),
             is_partial: self.is_partial,
             services: self.services.clone(),
             stopped,

@@ -72,6 +72,8 @@ struct RuntimeState {
     containers: Vec<Container>,
     /// The labels and ports of the containers, by ID.
     metadata: BTreeMap<Text, Arc<Metadata>>,
+    /// The PIDs of the containers, by ID.
+    pids: BTreeMap<Text, u32>,
     /// Whether the runtime's first listing has containers that have not been inspected yet.
     is_partial: bool,
     /// The Compose services, or `None` until the runtime has listed them.
@@ -172,6 +174,7 @@ fn merge(states: &RuntimeStates) -> List {
         .with_services(states.iter().flatten().flat_map(|state| state.services.iter().flatten().cloned()))
         .with_restarting(states.iter().flatten().flat_map(|state| state.restarting.iter().cloned()))
         .with_stopped(states.iter().flatten().flat_map(|state| state.stopped.iter().cloned()))
+        .with_pids(states.iter().flatten().flat_map(|state| state.pids.clone()))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ pub(crate) mod source;
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
+    net::IpAddr,
 };
 
 use anyhow::{Context as _, Result};
@@ -18,9 +19,10 @@ use cli_common::{
     exit::Exit,
     output::{OutputFormat, print_json},
     runtime::with_runtime,
+    section::english_list,
 };
 use overlay_api::wire::mesh::reach::{Decision, Flow, Port, ReachQuery, ReachRequest, Side};
-use overlay_types::Subnet;
+use overlay_types::{Family, Subnet};
 use serde::Serialize;
 use store_client::Printable;
 
@@ -42,10 +44,10 @@ Examples:
   cli reach --kube shop/web-0 db:5432
   cli reach --if-isolated
 
-The command sends no packets: the hosts read their rules back from the kernel. `cli ping-mesh` tests the paths, and \
+The command sends no packets: the hosts read their rules, and the sockets of containers, from the kernel. `cli ping-mesh` tests the paths, and \
 `cli help isolation` explains the rules.
 
-Exit codes: 0 allowed to all addresses of TO; 1 refused, or not known; 2 usage")]
+Exit codes: 0 allowed to all addresses of TO, even if nothing listens; 1 refused, or not known; 2 usage")]
 pub struct ReachArgs {
     /// A container, a Compose service or an address; in Kubernetes NAMESPACE/POD
     #[arg(required_unless_present = "if_isolated")]
@@ -85,6 +87,8 @@ struct Verdict {
     #[serde(flatten)]
     case: Connection,
     status: Status,
+    /// Whether a socket of the server accepts the connection, if its host can tell.
+    listening: Option<bool>,
     reasons: Vec<String>,
     #[serde(rename = "cures")]
     fixes: BTreeSet<String>,
@@ -157,9 +161,16 @@ async fn explain(
         )?;
     } else {
         writeln!(out, "{resolved}")?;
-        for Verdict { case: Connection { from, to, port, .. }, status, reasons, fixes } in &verdicts {
+        for Verdict { case: Connection { from, to, port, .. }, status, listening, reasons, fixes } in
+            &verdicts
+        {
+            let caveat = if *status == Status::Allowed && *listening == Some(false) {
+                ", but nothing listens"
+            } else {
+                ""
+            };
             let status = format!("{status:?}").to_lowercase();
-            writeln!(out, "{} -> {}, port {port}: {status}", from.describe(), to.describe())?;
+            writeln!(out, "{} -> {}, port {port}: {status}{caveat}", from.describe(), to.describe())?;
             reasons.iter().chain(fixes).try_for_each(|line| writeln!(out, "  {line}"))?;
         }
     }
@@ -220,7 +231,39 @@ fn evaluate(case: Connection, index: usize, replies: &Replies) -> Verdict {
         (false, true) => Status::Allowed,
         (false, false) => Status::Unknown,
     };
-    Verdict { case, status, reasons, fixes }
+
+    let listeners =
+        case.to.subnet.and_then(|host| replies.get(&host)?.as_ref().ok()?.listeners.get(index)?.as_ref());
+    let complaint = listeners.map(|listeners| missing_listener(&case, listeners));
+    let listening = complaint.as_ref().map(Option::is_none);
+    reasons.extend(complaint.flatten());
+    Verdict { case, status, listening, reasons, fixes }
+}
+
+/// Explains why no socket accepts the connection, given the addresses at which the server listens on the port.
+fn missing_listener(
+    Connection { to, port, .. }: &Connection,
+    listeners: &BTreeSet<IpAddr>,
+) -> Option<String> {
+    // By default, a socket at `::` accepts IPv4 too.
+    let is_wildcard =
+        |listener: &IpAddr| listener.is_unspecified() && (listener.is_ipv6() || to.address.is_ipv4());
+    if listeners.contains(&to.address) || listeners.iter().any(is_wildcard) {
+        return None;
+    }
+
+    if listeners.is_empty() {
+        return Some(format!(
+            "no program in {} listens on port {port}: check the port, and the container's log",
+            to.name
+        ));
+    }
+    Some(format!(
+        "{} listens on port {port} only at {}: make it listen at {}",
+        to.name,
+        english_list(listeners),
+        Family::of(to.address).unspecified()
+    ))
 }
 
 #[cfg(test)]

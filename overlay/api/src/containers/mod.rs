@@ -13,6 +13,7 @@ pub mod file;
 pub mod health_check;
 mod mounts;
 mod port_set;
+pub mod sockets;
 #[cfg(test)]
 mod tests;
 mod text;
@@ -90,6 +91,9 @@ pub struct List {
     /// For each Compose service, the number of containers that have exited and wait for their runtime to restart them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub restarting: BTreeMap<Name, u32>,
+    /// The PID of each container's init process, by container ID. The PIDs are not published in the store.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub pids: BTreeMap<Text, u32>,
     /// The summary of the containers' listings, if the host shares labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub discovery: Option<Box<Summary>>,
@@ -322,6 +326,16 @@ impl List {
         }
         if !self.restarting.is_empty() && self.to_json().len() > MAX_LIST_BYTES {
             self.restarting.clear();
+        }
+        self
+    }
+
+    /// Sets the PIDs, if they fit into the list.
+    #[must_use]
+    pub fn with_pids(mut self, pids: impl IntoIterator<Item = (Text, u32)>) -> Self {
+        self.pids = pids.into_iter().collect();
+        if self.to_json().len() > MAX_LIST_BYTES {
+            self.pids.clear();
         }
         self
     }

@@ -9,7 +9,7 @@
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
-//! | [`bridge_endpoints`], [`packet_queue`] | support for network isolation |
+//! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
 //! | [`service_routes`], [`listeners`] | support for service addresses and published ports |
 
 mod advertisements;
@@ -20,6 +20,7 @@ pub(crate) mod bridge_endpoints;
 mod bulk;
 pub(crate) mod cni_bridge;
 pub(crate) mod conntrack;
+pub(crate) mod container_sockets;
 mod decode;
 pub(crate) mod device_counts;
 mod host;

@@ -3,15 +3,9 @@
 //! A test connection would depend on the container's isolation, and show up in its log. The sockets are matched with
 //! the container's processes, because its network namespace may be the host's or another container's.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::PathBuf,
-};
+use std::{collections::BTreeSet, fs, path::PathBuf};
 
-/// The state `TCP_LISTEN` in `/proc/net/tcp`.
-const LISTEN: &str = "0A";
+use overlay_api::{containers::sockets, wire::mesh::reach::Protocol};
 
 /// The directories of all processes in `/proc`, each with its cgroups, whose names include the container's ID.
 pub(super) struct Processes(Vec<(PathBuf, String)>);
@@ -62,24 +56,11 @@ impl Processes {
 
 /// Returns the port and the inode of a line of `/proc/net/tcp`, if it is a listener that other containers can reach.
 fn listener(line: &str) -> Option<(u16, &str)> {
-    let columns: Vec<&str> = line.split_whitespace().collect();
-    let [_, local, _, LISTEN, _, _, _, _, _, inode, ..] = columns[..] else { return None };
-    let (address, port) = local.split_once(':')?;
-
-    // The address consists of 32-bit words in the host's byte order.
-    let mut bytes = Vec::new();
-    for start in (0..address.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(address.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let address: IpAddr = match <[u8; 4]>::try_from(bytes) {
-        Ok(bytes) => Ipv4Addr::from(bytes).into(),
-        Err(bytes) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).into(),
-    };
-
-    if address.to_canonical().is_loopback() {
+    let (address, inode) = sockets::listener(line, Protocol::Tcp)?;
+    if address.ip().is_loopback() {
         return None;
     }
-    Some((u16::from_str_radix(port, 16).ok()?, inode))
+    Some((address.port(), inode))
 }
 
 #[cfg(test)]
