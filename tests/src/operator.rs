@@ -176,6 +176,8 @@ impl<'f> Operator<'f> {
         shell.args(["--mount", "bash", "-c", home]).env("HOME", "/root").current_dir(self.dir.path());
         // The temporary files of a killed command are then removed with the home directory.
         shell.env("TMPDIR", "/root");
+        // This operator has a home directory of its own, and may select clusters there.
+        shell.env_remove("WEFT_CLUSTER").env_remove("XDG_CONFIG_HOME");
         Ok(shell)
     }
 }

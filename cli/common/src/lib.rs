@@ -7,7 +7,7 @@
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
 //! | [`json`] | read JSON whose parts may be missing |
-//! | [`hosts`] | the inventory of a cluster's hosts |
+//! | [`hosts`] | the inventory of a cluster's hosts, and the clusters that `cli` remembers |
 //! | [`network`], [`network_config`], [`protection`] | find a network in the store, edit its config, and acknowledge downgrades |
 //! | [`backup`] | download and rotate backups |
 

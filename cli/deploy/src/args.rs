@@ -51,7 +51,7 @@ Exit codes: that of the command; 1 no replica is running; 2 usage; 255 the conne
 /// The options that select the cluster.
 #[derive(Debug, Args)]
 pub(crate) struct ClusterArgs {
-    /// Inventory file [default: weft.hosts in this directory, or in the nearest parent directory]
+    /// Inventory file [default: weft.hosts in this directory or above it, or else the selected cluster's]
     #[arg(long, value_name = "FILE")]
     pub(crate) list: Option<PathBuf>,
 }

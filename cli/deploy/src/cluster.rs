@@ -2,14 +2,13 @@
 
 use std::{
     collections::BTreeMap,
-    env, fs,
     io::{self, IsTerminal as _, Read},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
-    hosts::{self, Fingerprints, Roster},
+    hosts::{self, Fingerprints, Roster, locate::{Inventory, Scope, Source, no_cluster}},
     output::with_causes,
     section::english_list,
 };
@@ -46,7 +45,7 @@ pub(crate) struct Cluster {
     pub(crate) listed: Vec<hosts::Host>,
     /// The service registry, or the reason why the store cannot be read.
     pub(crate) registry: Result<Registry, String>,
-    pub(crate) inventory: PathBuf,
+    pub(crate) inventory: Inventory,
 }
 
 impl Host {
@@ -115,8 +114,8 @@ impl Cluster {
         skip: &[String],
     ) -> Result<Self> {
         let inventory = find_inventory(args, project_dir)?;
-        let shown = inventory.display().to_string();
-        let text = fs::read_to_string(&inventory).context(shown.clone())?;
+        let shown = inventory.path.display().to_string();
+        let text = inventory.read()?;
         let listed = hosts::parse(&text).context(shown.clone())?;
         ensure!(!listed.is_empty(), "{shown} names no host: create a cluster with `cli cluster up HOST`");
         let fingerprints = Fingerprints::read(&text);
@@ -257,18 +256,16 @@ async fn connect(ssh: &Ssh, listed: &hosts::Host, fingerprints: &Fingerprints) -
     Ok(Host { listed: listed.clone(), facts, uses_sudo: login.uses_sudo, login: Mutex::new(login) })
 }
 
-fn find_inventory(args: &ClusterArgs, project_dir: Option<&Path>) -> Result<PathBuf> {
+fn find_inventory(args: &ClusterArgs, project_dir: Option<&Path>) -> Result<Inventory> {
     if let Some(path) = &args.list {
-        return Ok(path.clone());
+        return Ok(Inventory::explicit(path));
     }
 
-    let starts = [env::current_dir().ok(), project_dir.and_then(|dir| dir.canonicalize().ok())];
-    let nearby = starts.iter().flatten().flat_map(|start| start.ancestors()).map(|dir| dir.join(hosts::LIST));
-    nearby.chain([hosts::FILE.into()]).find(|path| path.is_file()).with_context(|| {
-        format!(
-            "there is no {} in this directory or above it: name the cluster's inventory file with --list, or create a \
-             cluster with `cli cluster up HOST`",
-            hosts::LIST
-        )
-    })
+    // On a host, its own cluster takes precedence over the selected one.
+    let found = Inventory::find(Scope::Everywhere, project_dir)?;
+    let is_default = found.as_ref().is_none_or(|inventory| inventory.source == Source::Selection);
+    if is_default && Path::new(hosts::FILE).is_file() {
+        return Ok(Inventory::explicit(hosts::FILE));
+    }
+    found.with_context(no_cluster)
 }

@@ -44,4 +44,8 @@ extern "C" fn reset() {
             unsafe { std::env::remove_var(name) };
         }
     }
+
+    // `cli` would otherwise operate the user's selected cluster, or one whose inventory is in a parent directory.
+    // SAFETY: there is no other thread before `main`.
+    unsafe { std::env::set_var("WEFT_CLUSTER", "none") };
 }

@@ -47,7 +47,11 @@ impl Fingerprints {
     /// Returns whether `keys` definitely belong to a different cluster. Returns false if either side has no
     /// keys.
     pub fn is_other_cluster(&self, keys: &[KeyHash]) -> bool {
-        !self.0.is_empty() && !keys.is_empty() && !keys.iter().any(|key| self.0.contains(&fingerprint(*key)))
+        self.contradict(&Self(keys.iter().copied().map(fingerprint).collect()))
+    }
+
+    pub(super) fn contradict(&self, others: &Self) -> bool {
+        !self.0.is_empty() && !others.0.is_empty() && self.0.is_disjoint(&others.0)
     }
 }
 

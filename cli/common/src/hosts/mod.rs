@@ -2,7 +2,9 @@
 //! the store. The files [`FILE`] and [`LIST`] hold copies of its names and addresses.
 
 mod fingerprints;
+mod known;
 mod list;
+pub mod locate;
 mod roster;
 
 use std::{
@@ -15,15 +17,17 @@ use std::{
 use etcd_proto::etcdserverpb::RangeRequest;
 use store_client::v3::Client;
 
+use self::locate::{Inventory, Scope};
 pub use self::{
     fingerprints::{Fingerprints, keys_in},
+    known::KnownClusters,
     list::{Host, choose_stores, is_destination, is_name, line, parse, parse_lenient, print, unknown},
     roster::{Entry, LeavingHost, Roster},
 };
 
 /// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.
 pub const FILE: &str = "/etc/weft/hosts";
-/// The administrator's copy of the inventory, in the working directory.
+/// The file name of the administrator's copy of the inventory, which [`locate`] finds.
 pub const LIST: &str = "weft.hosts";
 /// The v3 key of the roster. Worker hosts may read it.
 pub const KEY: &str = "/weft/hosts";
@@ -68,7 +72,8 @@ pub async fn read_cluster_hosts(store: &Client, prefix: &str) -> Vec<Host> {
     // does not respond.
     let endpoints = store.endpoints();
     let serves_endpoint = |host: &Host| host.is_store && endpoints.contains(&client_url(host.reached_at()));
-    let mut lists =
-        [FILE, LIST].into_iter().map(|file| parse_lenient(&fs::read_to_string(file).unwrap_or_default()));
+    let found = Inventory::find(Scope::Everywhere, None).ok().flatten();
+    let files = [FILE.into()].into_iter().chain(found.map(|inventory| inventory.path));
+    let mut lists = files.map(|file| parse_lenient(&fs::read_to_string(file).unwrap_or_default()));
     lists.find(|listed| listed.iter().any(serves_endpoint)).unwrap_or_default()
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, process::ExitCode};
 
 use anyhow::{Result, anyhow, ensure};
-use cli_common::{
+use cli_common::{hosts::KnownClusters, 
     exit::Exit,
     output::{OutputFormat, TextOrJson, with_causes},
 };
@@ -181,10 +181,9 @@ impl<'a> Session<'a> {
 
     /// Shows a plan and asks for confirmation. Returns whether the command may go on.
     pub(super) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
-        let (project, inventory) = (&self.project, self.cluster.inventory.display());
-        self.screen
-            .print(&format!("project {project}, on the cluster of {} ({inventory})", self.cluster.names()));
-        self.screen.print_plan(plan);
+        let cluster = self.cluster.inventory.describe(&self.cluster.listed, &KnownClusters::for_current_user());
+        self.screen.print(&format!("project {}", self.project));
+        self.screen.print_plan(&cluster, plan);
         self.print_notes(notes);
         if args.yes {
             return Ok(true);

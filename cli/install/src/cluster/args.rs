@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, Subcommand, builder::PossibleValuesParser};
 use cli_common::{
     hosts::{self, Host},
-    output::OutputFormat,
+    output::{OutputFormat, TextOrJson},
 };
 use overlay_api::containers::discovery::Prefixes;
 use overlay_types::Subnet;
@@ -48,7 +48,7 @@ Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2
     #[command(after_help = "\
 Examples:
   cli cluster check root@192.168.31.63 root@192.168.31.65      before there is a cluster
-  cli cluster check                                            the hosts in ./weft.hosts
+  cli cluster check                                            the hosts of the current cluster
   cli cluster check -o json                                    for scripts
 
 On a running cluster, it also runs `cli health` and `cli ping-mesh`.
@@ -152,10 +152,48 @@ Exit codes: 0 done; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing 
         #[command(flatten)]
         change: ChangeArgs,
     },
+    #[command(flatten)]
+    Selection(SelectionCommand),
+}
+
+/// The commands that manage the clusters that `cli` remembers.
+#[derive(Debug, Subcommand)]
+pub(crate) enum SelectionCommand {
+    /// List the clusters that this machine remembers
+    #[command(alias = "ls")]
+    List {
+        /// Output format
+        #[arg(long, short, value_enum, default_value = "text", value_name = "FORMAT")]
+        output: TextOrJson,
+    },
+    /// Select the cluster for commands in any directory
+    #[command(after_help = "\
+Examples:
+  cli cluster use staging
+  cli cluster use ~/infra --name production      remember the cluster of ~/infra/weft.hosts
+  WEFT_CLUSTER=staging cli health                for one command
+
+A weft.hosts in the working directory or above it takes precedence over the selection.
+
+Exit codes: 0 selected; 1 there is no such cluster; 2 usage")]
+    Use {
+        /// A name from `cli cluster list`, an inventory file, or its directory [default: the nearest weft.hosts]
+        #[arg(value_name = "CLUSTER")]
+        cluster: Option<String>,
+        /// A new name for the cluster. At first, a cluster is named after its first host
+        #[arg(long, value_name = "NAME")]
+        name: Option<String>,
+    },
+    /// Forget a cluster, without changing its hosts or its CA
+    Forget {
+        /// A name from `cli cluster list`
+        #[arg(value_name = "NAME")]
+        name: String,
+    },
 }
 
 impl ClusterCommand {
-    /// Returns the options that select the hosts, or `None` for `pack`, which does not connect to any host.
+    /// Returns the options that select the hosts, or `None` for a command that does not connect to any host.
     pub(crate) fn hosts(&self) -> Option<&HostsArgs> {
         match self {
             Self::Up(UpArgs { change, .. })
@@ -166,7 +204,7 @@ impl ClusterCommand {
             Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { maintenance: args, .. }) => {
                 Some(&args.hosts)
             }
-            Self::Pack(_) => None,
+            Self::Pack(_) | Self::Selection(_) => None,
         }
     }
 }
@@ -177,9 +215,10 @@ pub(crate) struct HostsArgs {
     /// SSH destinations of hosts, in addition to those in the inventory file
     #[arg(value_name = "HOST")]
     pub(crate) hosts: Vec<String>,
-    /// Inventory file. Hosts that it does not list are discovered
-    #[arg(long, value_name = "FILE", default_value = hosts::LIST)]
-    pub(crate) list: PathBuf,
+    /// Inventory file. Hosts that it does not list are discovered [default: weft.hosts in this directory. If no HOST is named,
+    /// also in the parent directories, or else the selected cluster's]
+    #[arg(long, value_name = "FILE")]
+    pub(crate) list: Option<PathBuf>,
     /// Directory with the store, overlayd and cli binaries to install. Repeat it for each CPU architecture
     /// [default: this binary's directory]
     #[arg(long, alias = "programs", value_name = "DIR")]

@@ -39,7 +39,7 @@ pub use self::args::ClusterArgs;
 use self::{
     args::ClusterCommand,
     authority::CaDirs,
-    commands::{backup, check, down, maintenance, pack, restore, session::Session, up},
+    commands::{backup, check, down, maintenance, pack, restore, selection::{self, InventorySnapshot}, session::Session, up},
     planning::layout::Departure,
     remote::Remote,
     screen::Screen,
@@ -52,19 +52,35 @@ pub fn run(args: &ClusterArgs) -> Result<Exit> {
 }
 
 async fn run_async(args: &ClusterArgs) -> Result<Exit> {
-    if let ClusterCommand::Pack(args) = &args.command {
-        return pack::run(args).await;
+    match &args.command {
+        ClusterCommand::Pack(args) => return pack::run(args).await,
+        ClusterCommand::Selection(command) => return selection::run(command),
+        _ => {}
     }
+
     let Some(hosts) = args.command.hosts() else { return Ok(Exit::Usage) };
     if matches!(args.command, ClusterCommand::Replace { .. }) && hosts.hosts.is_empty() {
         output::print_stderr("name the new host, as in `cli cluster replace web3 root@192.168.31.70`");
         return Ok(Exit::Usage);
     }
+
     let screen = Screen::new(hosts.output);
+    let inventory = match selection::inventory_for(&args.command, hosts, &screen) {
+        Ok(inventory) => inventory,
+        Err(error) => return Ok(output::wrong_usage(output::with_causes(&error))),
+    };
+    let snapshot = InventorySnapshot::take(inventory.clone());
+
     let remote = OverSsh::new(Binaries::find(&hosts.binaries)?, &screen)?;
-    let result =
-        dispatch(&args.command, &Session::new(&remote, &screen, hosts, CaDirs::for_current_user())).await;
+    let session = Session::new(&remote, &screen, hosts, inventory, CaDirs::for_current_user());
+    let result = dispatch(&args.command, &session).await;
     remote.close().await;
+
+    // The hosts are already changed, so a read-only home directory must not fail the command.
+    if let Err(error) = snapshot.remember(matches!(result, Ok(Exit::Success)), &screen) {
+        screen.print(&format!("Note: the cluster could not be remembered: {error:#}"));
+    }
+
     let has_failed = screen.has_failed();
     screen.finish()?;
     result.map(|exit| if has_failed && exit == Exit::Success { Exit::Failure } else { exit })
@@ -90,5 +106,6 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             restore::run(session, change, file, *restore_network_config).await
         }
         ClusterCommand::Pack(args) => pack::run(args).await,
+        ClusterCommand::Selection(command) => selection::run(command),
     }
 }

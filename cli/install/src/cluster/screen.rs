@@ -37,6 +37,9 @@ pub struct Screen {
 struct Report {
     hosts_reached: usize,
     findings: Vec<Finding>,
+    /// The cluster that the plan changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<String>,
     /// The lines of the plan.
     to_do: Vec<String>,
     steps: Vec<Step>,
@@ -82,10 +85,12 @@ impl Screen {
         self.emit(text, |report| report.notes.push(text.to_owned()));
     }
 
-    /// Prints the plan.
-    pub fn print_plan(&self, text: &str) {
-        let lines = text.lines().map(|line| line.trim().to_owned());
-        self.emit(&format!("to do\n{}", text.trim_end()), |report| report.to_do.extend(lines));
+    /// Prints the plan. `cluster` says which cluster it changes.
+    pub fn print_plan(&self, cluster: &str, text: &str) {
+        self.emit(&format!("cluster {cluster}\nto do\n{}", text.trim_end()), |report| {
+            report.cluster = Some(cluster.to_owned());
+            report.to_do.extend(text.lines().map(|line| line.trim().to_owned()));
+        });
     }
 
     /// Prints that a step is done.

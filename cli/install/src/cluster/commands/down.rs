@@ -78,7 +78,7 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
          no longer exist, delete {}.",
         format_host_count(names.len()),
         names.join(", "),
-        session.args.list.display()
+        session.inventory.path.display()
     ));
     Ok(Exit::Failure)
 }

@@ -8,6 +8,7 @@ pub(super) mod maintenance;
 mod new_address;
 pub(super) mod pack;
 pub(super) mod restore;
+pub(super) mod selection;
 pub(super) mod session;
 pub(super) mod survey;
 pub(super) mod up;

@@ -87,7 +87,7 @@ pub(crate) async fn run<R: Remote>(
         cli_common::output::print_stderr(format_args!(
             "no hosts: {} is missing or empty, so name a host after the file. If the cluster was torn down, \
              create a new one with `cli cluster up HOST`, and restore with --ignore backup",
-            session.args.list.display()
+            session.inventory.path.display()
         ));
         return Ok(Exit::Usage);
     }
@@ -152,7 +152,7 @@ async fn copy_from<R: Remote>(
     let mut builder = tempfile::Builder::new();
     let copy = builder
         .prefix(".weft-backup")
-        .tempfile_in(session.args.list.with_file_name("."))
+        .tempfile_in(session.inventory.path.with_file_name("."))
         .or_else(|_| builder.tempfile())?;
     session.screen.progress(&format!("{name}: fetching the backup"));
     let path = Some(Path::new(path)).filter(|_| !path.is_empty());

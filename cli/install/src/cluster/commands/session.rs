@@ -1,12 +1,12 @@
 //! The context shared by all phases of a `cli cluster` command: access to the hosts, the terminal, the CA
 //! directories, and the local inventory file (`weft.hosts`).
 
-use std::{cell::Cell, fs, io};
+use std::{cell::{Cell, RefCell}, fs, io};
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{
     exit::Exit,
-    hosts::{self, Fingerprints, Host},
+    hosts::{self, Fingerprints, Host, KnownClusters, locate::Inventory},
     replace,
 };
 
@@ -23,7 +23,10 @@ pub(crate) struct Session<'a, R> {
     pub(crate) remote: &'a R,
     pub(crate) screen: &'a Screen,
     pub(crate) args: &'a HostsArgs,
+    pub(crate) inventory: Inventory,
     pub(crate) authorities: CaDirs,
+    /// The hosts that the latest inspection has found, by which a plan names its cluster.
+    pub(super) hosts: RefCell<Vec<Host>>,
     /// A random seed that makes the ids of new hosts differ from all earlier ones.
     pub(crate) seed: [u8; 16],
     /// Whether the operator has agreed to a plan.
@@ -31,14 +34,14 @@ pub(crate) struct Session<'a, R> {
 }
 
 impl<'a, R> Session<'a, R> {
-    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, authorities: CaDirs) -> Self {
-        Self { remote, screen, args, authorities, seed: rand::random(), is_confirmed: Cell::new(false) }
+    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, inventory: Inventory, authorities: CaDirs) -> Self {
+        Self { remote, screen, args, inventory, authorities, hosts: RefCell::default(), seed: rand::random(), is_confirmed: Cell::new(false) }
     }
 
     /// Returns the hosts in the inventory file, or an empty list if the file does not exist.
     pub(crate) fn read_inventory(&self) -> Result<Vec<Host>> {
-        let path = self.args.list.display();
-        match fs::read_to_string(&self.args.list) {
+        let path = self.inventory.path.display();
+        match fs::read_to_string(&self.inventory.path) {
             Ok(text) => hosts::parse(&text).map_err(|why| anyhow!("{path}: {why}")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error).context(path.to_string()),
@@ -47,12 +50,12 @@ impl<'a, R> Session<'a, R> {
 
     /// Returns the key fingerprints in `weft.hosts`, which identify the cluster that the file was written for.
     pub(crate) fn fingerprints(&self) -> Fingerprints {
-        Fingerprints::read(&fs::read_to_string(&self.args.list).unwrap_or_default())
+        Fingerprints::read(&fs::read_to_string(&self.inventory.path).unwrap_or_default())
     }
 
     /// Replaces the fingerprints in `weft.hosts`, if the file exists.
     pub(crate) fn set_fingerprints(&self, new: &Fingerprints) -> Result<()> {
-        let path = &self.args.list;
+        let path = &self.inventory.path;
         match fs::read_to_string(path) {
             Ok(text) if Fingerprints::read(&text) != *new => {
                 replace::replace(path, &new.written_into(&text)).with_context(|| path.display().to_string())
@@ -84,7 +87,7 @@ impl<'a, R> Session<'a, R> {
         if self.read_inventory().is_ok_and(|existing| existing == list) {
             return Ok(());
         }
-        let path = &self.args.list;
+        let path = &self.inventory.path;
         let text = self.fingerprints().written_into(&hosts::print(list));
         hosts::parse(&text).map_err(|why| anyhow!("{} was not updated: {why}", path.display()))?;
         let written = if list.is_empty() { fs::remove_file(path) } else { replace::replace(path, &text) };
@@ -120,7 +123,9 @@ impl<'a, R> Session<'a, R> {
         plan: &str,
         stops_containers: bool,
     ) -> Result<Option<Exit>> {
-        self.screen.print_plan(plan);
+        let known = KnownClusters::new(self.authorities.0.as_deref());
+        self.screen.print_plan(&self.inventory.describe(&self.hosts.borrow(), &known), plan);
+
         if consent.yes && stops_containers && !consent.restart_docker {
             let why = ": with --yes, containers are stopped only if you also pass --restart-docker.";
             return Ok(Some(self.abort(why)));

@@ -45,6 +45,10 @@ pub(crate) async fn inspect<R: Remote>(
             return Ok(None);
         }
     };
+    // Removing the last host leaves none in the new layout.
+    let hosts = if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
+    session.hosts.replace(hosts);
+
     let findings = cluster_checks::identities(&layout);
     layout.findings.extend(findings);
     layout.findings.extend(cluster_checks::other_cluster(&layout.survey));
@@ -81,8 +85,9 @@ pub(crate) async fn survey<R: Remote>(
     let mut listed = session.read_inventory()?;
     if listed.is_empty() && named.is_empty() {
         cli_common::output::print_stderr(format_args!(
-            "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. The inventory {} is missing or empty",
-            session.args.list.display()
+            "no hosts: name them, as in `cli cluster up root@192.168.31.63 root@192.168.31.65`. The inventory {} is missing or empty. \
+             For an existing cluster, run `cli cluster use`",
+            session.inventory.path.display()
         ));
         return Ok(None);
     }
@@ -131,7 +136,7 @@ fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {
         ": {} was written for a different cluster from the one on {}: neither the CA nor any member \
          matches. Delete the file, and run `cli cluster up HOST` with a host of the intended cluster to \
          recreate it.",
-        session.args.list.display(),
+        session.inventory.path.display(),
         names.join(", ")
     ));
 }

@@ -412,7 +412,7 @@ async fn verify<R: Remote>(
     }
     screen.print(&format!(
         "The hosts are listed in {}, which contains no secrets.",
-        session.args.list.display()
+        session.inventory.path.display()
     ));
     if let Some(authority) = plan.authority.as_ref().filter(|_| !plan.layout.has_had_quorum()) {
         screen.print(&format!(

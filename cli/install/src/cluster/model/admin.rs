@@ -99,10 +99,11 @@ impl Admin {
         let own_screen = Rc::clone(&screen);
         let own_remote = Rc::clone(&remote);
         let authorities = self.authorities();
+        let inventory = cli_common::hosts::locate::Inventory::explicit(&list);
         let run = async move {
             dispatch(
                 &command,
-                &Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), authorities),
+                &Session::new(&*own_remote, &own_screen, command.hosts().unwrap(), inventory, authorities),
             )
             .await
         };
