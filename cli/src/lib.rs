@@ -18,6 +18,7 @@ mod help;
 mod manual;
 mod network_config;
 mod pki;
+mod route;
 
 use std::{
     ffi::OsString,
@@ -98,18 +99,11 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
     if auth_api == Api::V2 && v2::is_users_command(command) {
         return v2::run_users(&argv);
     }
-    if command == "member" && v3::has_write_out_flag(&argv) {
-        return v3::etcdctl(&argv);
-    }
-    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(&argv);
-    let result = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
-        Ok(mut cli) => {
-            if let Command::Health(args) = &mut cli.command {
-                args.as_etcdctl = command == "cluster-health";
-            }
-            dispatch(cli.command)
-        }
-        Err(error) => return usage(error, &argv),
+
+    let result = if command == "member" && v3::has_write_out_flag(&argv) {
+        run_v3_member(&argv)
+    } else {
+        parse_and_run(&argv, version)
     };
     result.unwrap_or_else(|error| {
         if output::is_closed_pipe(&error) {
@@ -118,6 +112,34 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
         output::print_stderr(format_args!("Error:  {}", output::with_causes(&error)));
         Exit::Failure.into()
     })
+}
+
+/// Runs a `member` command in the syntax of etcdctl 3.
+fn run_v3_member(argv: &[OsString]) -> anyhow::Result<ExitCode> {
+    if let Ok(matches) = v3::Etcdctl::command().try_get_matches_from(argv)
+        && let Some(exit) = route::choose(argv, &matches, &mut io::stdout())?
+    {
+        return Ok(exit);
+    }
+    Ok(v3::etcdctl(argv))
+}
+
+fn parse_and_run(argv: &[OsString], version: &'static str) -> anyhow::Result<ExitCode> {
+    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(argv);
+    let (mut cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)))
+    {
+        Ok(parsed) => parsed,
+        Err(error) => return Ok(usage(error, argv)),
+    };
+    if let Command::Health(args) = &mut cli.command {
+        args.as_etcdctl = command_name(argv) == Some("cluster-health");
+    }
+
+    let mut out = io::stdout();
+    if let Some(exit) = route::choose(argv, &matches, &mut out)? {
+        return Ok(exit);
+    }
+    dispatch(cli.command, out)
 }
 
 /// Prints help or a usage error, and returns the exit code. A command that replaces another program uses that program's codes.
@@ -161,11 +183,10 @@ fn hint(argv: &[OsString]) -> Option<String> {
 }
 
 /// Runs a command. The process must still have a single thread, because the demo enters a user namespace.
-fn dispatch(mut command: Command) -> anyhow::Result<ExitCode> {
+fn dispatch(mut command: Command, mut out: impl Write + Send) -> anyhow::Result<ExitCode> {
     if let Some(store) = command.store_mut() {
         cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD_PROMPT)?;
     }
-    let mut out = io::stdout();
     let exit = match command {
         Command::Health(args) => health::run(&args, &mut out)?,
         Command::PingMesh(args) => ping_mesh::run(&args, &mut out)?,

@@ -8,7 +8,10 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::{
-    hosts::{self, Fingerprints, Roster, locate::{Inventory, Scope, Source, no_cluster}},
+    hosts::{
+        self, Fingerprints, Roster,
+        locate::{Inventory, Scope, Source, no_cluster},
+    },
     output::with_causes,
     section::english_list,
 };

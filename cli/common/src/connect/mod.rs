@@ -95,7 +95,9 @@ pub fn fix_hint(error: &str) -> &'static str {
         if own_cluster::needs_root() {
             "\nRun this as root: only root can read the endpoints of this host's cluster from /etc/weft"
         } else {
-            "\nIf the store is on other machines, specify it with --endpoints or WEFT_ENDPOINTS"
+            "\nNo cluster is selected for this command. Run `cli cluster use`, or, for the commands of etcdctl, set \
+             WEFT_CLUSTER to a name from `cli cluster list`.\n\
+             If you have installed the store by hand, specify it with --endpoints or WEFT_ENDPOINTS"
         }
     } else if error.contains("timed out waiting for the answer") {
         "\n`cli health` shows whether too many members are down"
@@ -157,7 +159,8 @@ pub fn settings(args: &StoreArgs, env: &dyn Fn(&str) -> Option<String>) -> Resul
 /// Calls [`settings`] with this process's environment, plus defaults from the files that `cli cluster` wrote.
 pub fn settings_from_environment(args: &StoreArgs) -> Result<Config, ConnectError> {
     let has_files = args.ca_file.is_some() && args.cert_file.is_some();
-    settings(args, &own_cluster::environment(&args.endpoints, has_files))
+    let env = own_cluster::environment(&args.endpoints, has_files);
+    settings(args, &env.map_err(|error| ConnectError::Settings(format!("{error:#}")))?)
 }
 
 /// etcdctl's prompt for a password.

@@ -41,7 +41,8 @@ impl KnownClusters {
     /// Returns the names of all clusters, in alphabetical order.
     pub fn names(&self) -> Vec<String> {
         let entries = self.0.iter().flat_map(fs::read_dir).flatten().flatten();
-        let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+        let mut names: Vec<String> =
+            entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
         names.retain(|name| self.read_copy(name).is_some());
         names.sort();
         names
@@ -106,7 +107,9 @@ impl KnownClusters {
 
         let first = &hosts.first()?.name;
         let numbered = (2..u32::MAX).map(|number| format!("{first}-{number}"));
-        std::iter::once(first.clone()).chain(numbered).find(|name| name != NONE && self.read_copy(name).is_none())
+        std::iter::once(first.clone())
+            .chain(numbered)
+            .find(|name| name != NONE && self.read_copy(name).is_none())
     }
 
     /// Saves a copy of the inventory at `path` under this name.
@@ -155,7 +158,10 @@ impl KnownClusters {
 
     fn dir(&self, name: &str) -> Result<PathBuf> {
         ensure!(name != NONE, "the name {NONE} is reserved: choose a different one");
-        ensure!(is_name(name), "{name:?} is not a valid cluster name: use letters, digits, and - . _ after the first");
+        ensure!(
+            is_name(name),
+            "{name:?} is not a valid cluster name: use letters, digits, and - . _ after the first"
+        );
         Ok(self.root()?.join(name))
     }
 

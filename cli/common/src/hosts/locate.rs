@@ -107,7 +107,8 @@ fn find_above(start: &Path, known: &KnownClusters) -> Result<Option<PathBuf>> {
 
         // Anyone can create /tmp/weft.hosts, and so receive the secrets of a project below /tmp.
         let trusted_owners = [0, geteuid().as_raw(), fs::metadata(start)?.uid()];
-        let is_known = || known.names().iter().any(|name| known.inventory(name).is_ok_and(|used| used == path));
+        let is_known =
+            || known.names().iter().any(|name| known.inventory(name).is_ok_and(|used| used == path));
         ensure!(
             trusted_owners.contains(&metadata.uid()) || is_known(),
             "{0} belongs to another user. If you trust it, run `cli cluster use {0}`. Otherwise, set {CLUSTER_VARIABLE}",

@@ -4,8 +4,9 @@
 use std::{collections::BTreeSet, process::ExitCode};
 
 use anyhow::{Result, anyhow, ensure};
-use cli_common::{hosts::KnownClusters, 
+use cli_common::{
     exit::Exit,
+    hosts::KnownClusters,
     output::{OutputFormat, TextOrJson, with_causes},
 };
 use cli_install::cluster::{screen::Screen, transport::ssh::ssh_argument};
@@ -181,7 +182,8 @@ impl<'a> Session<'a> {
 
     /// Shows a plan and asks for confirmation. Returns whether the command may go on.
     pub(super) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
-        let cluster = self.cluster.inventory.describe(&self.cluster.listed, &KnownClusters::for_current_user());
+        let cluster =
+            self.cluster.inventory.describe(&self.cluster.listed, &KnownClusters::for_current_user());
         self.screen.print(&format!("project {}", self.project));
         self.screen.print_plan(&cluster, plan);
         self.print_notes(notes);

@@ -192,7 +192,8 @@ async fn execute(
     }
     let is_offline = matches!(&command, EtcdctlCommand::Snapshot(SnapshotCommand::Status { .. }));
     let has_files = options.cacert.is_some() && options.cert.is_some();
-    let env = own_cluster::environment(&options.endpoints, has_files || is_offline);
+    let env = own_cluster::environment(&options.endpoints, has_files || is_offline)
+        .map_err(|error| V3CommandError::Arguments(format!("{error:#}")))?;
     let mut options = options.clone();
     if !is_offline && options.lacks_password(&env) {
         options.password = connect::ask_password(connect::PASSWORD_PROMPT)?;

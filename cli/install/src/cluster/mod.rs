@@ -39,7 +39,12 @@ pub use self::args::ClusterArgs;
 use self::{
     args::ClusterCommand,
     authority::CaDirs,
-    commands::{backup, check, down, maintenance, pack, restore, selection::{self, InventorySnapshot}, session::Session, up},
+    commands::{
+        backup, check, down, maintenance, pack, restore,
+        selection::{self, InventorySnapshot},
+        session::Session,
+        up,
+    },
     planning::layout::Departure,
     remote::Remote,
     screen::Screen,

@@ -32,21 +32,48 @@ use time::OffsetDateTime;
 
 use crate::{
     connect::{DEFAULT_DIAL_TIMEOUT, DEFAULT_RESPONSE_TIMEOUT},
-    hosts::{self, Fingerprints},
+    hosts::{
+        self, Fingerprints,
+        locate::{Inventory, Scope},
+    },
     output::print_stderr,
     runtime::with_runtime,
 };
 
 const KEY: KeySpec = KeySpec::Ecdsa(Curve::P256);
 
-/// The store that `weft.hosts` in the working directory names. It is looked up once.
+/// The store that the command's inventory names. It is determined once.
 static INVENTORY_ACCESS: OnceLock<Option<Access>> = OnceLock::new();
 
-struct Access {
+/// The settings with which this machine connects to the store of an inventory.
+pub struct Access {
     endpoints: Vec<String>,
     /// The CA certificate, the client certificate and its key. Empty if the command has its own or they could
     /// not be created.
     files: Vec<PemFile>,
+}
+
+impl Access {
+    /// Returns the endpoints in the text of an inventory, without any credentials.
+    pub fn without_files(inventory: &str) -> Result<Self> {
+        let listed = hosts::parse_lenient(inventory);
+        let stores = listed.iter().filter(|host| host.is_store);
+        let endpoints: Vec<String> = stores.map(|host| hosts::client_url(host.reached_at())).collect();
+        ensure!(!endpoints.is_empty(), "it names no host with a store: `cli cluster up` rewrites it");
+        Ok(Self { endpoints, files: Vec::new() })
+    }
+
+    /// Connects to the store's port, and issues a certificate that the store accepts.
+    pub async fn with_certificate(inventory: &str) -> Result<Self> {
+        let mut endpoints = Self::without_files(inventory)?.endpoints;
+        let files = log_in(&mut endpoints, &Fingerprints::read(inventory), SystemTime::now().into()).await?;
+        Ok(Self { endpoints, files })
+    }
+
+    /// Makes these settings the defaults of this command. Call it before the command creates a client.
+    pub fn adopt(self) {
+        let _ = INVENTORY_ACCESS.set(Some(self));
+    }
 }
 
 /// A file that the store's client can open.
@@ -67,9 +94,14 @@ impl PemFile {
 
 /// Returns the endpoints followed, unless `has_files` is set, by the paths of the CA certificate, a client
 /// certificate and its key. Returns `None` if there is no usable `weft.hosts`.
-pub(super) fn settings(has_files: bool) -> Option<Vec<String>> {
-    let Access { endpoints, files } = INVENTORY_ACCESS.get_or_init(|| find(has_files)).as_ref()?;
-    Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect())
+pub(super) fn settings(has_files: bool) -> Result<Option<Vec<String>>> {
+    if INVENTORY_ACCESS.get().is_none() {
+        let inventory = Inventory::find(Scope::WorkingDir, None)?;
+        let _ = INVENTORY_ACCESS.set(inventory.and_then(|inventory| open(&inventory, has_files)));
+    }
+
+    let Some(Some(Access { endpoints, files })) = INVENTORY_ACCESS.get() else { return Ok(None) };
+    Ok(Some([endpoints.join(",")].into_iter().chain(files.iter().map(|file| file.path.clone())).collect()))
 }
 
 /// Returns whether this command took its endpoints from `weft.hosts`.
@@ -83,38 +115,35 @@ pub fn is_in_memory_file(path: &Path) -> bool {
     files.any(|file| file.memory.is_some() && Path::new(&file.path) == path)
 }
 
-fn find(has_files: bool) -> Option<Access> {
-    let text = fs::read_to_string(hosts::LIST).ok()?;
-    let listed = hosts::parse_lenient(&text);
-    let mut endpoints: Vec<String> =
-        listed.iter().filter(|host| host.is_store).map(|host| hosts::client_url(host.reached_at())).collect();
-    if endpoints.is_empty() {
-        print_stderr(format_args!(
-            "{} names no host with a store: `cli cluster up` rewrites it",
-            hosts::LIST
-        ));
-        return None;
+/// Returns the best access that is possible without SSH, and prints what is missing.
+pub fn open(inventory: &Inventory, has_files: bool) -> Option<Access> {
+    let report = |error: anyhow::Error| print_stderr(format_args!("{}: {error:#}", inventory.path.display()));
+    let text = inventory.read().ok()?;
+    let without_files = Access::without_files(&text).map_err(report).ok()?;
+    if has_files {
+        return Some(without_files);
     }
-    let mut files = Vec::new();
-    if !has_files {
-        match log_in(&mut endpoints, &Fingerprints::read(&text), SystemTime::now().into()) {
-            Ok(issued) => files = issued,
-            Err(error) => print_stderr(format_args!("{}: {error:#}", hosts::LIST)),
+
+    // Use a new thread, because the caller may be inside a tokio runtime, and runtimes cannot be nested.
+    let connect = || with_runtime(false, Access::with_certificate(&text))?;
+    match thread::scope(|scope| scope.spawn(connect).join()).ok()? {
+        Ok(access) => Some(access),
+        Err(error) => {
+            report(anyhow!("{error:#}. This command does not use SSH, but it works on any store host"));
+            Some(without_files)
         }
     }
-    Some(Access { endpoints, files })
 }
 
 /// Finds the local CA that signed a member's certificate, and issues an admin certificate from it. That
 /// member becomes the first endpoint.
-fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
+async fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -> Result<Vec<PemFile>> {
     let spec = ClusterSpec { hosts: vec![pki::host::Host::parse("localhost")?], key: KEY, expiry: EXPIRY };
     // A client needs a CA even if it verifies nothing.
     let any_ca = PemFile::in_memory(&cluster::make_ca(&spec, now)?.0.cert_pem)?;
-    let (at, der) = first_certificate(endpoints, &any_ca.path).context(
-        "this machine cannot reach any member of the store on port 2379. Run this command on one of the \
-         hosts, or `cli cluster check`, which uses ssh",
-    )?;
+    let (at, der) = first_certificate(endpoints, &any_ca.path)
+        .await
+        .context("this machine cannot reach any member of the store on port 2379")?;
     endpoints.swap(0, at);
     let member = certificates(&der, now).pop().context("a member's certificate cannot be read")?;
     let root = hosts::config_dir().context("HOME is not set, so the key of the cluster's CA is not found")?;
@@ -139,26 +168,22 @@ fn log_in(endpoints: &mut [String], known: &Fingerprints, now: OffsetDateTime) -
 }
 
 /// Returns the index of the first endpoint to present its certificate, and that certificate.
-fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
-    let fetch = async || {
-        let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
-        let config = Config {
-            endpoints: endpoints.to_vec(),
-            tls,
-            dial_timeout: DEFAULT_DIAL_TIMEOUT,
-            ..Config::default()
-        };
-        let client = &Client::new(config).ok()?;
-        let requests = endpoints.iter().enumerate().map(|(at, url)| {
-            Box::pin(async move {
-                let chain = client.presented_certificates(url).await?;
-                anyhow::Ok((at, chain.into_iter().next().context("no certificate")?))
-            })
-        });
-        Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(requests)).await.ok()?.ok()?.0)
+async fn first_certificate(endpoints: &[String], ca: &str) -> Option<(usize, Vec<u8>)> {
+    let tls = TlsFiles { ca: Some(ca.into()), ..TlsFiles::default() };
+    let config = Config {
+        endpoints: endpoints.to_vec(),
+        tls,
+        dial_timeout: DEFAULT_DIAL_TIMEOUT,
+        ..Config::default()
     };
-    // Use a new thread, because the caller may be inside a tokio runtime, and runtimes cannot be nested.
-    thread::scope(|scope| scope.spawn(|| with_runtime(false, fetch()).ok().flatten()).join().ok().flatten())
+    let client = &Client::new(config).ok()?;
+    let requests = endpoints.iter().enumerate().map(|(at, url)| {
+        Box::pin(async move {
+            let chain = client.presented_certificates(url).await?;
+            anyhow::Ok((at, chain.into_iter().next().context("no certificate")?))
+        })
+    });
+    Some(tokio::time::timeout(DEFAULT_RESPONSE_TIMEOUT, select_ok(requests)).await.ok()?.ok()?.0)
 }
 
 fn certificates(file: &[u8], now: OffsetDateTime) -> Vec<Certificate> {

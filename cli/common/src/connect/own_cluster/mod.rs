@@ -14,7 +14,9 @@ use std::path::Path;
 use overlay_api::wire::env::variables;
 use pki::cluster::file_names;
 
-pub use self::admin::{is_found as uses_inventory_file, is_in_memory_file};
+use crate::hosts::locate::named_cluster;
+
+pub use self::admin::{Access, is_found as uses_inventory_file, is_in_memory_file, open};
 
 const SETTINGS: &str = "/etc/weft";
 /// The variables that get defaults: endpoints, CA, certificate and key. Each is followed by its aliases.
@@ -28,14 +30,40 @@ const VARIABLES: [&[&str]; 4] = [
 /// Returns a lookup function for this process's environment. If neither `endpoints` nor a variable names a
 /// store, unset variables default to the cluster's settings. `has_files` is true if options already give the
 /// CA and a certificate.
-pub fn environment(endpoints: &[String], has_files: bool) -> impl Fn(&str) -> Option<String> + use<> {
-    let env_var = |name: &str| std::env::var(name).ok();
-    let find = || {
-        let has_files = has_files || VARIABLES[1..].iter().all(|names| is_set(names, &env_var));
-        host_defaults(Path::new(SETTINGS)).or_else(|| admin::settings(has_files))
-    };
-    let defaults = if endpoints.is_empty() { missing_variables(&env_var, find) } else { BTreeMap::new() };
-    move |name: &str| defaults.get(name).cloned().or_else(|| env_var(name))
+pub fn environment(
+    endpoints: &[String],
+    has_files: bool,
+) -> anyhow::Result<impl Fn(&str) -> Option<String> + use<>> {
+    let mut defaults = BTreeMap::new();
+    if endpoints.is_empty() && !is_set(VARIABLES[0], &env_var) {
+        let values = match own_host_defaults() {
+            Some(values) => Some(values),
+            None => admin::settings(has_files || has_file_variables())?,
+        };
+        defaults = missing_variables(&env_var, values);
+    }
+    Ok(move |name: &str| defaults.get(name).cloned().or_else(|| env_var(name)))
+}
+
+/// Returns whether a variable or this host's settings name the store, which takes precedence over any inventory.
+pub fn has_endpoints() -> bool {
+    is_set(VARIABLES[0], &env_var) || own_host_defaults().is_some()
+}
+
+/// Returns whether variables name the CA, a certificate and its key.
+pub fn has_file_variables() -> bool {
+    VARIABLES[1..].iter().all(|names| is_set(names, &env_var))
+}
+
+fn env_var(name: &str) -> Option<String> {
+    std::env::var(name).ok()
+}
+
+fn own_host_defaults() -> Option<Vec<String>> {
+    if named_cluster().is_some() {
+        return None;
+    }
+    host_defaults(Path::new(SETTINGS))
 }
 
 /// Returns whether this host belongs to a cluster but the current user cannot read its settings.
@@ -73,12 +101,12 @@ fn is_set(names: &[&str], env_var: &dyn Fn(&str) -> Option<String>) -> bool {
 /// specifies the endpoints, so that this cluster's certificate is never presented to another cluster.
 fn missing_variables(
     env_var: &dyn Fn(&str) -> Option<String>,
-    find: impl FnOnce() -> Option<Vec<String>>,
+    values: Option<Vec<String>>,
 ) -> BTreeMap<&'static str, String> {
     if is_set(VARIABLES[0], env_var) {
         return BTreeMap::new();
     }
-    let defaults = VARIABLES.into_iter().zip(find().unwrap_or_default());
+    let defaults = VARIABLES.into_iter().zip(values.unwrap_or_default());
     defaults.filter(|(names, _)| !is_set(names, env_var)).map(|(names, value)| (names[0], value)).collect()
 }
 
@@ -92,9 +120,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         let with = |set: &str| {
-            let found = missing_variables(&|name| (name == set).then(|| "given".to_owned()), || {
-                host_defaults(dir.path())
-            });
+            let found = missing_variables(
+                &|name| (name == set).then(|| "given".to_owned()),
+                host_defaults(dir.path()),
+            );
             let prefix = format!("{}/ssl/", dir.path().display());
             found.into_values().map(|value| value.replace(&prefix, "")).collect::<Vec<_>>()
         };

@@ -24,7 +24,11 @@ use crate::cluster::{
 };
 
 /// Returns the inventory that a command reads and updates. The file does not exist yet for a new cluster.
-pub(crate) fn inventory_for(command: &ClusterCommand, args: &HostsArgs, screen: &Screen) -> Result<Inventory> {
+pub(crate) fn inventory_for(
+    command: &ClusterCommand,
+    args: &HostsArgs,
+    screen: &Screen,
+) -> Result<Inventory> {
     if let Some(path) = &args.list {
         return Ok(Inventory::explicit(path));
     }
@@ -101,7 +105,9 @@ impl InventorySnapshot {
         }
 
         if self.known.selected().as_ref() == Some(&name) {
-            screen.print(&format!("This cluster is called {name}, and is selected for commands in any directory."));
+            screen.print(&format!(
+                "This cluster is called {name}, and is selected for commands in any directory."
+            ));
         } else {
             screen.print(&format!("To use this cluster in any directory, run `cli cluster use {name}`."));
         }

@@ -1,7 +1,10 @@
 //! The context shared by all phases of a `cli cluster` command: access to the hosts, the terminal, the CA
 //! directories, and the local inventory file (`weft.hosts`).
 
-use std::{cell::{Cell, RefCell}, fs, io};
+use std::{
+    cell::{Cell, RefCell},
+    fs, io,
+};
 
 use anyhow::{Context as _, Result, anyhow};
 use cli_common::{
@@ -34,8 +37,23 @@ pub(crate) struct Session<'a, R> {
 }
 
 impl<'a, R> Session<'a, R> {
-    pub(crate) fn new(remote: &'a R, screen: &'a Screen, args: &'a HostsArgs, inventory: Inventory, authorities: CaDirs) -> Self {
-        Self { remote, screen, args, inventory, authorities, hosts: RefCell::default(), seed: rand::random(), is_confirmed: Cell::new(false) }
+    pub(crate) fn new(
+        remote: &'a R,
+        screen: &'a Screen,
+        args: &'a HostsArgs,
+        inventory: Inventory,
+        authorities: CaDirs,
+    ) -> Self {
+        Self {
+            remote,
+            screen,
+            args,
+            inventory,
+            authorities,
+            hosts: RefCell::default(),
+            seed: rand::random(),
+            is_confirmed: Cell::new(false),
+        }
     }
 
     /// Returns the hosts in the inventory file, or an empty list if the file does not exist.

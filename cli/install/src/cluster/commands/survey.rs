@@ -46,7 +46,8 @@ pub(crate) async fn inspect<R: Remote>(
         }
     };
     // Removing the last host leaves none in the new layout.
-    let hosts = if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
+    let hosts =
+        if layout.roster.hosts.is_empty() { layout.survey.listed.clone() } else { layout.inventory() };
     session.hosts.replace(hosts);
 
     let findings = cluster_checks::identities(&layout);

@@ -10,7 +10,6 @@ use std::{
     net::Ipv4Addr,
     path::PathBuf,
     process::{ExitStatus, Stdio},
-    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -20,15 +19,15 @@ use cli_common::output::{self, last_line, shell_word, to_line};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, Take},
-    process::{Child, ChildStderr, ChildStdout, Command},
+    process::{Child, ChildStdin, ChildStdout, Command},
     sync::{Mutex, mpsc},
-    task::JoinHandle,
     time::timeout,
 };
 
 use super::{
     binaries::{Binaries, Release},
     connection::Connection,
+    error_reader::{ErrorReader, SUDO_PROMPT},
 };
 use crate::cluster::protocol::{
     files::CLI,
@@ -38,12 +37,8 @@ use crate::cluster::protocol::{
 
 /// Separates the login shell's output from that of our script.
 const OUTPUT_MARKER: &str = "weft-begin";
-/// The prompt that `sudo` is told to print. A password is sent only after it appears.
-const SUDO_PROMPT: &str = "weft-sudo-password:";
 /// The number of password attempts, which matches that of `sudo`.
 const PASSWORD_ATTEMPTS: usize = 3;
-/// The number of bytes kept from the end of a host's standard error.
-const MAX_ERROR: usize = 4000;
 /// The limit on the output of a login script plus ours, in bytes.
 const MAX_OUTPUT: u64 = 1 << 20;
 /// The maximum length of the control socket directory. A socket path is limited to 107 characters, and `ssh`
@@ -116,10 +111,19 @@ impl From<anyhow::Error> for LoginError {
 struct Session {
     ssh: Child,
     output: Take<BufReader<ChildStdout>>,
-    /// The tail of the script's standard error, and the task that reads it.
-    errors: (Arc<Mutex<String>>, JoinHandle<()>),
+    errors: ErrorReader,
     /// Gets a message each time that `sudo` asks for a password.
     prompts: mpsc::Receiver<()>,
+}
+
+/// A program that runs as root on a host, and has announced that it is ready.
+pub(super) struct RootSession {
+    pub(super) ssh: Child,
+    pub(super) input: ChildStdin,
+    pub(super) output: BufReader<ChildStdout>,
+    pub(super) errors: ErrorReader,
+    /// How long it took to become root after the last password.
+    time_to_root: Duration,
 }
 
 impl Session {
@@ -127,11 +131,7 @@ impl Session {
     async fn wait(mut self) -> Result<(Option<i32>, String)> {
         ensure!(self.output.limit() > 0, "its login scripts print more than {} MiB", MAX_OUTPUT >> 20);
         let code = timeout(CLEANUP_TIMEOUT, self.ssh.wait()).await.ok().and_then(|ended| ended.ok()?.code());
-        // The control master that `ssh` leaves running may keep the pipe open.
-        let (stderr, reader) = self.errors;
-        let _ = timeout(Duration::from_secs(1), reader).await;
-        let stderr = stderr.lock().await.clone();
-        Ok((code, stderr))
+        Ok((code, self.errors.into_tail().await))
     }
 }
 
@@ -197,13 +197,11 @@ impl Ssh {
         ssh.arg(format!("exec sh -c '{script}'")).stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut ssh = ssh.spawn().context("ssh cannot be started: is it installed?")?;
         let (output, errors) = ssh.stdout.take().zip(ssh.stderr.take()).context("ssh has no pipes")?;
-        let stderr = Arc::<Mutex<String>>::default();
         let (prompt, prompts) = mpsc::channel(1);
-        let reader = tokio::spawn(collect_stderr(errors, stderr.clone(), prompt));
         Ok(Session {
             ssh,
             output: BufReader::new(output).take(MAX_OUTPUT),
-            errors: (stderr, reader),
+            errors: ErrorReader::spawn(errors, prompt),
             prompts,
         })
     }
@@ -261,14 +259,14 @@ impl Ssh {
         let machine = to_line(machine);
 
         let uses_sudo = user != "0";
-        let sudo = if uses_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() };
+        let sudo = sudo_prefix(uses_sudo);
         let wanted = match agent {
             Agent::Installer(binaries) => binaries.for_machine(&machine)?.cli().1,
             Agent::Versioned(name) => name,
         };
         let usable_cli = installed.iter().zip(lines).find(|(_, identity)| *identity == wanted);
 
-        let (connection, time_to_root) = if let Some((cli, _)) = usable_cli {
+        let root = if let Some((cli, _)) = usable_cli {
             let script = format!("exec {sudo}{cli} host {subcommand}");
             self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await?
         } else {
@@ -285,7 +283,21 @@ impl Ssh {
         };
 
         let client_address = client_address.split(' ').next().and_then(|address| address.parse().ok());
-        Ok(Login { connection, uses_sudo, time_to_root, client_address })
+        let connection = Connection::from_ssh(root.ssh, root.input, root.output);
+        Ok(Login { connection, uses_sudo, time_to_root: root.time_to_root, client_address })
+    }
+
+    /// Logs in without any prompt, and returns whether the login user needs `sudo` to become root.
+    pub async fn needs_sudo(&self, destination: &str) -> Result<bool, LoginError> {
+        self.destinations.lock().await.insert(destination.to_owned());
+        let output = self.script(destination, "id -u", Stdio::null(), LOGIN_TIMEOUT).await?;
+        Ok(output.lines().next() != Some("0"))
+    }
+
+    /// Starts a shell as root, which reads its commands from the session's input.
+    pub(super) async fn root_shell(&self, destination: &str, uses_sudo: bool) -> Result<RootSession> {
+        let script = format!("exec {}sh -c \"echo {READY}; exec sh\"", sudo_prefix(uses_sudo));
+        self.serve(destination, &script, uses_sudo, LOGIN_TIMEOUT).await
     }
 
     async fn copy_agent(
@@ -341,15 +353,14 @@ impl Ssh {
         path_of_copy(&self.script(destination, &script, program.into(), COPY_TIMEOUT).await?)
     }
 
-    /// Runs `script` to start the agent, and answers `sudo` prompts until it is ready. Also returns how long
-    /// that took after the last password.
+    /// Runs `script` to start the agent, and answers `sudo` prompts until it is ready.
     async fn serve(
         &self,
         destination: &str,
         script: &str,
         uses_sudo: bool,
         limit: Duration,
-    ) -> Result<(Connection, Duration)> {
+    ) -> Result<RootSession> {
         let mut session = self.start(destination, script, Stdio::piped())?;
         let mut input = session.ssh.stdin.take().context("ssh has no pipes")?;
         let mut line = Vec::new();
@@ -365,7 +376,9 @@ impl Ssh {
                     }
                     // A login script may have printed something without a line end.
                     if line.trim_ascii_end().ends_with(READY.as_bytes()) {
-                        return Ok((Connection::from_ssh(session.ssh, input, session.output.into_inner()), waiting_since.elapsed()));
+                        let Session { ssh, output, errors, .. } = session;
+                        let time_to_root = waiting_since.elapsed();
+                        return Ok(RootSession { ssh, input, output: output.into_inner(), errors, time_to_root });
                     }
                     line.clear();
                 }
@@ -405,21 +418,8 @@ impl Ssh {
     }
 }
 
-/// Collects the host's standard error, and signals when `sudo` prompts for a password.
-async fn collect_stderr(mut errors: ChildStderr, buffer: Arc<Mutex<String>>, prompts: mpsc::Sender<()>) {
-    let mut bytes = [0; 1024];
-    while let Ok(len @ 1..) = errors.read(&mut bytes).await {
-        let mut buffer = buffer.lock().await;
-        buffer.push_str(&String::from_utf8_lossy(&bytes[..len]));
-        if let Some(at) = buffer.find(SUDO_PROMPT) {
-            buffer.replace_range(at..at + SUDO_PROMPT.len(), "");
-            let _ = prompts.try_send(());
-        }
-        if let Some(excess) = buffer.len().checked_sub(MAX_ERROR) {
-            let from = (excess..buffer.len()).find(|at| buffer.is_char_boundary(*at)).unwrap_or_default();
-            buffer.drain(..from);
-        }
-    }
+fn sudo_prefix(uses_sudo: bool) -> String {
+    if uses_sudo { format!("sudo -S -p {SUDO_PROMPT} -- ") } else { String::new() }
 }
 
 /// Converts `host:port` to an `ssh://` URL, because `ssh` accepts a port in a destination only in that form.
