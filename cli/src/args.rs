@@ -19,7 +19,7 @@ use cli_install::{cluster, kube};
 
 use crate::{complete::CompletionShell, demo, pki};
 
-/// Weft's operator tool.
+/// Set up a Weft cluster over SSH, and run Compose applications on it.
 #[derive(Debug, Parser)]
 #[command(name = "cli", version, about, max_term_width = 100)]
 pub(crate) struct Cli {
@@ -75,10 +75,15 @@ pub(crate) enum Command {
 Examples:
   cli completions bash > /etc/bash_completion.d/cli
   cli completions zsh > /usr/local/share/zsh/site-functions/_cli
-  cli completions fish > ~/.config/fish/completions/cli.fish")]
+  cli completions fish > ~/.config/fish/completions/cli.fish
+
+To complete the name `weft`, run `weft completions` instead.")]
     Completions {
         /// The shell
         shell: CompletionShell,
+        /// The name to complete. `packaging/documents` needs this, because an emulator hides the name of a symlink
+        #[arg(long, hide = true, value_name = "NAME")]
+        name: Option<String>,
     },
 }
 

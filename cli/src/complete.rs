@@ -15,11 +15,16 @@ pub(crate) enum CompletionShell {
     Fish,
 }
 
-/// Writes the script that completes `command`, without its hidden subcommands.
+/// Writes the script that completes `command` under this `name`, without its hidden subcommands.
 ///
 /// # Errors
 /// Returns any error from writing to `out`.
-pub(crate) fn print(shell: CompletionShell, command: &Command, out: &mut dyn Write) -> io::Result<()> {
+pub(crate) fn print(
+    shell: CompletionShell,
+    name: &'static str,
+    command: &Command,
+    out: &mut dyn Write,
+) -> io::Result<()> {
     let generator = match shell {
         CompletionShell::Bash => clap_complete::Shell::Bash,
         CompletionShell::Zsh => clap_complete::Shell::Zsh,
@@ -27,10 +32,10 @@ pub(crate) fn print(shell: CompletionShell, command: &Command, out: &mut dyn Wri
     };
     // The generator would offer hidden subcommands too.
     let visible = command.get_subcommands().filter(|inner| !inner.is_hide_set()).cloned();
-    let mut offered = Command::new("cli").version(env!("CARGO_PKG_VERSION")).subcommands(visible);
+    let mut offered = Command::new(name).version(env!("CARGO_PKG_VERSION")).subcommands(visible);
     // Generate into a buffer first. The generator panics if its writer fails, and a closed pipe must not
     // cause a panic message.
     let mut script = Vec::new();
-    clap_complete::generate(generator, &mut offered, "cli", &mut script);
+    clap_complete::generate(generator, &mut offered, name, &mut script);
     out.write_all(&script)
 }

@@ -1,68 +1,127 @@
-//! Builds the top-level `cli --help` page. clap would list all commands in one block, so this module supplies
-//! a template that groups them by purpose.
+//! Builds the top-level help pages. `cli --help` describes the commands that a user needs first, and `cli help all`
+//! describes every command. clap would list them in one block, so this module supplies templates that group them.
 
-use std::fmt::Write as _;
+use std::{ffi::OsString, fmt::Write as _};
 
 use clap::Command;
 
-/// Each heading with its commands. `packaging/documents` finds the commands below headings that begin with "Commands".
-const GROUPS: [(&str, &[&str]); 8] = [
-    (
-        "Commands to set up and check a cluster",
-        &["cluster", "health", "ping-mesh", "containers", "reach", "service", "drain", "kube", "demo"],
-    ),
-    ("Commands for applications", &["deploy", "ps", "logs", "exec", "undeploy"]),
-    ("Commands for v3 keys", &["kv", "lease", "lock", "elect", "compact"]),
-    (
-        "Commands for v2 keys",
-        &["get", "set", "mk", "update", "rm", "ls", "mkdir", "setdir", "updatedir", "rmdir", "watch"],
-    ),
-    (
-        "Commands to maintain the store",
-        &["member", "move-leader", "endpoint", "alarm", "defrag", "check", "backup", "store", "migrate"],
-    ),
-    ("Commands for users and certificates", &["user", "role", "auth", "pki"]),
-    ("Commands for the network", &["overlay", "network", "docker-opts"]),
-    ("Commands for the shell", &["completions"]),
+/// A subject with its commands.
+type Group = (&'static str, &'static [&'static str]);
+
+const FIRST_GROUPS: [Group; 2] = [
+    ("clusters", &["cluster", "health", "ping-mesh", "demo"]),
+    ("applications", &["deploy", "ps", "logs", "exec", "undeploy"]),
 ];
 
-const AFTER_OPTIONS: &str = "\
-Options can come before or after the command. `cli COMMAND --help` explains a command, and
-`cli get --help` lists the store connection options (--endpoints, --ca-file, --output, ...).
+const OTHER_GROUPS: [Group; 8] = [
+    ("containers", &["containers", "reach", "service", "drain"]),
+    ("Kubernetes", &["kube"]),
+    ("the network", &["overlay", "network", "docker-opts"]),
+    (
+        "the store",
+        &["member", "move-leader", "endpoint", "alarm", "defrag", "check", "backup", "store", "migrate"],
+    ),
+    ("v3 keys", &["kv", "lease", "lock", "elect", "compact"]),
+    (
+        "v2 keys",
+        &["get", "set", "mk", "update", "rm", "ls", "mkdir", "setdir", "updatedir", "rmdir", "watch"],
+    ),
+    ("credentials", &["user", "role", "auth", "pki"]),
+    ("the shell", &["completions"]),
+];
 
-Examples:
-  cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
-  cli deploy shop --host web1
-  cli health
-  cli ping-mesh
-  cli kv put /greeting hello
-  cli --endpoints https://192.168.31.63:2379 --ca-file ca.pem member list
-  cli demo";
+/// Makes `root` print the page of `--help`.
+pub(crate) fn brief(root: Command) -> Command {
+    let name = root.get_name();
+    let mut body = describe(&root, &FIRST_GROUPS);
 
-/// Makes the help of `root` list its commands in groups.
-pub(crate) fn grouped(root: Command) -> Command {
-    let header = *root.get_styles().get_header();
-    let literal = *root.get_styles().get_literal();
-    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
-    // Writing to a string cannot fail.
-    for (heading, names) in GROUPS {
-        let _ = writeln!(template, "\n{header}{heading}:{header:#}");
+    body += &heading(&root, &format!("More commands, which `{name} help all` describes"));
+    for (subject, commands) in OTHER_GROUPS {
+        // Writing to a string cannot fail.
+        let _ = writeln!(body, "  for {:<12} {}", format!("{subject}:"), commands.join(", "));
+    }
+
+    let ending = format!(
+        "`{name} COMMAND --help` explains a command, and `{name} help application` prints a tutorial."
+    );
+    with_page(root, &body, &ending)
+}
+
+/// Makes `root` print the page of `help all`.
+pub(crate) fn complete(root: Command) -> Command {
+    let name = root.get_name();
+    let mut body = describe(&root, &FIRST_GROUPS) + &describe(&root, &OTHER_GROUPS);
+
+    body += &heading(&root, &format!("Pages of the manual ({name} help TOPIC)"));
+    let _ = writeln!(body, "  {}", crate::manual::topics());
+
+    let ending = format!(
+        "`weft` and `cli` are two names for this program.\n\
+         Options can come before or after the command. `{name} COMMAND --help` explains a command, and\n\
+         `{name} get --help` lists the store connection options (--endpoints, --ca-file, --output, ...)."
+    );
+    with_page(root, &body, &ending)
+}
+
+/// Returns advice for a command that other tools have, and that has a different name here.
+pub(crate) fn suggestion(name: &str, argv: &[OsString]) -> Option<String> {
+    let words: Vec<&str> = argv.iter().skip(1).filter_map(|word| word.to_str()).collect();
+    Some(match words[..] {
+        ["status" | "info" | "nodes", ..] | ["cluster", "status" | "health", ..] => {
+            format!(
+                "`{name} health` shows the state of the cluster, and `{name} ps` that of its applications"
+            )
+        }
+        ["up", ..] => {
+            format!("`{name} cluster up` creates a cluster, and `{name} deploy` starts an application")
+        }
+        ["down", ..] => {
+            format!("`{name} undeploy` stops an application, and `{name} cluster down` removes the cluster")
+        }
+        ["context" | "use", ..] => {
+            format!("`{name} cluster list` shows your clusters, and `{name} cluster use` selects one")
+        }
+        _ => return None,
+    })
+}
+
+fn heading(root: &Command, text: &str) -> String {
+    let style = root.get_styles().get_header();
+    format!("\n{style}{text}:{style:#}\n")
+}
+
+/// Lists commands with their descriptions. `packaging/documents` finds them below headings that begin with "Commands".
+fn describe(root: &Command, groups: &[Group]) -> String {
+    let literal = root.get_styles().get_literal();
+    let mut text = String::new();
+    for (subject, names) in groups {
+        text += &heading(root, &format!("Commands for {subject}"));
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-            let _ = write!(template, "  {literal}{:<11}{literal:#}  {about}", command.get_name());
+            let _ = write!(text, "  {literal}{:<11}{literal:#}  {about}", command.get_name());
             for alias in command.get_visible_aliases() {
-                let _ = write!(template, " [alias: {alias}]");
+                let _ = write!(text, " [alias: {alias}]");
             }
-            template.push('\n');
+            text.push('\n');
         }
     }
-    let _ = writeln!(
-        template,
-        "\n{header}Pages of the manual (cli help TOPIC):{header:#}\n  {}",
-        crate::manual::topics()
+    text
+}
+
+fn with_page(root: Command, body: &str, ending: &str) -> Command {
+    let name = root.get_name();
+    let after_options = format!(
+        "{ending}\n\nExamples:\n  \
+         {name} cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66\n  \
+         {name} deploy shop --host web1\n  \
+         {name} health"
     );
-    let _ = write!(template, "\n{header}Options:{header:#}\n{{options}}{{after-help}}");
-    root.help_template(template).after_help(AFTER_OPTIONS)
+
+    let options = heading(&root, "Options");
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{body}{options}{{options}}{{after-help}}"
+    );
+    root.help_template(template).after_help(after_options)
 }
 
 #[cfg(test)]
@@ -77,18 +136,22 @@ mod tests {
         let root = Cli::command();
         let visible = root.get_subcommands().filter(|command| !command.is_hide_set());
         let mut visible: Vec<&str> = visible.map(Command::get_name).collect();
-        let mut listed = GROUPS.map(|(_, names)| names).concat();
+        let mut listed: Vec<&str> =
+            FIRST_GROUPS.iter().chain(&OTHER_GROUPS).flat_map(|(_, names)| *names).copied().collect();
         visible.sort_unstable();
         listed.sort_unstable();
-        assert_eq!(listed, visible, "add a new command to GROUPS, or hide it");
+        assert_eq!(listed, visible, "add a new command to a group, or hide it");
     }
 
     #[test]
-    fn the_page_begins_with_the_cluster_and_fits_100_columns() {
-        let page = grouped(Cli::command()).render_help().to_string();
-        let commands = page.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        assert_eq!(commands.take(3).collect::<Vec<_>>(), ["cluster", "health", "ping-mesh"]);
-        assert!(page.lines().all(|line| line.len() <= 100), "{page}");
-        assert!(page.contains("--version") && !page.contains("give-keys"), "{page}");
+    fn both_pages_begin_with_the_cluster_and_fit_100_columns() {
+        for build in [brief, complete] {
+            let page = build(Cli::command()).render_help().to_string();
+            let commands = page.lines().filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+            assert_eq!(commands.take(3).collect::<Vec<_>>(), ["cluster", "health", "ping-mesh"]);
+            assert!(page.lines().all(|line| line.len() <= 100), "{page}");
+            assert!(page.contains("--version"), "{page}");
+            assert!(!page.contains("give-keys"), "{page}");
+        }
     }
 }

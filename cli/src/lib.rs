@@ -62,9 +62,11 @@ pub fn main(version: &'static str) -> ExitCode {
     match (program_name(&argv), api.as_str()) {
         (Some("etcdctl"), "3") => v3::etcdctl(&argv),
         (Some("etcdutl"), _) => v3::etcdutl(&argv),
-        // Container runtimes invoke a CNI plugin without arguments.
         (Some("flannel"), _) => flannel_plugin::main(),
-        (Some("weft"), _) if argv.len() == 1 => flannel_plugin::main(),
+        // `weft` is also the CNI plugin's name. Container runtimes pass it variables, but no arguments.
+        (Some("weft"), _) if argv.len() == 1 && std::env::var_os("CNI_COMMAND").is_some() => {
+            flannel_plugin::main()
+        }
         (Some("etcdctl"), "") | (_, "2") => run(&argv, Api::V2, version),
         (Some("etcdctl"), _) => {
             let _ = writeln!(io::stderr(), "ETCDCTL_API={api}: unsupported API version: set it to 2 or 3");
@@ -94,6 +96,11 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
         let _ = io::stdout().write_all(page.as_bytes());
         return Exit::Success.into();
     }
+    if argv.len() == 3 && argv[1..] == ["help", "all"] {
+        let _ = help::complete(root_command(argv, version)).print_help();
+        return Exit::Success.into();
+    }
+
     let argv = command_line::for_clap(argv, &Cli::command());
     let command = command_name(&argv).unwrap_or_default();
     if auth_api == Api::V2 && v2::is_users_command(command) {
@@ -114,6 +121,17 @@ fn run(argv: &[OsString], auth_api: Api, version: &'static str) -> ExitCode {
     })
 }
 
+/// Returns the name by which the help, the version and the completions call this program.
+fn own_name(argv: &[OsString]) -> &'static str {
+    if program_name(argv) == Some("weft") { "weft" } else { "cli" }
+}
+
+fn root_command(argv: &[OsString], version: &str) -> clap::Command {
+    // Scripts and earlier releases parse the beginning of this line.
+    let version: &str = format!("{version} - the command line of Weft").leak();
+    Cli::command().name(own_name(argv)).version(version)
+}
+
 /// Runs a `member` command in the syntax of etcdctl 3.
 fn run_v3_member(argv: &[OsString]) -> anyhow::Result<ExitCode> {
     if let Ok(matches) = v3::Etcdctl::command().try_get_matches_from(argv)
@@ -125,7 +143,7 @@ fn run_v3_member(argv: &[OsString]) -> anyhow::Result<ExitCode> {
 }
 
 fn parse_and_run(argv: &[OsString], version: &'static str) -> anyhow::Result<ExitCode> {
-    let matches = help::grouped(Cli::command()).version(version).try_get_matches_from(argv);
+    let matches = help::brief(root_command(argv, version)).try_get_matches_from(argv);
     let (mut cli, matches) = match matches.and_then(|matches| Ok((Cli::from_arg_matches(&matches)?, matches)))
     {
         Ok(parsed) => parsed,
@@ -139,7 +157,7 @@ fn parse_and_run(argv: &[OsString], version: &'static str) -> anyhow::Result<Exi
     if let Some(exit) = route::choose(argv, &matches, &mut out)? {
         return Ok(exit);
     }
-    dispatch(cli.command, out)
+    dispatch(cli.command, own_name(argv), out)
 }
 
 /// Prints help or a usage error, and returns the exit code. A command that replaces another program uses that program's codes.
@@ -169,6 +187,10 @@ fn usage(mut error: clap::Error, argv: &[OsString]) -> ExitCode {
 
 /// Suggests the right command if this command line is valid for another program or API.
 fn hint(argv: &[OsString]) -> Option<String> {
+    if let Some(suggestion) = help::suggestion(own_name(argv), argv) {
+        return Some(suggestion);
+    }
+
     match command_name(argv)? {
         name @ ("put" | "del" | "txn") => Some(format!(
             "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 when using the etcdctl symlink"
@@ -183,7 +205,11 @@ fn hint(argv: &[OsString]) -> Option<String> {
 }
 
 /// Runs a command. The process must still have a single thread, because the demo enters a user namespace.
-fn dispatch(mut command: Command, mut out: impl Write + Send) -> anyhow::Result<ExitCode> {
+fn dispatch(
+    mut command: Command,
+    own_name: &'static str,
+    mut out: impl Write + Send,
+) -> anyhow::Result<ExitCode> {
     if let Some(store) = command.store_mut() {
         cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD_PROMPT)?;
     }
@@ -222,8 +248,8 @@ fn dispatch(mut command: Command, mut out: impl Write + Send) -> anyhow::Result<
         Command::Migrate(args) => migrate::run(&args)?,
         Command::Pki(command) => return pki::run(command),
         Command::Demo(args) => return demo::run(args),
-        Command::Completions { shell } => {
-            complete::print(shell, &Cli::command(), &mut out)?;
+        Command::Completions { shell, name } => {
+            complete::print(shell, name.map_or(own_name, |name| name.leak()), &Cli::command(), &mut out)?;
             Exit::Success
         }
     };

@@ -44,7 +44,7 @@ pub(crate) fn page(argv: &[OsString]) -> Option<&'static str> {
     PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name).map(|(_, page)| page)
 }
 
-/// Returns the topic names on three lines, for `cli --help`.
+/// Returns the topic names on three lines, for `cli help all`.
 pub(crate) fn topics() -> String {
     PAGES
         .map(|(name, _)| name)

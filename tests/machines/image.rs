@@ -30,6 +30,7 @@ version=$3
 
 run weft/etcd etcd --version | grep 'etcd Version'
 run weft /opt/bin/flanneld --version
+run weft /usr/local/bin/weft --version
 run weft cp -f /flannel /host/flannel
 echo '{"cniVersion": "0.3.1"}' | CNI_COMMAND=VERSION host/flannel | grep supportedVersions
 echo list >host/from

@@ -181,7 +181,9 @@ fn package_installs_man_pages_and_shell_completions() -> Result<()> {
             _cli cli ping-m cli
             echo \"${COMPREPLY[@]}\"'
         head -n 1 /usr/share/zsh/vendor-completions/_cli
-        grep -q ping-mesh /usr/share/fish/vendor_completions.d/cli.fish";
+        grep -q ping-mesh /usr/share/fish/vendor_completions.d/cli.fish
+        grep -q 'complete .* weft$' /usr/share/bash-completion/completions/weft
+        zgrep -q docker.-opts /usr/share/man/man1/weft.1.gz";
     root.run("test -s /usr/share/doc/weft/docs/guides/recovery.md")?.ok()?;
     let completed = root.run(completed)?;
     ensure!(completed.ok()?.starts_with("ping-mesh\n#compdef cli\n"), "{completed}");
@@ -192,7 +194,8 @@ fn package_installs_man_pages_and_shell_completions() -> Result<()> {
 fn upgrade_and_removal_keep_settings_keys_and_data() -> Result<()> {
     let root = root_with_package()?;
     root.run("dpkg -i /root/weft.deb")?.ok()?;
-    root.run("store --version && overlayd -version && cli --version && cli pki --help")?.ok()?;
+    root.run("store --version && overlayd -version && cli --version && weft --version && cli pki --help")?
+        .ok()?;
     expect_output(&root.run("ls -ld /etc/weft/ssl")?, "drwxr-x--- 2 root weft")?;
     let enabled = root.run("systemctl is-enabled store overlayd || true")?;
     ensure!(enabled.stdout == "disabled\ndisabled\n", "installing has enabled something: {enabled}");
@@ -214,7 +217,7 @@ fn upgrade_and_removal_keep_settings_keys_and_data() -> Result<()> {
 
     root.run("dpkg -r weft")?.ok()?;
     ensure!(root.run(check_kept)?.ok()? == "key\ndata\n");
-    root.run("! command -v store && ! command -v overlayd && ! command -v cli")?.ok()?;
+    root.run("! command -v store && ! command -v overlayd && ! command -v cli && ! command -v weft")?.ok()?;
 
     let purged = root.run("dpkg -P weft")?;
     expect_output(&purged, "removed the settings /etc/weft/*.env and /etc/profile.d/weft-cli.sh")?;
@@ -255,7 +258,7 @@ fn tarball_installs_binaries_and_units_without_changing_system_directories() -> 
     machine
         .run(&format!("cd /root\n{}", block("docs/install/manual.md#other-linux-distributions", 0)?))?
         .ok()?;
-    let script = "store --version && overlayd -version && cli --version
+    let script = "store --version && overlayd -version && cli --version && weft --version
         systemd-analyze --man=no verify store.service overlayd.service overlayd-cni.service overlayd-filter.service overlayd-names.service weft-backup.service weft-backup.timer weft-containers.service weft-drain.service weft-network.service
         ls -ld /etc/weft/ssl";
     expect_output(&machine.run(script)?, "drwxr-x--- 2 root weft")?;

@@ -101,7 +101,7 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
         no_key_is_lost(run)?;
     }
 
-    let version = run("$new/cli --version")?.ok()?.trim().trim_start_matches("cli ").to_owned();
+    let version = run("$new/cli --version | cut -d ' ' -f 2,3")?.ok()?.trim().to_owned();
     for (at, machine) in machines.iter().enumerate() {
         for service in if at < HOSTS.len() { &["store", "overlayd"][..] } else { &["overlayd"] } {
             expect_success_with(

@@ -13,7 +13,7 @@ fn preserving_built_binaries<T>(install: impl FnOnce() -> Result<T>) -> Result<T
     let debug = programs::target_dir()?.join("debug");
     let kept = tempfile::tempdir_in(&debug)?;
     let built: Vec<_> =
-        ["cli", "overlayd", "store"].into_iter().filter(|name| debug.join(name).exists()).collect();
+        ["cli", "overlayd", "store", "weft"].into_iter().filter(|name| debug.join(name).exists()).collect();
     for name in &built {
         std::fs::hard_link(debug.join(name), kept.path().join(name))?;
     }
@@ -28,7 +28,7 @@ fn preserving_built_binaries<T>(install: impl FnOnce() -> Result<T>) -> Result<T
 /// libraries that are already built.
 #[test]
 #[ignore = "needs root: tests/run"]
-fn one_command_installs_three_binaries_that_run_the_demo() -> Result<()> {
+fn one_command_installs_binaries_that_run_the_demo() -> Result<()> {
     programs::require_root()?;
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().context("workspace root")?;
     let prefix = tempfile::tempdir()?;
@@ -45,7 +45,7 @@ fn one_command_installs_three_binaries_that_run_the_demo() -> Result<()> {
         .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
         .collect::<Result<_>>()?;
     installed.sort();
-    ensure!(installed == ["cli", "overlayd", "store"], "installed: {installed:?}");
+    ensure!(installed == ["cli", "overlayd", "store", "weft"], "installed: {installed:?}");
 
     let commit =
         command::run(Command::new("git").current_dir(root).args(["rev-parse", "HEAD"]))?.ok()?.to_owned();
@@ -56,7 +56,7 @@ fn one_command_installs_three_binaries_that_run_the_demo() -> Result<()> {
     }
 
     let empty = tempfile::tempdir()?;
-    let mut demo = Command::new(bin.join("cli"));
+    let mut demo = Command::new(bin.join("weft"));
     demo.arg("demo").current_dir(empty.path()).env_clear().env("PATH", "/nonexistent");
     let out = command::run_with(&mut demo, b"", TIMEOUT)?;
     ensure!(out.ok()?.contains("mesh is complete"), "{out}");

@@ -27,7 +27,8 @@ impl Page {
     fn add(&mut self, line: &str) -> Result<()> {
         let words: Vec<&str> = line.split(' ').collect();
         let mut program = Command::new(programs::ours(words[0])?);
-        let output = command::run(program.args(&words[1..]).arg("--help").env("COLUMNS", "100"))?;
+        let ask_for_help = if line == "cli" { &["help", "all"][..] } else { &["--help"] };
+        let output = command::run(program.args(&words[1..]).args(ask_for_help).env("COLUMNS", "100"))?;
         let help = format!("{}{}", output.ok()?, output.stderr);
         let mut own = Vec::new();
         let mut links = String::new();

@@ -49,10 +49,11 @@ pub(super) async fn complete_installation(systemd: u32, sums: &[String]) -> Resu
     }
     prefix::publish()?;
     let [store, overlayd, cli] = &prefix::binaries();
-    let link = prefix::path("/usr/bin/cli");
-    if !Path::new(&link).exists() {
-        let _ = fs::remove_file(&link);
-        symlink("weft-cli", &link).context(link)?;
+    for link in files::CLI_LINKS.map(prefix::path) {
+        if !Path::new(&link).exists() {
+            let _ = fs::remove_file(&link);
+            symlink("weft-cli", &link).context(link)?;
+        }
     }
     // Ignore failure, because only hosts with SELinux have `restorecon`.
     try_stdout(&["restorecon", "-R", "-i", store.as_str(), overlayd.as_str(), "/opt/weft", "/etc/weft"])

@@ -21,6 +21,8 @@ use crate::cluster::protocol::settings;
 
 /// The path of the `cli` binary on a host.
 pub const CLI: &str = "/usr/bin/weft-cli";
+/// The symlinks to [`CLI`]. Another program may have one of these names, and then keeps it.
+pub const CLI_LINKS: [&str; 2] = ["/usr/bin/cli", "/usr/bin/weft"];
 /// The binaries in the order of installation. `cli` comes last, because it reports the version of all three.
 pub const BINARIES: [&str; 3] = ["/usr/bin/store", "/usr/bin/overlayd", CLI];
 /// The store's data directory.

@@ -5,7 +5,7 @@
 const RELOCATIONS: [(&str, &str); 8] = [
     ("/usr/bin/store", "/opt/weft/bin/store"),
     ("/usr/bin/overlayd", "/opt/weft/bin/overlayd"),
-    ("/usr/bin/weft-cli", "/opt/weft/bin/weft-cli"),
+    ("/usr/bin/weft", "/opt/weft/bin/weft"),
     ("/usr/bin/cli", "/opt/weft/bin/cli"),
     ("/usr/share/weft/", "/opt/weft/share/"),
     ("/usr/lib/systemd/system/", "/etc/systemd/system/"),
