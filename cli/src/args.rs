@@ -111,6 +111,15 @@ pub(crate) enum OverlayCommand {
 }
 
 impl Command {
+    /// Returns whether the command's output gets colours on a terminal.
+    pub(crate) fn prints_report(&self) -> bool {
+        match self {
+            Command::Health(args) => !args.as_etcdctl,
+            Command::PingMesh(_) | Command::Containers(_) | Command::Service(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns the connection options if the command connects to the store. The etcdctl 3 commands return
     /// `None`, because they have their own options.
     pub(crate) fn store_mut(&mut self) -> Option<&mut StoreArgs> {

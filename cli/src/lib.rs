@@ -41,7 +41,7 @@ use cli_common::{
     command_line::{self, command_name, program_name},
     connect::login::Api,
     exit::Exit,
-    output,
+    highlight, output,
     runtime::with_runtime,
 };
 use cli_diagnose::{containers, datapath, health, ping_mesh, reach};
@@ -153,7 +153,7 @@ fn parse_and_run(argv: &[OsString], version: &'static str) -> anyhow::Result<Exi
         args.as_etcdctl = command_name(argv) == Some("cluster-health");
     }
 
-    let mut out = io::stdout();
+    let mut out = if cli.command.prints_report() { highlight::stdout() } else { Box::new(io::stdout()) };
     if let Some(exit) = route::choose(argv, &matches, &mut out)? {
         return Ok(exit);
     }

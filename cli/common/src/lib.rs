@@ -3,7 +3,7 @@
 //! | modules | job |
 //! |---|---|
 //! | [`command_line`], [`exit`], [`runtime`] | parse a command line, run a command, and return an exit code |
-//! | [`output`], [`section`], [`inconclusive`] | print results and errors |
+//! | [`output`], [`highlight`], [`section`], [`inconclusive`] | print results and errors |
 //! | [`replace`], [`run`], [`store_binary`] | replace files, and run other programs |
 //! | [`connect`], [`member`], [`kube`] | connect to the store or to the Kubernetes API |
 //! | [`json`] | read JSON whose parts may be missing |
@@ -18,6 +18,7 @@ pub mod backup;
 pub mod command_line;
 pub mod connect;
 pub mod exit;
+pub mod highlight;
 pub mod hosts;
 pub mod inconclusive;
 pub mod json;

@@ -1,13 +1,11 @@
 //! `cli ps`: compares the containers of all hosts with the replicas that the store wants.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Write as _},
-};
+use std::{collections::BTreeMap, io::Write as _};
 
 use anyhow::{Result, bail};
 use cli_common::{
     exit::Exit,
+    highlight,
     output::{TextOrJson, print_json, print_stderr, text_table},
 };
 use cli_install::cluster::transport::ssh::Ssh;
@@ -70,7 +68,7 @@ pub(super) async fn run(ssh: &Ssh, args: &PsArgs) -> Result<Exit> {
         }
     }
 
-    let mut out = io::stdout();
+    let mut out = highlight::stdout();
     if args.output == TextOrJson::Json {
         print_json(&mut out, &json!({"services": services, "unreachable": found.down}))?;
     } else if services.is_empty() {

@@ -7,7 +7,7 @@ use std::{
     net::IpAddr,
 };
 
-use cli_common::{output, section::tally};
+use cli_common::{highlight::MATRIX_CORNER, output, section::tally};
 use overlay_api::wire::mesh::{HostState, Rtt};
 use overlay_types::{Encapsulation, Subnet};
 use serde::Serialize;
@@ -99,7 +99,7 @@ fn hosts_to_show(mesh: &Mesh) -> Vec<usize> {
 /// Builds the table, with a row for each sender and a column for each receiver.
 fn matrix(mesh: &Mesh, host_indexes: &[usize]) -> Vec<Vec<String>> {
     let head =
-        once("from \\ to".to_owned()).chain(host_indexes.iter().map(|node| mesh.nodes[*node].name.clone()));
+        once(MATRIX_CORNER.to_owned()).chain(host_indexes.iter().map(|node| mesh.nodes[*node].name.clone()));
     let mut rows: Vec<Vec<String>> = vec![head.collect()];
     for from in host_indexes {
         let cells = host_indexes.iter().map(|to| cell(mesh.paths.get(&(*from, *to))));
