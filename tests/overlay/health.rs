@@ -32,12 +32,13 @@ fn cli(fabric: &Fabric, certs: &Path, args: &[&str]) -> Result<Output> {
     command::run(cli.args(args))
 }
 
-/// Returns the lines after `cluster is healthy`. Omits those that a busy machine causes: slow disks, stall
+/// Returns the lines between the members and the verdict. Omits those that a busy machine causes: slow disks, stall
 /// warnings and the warning count.
 fn sections(out: &Output) -> Result<Vec<String>> {
     let out = out.clone().without_codes();
-    let (_, sections) = out.ok()?.split_once("cluster is healthy\n").with_context(|| out.to_string())?;
-    let lines = sections.lines().take_while(|line| !line.starts_with("disks: "));
+    let (report, _) = out.ok()?.rsplit_once("\ncluster is ").with_context(|| out.to_string())?;
+    let sections = report.lines().skip_while(|line| line.starts_with("member "));
+    let lines = sections.take_while(|line| !line.starts_with("disks: "));
     let is_left_out = |line: &str| {
         line.starts_with("logs of overlayd: ") || STALL_WARNINGS.iter().any(|warning| line.contains(warning))
     };
@@ -132,10 +133,9 @@ fn certificate_clock_and_url_problems_are_reported_with_fixes() -> Result<()> {
         text.contains(" is unreachable: [https://192.168.31.63:2379] are all unreachable (etcd03)\n"),
         "{out}"
     );
-    ensure!(
-        text.contains("2 of 3 members are healthy, so the cluster is degraded\ncluster is healthy\n"),
-        "{out}"
-    );
+    ensure!(text.contains("2 of 3 members are healthy\n"), "{out}");
+    ensure!(text.contains("\ncluster is degraded: "), "{out}");
+    ensure!(text.matches("cluster is ").count() == 1, "{out}");
     let json: serde_json::Value = serde_json::from_str(health(&fabric, certs, &["-o", "json"])?.ok()?)?;
     ensure!(json["healthy"] == true && json["members_healthy"] == 2, "{json}");
     ensure!(json["certificates"]["in_use"].as_array().is_some_and(|all| all.len() == 3), "{json}");

@@ -31,7 +31,7 @@ fn lease(public_ip: &str, mac: &str) -> String {
 fn overlay_health(fabric: &Fabric) -> Result<Vec<String>> {
     // Retry instead of raising the timeouts, which `cli` would spend waiting for the killed daemons.
     let out = wait_for("the store to respond", SOON, || {
-        let out = fabric.cli("health")?.without_codes();
+        let out = fabric.cli("cluster-health")?.without_codes();
         ensure!(!out.ok()?.contains("cannot read /coreos.com/network:"), "{out}");
         Ok(out)
     })?;

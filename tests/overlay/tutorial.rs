@@ -93,7 +93,7 @@ fn docker_options(setup: &TutorialHosts<'_>, envs: &[SubnetEnv; 2]) -> Result<()
 /// Runs `cli health` and `cli ping-mesh` against the same cluster.
 fn operator_commands(setup: &TutorialHosts<'_>) -> Result<()> {
     let out = setup.cli(0, &["health"])?;
-    ensure!(out.ok()?.lines().any(|line| line == "cluster is healthy"), "{out}");
+    ensure!(out.ok()?.lines().last().is_some_and(|line| line.starts_with("cluster is healthy")), "{out}");
     let out = wait_for("a complete mesh", TIMEOUT, || {
         let out = setup.cli(0, &["ping-mesh"])?;
         out.ok()?;

@@ -22,6 +22,10 @@ struct Problem {
     subjects: Vec<String>,
     /// The message, which names the subjects, the problem and the fix.
     line: String,
+    /// The effects of this problem, which the text output prints below it.
+    consequences: Vec<String>,
+    /// Whether the text output shows this problem as a consequence of another one.
+    is_explained: bool,
 }
 
 /// A list of problems. It serializes as an array of messages; [`findings`] produces JSON with all fields.
@@ -37,7 +41,7 @@ impl Problems {
         line: String,
     ) {
         let subjects = subjects.into_iter().map(|it| it.to_string()).collect();
-        self.0.push(Problem { code, subjects, line });
+        self.0.push(Problem { code, subjects, line, consequences: Vec::new(), is_explained: false });
     }
 
     /// Adds problems given as `(subject, code, text)`. Subjects with the same code and text are merged into
@@ -68,20 +72,56 @@ impl Problems {
         self.0.iter().any(|problem| problem.code.severity() != Severity::Warning)
     }
 
+    /// Marks the problems with this code as consequences, if `cause_of` finds a cause for each of their subjects. Returns
+    /// those causes.
+    pub(crate) fn explain<T>(&mut self, code: Code, cause_of: impl Fn(&str) -> Option<T>) -> Vec<T> {
+        let mut all_causes = Vec::new();
+        for problem in self.0.iter_mut().filter(|problem| problem.code == code) {
+            let causes: Option<Vec<T>> = problem.subjects.iter().map(|subject| cause_of(subject)).collect();
+            if let Some(causes) = causes {
+                problem.is_explained = true;
+                all_causes.extend(causes);
+            }
+        }
+        all_causes
+    }
+
+    /// Sets the consequences of the problems with these codes. `describe` gets the subjects of each.
+    pub(crate) fn set_consequences(&mut self, codes: &[Code], describe: impl Fn(&[String]) -> Vec<String>) {
+        for problem in self.0.iter_mut().filter(|problem| codes.contains(&problem.code)) {
+            problem.consequences = describe(&problem.subjects);
+        }
+    }
+
+    fn unexplained(&self) -> impl Iterator<Item = &Problem> {
+        self.0.iter().filter(|problem| !problem.is_explained)
+    }
+
+    /// Returns the code and the subjects of each problem that is not a consequence of another one.
+    pub(crate) fn causes(&self) -> impl Iterator<Item = (Code, &[String])> {
+        self.unexplained().map(|problem| (problem.code, &problem.subjects[..]))
+    }
+
     /// Prints the heading with the number of problems, followed by the problems.
     pub(crate) fn print_section(&self, out: &mut dyn Write, heading: &str) -> io::Result<()> {
-        writeln!(out, "{heading}, {}", count(self.0.len(), "problem"))?;
+        let number = self.unexplained().count();
+        let noun = if number == 0 && !self.is_empty() { "other problem" } else { "problem" };
+        writeln!(out, "{heading}, {}", count(number, noun))?;
         self.print(out, "  ")
     }
 
     pub(crate) fn print(&self, out: &mut dyn Write, indent: &str) -> io::Result<()> {
-        let max_per_code = if self.0.len() > MAX_LINES { MAX_LINES_PER_CODE } else { MAX_LINES };
+        let max_per_code =
+            if self.unexplained().count() > MAX_LINES { MAX_LINES_PER_CODE } else { MAX_LINES };
         let mut by_code: BTreeMap<Code, Vec<&Problem>> = BTreeMap::new();
-        for problem @ Problem { code, line, .. } in &self.0 {
+        for problem @ Problem { code, line, .. } in self.unexplained() {
             let same_code = by_code.entry(*code).or_default();
             same_code.push(problem);
             if same_code.len() <= max_per_code {
                 writeln!(out, "{indent}[{code}] {line}")?;
+                for consequence in &problem.consequences {
+                    writeln!(out, "{indent}  {consequence}")?;
+                }
             }
         }
         for (code, same_code) in by_code.iter().filter(|(_, same_code)| same_code.len() > max_per_code) {
@@ -105,7 +145,7 @@ impl Serialize for Problems {
 
 /// Builds the `findings` field of a JSON report, with one object for each problem.
 pub(crate) fn findings<'a>(all: impl IntoIterator<Item = &'a Problems>) -> Vec<Value> {
-    let finding = |Problem { code, subjects, line }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.fix()});
+    let finding = |Problem { code, subjects, line, .. }: &Problem| json!({"code": code, "severity": code.severity(), "subjects": subjects, "text": line, "cure": code.fix()});
     all.into_iter().flat_map(|problems| &problems.0).map(finding).collect()
 }
 

@@ -92,6 +92,12 @@ impl MemberCheck {
         format!("member {}", output::name(if name.is_empty() { id } else { name }))
     }
 
+    /// Returns whether the member serves clients at this address.
+    pub(super) fn is_at(&self, address: std::net::IpAddr) -> bool {
+        let host = if address.is_ipv6() { format!("//[{address}]:") } else { format!("//{address}:") };
+        self.member.client_urls.iter().any(|url| url.contains(&host))
+    }
+
     /// Returns the certificates of the member's client port, plus its peer certificate if that is different.
     pub(super) fn certificates(&self) -> impl Iterator<Item = CertificateUse> {
         let used = |port, der: &Vec<u8>| CertificateUse { by: self.name() + port, der: der.clone() };

@@ -7,6 +7,8 @@
 //! Further sections follow. [`overlay`] checks the network config and subnet leases. [`query`] collects reports from
 //! the hosts with leases, which [`nodes`], [`paths`] and [`encryption`] evaluate. The remaining sections come
 //! from [`certificates`], [`client_auth`], [`clocks`], [`disks`], [`backups`] and [`containers`].
+//!
+//! In the text output, [`outage`] groups the consequences of a silent host, and [`verdict`] writes the last line.
 
 mod backups;
 mod certificates;
@@ -19,11 +21,13 @@ pub(crate) mod isolation;
 mod kube;
 mod member;
 mod nodes;
+mod outage;
 mod overlay;
 mod paths;
 mod query;
 mod renewal;
 mod report;
+mod verdict;
 
 use std::{
     collections::BTreeSet,
@@ -86,8 +90,7 @@ pub struct HealthArgs {
     /// Exit with 1 if there is any problem, or if something could not be checked
     #[arg(long)]
     strict: bool,
-    /// Whether the command was invoked as `cluster-health`. If so, the member lines omit the host names, as
-    /// etcdctl does.
+    /// Whether the command was invoked as `cluster-health`. If so, the member lines and the verdict are etcdctl's.
     #[arg(skip)]
     pub as_etcdctl: bool,
     #[command(flatten)]
@@ -181,7 +184,7 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     let members = checks.iter().map(|check| &check.member);
     let urls: Vec<String> =
         members.flat_map(|member| member.peer_urls.iter().chain(&member.client_urls)).cloned().collect();
-    let extras = ExtraSections {
+    let mut extras = ExtraSections {
         overlay,
         nodes,
         containers,
@@ -194,15 +197,36 @@ async fn run_async(args: &HealthArgs, out: &mut dyn Write) -> io::Result<Exit> {
     match args.store.output {
         OutputFormat::Json => report::print_json(out, &checks, &extras)?,
         OutputFormat::Simple | OutputFormat::Extended => {
-            for check in &mut checks {
-                check.use_host_name(&listed);
-            }
-            report::print_text(out, &checks, !args.as_etcdctl)?;
-            extras.print(out)?;
+            print_text(out, &mut checks, &mut extras, &listed, args.as_etcdctl)?;
         }
     }
     let member_problems = report::member_problems(&checks);
     Ok(args.exit(report::is_healthy(&checks), extras.problems().chain([&member_problems])))
+}
+
+fn print_text(
+    out: &mut dyn Write,
+    checks: &mut [MemberCheck],
+    extras: &mut ExtraSections,
+    roster: &[cli_common::hosts::Host],
+    as_etcdctl: bool,
+) -> io::Result<()> {
+    if as_etcdctl {
+        report::print_as_etcdctl(out, checks)?;
+        return extras.print(out);
+    }
+
+    for check in &mut *checks {
+        check.use_host_name(roster);
+    }
+    let mut member_problems = report::member_advice(checks);
+    let silent = outage::group(checks, &mut member_problems, extras, roster);
+
+    report::print_store(out, checks, &member_problems)?;
+    extras.print(out)?;
+
+    let problems = extras.problems().chain([&member_problems]);
+    writeln!(out, "{}", verdict::line(report::is_healthy(checks), &silent, problems))
 }
 
 /// Reads and checks the records of the daily backups. Backups are required only in a cluster that

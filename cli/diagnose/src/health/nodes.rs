@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeMap,
     io::{self, Write},
+    net::IpAddr,
 };
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
@@ -50,9 +51,20 @@ pub(super) struct HostSection {
     /// The problems found, each with its fix.
     pub(super) problems: Problems,
     /// Further warnings, mostly from the logs of overlayd.
-    warnings: Problems,
+    pub(super) warnings: Problems,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) encryption: Option<EncryptedPaths>,
+    #[serde(skip)]
+    pub(super) silent: Vec<SilentHost>,
+}
+
+/// A host that is known to run overlayd, but has sent no report. Problems refer to it by any of these fields.
+#[derive(Debug, Clone)]
+pub(super) struct SilentHost {
+    pub(super) name: String,
+    /// The name with the address and the subnet.
+    pub(super) long_name: String,
+    pub(super) address: IpAddr,
 }
 
 impl HostSection {
@@ -162,12 +174,33 @@ impl<'a> Hosts<'a> {
             by_subnet: self.leases.iter().map(state).collect(),
             problems: host_problems,
             warnings,
+            silent: self.silent(),
             encryption: EncryptedPaths::evaluate(
                 &encryption_states,
                 self.leases.len(),
                 requirements.is_encrypted,
             ),
         }
+    }
+
+    fn silent(&self) -> Vec<SilentHost> {
+        let mut silent = Vec::new();
+        for lease in self.leases.iter().filter(|lease| !self.responses.fresh.contains_key(&lease.subnet)) {
+            // A host that is not in the roster, and has never reported, may run flanneld.
+            if self.names.contains_key(&lease.subnet) || self.responses.previous_report(lease).is_some() {
+                let address = lease.value.public_ip;
+                silent.push(SilentHost {
+                    name: self.short_name(lease.subnet),
+                    long_name: self.holder(lease),
+                    address,
+                });
+            }
+        }
+        silent
+    }
+
+    fn short_name(&self, subnet: Subnet) -> String {
+        self.names.get(&subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
     }
 
     fn failing_paths(&self) -> Vec<(String, Code, String)> {
@@ -233,18 +266,16 @@ impl<'a> Hosts<'a> {
         let unresponsive: BTreeMap<_, Vec<_>> =
             grouped(self.leases.iter().filter(is_unresponsive).map(|it| (self.why_no_report(it), it)));
         let mut problems = Problems::default();
-        let name = |subnet: &Subnet| {
-            self.names.get(subnet).map_or_else(|| subnet.to_string(), |name| output::name(name).into_owned())
-        };
         for ((why, code), leases) in unresponsive {
             problems.add(
                 code,
-                leases.iter().map(|lease| name(&lease.subnet)),
+                leases.iter().map(|lease| self.short_name(lease.subnet)),
                 self.describe_unresponsive(&leases, &why),
             );
         }
-        problems
-            .add_each(failures.iter().map(|(subnet, why)| (name(subnet), Code::NoReport, why.to_string())));
+        problems.add_each(
+            failures.iter().map(|(subnet, why)| (self.short_name(*subnet), Code::NoReport, why.to_string())),
+        );
         problems
     }
 
@@ -345,12 +376,13 @@ fn describe_fault(code: Code, report: &NodeReport, requirements: &Requirements) 
 
 /// Prints a summary line for all hosts, followed by the problems, the encryption status and the warnings.
 pub(super) fn print_text(out: &mut dyn Write, section: &HostSection) -> io::Result<()> {
-    let HostSection { by_subnet, problems, warnings, encryption } = section;
+    let HostSection { by_subnet, problems, warnings, encryption, .. } = section;
     let reported = by_subnet.values().filter(|node| node.report.is_some()).count();
     problems.print_section(out, &format!("hosts: {reported} of {} report", by_subnet.len()))?;
     encryption.iter().try_for_each(|paths| paths.print_text(out))?;
-    if !warnings.is_empty() {
-        writeln!(out, "logs of overlayd: {}", count(warnings.lines().len(), "warning"))?;
+    let warning_count = warnings.causes().count();
+    if warning_count > 0 {
+        writeln!(out, "logs of overlayd: {}", count(warning_count, "warning"))?;
     }
     warnings.print(out, "  ")
 }

@@ -1,6 +1,6 @@
-//! Derives the verdict of `cli health` from the members' responses, and formats the report as text or JSON.
+//! Derives the store's health from the members' responses, and formats the report as text or JSON.
 //!
-//! The verdict follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member
+//! The exit code follows etcdctl 3.2: the cluster is healthy if at least one member is, because a member
 //! reports healthy only after a quorum read. Unlike in etcdctl, an alarm on any member makes the cluster
 //! unhealthy.
 
@@ -13,7 +13,6 @@ use cli_common::{
     connect,
     exit::Exit,
     output::{self, OutputFormat, short},
-    section::english_list,
 };
 use serde::Serialize;
 use store_client::{Alarm, Member, Printable};
@@ -33,7 +32,7 @@ use crate::{
     problem::{Code, Problems, findings},
 };
 
-/// The sections of the report that follow the store's members. They do not affect the verdict.
+/// The sections of the report that follow the store's members. They affect the exit code only with `--strict`.
 #[derive(Default, Serialize)]
 pub(super) struct ExtraSections {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -67,6 +66,17 @@ impl ExtraSections {
         ];
         let nodes = nodes.iter().flat_map(HostSection::all_problems);
         overlay.iter().map(|it| &it.problems).chain(nodes).chain(others.into_iter().flatten())
+    }
+
+    /// Returns the lists in which a silent host and its consequences appear.
+    pub(super) fn host_problems_mut(&mut self) -> impl Iterator<Item = &mut Problems> {
+        let others = [
+            self.overlay.as_mut().map(|section| &mut section.problems),
+            self.containers.as_mut().map(|section| &mut section.problems),
+            self.backups.as_mut().map(|section| &mut section.problems),
+        ];
+        let hosts = self.nodes.iter_mut().flat_map(|section| [&mut section.problems, &mut section.warnings]);
+        hosts.chain(others.into_iter().flatten())
     }
 
     pub(super) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
@@ -232,8 +242,59 @@ fn healthy_count(checks: &[MemberCheck]) -> usize {
     checks.iter().filter(|check| matches!(check.status, MemberHealth::Healthy(_))).count()
 }
 
-/// Prints etcdctl's lines, then the alarms and the verdict. `with_names` adds the members' names and the problems' codes.
-pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
+/// Prints the store's part of `cluster-health`, which has etcdctl's lines and verdict.
+pub(super) fn print_as_etcdctl(out: &mut dyn Write, checks: &[MemberCheck]) -> io::Result<()> {
+    print_members(out, checks, false)?;
+    print_alarms(out, checks, "")?;
+    print_quorum(out, checks, if is_degraded(checks) { ", so the cluster is degraded" } else { "" })?;
+    writeln!(out, "cluster is {}", if is_healthy(checks) { "healthy" } else { "unhealthy" })
+}
+
+/// Prints the store's part of `cli health`. `problems` comes from [`member_advice`].
+pub(super) fn print_store(
+    out: &mut dyn Write,
+    checks: &[MemberCheck],
+    problems: &Problems,
+) -> io::Result<()> {
+    print_members(out, checks, true)?;
+    problems.print(out, "  ")?;
+    print_alarms(out, checks, &format!("[{}] ", Code::Alarm))?;
+    print_quorum(out, checks, "")
+}
+
+/// Returns the members' problems for the text output, with their fixes.
+pub(super) fn member_advice(checks: &[MemberCheck]) -> Problems {
+    let advise = |check: &MemberCheck| {
+        let code = code(check)?;
+        // An alarm has its own advice. Without a majority, nothing is wrong with the members that remain.
+        let is_explained = check.has_own_alarm() || code == Code::MemberUnhealthy && lacks_majority(checks);
+        if is_explained || check.was_skipped() {
+            return None;
+        }
+        Some((check.name(), code, code.fix().to_owned()))
+    };
+
+    let mut problems = Problems::default();
+    problems.add_each(checks.iter().filter_map(advise));
+    problems
+}
+
+fn answering_count(checks: &[MemberCheck]) -> usize {
+    checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count()
+}
+
+/// Returns whether the store is down because too few members are running.
+fn lacks_majority(checks: &[MemberCheck]) -> bool {
+    let may_be_running =
+        |check: &MemberCheck| check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why));
+    if checks.is_empty() || is_any_healthy(checks) || checks.iter().any(may_be_running) {
+        return false;
+    }
+    answering_count(checks) * 2 <= checks.len()
+}
+
+/// Prints etcdctl's lines. `with_names` adds the members' names.
+fn print_members(out: &mut dyn Write, checks: &[MemberCheck], with_names: bool) -> io::Result<()> {
     for MemberCheck { member, status, failures, .. } in checks {
         let id = &member.id;
         let name =
@@ -266,30 +327,23 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             }
         }
     }
-    for wanted in
-        [Code::MemberUnhealthy, Code::MemberUnreachable, Code::MemberTls].into_iter().filter(|_| with_names)
-    {
-        // Skip members with an alarm, which gets its own advice below.
-        let has_code = |check: &&MemberCheck| {
-            code(check) == Some(wanted) && !check.was_skipped() && !check.has_own_alarm()
-        };
-        let names = english_list(checks.iter().filter(has_code).map(MemberCheck::name));
-        if !names.is_empty() {
-            writeln!(out, "  [{wanted}] {names}: {}", wanted.fix())?;
-        }
-    }
+    Ok(())
+}
+
+fn print_alarms(out: &mut dyn Write, checks: &[MemberCheck], label: &str) -> io::Result<()> {
     for alarm in alarms(checks) {
-        let code = if with_names { format!("[{}] ", Code::Alarm) } else { String::new() };
         writeln!(out, "{alarm}")?;
-        writeln!(out, "  {code}{}", advice(&alarm))?;
+        writeln!(out, "  {label}{}", advice(&alarm))?;
     }
+    Ok(())
+}
+
+/// Prints how many members work, unless all do. `conclusion` follows the number of healthy members.
+fn print_quorum(out: &mut dyn Write, checks: &[MemberCheck], conclusion: &str) -> io::Result<()> {
     let healthy = healthy_count(checks);
     let total = checks.len();
     if healthy > 0 && healthy < total {
-        write!(out, "{healthy} of {total} members are healthy")?;
-        if is_degraded(checks) {
-            write!(out, ", so the cluster is degraded")?;
-        }
+        write!(out, "{healthy} of {total} members are healthy{conclusion}")?;
         match checks.iter().filter(|check| check.was_skipped()).count() {
             0 => writeln!(out)?,
             skipped => writeln!(
@@ -298,17 +352,16 @@ pub(super) fn print_text(out: &mut dyn Write, checks: &[MemberCheck], with_names
             )?,
         }
     }
-    let answering = checks.iter().filter(|check| !matches!(check.status, MemberHealth::Unreachable)).count();
-    let may_be_running =
-        |check: &MemberCheck| check.all_failures_match(|why| is_skip_reason(why) || is_tls_error(why));
-    if total > 0 && !is_any_healthy(checks) && answering * 2 <= total && !checks.iter().any(may_be_running) {
+
+    if lacks_majority(checks) {
+        let answering = answering_count(checks);
         writeln!(
             out,
             "{answering} of {total} members answer, which is not a majority: start the others with their existing data; if that is \
              lost, see `cli help recovery`"
         )?;
     }
-    writeln!(out, "cluster is {}", if is_healthy(checks) { "healthy" } else { "unhealthy" })
+    Ok(())
 }
 
 /// Prints the report as one JSON object on one line.
@@ -408,8 +461,21 @@ mod tests {
 
     fn text(checks: &[MemberCheck]) -> String {
         let mut out = Vec::new();
-        print_text(&mut store_client::Printable::lines(&mut out), checks, false).unwrap();
+        print_as_etcdctl(&mut store_client::Printable::lines(&mut out), checks).unwrap();
         String::from_utf8(out).unwrap()
+    }
+
+    fn with_advice(checks: &[MemberCheck]) -> String {
+        let mut out = Vec::new();
+        print_store(&mut out, checks, &member_advice(checks)).unwrap();
+        String::from_utf8(out).unwrap()
+    }
+
+    #[test]
+    fn lost_quorum_is_blamed_only_on_the_missing_members() {
+        let text = with_advice(&[unhealthy(), refused(), unstarted()]);
+        assert!(text.contains("[member-unreachable]"), "{text}");
+        assert!(!text.contains("[member-unhealthy]"), "{text}");
     }
 
     #[test]
@@ -431,10 +497,7 @@ cluster is healthy
     #[test]
     fn tls_failure_does_not_suggest_replacing_the_member() {
         let why = "TLS: the server rejected the connection: our client certificate is revoked (alert CertificateRevoked)";
-        let mut out = Vec::new();
-        print_text(&mut out, &[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }], true)
-            .unwrap();
-        let printed = String::from_utf8(out).unwrap();
+        let printed = with_advice(&[MemberCheck { failures: vec![(URL.into(), why.into())], ..refused() }]);
         assert!(printed.contains("[member-tls]") && !printed.contains("cli cluster replace"), "{printed}");
     }
 
@@ -491,10 +554,7 @@ cluster is healthy
     #[test]
     fn member_with_an_alarm_gets_only_the_alarm_advice() {
         let render = |member_id: &str| {
-            let mut out = Vec::new();
-            let check = MemberCheck { alarms: vec![alarm(member_id, "NOSPACE", "full")], ..unhealthy() };
-            print_text(&mut out, &[check], true).unwrap();
-            String::from_utf8(out).unwrap()
+            with_advice(&[MemberCheck { alarms: vec![alarm(member_id, "NOSPACE", "full")], ..unhealthy() }])
         };
         let own = render(&unhealthy().member.id);
         assert!(own.contains("[alarm] free space") && !own.contains("quorum"), "{own}");

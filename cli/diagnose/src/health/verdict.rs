@@ -1,0 +1,91 @@
+//! Sums up the whole report of `cli health` in its last line. This module performs no I/O.
+
+use cli_common::section::{count, english_list};
+
+use super::outage::CAUSES;
+use crate::problem::{Code, Problems, Severity};
+
+/// The problems that need attention, but do not show that anything in the cluster fails.
+///
+/// A missing report is among them because flanneld never sends one. A host that should have reported counts as silent.
+const RISKS: [Code; 8] = [
+    Code::SlowDisk,
+    Code::BackupOld,
+    Code::Certificate,
+    Code::Clock,
+    Code::ConfigUnknownKey,
+    Code::ContainerOutside,
+    Code::NoReport,
+    Code::Unread,
+];
+
+/// Returns the verdict. `silent` names the hosts that should report, but do not.
+pub(super) fn line<'a>(
+    is_store_healthy: bool,
+    silent: &[String],
+    sections: impl Iterator<Item = &'a Problems>,
+) -> String {
+    if !is_store_healthy {
+        return "cluster is unhealthy".to_owned();
+    }
+
+    let mut others = Vec::new();
+    for (code, subjects) in sections.flat_map(Problems::causes) {
+        let is_silence = CAUSES.contains(&code) && subjects.iter().all(|host| silent.contains(host));
+        if !is_silence && code.severity() != Severity::Warning {
+            others.push(code);
+        }
+    }
+
+    if !silent.is_empty() {
+        let more = if others.is_empty() {
+            String::new()
+        } else {
+            format!(", and {}", count(others.len(), "other problem"))
+        };
+        return format!("cluster is degraded: no report from {}{more}", english_list(silent));
+    }
+
+    let problems = count(others.len(), "problem");
+    if others.is_empty() {
+        "cluster is healthy".to_owned()
+    } else if others.iter().all(|code| RISKS.contains(code)) {
+        format!("cluster is healthy, apart from {problems} above")
+    } else {
+        format!("cluster is degraded: {problems}")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verdict(codes: &[Code], silent: &[String]) -> String {
+        let mut problems = Problems::default();
+        for code in codes {
+            problems.add(*code, ["web3"], String::new());
+        }
+        line(true, silent, [&problems].into_iter())
+    }
+
+    #[test]
+    fn the_verdict_is_unqualified_exactly_if_a_strict_check_passes() {
+        for code in Code::ALL {
+            assert_eq!(
+                verdict(&[*code], &[]) == "cluster is healthy",
+                code.severity() == Severity::Warning,
+                "{code}"
+            );
+        }
+    }
+
+    #[test]
+    fn failures_degrade_the_cluster_and_risks_do_not() {
+        assert_eq!(verdict(&[Code::BackupOld], &[]), "cluster is healthy, apart from 1 problem above");
+        assert_eq!(verdict(&[Code::BackupOld, Code::IpForward], &[]), "cluster is degraded: 2 problems");
+        assert_eq!(
+            verdict(&[Code::NoReport, Code::Clock], &["web3".to_owned()]),
+            "cluster is degraded: no report from web3, and 1 other problem"
+        );
+    }
+}
