@@ -417,8 +417,9 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
     expect_stdout(&units, "inactive\ndisabled")?;
     has_nothing_left(web2)?;
-    web2.run(&format!("bash -e <<'TYPED'\n{}TYPED", block("docs/install/README.md#uninstalling", 0)?))?
-        .ok()?;
+    let purge =
+        block("docs/install/README.md#uninstalling", 1)?.with("192.168.31.67", "192.168.31.65")?.command()?;
+    site.run(&format!("{purge} --yes"))?.ok()?;
     let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
     ensure!(left.ok()?.is_empty(), "{left}");
     Ok(())

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
+use cli_install::cluster::protocol::files;
 
 /// The entries that a member creates in its data directory.
 const MEMBER_ENTRIES: [&str; 2] = ["member", "fixtures"];
@@ -31,7 +32,7 @@ impl Mounts {
     }
 
     /// Returns whether `dir` is a mount point or a symlink to a directory.
-    fn must_stay(&self, dir: &Path) -> bool {
+    pub(super) fn must_stay(&self, dir: &Path) -> bool {
         dir.is_dir() && (dir.is_symlink() || dir.canonicalize().is_ok_and(|real| self.0.contains(&real)))
     }
 
@@ -65,6 +66,40 @@ impl Mounts {
         self.put_data_aside(data, stamp)?;
         STATE_ENTRIES.into_iter().try_for_each(|name| put_aside(&state.join(name), stamp).map(drop))
     }
+
+    /// Returns the services' state, and everything that [`Self::put_state_aside`] has ever made of it.
+    pub(super) fn state_paths(&self, data: &Path) -> Vec<PathBuf> {
+        let Some(state) = data.parent() else { return Vec::new() };
+        let mut paths = moved_aside(state);
+        if !self.must_stay(state) && !self.must_stay(data) {
+            paths.push(state.to_owned());
+            return paths;
+        }
+
+        for entry in STATE_ENTRIES.map(|name| state.join(name)) {
+            paths.extend(moved_aside(&entry));
+            paths.push(entry);
+        }
+        paths.extend(moved_aside(data));
+        paths.extend(stamped(&data.join("until-"), ""));
+        paths.extend([self.staging_dir(data), state.join("restore.db")]);
+        paths
+    }
+}
+
+/// Returns the names that [`put_aside`] has given to `path`.
+pub(super) fn moved_aside(path: &Path) -> Vec<PathBuf> {
+    stamped(Path::new(&format!("{}.", path.display())), "")
+}
+
+/// Returns the existing paths that consist of `beginning`, a timestamp and `end`.
+pub(super) fn stamped(beginning: &Path, end: &str) -> Vec<PathBuf> {
+    let is_match = |path: &PathBuf| {
+        let stamp = path.to_str().and_then(|path| path.strip_prefix(beginning.to_str()?)?.strip_suffix(end));
+        stamp.is_some_and(files::is_stamp)
+    };
+    let entries = beginning.parent().into_iter().flat_map(fs::read_dir).flatten().flatten();
+    entries.map(|entry| entry.path()).filter(is_match).collect()
 }
 
 /// Appends `stamp` to the name of a file or directory. Returns the new path, or `None` if `path` does not exist.
@@ -88,7 +123,33 @@ pub(super) fn has_data(data: &Path) -> bool {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use super::*;
+
+    #[test]
+    fn state_paths_cover_all_data_and_nothing_else_on_a_shared_disk() {
+        for mount in ["none", "weft", "weft/store"] {
+            let dir = tempfile::tempdir().unwrap();
+            let root = dir.path().canonicalize().unwrap();
+            let others = [root.join(mount).join("other"), root.join("weft.backup"), root.join("weftlike")];
+            for path in others.iter().chain(&[root.join("weft/store/member"), root.join("weft/overlay")]) {
+                fs::create_dir_all(path).unwrap();
+            }
+            let data = root.join("weft/store");
+            let secrets = [data.join("member/log"), root.join("weft/overlay/key")]
+                .map(|path| fs::File::create(path).unwrap());
+
+            let mounts = Mounts(vec![root.join(mount)]);
+            mounts.put_state_aside(&data, "2027-01-01-120000").unwrap();
+            for path in mounts.state_paths(&data).iter().filter(|path| path.exists()) {
+                fs::remove_dir_all(path).unwrap();
+            }
+
+            assert!(others.iter().all(|path| path.exists()), "{mount}");
+            assert!(secrets.iter().all(|file| file.metadata().unwrap().nlink() == 0), "{mount}");
+        }
+    }
 
     #[test]
     fn data_stays_on_its_disk_and_other_files_stay_in_place() {

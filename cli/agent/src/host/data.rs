@@ -18,7 +18,10 @@ use cli_install::cluster::protocol::{
     wire::{BACKUP_TIMEOUT, PartialFailures, STEP_TIMEOUT},
 };
 use overlay::exports::{host::Netlink, leftovers};
-use overlay_api::{containers::RESOLV_CONF, wire::saved_subnet::SavedSubnet};
+use overlay_api::{
+    containers::{INTERNAL_MARKER, RESOLV_CONF},
+    wire::saved_subnet::SavedSubnet,
+};
 use overlay_types::{Family, Vni};
 use time::OffsetDateTime;
 
@@ -121,13 +124,22 @@ pub(super) async fn put_all_aside() -> Result<PartialFailures> {
         let _ = write_durably(Path::new(files::SAVED_LEASE), 0o644, expired.as_bytes());
     }
     // Rename `/etc/weft` last, because it identifies the cluster.
-    let settings = aside::put_aside(Path::new("/etc/weft"), &stamp)?;
-    // `resolv.conf` still exists if containers mount it, and must then stay at its path.
-    if let Some(mounted) = settings.map(|aside| aside.join("resolv.conf")).filter(|file| file.is_file()) {
-        fs::create_dir("/etc/weft")?;
-        fs::set_permissions("/etc/weft", fs::Permissions::from_mode(0o755))?;
-        fs::rename(mounted, RESOLV_CONF)?;
+    if let Some(settings) = aside::put_aside(Path::new("/etc/weft"), &stamp)? {
+        restore_mounted_files(&settings)?;
     }
     stdout(&["systemd-tmpfiles", "--create", "weft.conf"], STEP_TIMEOUT).await?;
     Ok(failures)
+}
+
+/// Moves the files that containers mount back from `aside`. They exist only if a container needs them to start.
+fn restore_mounted_files(aside: &Path) -> Result<()> {
+    for path in [RESOLV_CONF, INTERNAL_MARKER].map(Path::new) {
+        let moved = aside.join(path.strip_prefix("/etc/weft")?);
+        if moved.is_file() {
+            fs::create_dir_all("/etc/weft")?;
+            fs::set_permissions("/etc/weft", fs::Permissions::from_mode(0o755))?;
+            aside::rename(&moved, path)?;
+        }
+    }
+    Ok(())
 }

@@ -52,7 +52,7 @@ const VXLAN_DEVICE: &str = "flannel.1";
 const CONFLICTING_SERVICES: [&str; 7] =
     ["etcd", "flanneld", "k3s", "k3s-agent", "rke2-server", "rke2-agent", "microk8s"];
 /// The directories in which runtimes look for CNI plugins.
-const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
+pub(super) const CNI_PLUGINS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
 /// Inspects this host.
 pub(super) async fn facts() -> Result<Facts> {
@@ -231,7 +231,7 @@ fn fsync_latency_us(dir: &Path) -> std::io::Result<u64> {
     Ok(u64::try_from((begin.elapsed() / done).as_micros()).unwrap_or(u64::MAX))
 }
 
-async fn installed() -> Installed {
+pub(super) async fn installed() -> Installed {
     let binaries = prefix::binaries();
     let [store, overlayd, cli] = binaries.each_ref().map(String::as_str);
     let has_all_binaries = binaries.iter().all(|program| Path::new(program).exists());

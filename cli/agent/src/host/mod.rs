@@ -12,6 +12,7 @@ mod inspect;
 mod port_probe;
 mod prefix;
 mod projects;
+mod purge;
 mod services;
 mod store;
 mod system;
@@ -203,6 +204,7 @@ async fn handle_request(
         }
         Request::UseBackup => json(data::use_backup()?),
         Request::PutAllAside => json(Box::pin(data::put_all_aside()).await?),
+        Request::Purge => json(Box::pin(purge::purge()).await?),
         Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
         Request::KeepRevocations => json(unpack::keep_revocations()?),
         Request::WaitForStore { endpoints } => json(store::wait(endpoints).await?),

@@ -14,7 +14,7 @@ use nix::{
 use super::system::existing_ancestor;
 
 /// The script that adds the binaries to `PATH`. It exists only on hosts that use [`Prefix::Opt`].
-const PROFILE: &str = "/etc/profile.d/weft-path.sh";
+pub(super) const PROFILE: &str = "/etc/profile.d/weft-path.sh";
 
 fn is_read_only(dir: &Path) -> bool {
     access(dir, AccessFlags::W_OK) == Err(Errno::EROFS)

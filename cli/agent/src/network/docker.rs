@@ -3,6 +3,7 @@
 //! state.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
@@ -17,7 +18,7 @@ use cli_common::{
 use cli_install::cluster::protocol::settings::Layout;
 use nix::fcntl::{Flock, FlockArg};
 use overlay::exports::host::Backoff;
-use overlay_api::containers::RESOLV_CONF;
+use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
 use overlay_types::Subnet;
 use serde_json::{Value, json};
 
@@ -263,26 +264,39 @@ async fn reconnect(
 }
 
 /// Removes the network if Weft created it. Its containers are disconnected or, if a `spare` subnet is given,
-/// moved to a host-local network of the same name. Returns whether a moved container mounts Weft's
-/// `resolv.conf`.
-pub(super) async fn remove(spare: Option<Subnet>) -> Result<bool> {
+/// moved to a host-local network of the same name.
+pub(super) async fn remove(spare: Option<Subnet>) -> Result<()> {
     let (docker, _lock) = match Docker::connect(Path::new(SOCKET)).await {
         // Docker is still waiting for a subnet, which it will never get.
-        Err(error) if is_stopped(&error) && spare.is_some() => return Ok(Path::new(RESOLV_CONF).exists()),
+        Err(error) if is_stopped(&error) && spare.is_some() => return Ok(()),
         docker => (docker?, lock().await?),
     };
-    let Some(actual) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(false) };
+    let Some(actual) = network(&docker, NAME).await?.filter(Network::is_ours) else { return Ok(()) };
     let containers = docker.containers(MEMBERS_QUERY).await?;
     if let Some(desired) = spare.filter(|_| !containers.is_empty()).and_then(|it| actual.outside_overlay(it))
     {
-        reconcile(&docker, &desired, Some(&actual)).await?;
-        return Ok(containers.iter().any(|container| container.mounts(RESOLV_CONF)));
+        return reconcile(&docker, &desired, Some(&actual)).await;
     }
     for member in members(&containers) {
         disconnect(&docker, &member).await;
     }
     docker.delete(&format!("networks/{NAME}")).await?;
-    Ok(false)
+    Ok(())
+}
+
+/// Returns the host paths that containers mount, and without which they cannot start. Stopped containers count too.
+pub(crate) async fn mounted_paths() -> BTreeSet<PathBuf> {
+    if dockerd_proc_dir().is_some()
+        && let Ok(docker) = Docker::connect(Path::new(SOCKET)).await
+        && let Ok(containers) = docker.containers("all=1").await
+    {
+        return containers.iter().flat_map(Container::mount_sources).map(PathBuf::from).collect();
+    }
+
+    // A Docker that does not respond may still have containers, so assume the files that Weft tells them to mount.
+    let is_installed = ["/etc/docker", "/var/lib/docker"].iter().any(|dir| Path::new(dir).exists());
+    let files = [RESOLV_CONF, INTERNAL_MARKER].map(PathBuf::from);
+    files.into_iter().filter(|file| is_installed && file.is_file()).collect()
 }
 
 /// Returns the names of the macvlan and ipvlan networks, whose containers cannot reach this host.

@@ -33,6 +33,7 @@ use cli_common::{
 use cli_install::cluster::protocol::settings::{self, Layout, Settings};
 use nix::unistd::geteuid;
 use overlay::exports::host::{Backoff, Netlink};
+use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
 use overlay_api::runtimes::slices::Slice;
 use overlay_types::Subnet;
 use serde_json::json;
@@ -198,14 +199,18 @@ pub(crate) async fn apply_to_docker() -> Result<()> {
 }
 
 /// Removes the `weft` networks. The reconciler must be stopped first, or it recreates them. If a `spare`
-/// subnet is given, Docker's containers move to a host-local network of the same name, and keep a
-/// `resolv.conf` that works there.
+/// subnet is given, Docker's containers move to a host-local network of the same name, and keep
+/// the files that they mount.
 pub(crate) async fn remove(spare: Option<Subnet>) -> Result<()> {
-    let mut is_mounted = false;
     if docker::dockerd_proc_dir().is_some() {
-        is_mounted = docker::remove(spare).await.context("Docker")?;
+        docker::remove(spare).await.context("Docker")?;
     }
     podman::remove(&Netlink::open()?).await.context("podman")?;
-    internal_marker::remove()?;
-    if is_mounted { resolv_conf::use_docker_dns() } else { resolv_conf::remove() }
+
+    let mounted = docker::mounted_paths().await;
+    let is_kept = |file: &str| spare.is_some() && mounted.contains(Path::new(file));
+    if !is_kept(INTERNAL_MARKER) {
+        internal_marker::remove()?;
+    }
+    if is_kept(RESOLV_CONF) { resolv_conf::use_docker_dns() } else { resolv_conf::remove() }
 }

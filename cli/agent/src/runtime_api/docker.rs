@@ -114,8 +114,9 @@ impl Container {
         ports.flatten().flatten().any(|binding| !address.is_empty() && binding["HostIp"] == address)
     }
 
-    pub(crate) fn mounts(&self, path: &str) -> bool {
-        self.mounts.iter().flatten().any(|mount| mount["Source"] == path)
+    /// Returns the paths on the host that the container mounts.
+    pub(crate) fn mount_sources(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().flatten().filter_map(|mount| mount["Source"].as_str())
     }
 }
 

@@ -110,11 +110,22 @@ Exit codes: 0 done; 1 incomplete, or a member may still accept its certificates;
     },
     /// Tear down the cluster on all hosts
     #[command(after_help = "\
-On every host the services are stopped, and Docker reverts to its own network. Settings, certificates and data are moved aside, not deleted, \
-and the binaries stay installed. This works even if the store is down.
+Examples:
+  cli cluster down
+  cli cluster down --purge
+  cli cluster down --purge root@192.168.31.67      only this host, which has already left the cluster
+
+On every host the services are stopped, and Docker reverts to its own network. Containers and volumes are kept. Without --purge, settings, \
+certificates and data are moved aside, and the binaries stay installed. This works even if the store is down.
 
 Exit codes: 0 done, or nothing to do; 1 incomplete, or a host was unreachable; 2 usage; 3 nothing was changed")]
-    Down(MaintenanceArgs),
+    Down {
+        /// Also uninstall Weft, and delete the store's data, its backups and the hosts' keys
+        #[arg(long)]
+        purge: bool,
+        #[command(flatten)]
+        maintenance: MaintenanceArgs,
+    },
     /// Back up the store to a new file on this machine
     #[command(after_help = "\
 Examples:
@@ -201,9 +212,9 @@ impl ClusterCommand {
             | Self::Remove { change, .. }
             | Self::Restore { change, .. } => Some(&change.hosts),
             Self::Check(args) | Self::Backup { hosts: args, .. } => Some(args),
-            Self::Upgrade(args) | Self::Down(args) | Self::Renew(RenewArgs { maintenance: args, .. }) => {
-                Some(&args.hosts)
-            }
+            Self::Upgrade(args)
+            | Self::Down { maintenance: args, .. }
+            | Self::Renew(RenewArgs { maintenance: args, .. }) => Some(&args.hosts),
             Self::Pack(_) | Self::Selection(_) => None,
         }
     }

@@ -40,7 +40,7 @@ use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        backup, check, down, maintenance, pack, restore,
+        backup, check, down, maintenance, pack, purge, restore,
         selection::{self, InventorySnapshot},
         session::Session,
         up,
@@ -101,7 +101,10 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             up::run(session, change, None, Some(Departure { name, is_replaced: false })).await
         }
         ClusterCommand::Check(_) => check::run(session).await,
-        ClusterCommand::Down(args) => down::run(session, &args.consent).await,
+        ClusterCommand::Down { purge: true, maintenance } if !maintenance.hosts.hosts.is_empty() => {
+            purge::named_hosts(session, &maintenance.consent).await
+        }
+        ClusterCommand::Down { purge, maintenance } => down::run(session, &maintenance.consent, *purge).await,
         ClusterCommand::Upgrade(args) => maintenance::upgrade(session, &args.consent).await,
         ClusterCommand::Renew(args) => {
             maintenance::renew(session, &args.maintenance.consent, args.new_ca).await

@@ -62,6 +62,8 @@ pub(crate) enum Operation<'a> {
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
     PutAllAside,
+    /// Deletes the binaries, and everything that has been moved aside.
+    Purge,
 }
 
 /// A summary of a backup's contents.

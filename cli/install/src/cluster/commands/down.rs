@@ -7,13 +7,14 @@ use anyhow::Result;
 use cli_common::{exit::Exit, hosts::Host, output::with_causes};
 use futures_util::future::join_all;
 
-use super::{session::Session, survey};
+use super::{purge, session::Session, survey};
 use crate::cluster::{
     apply::steps::format_host_count,
     args::ConsentArgs,
     planning::{
         cluster_checks,
         finding::Finding,
+        inspected::InspectedHost,
         layout::{DesiredChange, Layout, NOT_IN_CLUSTER},
         plan,
         recognize::{Machine, has_host_address},
@@ -23,7 +24,11 @@ use crate::cluster::{
     remote::Remote,
 };
 
-pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
+pub(crate) async fn run<R: Remote>(
+    session: &Session<'_, R>,
+    consent: &ConsentArgs,
+    should_purge: bool,
+) -> Result<Exit> {
     let desired = DesiredChange { stops_store: true, ..DesiredChange::default() };
     let Some(layout) = survey::inspect(session, desired).await? else { return Ok(Exit::Usage) };
     let mut remaining: Vec<Host> = layout.inventory();
@@ -34,15 +39,21 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
     if has_problems || layout.survey.machines.is_empty() {
         return Ok(session.abort_on_problems());
     }
+
     let targets = targets(&layout);
-    if !targets.is_empty() {
+    let mut to_purge = if should_purge { hosts_to_purge(&layout, &targets) } else { Vec::new() };
+    if !targets.is_empty() || !to_purge.is_empty() {
+        let plan = describe_plan(&targets) + &purge::describe(&to_purge);
         let stops_containers = targets.iter().any(plan::has_containers);
-        if let Some(exit) = session.confirm(consent, &describe_plan(&targets), stops_containers)? {
+        if let Some(exit) = session.confirm(consent, &plan, stops_containers)? {
             return Ok(exit);
         }
         // Save the host list in the local inventory, because the hosts are about to lose their copies.
-        session.write_inventory(&layout.inventory())?;
+        if !targets.is_empty() {
+            session.write_inventory(&layout.inventory())?;
+        }
     }
+
     // Stop the store hosts last, so that overlayd has a store for as long as it runs.
     for is_store in [false, true] {
         let group: Vec<&Target> = targets.iter().filter(|target| target.host.is_store == is_store).collect();
@@ -61,15 +72,19 @@ pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentAr
             }
         }
     }
+
+    to_purge.retain(|(host, _)| host.find_duplicate(&remaining).is_none());
+    remaining.extend(purge::apply(session, &to_purge).await);
+
     session.write_inventory(&remaining)?;
     if remaining.is_empty() {
         // Name the hosts, because a host that was removed earlier while unreachable may still be running.
         let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
-        session.screen.step(&if targets.is_empty() {
-            "nothing to do: none of these hosts is in the cluster any more".to_owned()
-        } else {
-            format!("there is no cluster any more on {}", names.join(", "))
-        });
+        if !targets.is_empty() {
+            session.screen.step(&format!("there is no cluster any more on {}", names.join(", ")));
+        } else if to_purge.is_empty() {
+            session.screen.step("nothing to do: none of these hosts is in the cluster any more");
+        }
         return Ok(Exit::Success);
     }
     let names: Vec<&str> = remaining.iter().map(|host| host.name.as_str()).collect();
@@ -123,7 +138,29 @@ fn targets(layout: &Layout) -> Vec<Target> {
     all
 }
 
+/// Returns the targets, and the listed hosts that an interrupted run has already stopped.
+fn hosts_to_purge(layout: &Layout, targets: &[Target]) -> Vec<(Host, InspectedHost)> {
+    let mut hosts = Vec::new();
+    for Target { host, machine, .. } in targets {
+        hosts.push((Host { ssh: machine.ssh.clone(), ..host.clone() }, machine.clone()));
+    }
+
+    for Machine { inspected, .. } in &layout.survey.machines {
+        let listed = layout.survey.listed.iter().find(|host| has_host_address(inspected, host));
+        if let Some(host) = listed
+            && !inspected.facts.weft.is_in_use()
+        {
+            hosts.push((host.clone(), inspected.clone()));
+        }
+    }
+    hosts
+}
+
 fn describe_plan(targets: &[Target]) -> String {
+    if targets.is_empty() {
+        return String::new();
+    }
+
     let names: Vec<&str> = targets.iter().map(|target| target.host.name.as_str()).collect();
     let mut text =
         "  tear down the cluster: containers lose their network, and the store's keys become unavailable\n"

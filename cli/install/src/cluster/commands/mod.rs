@@ -7,6 +7,7 @@ pub(super) mod down;
 pub(super) mod maintenance;
 mod new_address;
 pub(super) mod pack;
+pub(super) mod purge;
 pub(super) mod restore;
 pub(super) mod selection;
 pub(super) mod session;

@@ -53,7 +53,7 @@ pub(crate) fn inventory_for(
 
     // `down` deletes its inventory, so a script that repeats it would find the next cluster.
     let destroys_unasked = match command {
-        ClusterCommand::Down(args) => args.consent.yes,
+        ClusterCommand::Down { maintenance, .. } => maintenance.consent.yes,
         ClusterCommand::Restore { change, .. } => change.consent.yes,
         _ => false,
     };

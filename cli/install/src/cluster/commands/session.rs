@@ -143,7 +143,11 @@ impl<'a, R> Session<'a, R> {
     ) -> Result<Option<Exit>> {
         let known = KnownClusters::new(self.authorities.0.as_deref());
         self.screen.print_plan(&self.inventory.describe(&self.hosts.borrow(), &known), plan);
+        self.ask(consent, stops_containers)
+    }
 
+    /// Asks for confirmation of the plan that has been printed.
+    pub(super) fn ask(&self, consent: &ConsentArgs, stops_containers: bool) -> Result<Option<Exit>> {
         if consent.yes && stops_containers && !consent.restart_docker {
             let why = ": with --yes, containers are stopped only if you also pass --restart-docker.";
             return Ok(Some(self.abort(why)));

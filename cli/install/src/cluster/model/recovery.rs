@@ -334,6 +334,28 @@ fn tear_down_cluster(sim: &mut Simulation) {
 }
 
 #[test]
+fn purge_of_a_removed_host_leaves_the_cluster_alone() {
+    let mut sim = cluster("@1 @2 @3 @4");
+    sim.expect(0, "remove web4", Success, "");
+    sim.expect(0, "down --purge @3", Unchanged, "web3 still belongs to a cluster");
+
+    sim.expect(0, "down --purge @4", Success, "web4: Weft is uninstalled");
+    assert!(sim.world().machines[3].disk.binaries.is_none());
+    sim.assert_works();
+}
+
+#[test]
+fn purge_finds_the_hosts_that_an_interrupted_run_has_stopped() {
+    let mut sim = cluster("@1 @2 @3");
+    share_inventory(&sim);
+    tear_down_cluster(&mut sim);
+
+    sim.expect(1, "down --purge", Success, "web3: Weft is uninstalled");
+    assert!(sim.world().machines.iter().all(|machine| machine.disk.binaries.is_none()));
+    assert!(!sim.admins[1].path("weft.hosts").exists());
+}
+
+#[test]
 fn inventory_is_refused_for_another_cluster_on_the_same_hosts() {
     let mut sim = cluster("@1 @2");
     let [old, new] = ["old.db", "new.db"].map(|name| sim.admins[1].path(name).display().to_string());

@@ -504,6 +504,12 @@ impl World {
                 assert!(!work.start.contains(&settings::UNIT) || disk.files.contains_key(settings::FILE));
                 disk.dns.services.extend(work.start.iter().map(ToString::to_string));
             }
+            Operation::Purge => {
+                let disk = &mut self.machines[index].disk;
+                assert!(disk.data.is_none(), "a member's data is purged");
+                assert!(!disk.files.contains_key(files::HOSTS), "a host of a cluster is purged");
+                *disk = Disk::default();
+            }
             Operation::PutDataAside | Operation::PutAllAside => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
                 let is_teardown =

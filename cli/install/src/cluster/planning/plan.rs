@@ -387,7 +387,7 @@ pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
         .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
     // Labels are enforced only on hosts that serve DNS.
     let isolation = target.machine.facts.dns.is_served.then(|| {
-        format!("  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them afterwards\n")
+        format!("  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them afterwards, and internal networks get egress\n")
     });
     isolation.unwrap_or_default()
         + &ports.unwrap_or_default()

@@ -184,6 +184,11 @@ pub fn stamp(now: OffsetDateTime) -> String {
     format!("{}-{hour:02}{minute:02}{second:02}", now.date())
 }
 
+/// Returns whether `text` has the form of a [`stamp`].
+pub fn is_stamp(text: &str) -> bool {
+    text.replace(|letter: char| letter.is_ascii_digit(), "0") == "0000-00-00-000000"
+}
+
 /// Returns the file name for a backup taken at `now`.
 pub fn backup_name(now: OffsetDateTime) -> PathBuf {
     format!("weft-{}.db", stamp(now)).into()

@@ -83,6 +83,8 @@ pub enum Request {
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates (`PartialFailures`).
     PutAllAside,
+    /// Deletes the binaries, and everything that has been moved aside (`PartialFailures`).
+    Purge,
     /// Reports on the cluster (`Output`).
     Diagnose { endpoints: Vec<String>, what: Diagnosis },
     /// Generates a private key unless it exists, and creates a signing request for it (PEM).
@@ -138,7 +140,9 @@ impl Request {
         match self {
             Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT,
             // Allow time for containers to stop, and for Docker to start twice.
-            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside => 9 * STEP_TIMEOUT,
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside | Self::Purge => {
+                9 * STEP_TIMEOUT
+            }
             Self::SaveBackup { .. }
             | Self::KeepBackup { .. }
             | Self::OpenBackup { .. }
@@ -479,6 +483,13 @@ pub struct Installed {
 }
 
 impl Installed {
+    /// Returns whether the host belongs to any cluster, including one that was installed manually.
+    pub fn is_in_use(&self) -> bool {
+        let has_identity =
+            [super::files::HOSTS, super::files::CA].iter().any(|path| self.files.contains_key(*path));
+        has_identity || self.has_data || !self.running.is_empty()
+    }
+
     /// Returns whether the installer must copy its own binaries to the host.
     pub fn needs_binaries(&self) -> bool {
         self.version.is_none() || self.package.is_none() && !self.files.contains_key(super::files::HOSTS)

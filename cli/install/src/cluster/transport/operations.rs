@@ -102,6 +102,10 @@ impl Executor<'_> {
                 connection.request(Request::StageBackup { name, url, token: token.to_owned(), bump }).await
             }
             Operation::UseBackup => connection.request(Request::UseBackup).await,
+            Operation::Purge => {
+                self.report(&connection.request(Request::Purge).await?);
+                Ok(())
+            }
             Operation::PutAllAside => {
                 self.report(&connection.request(Request::PutAllAside).await?);
                 Ok(())

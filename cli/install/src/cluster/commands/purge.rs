@@ -1,0 +1,78 @@
+//! `cli cluster down --purge`: uninstalls Weft from hosts that have left their cluster.
+
+use std::net::Ipv4Addr;
+
+use anyhow::Result;
+use cli_common::{exit::Exit, hosts::Host, output::with_causes};
+use futures_util::future::join_all;
+
+use super::session::Session;
+use crate::cluster::{
+    args::ConsentArgs,
+    planning::inspected::InspectedHost,
+    remote::{Operation, Remote},
+};
+
+/// Purges only the hosts on the command line. It never tears down a cluster, because the user may mean just these hosts.
+pub(crate) async fn named_hosts<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
+    let mut destinations = session.args.hosts.clone();
+    destinations.sort();
+    destinations.dedup();
+
+    let mut hosts = Vec::new();
+    for (inspected, ssh) in session.remote.inspect(&destinations).await.into_iter().zip(destinations) {
+        let machine = match inspected {
+            Ok(machine) => machine,
+            Err(error) => return Ok(session.abort(&format!(": {ssh}: {}", with_causes(&error)))),
+        };
+
+        let name = machine.facts.name.clone();
+        if machine.facts.weft.is_in_use() {
+            return Ok(session.abort(&format!(
+                ": {name} still belongs to a cluster. Run `cli cluster remove {name}` first. To purge the whole \
+                 cluster, name no host."
+            )));
+        }
+        hosts.push((
+            Host { name, address: Ipv4Addr::UNSPECIFIED, public: None, is_store: false, ssh },
+            machine,
+        ));
+    }
+
+    session.screen.print_plan("none: these hosts have left theirs", &describe(&hosts));
+    if let Some(exit) = session.ask(consent, false)? {
+        return Ok(exit);
+    }
+    Ok(if apply(session, &hosts).await.is_empty() { Exit::Success } else { Exit::Failure })
+}
+
+/// Returns the lines of the plan.
+pub(super) fn describe(hosts: &[(Host, InspectedHost)]) -> String {
+    if hosts.is_empty() {
+        return String::new();
+    }
+
+    let names: Vec<&str> = hosts.iter().map(|(host, _)| host.name.as_str()).collect();
+    format!(
+        "  {}: uninstall Weft, and permanently delete its settings, its keys, and the store's data and backups\n  \
+         keep the containers, their volumes, and the files that they mount\n",
+        names.join(", ")
+    )
+}
+
+/// Purges the hosts, and returns those on which that has failed.
+pub(super) async fn apply<R: Remote>(session: &Session<'_, R>, hosts: &[(Host, InspectedHost)]) -> Vec<Host> {
+    let purges = hosts.iter().map(|(host, machine)| session.remote.apply(host, machine, Operation::Purge));
+
+    let mut failed = Vec::new();
+    for ((host, _), result) in hosts.iter().zip(join_all(purges).await) {
+        match result {
+            Ok(()) => session.screen.step(&format!("{}: Weft is uninstalled", host.name)),
+            Err(error) => {
+                session.screen.step(&format!("{}: {}", host.name, with_causes(&error)));
+                failed.push(host.clone());
+            }
+        }
+    }
+    failed
+}
