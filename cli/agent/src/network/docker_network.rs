@@ -76,6 +76,8 @@ struct Ipam {
 struct Pool {
     #[serde(default)]
     subnet: String,
+    #[serde(default, rename = "IPRange")]
+    dynamic_range: String,
 }
 
 impl Network {
@@ -88,6 +90,12 @@ impl Network {
             self.ipam.config.iter().flatten().filter_map(|pool| pool.subnet.parse().ok()).collect();
         all.sort_unstable();
         all
+    }
+
+    /// Returns whether Docker assigns only a part of the network's IPv4 addresses.
+    fn has_narrow_range(&self) -> bool {
+        let is_narrow = |pool: &Pool| pool.dynamic_range.contains('.') && pool.dynamic_range != pool.subnet;
+        self.ipam.config.iter().flatten().any(is_narrow)
     }
 
     fn mtu(&self) -> u32 {
@@ -116,7 +124,8 @@ impl Network {
     pub(super) fn outside_overlay(&self, spare: Subnet) -> Option<DesiredNetwork> {
         let own = self.subnets().into_iter().find(|subnet| subnet.base().is_ipv4())?;
         let moved = Subnet::containing(with_host_bits(own.base(), spare), own.len().max(spare.len()))?;
-        let slices = vec![Slice::new(if self.is_outside() { own } else { moved })?];
+        let slice = Slice::new(if self.is_outside() { own } else { moved })?;
+        let slices = vec![if self.has_narrow_range() { slice } else { slice.widened() }];
         Some(DesiredNetwork { slices, mtu: self.mtu(), binding: self.binding(), is_outside: true })
     }
 
@@ -168,6 +177,11 @@ impl DesiredNetwork {
     }
 
     pub(super) fn matches(&self, actual: &Network) -> bool {
+        // A network is never replaced just to narrow its range, because its containers might not fit.
+        if self.slices.iter().any(|slice| slice.is_wide()) && actual.has_narrow_range() {
+            return false;
+        }
+
         actual.mtu() == self.mtu
             && actual.subnets() == self.subnets()
             && actual.binding() == self.binding
@@ -177,8 +191,16 @@ impl DesiredNetwork {
     /// Returns the body of the request that creates the network, with the other options and labels of the
     /// network that it replaces.
     pub(super) fn create_request(&self, replaced: Option<&Network>) -> Value {
-        let pool =
-            |it: &Slice| json!({"Subnet": it.subnet, "IPRange": it.automatic, "Gateway": it.gateway()});
+        let pool = |slice: &Slice| {
+            let mut pool = json!({"Subnet": slice.subnet, "Gateway": slice.gateway()});
+            if slice.is_wide() {
+                pool["AuxiliaryAddresses"] = json!({"probe": slice.reserved()});
+            } else {
+                pool["IPRange"] = json!(slice.automatic);
+            }
+            pool
+        };
+
         let mut labels = replaced.and_then(|it| it.labels.clone()).unwrap_or_default();
         labels.remove(OUTSIDE_LABEL);
         labels.extend(self.is_outside.then(|| (OUTSIDE_LABEL.to_owned(), String::new())));

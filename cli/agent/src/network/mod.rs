@@ -103,6 +103,12 @@ async fn run_async(command: &NetworkCommand, out: &mut dyn Write) -> Result<Exit
     Ok(Exit::Success)
 }
 
+/// Returns whether Docker assigns all addresses of this host's network `weft`.
+pub(crate) fn has_wide_range() -> bool {
+    let text = fs::read_to_string(settings::FILE).unwrap_or_default();
+    Settings::parse(&text).is_ok_and(|settings| settings.has_wide_range)
+}
+
 fn read_layout() -> Result<Layout> {
     let text = match fs::read_to_string(settings::FILE) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {

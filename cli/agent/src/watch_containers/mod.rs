@@ -140,7 +140,7 @@ async fn write(
     let _ = timeout(FIRST_LIST_TIMEOUT, states.wait_for(|states| states.iter().all(Option::is_some))).await;
     let mut left_out = 0;
     loop {
-        let list = merge(&states.borrow_and_update());
+        let list = List { has_wide_range: network::has_wide_range(), ..merge(&states.borrow_and_update()) };
         let metadata = states.borrow().iter().flatten().flat_map(|state| state.metadata.clone()).collect();
         sharing.write(&mut writer, &list, &metadata)?;
         if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {

@@ -15,7 +15,7 @@ use overlay_api::{
 use serde::Serialize;
 
 use super::{
-    discovery, ineffective,
+    capacity, discovery, ineffective,
     inventory::{Entry, Host, Inventory, is_attached_to},
     replicas,
     shadowed::shadowed,
@@ -46,6 +46,7 @@ impl Findings {
                 .into_iter()
                 .map(move |text| (host.name.clone(), code, text))
         }));
+        problems.add_each(inventory.hosts.iter().filter_map(capacity::check));
         let outside = outside_overlay(&entries, inventory.is_managed).into_iter();
         problems.add_each(outside.map(|(text, host)| (host.name.clone(), Code::ContainerOutside, text)));
         replicas::check_availability(inventory, &mut problems);

@@ -14,6 +14,7 @@
 //! - [`service`] implements `cli service`.
 //! - [`drain`] implements `cli drain`, and [`reach`] implements `cli reach` for containers.
 
+mod capacity;
 mod discovery;
 pub mod drain;
 pub(crate) mod findings;

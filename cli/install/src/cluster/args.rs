@@ -326,6 +326,10 @@ pub(crate) struct NetworkArgs {
     /// Container network, such as 10.77.0.0/16. By default, a network that no host uses is chosen
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv4_network)]
     pub(crate) network: Option<Subnet>,
+    /// Prefix length of each host's subnet in a new cluster. With 24, 23 or 22, a host can run 124, 252 or 508 Compose
+    /// containers [default: 24]
+    #[arg(long, value_name = "LENGTH", value_parser = clap::value_parser!(u8).range(22..=24))]
+    subnet_len: Option<u8>,
     /// Additional IPv6 container network, such as `fd00:17::/48`
     #[arg(long, value_name = "NETWORK", value_parser = files::ipv6_network)]
     pub(crate) ipv6_network: Option<Subnet>,
@@ -354,6 +358,7 @@ impl NetworkArgs {
     pub(crate) fn to_options(&self) -> NetworkOptions {
         NetworkOptions {
             network: self.network,
+            subnet_len: self.subnet_len,
             ipv6: self.ipv6_network,
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
             mtu: self.mtu,

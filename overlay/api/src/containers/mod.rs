@@ -80,6 +80,9 @@ pub struct List {
     /// How many containers are not in the list because of its limits.
     #[serde(default, skip_serializing_if = "is_default")]
     pub left_out: usize,
+    /// Whether Docker assigns all addresses of the network `weft`, instead of only the first half.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_wide_range: bool,
     /// The Compose services, such as `db.shop`, that a container on this host belongs to or depends on,
     /// whether or not they are running. Within the project, the short name `db` always refers to the service,
     /// never to another container.

@@ -60,6 +60,8 @@ struct HostRecord {
     unreachable: Vec<Runtime>,
     #[serde(default)]
     left_out: usize,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_wide_range: bool,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     services: BTreeSet<Name>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -94,6 +96,7 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         has_list: list.is_some(),
         unreachable: list.map(|list| list.unreachable.clone()).unwrap_or_default(),
         left_out: list.map_or(0, |list| list.left_out),
+        has_wide_range: list.is_some_and(|list| list.has_wide_range),
         services: list.map(|list| list.services.clone()).unwrap_or_default(),
         restarting: list.map(|list| list.restarting.clone()).unwrap_or_default(),
         answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
@@ -147,11 +150,21 @@ pub fn services(key: &str, value: &str) -> impl Iterator<Item = Name> + use<> {
 /// Parses a host record. The returned host has no containers, because they have their own records.
 pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
     let lease = Some(key).filter(|key| !key.contains('/')).and_then(LeaseName::parse)?;
-    let HostRecord { hostname, has_list, unreachable, left_out, services, answered, restarting, discovery } =
-        serde_json::from_str(value).ok()?;
+    let HostRecord {
+        hostname,
+        has_list,
+        unreachable,
+        left_out,
+        has_wide_range,
+        services,
+        answered,
+        restarting,
+        discovery,
+    } = serde_json::from_str(value).ok()?;
     let list = has_list.then_some(List {
         unreachable,
         left_out,
+        has_wide_range,
         services,
         restarting,
         discovery,

@@ -80,19 +80,36 @@ impl Slice {
         Some(Self { subnet, automatic, fixed })
     }
 
+    /// Lets the runtime assign the static half too. This suits Docker, which takes the lowest free address, and so reaches
+    /// that half only when the first one is full.
+    #[must_use]
+    pub fn widened(self) -> Self {
+        Self { automatic: self.subnet, ..self }
+    }
+
+    pub fn is_wide(self) -> bool {
+        self.automatic == self.subnet
+    }
+
+    /// Returns the address before the broadcast address, which is reserved for the
+    /// [probes](crate::wire::mesh::probe_address).
+    pub fn reserved(self) -> IpAddr {
+        self.subnet.family().address(number(self.subnet.last()) - 1)
+    }
+
     pub fn gateway(self) -> IpAddr {
         self.subnet.first_host()
     }
 
     /// The first and the last address that the runtime assigns.
     pub fn automatic_range(self) -> [IpAddr; 2] {
-        [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last()]
+        let [_, last_usable] = self.fixed_range();
+        [self.subnet.family().address(number(self.gateway()) + 1), self.automatic.last().min(last_usable)]
     }
 
-    /// Returns the first and the last static address. The address just before the broadcast address is
-    /// reserved as the [`probe_address`](crate::wire::mesh::probe_address).
+    /// Returns the first and the last static address.
     pub fn fixed_range(self) -> [IpAddr; 2] {
-        [self.fixed.base(), self.subnet.family().address(number(self.fixed.last()) - 2)]
+        [self.fixed.base(), self.subnet.family().address(number(self.reserved()) - 1)]
     }
 }
 

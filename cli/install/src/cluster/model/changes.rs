@@ -181,3 +181,11 @@ fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
     assert_eq!(sim.world().store.value, 1);
     sim.assert_works();
 }
+
+#[test]
+fn subnet_length_is_chosen_once() {
+    let mut sim = cluster("@1 --subnet-len 22");
+    sim.expect(0, "up --subnet-len 22", Success, "nothing to do");
+    sim.expect(0, "up @2", Success, "");
+    sim.expect(0, "up --subnet-len 24", Unchanged, "the cluster's hosts have /22 subnets already");
+}

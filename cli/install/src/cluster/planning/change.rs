@@ -20,6 +20,8 @@ use crate::cluster::protocol::files;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct NetworkOptions {
     pub(crate) network: Option<Subnet>,
+    /// The prefix length of the hosts' IPv4 subnets.
+    pub(crate) subnet_len: Option<u8>,
     pub(crate) ipv6: Option<Subnet>,
     pub(crate) encrypt: Option<bool>,
     /// The underlay MTU. 0 selects the MTU of each host's interface.
@@ -93,6 +95,12 @@ impl NetworkOptions {
                 );
             }
         }
+        ensure!(
+            self.subnet_len.is_none_or(|len| len == current.range.len),
+            "the cluster's hosts have /{} subnets already: --subnet-len is only for a new cluster",
+            current.range.len
+        );
+
         let mut settings = Vec::new();
         let mut set = |key: &str, value: Value| settings.push(Setting(key.to_owned(), Some(value)));
         let was_encrypted = current.backend.is_encrypted();
@@ -124,7 +132,13 @@ impl NetworkOptions {
 
     /// Returns the config for a new network. `path_mtu` is the measured path MTU between the hosts.
     pub(crate) fn new_config(&self, network: Subnet, path_mtu: Option<u16>) -> Result<String> {
-        let defaults = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
+        let mut defaults = files::network_config(network, self.ipv6, path_mtu, self.encrypt == Some(true));
+        if let Some(len) = self.subnet_len {
+            defaults.insert_str(1, &format!("\"SubnetLen\": {len}, "));
+            NetworkConfig::parse(&defaults)
+                .with_context(|| format!("--subnet-len {len} needs a larger --network"))?;
+        }
+
         let edited = self.applied_to(&defaults)?;
         Ok(if edited.changes.is_empty() { defaults } else { edited.text })
     }

@@ -143,7 +143,10 @@ fn desired_settings(inspected: &InspectedHost) -> Option<Settings> {
     let docker = network.docker
         && inspected.facts.docker.as_ref().is_none_or(|docker| dns_conflict(inspected, docker).is_none());
     let dns = if should_serve_dns(inspected) { Runtimes { docker, ..network } } else { Runtimes::default() };
-    Some(Settings { network, dns })
+
+    // A host that already has the network keeps its layout, because a change would move its containers.
+    let has_wide_range = inspected.network_settings().is_none_or(|settings| settings.has_wide_range);
+    Some(Settings { network, dns, has_wide_range })
 }
 
 /// Whether the new settings alone would cause a restart of Docker that stops containers.
@@ -310,7 +313,7 @@ mod tests {
 
     fn settings(inspected: &InspectedHost) -> String {
         let text = Work::new(inspected, Scope::Everywhere).settings.map(Settings::render).unwrap_or_default();
-        text.lines().filter(|line| !line.starts_with('#')).collect::<Vec<_>>().join(" ")
+        text.lines().filter(|line| line.starts_with("WEFT_N")).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
@@ -370,6 +373,16 @@ mod tests {
                 !Work::new(&inspected, Scope::Everywhere).is_pending() && warnings(&inspected).is_empty()
             );
         }
+    }
+
+    #[test]
+    fn only_a_new_network_gets_the_wide_range() {
+        let mut inspected = host();
+        assert!(Work::new(&inspected, Scope::Everywhere).settings.unwrap().has_wide_range);
+
+        let released = "WEFT_NETWORK=docker\nWEFT_NAMES=docker\n";
+        inspected.facts.weft.files.insert(settings::FILE.to_owned(), released.to_owned());
+        assert_eq!(Work::new(&inspected, Scope::Everywhere).settings, None);
     }
 
     #[test]

@@ -83,8 +83,9 @@ fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result
         .filter_map(|it| in_use(&it.machine))
         .filter(|running| *running != text)
         .collect();
-    // `--network` alone only identifies the cluster, and requests no change.
-    let is_requested = NetworkOptions { network: None, ..options.clone() } != NetworkOptions::default();
+    // `--network` and `--subnet-len` only describe the cluster, and request no change.
+    let is_requested =
+        NetworkOptions { network: None, subnet_len: None, ..options.clone() } != NetworkOptions::default();
     if text == stored && before.is_none() && (differing_configs.is_empty() || !is_requested) {
         let findings = if is_requested { check_requirements(layout, Some(text), text) } else { Vec::new() };
         layout.findings.extend(findings);

@@ -17,6 +17,7 @@ pub const FILE: &str = "/etc/weft/network.env";
 pub const UNIT: &str = "weft-network";
 const NETWORK: &str = "WEFT_NETWORK";
 const NAMES: &str = "WEFT_NAMES";
+const DYNAMIC_RANGE: &str = "WEFT_DYNAMIC_RANGE";
 
 /// The contents of [`FILE`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -25,6 +26,8 @@ pub struct Settings {
     pub network: Runtimes,
     /// The runtimes whose containers use overlayd as their DNS server.
     pub dns: Runtimes,
+    /// Whether Docker assigns all IPv4 addresses of the network `weft`, instead of only the first half.
+    pub has_wide_range: bool,
 }
 
 impl Settings {
@@ -42,7 +45,13 @@ impl Settings {
             }
             Ok(runtimes)
         };
-        Ok(Self { network: runtimes(NETWORK)?, dns: runtimes(NAMES)? })
+
+        let has_wide_range = match all.get(DYNAMIC_RANGE).map(String::as_str) {
+            Some("whole") => true,
+            Some("half" | "") | None => false,
+            Some(other) => bail!("{FILE}: {DYNAMIC_RANGE} is {other:?}: write whole or half"),
+        };
+        Ok(Self { network: runtimes(NETWORK)?, dns: runtimes(NAMES)?, has_wide_range })
     }
 
     pub fn render(self) -> String {
@@ -53,9 +62,11 @@ impl Settings {
         format!(
             "# Written by `cli cluster up`. Docker reads it when it starts.\n\
              # The runtimes that get the network weft.\n{NETWORK}={}\n\
-             # Those whose containers ask overlayd for names.\n{NAMES}={}\n",
+             # Those whose containers ask overlayd for names.\n{NAMES}={}\n\
+             # The part of the network weft from which Docker assigns addresses: whole or half.\n{DYNAMIC_RANGE}={}\n",
             list(self.network),
-            list(self.dns)
+            list(self.dns),
+            if self.has_wide_range { "whole" } else { "half" }
         )
     }
 }
@@ -81,9 +92,12 @@ impl Layout {
     /// only parsed addresses and the MTU are taken from it.
     pub fn new(settings: Settings, subnet_env: &str) -> Result<Self> {
         let divided = |subnet: Subnet| {
-            let slices = Slices::divide(subnet, settings.network).with_context(|| {
+            let mut slices = Slices::divide(subnet, settings.network).with_context(|| {
                 format!("the subnet {subnet} is too small to share with the network weft: lower SubnetLen in the network config")
             })?;
+            if settings.has_wide_range && subnet.family() == Family::V4 {
+                slices.docker = slices.docker.map(Slice::widened);
+            }
             anyhow::Ok(DividedSubnet { subnet, slices })
         };
         let [ipv4, ipv6] =
@@ -140,6 +154,15 @@ mod tests {
         assert!(settings.network.docker && settings.dns.podman && !settings.dns.docker);
         assert_eq!(Settings::parse(&settings.render()).unwrap(), settings);
         assert!(Settings::parse("WEFT_NAMES=true").unwrap_err().to_string().contains("\"true\""));
+    }
+
+    #[test]
+    fn only_the_setting_widens_the_dynamic_range() {
+        for (setting, last) in [("", "10.1.9.191"), ("WEFT_DYNAMIC_RANGE=whole", "10.1.9.253")] {
+            let layout = layout(&format!("WEFT_NETWORK=docker\n{setting}"), "FLANNEL_SUBNET=10.1.9.1/24");
+            assert_eq!(layout.ipv4.slices.docker.unwrap().automatic_range()[1].to_string(), last);
+            assert_eq!(Settings::parse(&layout.settings.render()).unwrap(), layout.settings);
+        }
     }
 
     #[test]
