@@ -99,15 +99,21 @@ impl Directory {
         &self.project
     }
 
-    pub(super) fn read<T: DeserializeOwned + Default>(&self, name: &str) -> T {
-        read(&self.path.join(name)).unwrap_or_default()
+    /// Reads one of the project's records. A missing file is empty, but a damaged one is an error: with an empty history, the
+    /// next deployment would delete the release that a rollback needs.
+    pub(super) fn read<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T> {
+        let path = self.path.join(name);
+        if !path.exists() {
+            return Ok(T::default());
+        }
+        read(&path).with_context(|| format!("{} is unreadable: restore it, or delete it", path.display()))
     }
 
     pub(super) fn write(&self, name: &str, value: &impl Serialize) -> Result<()> {
         write(&self.path.join(name), value)
     }
 
-    pub(super) fn history(&self) -> History {
+    pub(super) fn history(&self) -> Result<History> {
         self.read(HISTORY)
     }
 

@@ -49,8 +49,8 @@ async fn change(change: impl Fn(&mut Drain)) -> Result<()> {
 }
 
 impl Drains {
-    pub(super) fn load(directory: &Directory) -> Self {
-        Self(directory.read(FILE))
+    pub(super) fn load(directory: &Directory) -> Result<Self> {
+        directory.read(FILE).map(Self)
     }
 
     pub(super) fn all(&self) -> BTreeMap<String, Hold> {

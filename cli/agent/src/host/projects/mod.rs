@@ -126,12 +126,12 @@ impl Agent {
             }
             Request::Lock { project } => {
                 let directory = Directory::lock(project).await?;
-                let drains = Drains::load(&directory);
+                let drains = Drains::load(&directory)?;
                 self.project = Some((directory, drains));
 
                 // An agent that was killed, or has lost its power, could not end its drains.
                 self.replicas()?.end_drains().await?;
-                json(self.directory()?.history())
+                json(self.directory()?.history()?)
             }
             Request::Survey { images, mut data } => {
                 let (docker, directory) = (self.docker()?, self.directory()?);
