@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`Problems`] | until it is resolved or dropped |
 //! | [`log_persistent`] | until the daemon restarts |
-//! | [`log_warn`], `warn!`, `error!` | for [`RETENTION`] after it was last logged, because it is unknown whether it still applies |
+//! | [`log_warn`], `warn!`, `error!` | for [`RETENTION`] after it was last logged, unless [`retract`] says that it no longer applies |
 //! | [`log_only`] | never, because `cli health` checks for the problem itself |
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
@@ -173,6 +173,11 @@ pub(crate) fn log_warn(text: &str) {
     if should_log(text) {
         warn!("{text}");
     }
+}
+
+/// Removes the logged warnings that begin with this text from the list, because their cause has ended.
+pub(crate) fn retract(beginning: &str) {
+    problem_list().0.retain(|problem| problem.code != Code::Logged || !problem.text.starts_with(beginning));
 }
 
 /// Logs a problem without listing it, unless it was logged a moment ago.

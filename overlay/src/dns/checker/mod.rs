@@ -29,7 +29,7 @@ use self::host::{HostChecks, Response, digest_question};
 use self::probe::{Prober, RETRY_INTERVAL};
 use super::table::{Claim, Table};
 use crate::host::system::mutex::lock;
-use crate::problem::{log_info, log_warn};
+use crate::problem::{log_info, log_warn, retract};
 
 /// The time between the starts of two rounds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -198,20 +198,27 @@ async fn check_containers(
 /// the latest check.
 fn log_host_status(host: Subnet, was_answering: Option<bool>, unanswered_for: Duration, table: &Table) {
     let has_records = || table.claims_of(host).any(|claim| !table.is_stale(claim));
+    let avoids = || format!("DNS avoids the containers in {host},");
     match was_answering.zip(table.is_answering(host)) {
         Some((true, false)) => {
             log_info(&format!(
                 "the host of {host} does not answer: DNS now prefers containers on other hosts"
             ));
         }
-        Some((false, true)) => log_info(&format!("the host of {host} answers again")),
+        Some((false, true)) => {
+            log_info(&format!("the host of {host} answers again"));
+            retract(&avoids());
+        }
         Some((false, false)) if unanswered_for > WARN_AFTER && has_records() => {
             log_warn(&format!(
-                "DNS avoids the containers in {host}, because their host no longer answers at {}, UDP port \
+                "{} because their host no longer answers at {}, UDP port \
                  {PORT}: if the host is up, run `cli ping-mesh`, and open that port in its firewall",
+                avoids(),
                 server_address(host)
             ));
         }
+        // A host whose records have expired is down, which `cli health` reports by itself.
+        Some((false, false)) => retract(&avoids()),
         _ => {}
     }
 }

@@ -10,8 +10,8 @@ use overlay_types::{HostId, Subnet};
 use tracing::{info, warn};
 
 use super::{
-    Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, MAX_ROUNDS, RECLAIM_PERIOD, Reply,
-    alloc,
+    ACQUISITION_FAILED, Ipv6Settings, LeaseError, LeaseMachine, LeaseRequest, LeaseSettings, MAX_ROUNDS,
+    RECLAIM_PERIOD, Reply, alloc,
 };
 
 impl LeaseMachine {
@@ -71,7 +71,7 @@ impl LeaseMachine {
             (_, Reply::Refused(why)) => return Err(LeaseError::Refused(why)),
             (_, Reply::Unavailable(why)) => {
                 if self.log_throttle.admit(&why, now) {
-                    warn!("Failed to acquire lease, trying again in {} s: {why}", self.retry_delay.as_secs());
+                    warn!("{ACQUISITION_FAILED}, trying again in {} s: {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);
             }

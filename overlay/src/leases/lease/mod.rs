@@ -58,6 +58,10 @@ const RECLAIM_PERIOD: Duration = Duration::from_secs(600);
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 
+/// The beginnings of the warnings that a later success retracts.
+const ACQUISITION_FAILED: &str = "Failed to acquire lease";
+const RENEWAL_FAILED: &str = "Error renewing lease";
+
 /// This host, and the subnets that it may lease.
 #[derive(Debug, Clone)]
 pub(crate) struct LeaseSettings {

@@ -8,8 +8,8 @@ use overlay_types::{Subnet, non_host_address_kind};
 use tracing::{info, warn};
 
 use super::{
-    HeldLease, LeaseLoss, LeaseMachine, LeaseRequest, OwnLeaseEvent, RECLAIM_PERIOD, RETRY_FIRST, Reply,
-    update_request,
+    ACQUISITION_FAILED, HeldLease, LeaseLoss, LeaseMachine, LeaseRequest, OwnLeaseEvent, RECLAIM_PERIOD,
+    RENEWAL_FAILED, RETRY_FIRST, Reply, update_request,
 };
 
 impl LeaseMachine {
@@ -86,7 +86,7 @@ impl LeaseMachine {
             Reply::Unreadable { index, why } => self.write_again(held, index, &why, now),
             Reply::Unavailable(why) | Reply::Refused(why) => {
                 if self.log_throttle.admit(&why, now) {
-                    warn!(%subnet, "Error renewing lease (trying again in {} s): {why}", self.retry_delay.as_secs());
+                    warn!(%subnet, "{RENEWAL_FAILED} (trying again in {} s): {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);
             }
@@ -134,6 +134,13 @@ impl LeaseMachine {
         let is_known = self.held.as_ref().is_some_and(|held| held.subnet == subnet && is_same(held));
         self.held = Some(HeldLease { subnet, modified_index, expires });
         self.retry_delay = RETRY_FIRST;
+
+        // The first attempts often fail at boot, while the store elects a leader.
+        if !is_known {
+            crate::problem::retract(ACQUISITION_FAILED);
+            crate::problem::retract(RENEWAL_FAILED);
+        }
+
         // A reply can arrive after the watch has reported a later write, which must still be overwritten.
         self.pending = self.pending.take().filter(
             |it| matches!(it, LeaseRequest::Update { prev_index, .. } if *prev_index > modified_index),
