@@ -2,6 +2,7 @@
 //! file share one cluster, because booting and installing it takes longer than most of them.
 
 mod data;
+mod operator;
 mod projects;
 mod tutorial;
 mod updates;

@@ -72,7 +72,6 @@ fn example_is_deployed_updated_and_removed_as_documented() -> Result<()> {
         "an unchanged service was touched"
     );
 
-    fabric.outside.nft("delete table ip cloud")?;
     let reach = block("docs/start/application.md#isolating-the-application", 0)?.command()?;
     wait_for("the reason", TIMEOUT, || expect_stdout(&site.run(&reach)?, "refused by the label"))?;
 
