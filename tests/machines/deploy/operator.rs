@@ -73,6 +73,7 @@ fn everyday_commands_work(site: &Site<'_>) -> Result<()> {
     for (command, code, text) in [
         ("cli ping-mesh", 0, "mesh is complete"),
         ("cli containers", 0, "shop-db-1"),
+        ("cli reach web.shop db.shop:5432", 0, "but nothing listens"),
         ("cli service list", 0, "web.shop"),
         ("cli drain web2 --wait 1ms; cli containers", 0, "(drained)"),
         ("cli drain --undo web2", 0, "web2"),
@@ -150,7 +151,7 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
         }
         Ok(report)
     })?;
-    eprintln!("{report}");
+    ensure!(report.contains("services without any replica elsewhere: db.shop\n"), "{report}");
     ensure!(findings(&report).len() == 1, "{report}");
     ensure!(report.matches("cluster is ").count() == 1, "{report}");
     ensure!(
@@ -166,8 +167,7 @@ fn a_lost_host_is_one_finding(site: &mut Site<'_>) -> Result<()> {
     ensure!(json["findings"].as_array().is_some_and(|all| all.len() >= 4), "{json}");
 
     site.ok("cli cluster remove web3 --yes")?;
-    let reports = site.run("cli health; cli containers || true; cli service list")?;
-    eprintln!("{reports}");
+    let reports = site.run("cli health; cli containers; cli service list")?;
     ensure!(!reports.stdout.contains("web3"), "{reports}");
     Ok(())
 }

@@ -33,6 +33,9 @@ pub(crate) struct Findings {
     pub(crate) problems: Problems,
     /// Observations that may be intentional.
     pub(super) notes: Vec<String>,
+    /// The services that lack replicas only because these hosts are silent.
+    #[serde(skip)]
+    pub(crate) on_silent_hosts: BTreeMap<String, Vec<String>>,
 }
 
 impl Findings {
@@ -59,6 +62,7 @@ impl Findings {
             in_overlay,
             outside: entries.len() - in_overlay,
             problems,
+            on_silent_hosts: replicas::on_silent_hosts(inventory),
             notes: [
                 group_by_finding(shadowed(inventory, &entries)),
                 group_by_finding(inventory.hosts.iter().filter_map(drained_note)),

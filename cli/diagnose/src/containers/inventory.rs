@@ -27,6 +27,8 @@ pub(super) struct Inventory {
     /// Whether the cluster was installed with `cli cluster`, in which case its hosts have the `weft`
     /// container network.
     pub(super) is_managed: bool,
+    /// The names in the roster, including those of hosts that have lost their lease.
+    roster: BTreeSet<String>,
     /// The known Compose services and standalone containers, each with the hosts on which it has run.
     pub(super) services: BTreeMap<Name, BTreeSet<String>>,
     /// The services that have stable addresses.
@@ -94,7 +96,15 @@ impl Inventory {
         };
         let mut hosts: Vec<Host> = claimed.map(host).collect();
         hosts.sort_by(|a, b| a.name.cmp(&b.name));
-        Self { hosts, is_managed: !roster.is_empty(), services, registry, service_hosts }
+
+        let roster: BTreeSet<String> = roster.iter().map(|host| host.name.clone()).collect();
+        Self { hosts, is_managed: !roster.is_empty(), roster, services, registry, service_hosts }
+    }
+
+    /// Returns whether the host that had this name and subnet has been removed from the cluster.
+    pub(super) fn is_removed(&self, name: &str, subnet: Subnet) -> bool {
+        // A host that was renamed still has its lease.
+        self.is_managed && !self.roster.contains(name) && !self.hosts.iter().any(|host| host.subnet == subnet)
     }
 
     /// Returns whether any host publishes its containers for DNS.

@@ -20,6 +20,24 @@ pub(super) fn check_availability(inventory: &Inventory, problems: &mut Problems)
     }
 }
 
+/// Returns the deployed services whose missing replicas all belong on hosts that publish nothing, each with those hosts.
+pub(super) fn on_silent_hosts(inventory: &Inventory) -> BTreeMap<String, Vec<String>> {
+    let is_silent =
+        |name: &str| !inventory.hosts.iter().any(|host| host.name == name && host.published.is_some());
+
+    let mut services = BTreeMap::new();
+    for (name, replicas) in inventory.availability() {
+        let Some(record) = inventory.registry.deployed(name.as_str()) else { continue };
+        let unseen = record.replicas.iter().filter(|(host, _)| is_silent(host));
+
+        let unseen_count: u64 = unseen.clone().map(|(_, count)| u64::from(*count)).sum();
+        if unseen_count > 0 && unseen_count >= replicas.unavailable() {
+            services.insert(name.to_string(), unseen.map(|(host, _)| host.clone()).collect());
+        }
+    }
+    services
+}
+
 fn describe(inventory: &Inventory, name: &Name, replicas: Availability) -> String {
     let missing = replicas.wanted().saturating_sub(replicas.existing());
     let causes = [

@@ -236,8 +236,18 @@ async fn read_backups(
     roster: &[cli_common::hosts::Host],
 ) -> Option<backups::Backups> {
     let now = OffsetDateTime::now_utc();
-    let mut section = backups::evaluate(BackupRecord::read(store).await.ok()?, !roster.is_empty(), now)?;
-    if let Ok(records) = BackupRecord::read_per_host(store).await {
+    let mut newest = BackupRecord::read(store).await.ok()?;
+    let per_host = BackupRecord::read_per_host(store).await;
+
+    // A backup on a host that has been removed cannot be restored.
+    let is_present = |record: &&BackupRecord| roster.iter().any(|host| host.name == record.host());
+    if !newest.iter().all(|record| is_present(&record)) {
+        let present = per_host.iter().flatten().filter(is_present).max_by_key(|record| record.saved_s);
+        newest = present.cloned().or(newest);
+    }
+
+    let mut section = backups::evaluate(newest, !roster.is_empty(), now)?;
+    if let Ok(records) = per_host {
         section.add_missed(roster, &records, now);
     }
     Some(section)

@@ -27,6 +27,18 @@ const CONSEQUENCES: [(Code, &str); 8] = [
     (Code::BackupMissed, "no daily backup is saved there"),
 ];
 
+const SERVICE_CONSEQUENCES: [(Code, &str); 2] = [
+    (Code::ServiceDown, "services without any replica elsewhere"),
+    (Code::ServiceDegraded, "services that go on with fewer replicas"),
+];
+
+/// A service whose missing replicas belong on silent hosts.
+struct AffectedService {
+    name: String,
+    code: Code,
+    hosts: Vec<String>,
+}
+
 /// Moves the consequences below their causes. Returns the names of the hosts that should report, but do not.
 pub(super) fn group(
     checks: &[MemberCheck],
@@ -46,6 +58,7 @@ pub(super) fn group(
         Some(silent.iter().find(is_match)?.name.as_str())
     };
 
+    let services = explain_services(extras, &silent);
     let mut sections: Vec<&mut Problems> = extras.host_problems_mut().chain([member_problems]).collect();
     let mut effects = BTreeSet::new();
     for problems in &mut sections {
@@ -54,7 +67,9 @@ pub(super) fn group(
         }
     }
     for problems in sections {
-        problems.set_consequences(&CAUSES, |hosts| describe(hosts, &effects, roster));
+        problems.set_consequences(&CAUSES, |hosts| {
+            [describe_services(hosts, &services), describe(hosts, &effects, roster)].concat()
+        });
     }
 
     silent.iter().map(|host| host.name.clone()).collect()
@@ -75,7 +90,38 @@ fn silent_hosts(extras: &ExtraSections, roster: &[Host]) -> Vec<SilentHost> {
     silent
 }
 
-/// Returns the lines below the finding for these hosts. `effects` has pairs of a host and a description.
+fn explain_services(extras: &mut ExtraSections, silent: &[SilentHost]) -> Vec<AffectedService> {
+    let Some(section) = &mut extras.containers else { return Vec::new() };
+
+    let mut services = Vec::new();
+    for (code, _) in SERVICE_CONSEQUENCES {
+        services.extend(section.problems.explain(code, |name| {
+            let hosts = section.on_silent_hosts.get(name)?;
+            // A host that has been removed publishes nothing either, but has no finding.
+            if !hosts.iter().all(|name| silent.iter().any(|host| host.name == *name)) {
+                return None;
+            }
+            Some(AffectedService { name: name.to_owned(), code, hosts: hosts.clone() })
+        }));
+    }
+    services
+}
+
+fn describe_services(hosts: &[String], services: &[AffectedService]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for (code, text) in SERVICE_CONSEQUENCES {
+        let is_affected = |service: &&AffectedService| {
+            service.code == code && service.hosts.iter().any(|host| hosts.contains(host))
+        };
+        let names = english_list(services.iter().filter(is_affected).map(|service| &service.name));
+        if !names.is_empty() {
+            lines.push(format!("{text}: {names}"));
+        }
+    }
+    lines
+}
+
+/// Returns the other lines below the finding for these hosts. `effects` has pairs of a host and a description.
 fn describe(hosts: &[String], effects: &BTreeSet<(&str, &str)>, roster: &[Host]) -> Vec<String> {
     let mut texts = CONSEQUENCES.map(|(_, text)| text).to_vec();
     texts.dedup();

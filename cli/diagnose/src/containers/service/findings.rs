@@ -138,6 +138,10 @@ fn describe_inactive(service: &Status<'_>) -> Option<String> {
             "a second instance is running. All traffic goes to {active}, and none to {others}. Check which one \
              has the right data. Then remove the extra container, or switch to it with {switch}"
         ),
+        (None, _) if service.is_host_removed => format!(
+            "the host of the active instance has been removed, and no traffic goes to {others}. Once that has the \
+             right data, switch to it with {switch}"
+        ),
         (None, Some(host)) => format!(
             "the active instance on {host} is not reported as running, and no traffic goes to {others}. Start the \
              active instance, or switch now with {switch}"

@@ -23,6 +23,8 @@ pub(super) struct Status<'a> {
     pub(super) single: bool,
     /// The host of the active instance, even if that instance is not running.
     pub(super) active_host: Option<&'a str>,
+    #[serde(skip)]
+    pub(super) is_host_removed: bool,
     pub(super) replicas: Vec<Replica<'a>>,
     /// The number of replicas that should run.
     wanted: u64,
@@ -117,6 +119,8 @@ pub(super) fn all<'a>(inventory: &'a Inventory, registry: &'a Registry) -> Vec<S
             published: &service.published,
             single: service.single.is_some(),
             active_host: active.map(|active| running_on.unwrap_or(active.hostname.as_str())),
+            is_host_removed: active
+                .is_some_and(|active| inventory.is_removed(active.hostname.as_str(), active.subnet)),
             replicas,
             wanted: availability.get(name).map_or(0, |replicas| replicas.wanted()),
         }
@@ -131,6 +135,7 @@ impl Status<'_> {
         let instance = match (self.replicas.iter().find(|it| !it.is_inactive()), self.active_host) {
             _ if !self.single => "-".to_owned(),
             (Some(active), _) => active.to_string(),
+            (None, _) if self.is_host_removed => "on a removed host (not running)".to_owned(),
             (None, Some(host)) => format!("{host} (not running)"),
             (None, None) => "the first that starts".to_owned(),
         };
