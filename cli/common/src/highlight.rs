@@ -155,10 +155,10 @@ mod tests {
     #[test]
     fn colours_mark_states_and_change_no_text() {
         let marked = "\
-<b>SERVICE   READY   STATE</>
-web.shop  <yellow>1 of 2</>  <green>running (1 restart)</>
-                  <red>exited (code 1)</>
-db.shop   job     exited (code 0)
+<b>SERVICE   READY   HOST  STATE</>
+web.shop  <yellow>1 of 2</>  web1  <green>running (1 restart)</>
+                  web2  <red>exited (code 1)</>
+db.shop   job     web1  exited (code 0)
 hosts: 1 problem
   <red>[clock]</> web1: running
 <b>from \\ to      web1  web2</>

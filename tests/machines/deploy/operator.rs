@@ -84,6 +84,7 @@ fn everyday_commands_work(site: &Site<'_>) -> Result<()> {
         ("echo unread | { cli containers; cat; }", 0, "unread"),
         ("TERM=xterm script -qc 'cli ps' /dev/null", 0, "\x1b[32m3 of 3"),
         ("TERM=xterm script -qc 'cli service list' /dev/null", 0, "\x1b[32m3/3"),
+        ("ssh root@web3 docker network inspect weft -f '{{.IPAM.Config}}'", 0, ".254]"),
         ("ssh root@web3 weft --version", 0, "Weft"),
     ] {
         site.expect(command, code, text)?;
