@@ -126,7 +126,7 @@ impl<'f> MonitoredCluster<'f> {
         Ok(())
     }
 
-    /// Lists replicas of `web.shop` on the faulty host.
+    /// Lists replicas of `web.shop` on each of the three hosts, which share one list.
     pub(crate) fn list_replicas(&mut self, running: u32, restarting: usize) -> Result<()> {
         let replica = |number| {
             let compose = serde_json::json!({"project": "shop", "service": "web", "replica": number});

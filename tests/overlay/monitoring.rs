@@ -103,17 +103,17 @@ const FAULTS: &[Fault] = &[
         fix: Fix::Do(|it| it.write_list()),
     },
     Fault {
-        name: "a service whose only replica crashes",
+        name: "a service whose replicas all crash",
         inject: |it| it.list_replicas(0, 1),
         alert: "WeftServiceDown",
-        finding: Some(("service-down", &["web.shop", "0/1"])),
+        finding: Some(("service-down", &["web.shop", "0/3"])),
         fix: Fix::Do(|it| it.list_replicas(1, 0)),
     },
     Fault {
-        name: "one of two replicas that crashes",
+        name: "a service with some crashing replicas",
         inject: |it| it.list_replicas(1, 1),
         alert: "WeftServiceDegraded",
-        finding: Some(("service-degraded", &["web.shop", "1/2"])),
+        finding: Some(("service-degraded", &["web.shop", "3/6"])),
         fix: Fix::Do(|it| it.list_replicas(0, 0)),
     },
     Fault {
