@@ -2,12 +2,12 @@
 //! performs no I/O.
 //!
 //! A missing record proves nothing: it may have expired, or the store may have been restored. A replica has departed only
-//! if this process has seen it leave a list that was complete before and after.
+//! if this process has seen it leave a list that was complete before and after, or if a newer record contradicts its address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use overlay_api::containers::Runtime;
+use overlay_api::containers::{Runtime, Text};
 use overlay_types::Subnet;
 
 use super::balancer::Plan;
@@ -23,6 +23,8 @@ pub(super) struct Departures {
 struct History {
     /// The addresses that were last seen in a complete list, each with its host and runtime.
     listed: BTreeMap<IpAddr, (Subnet, Runtime)>,
+    /// The addresses of all replicas that have not departed, each with its host and its container's ID.
+    owners: BTreeMap<IpAddr, (Subnet, Text)>,
     departed: BTreeSet<IpAddr>,
 }
 
@@ -51,13 +53,29 @@ impl History {
             }
         }
 
+        let mut absent = std::mem::take(&mut self.owners);
         for replica in table.replicas(name) {
             let runtime = replica.container.runtime;
             for address in replica.container.addresses() {
+                absent.remove(&address);
+                self.owners.insert(address, (replica.host, replica.container.id.clone()));
                 self.departed.remove(&address);
                 if table.lists_all_of(replica.host, runtime) {
                     self.listed.insert(address, (replica.host, runtime));
                 }
+            }
+        }
+
+        // After a power cut, a host's containers can come back with each other's addresses.
+        for (address, (host, id)) in absent {
+            let mut claims = table.claims_of(host).filter(|claim| !table.is_stale(claim));
+            if claims
+                .any(|claim| claim.address == address || claim.key.rsplit('/').next() == Some(id.as_str()))
+            {
+                self.departed.insert(address);
+            }
+            if !self.departed.contains(&address) {
+                self.owners.insert(address, (host, id));
             }
         }
     }
@@ -78,6 +96,30 @@ mod tests {
     fn published(list: Value) -> Records {
         let list: Option<List> = serde_json::from_value(list).unwrap();
         records::for_host(&LeaseName::parse("10.1.2.0-24").unwrap(), "web2", list.as_ref())
+    }
+
+    #[test]
+    fn replica_departs_if_its_host_returns_with_other_addresses() {
+        let running = |service: &str, address: &str| {
+            published(json!({"answered": ["docker"], "containers": [{
+                "id": service, "runtime": "docker", "compose": {"project": "shop", "service": service, "replica": 1},
+                "networks": [{"name": "weft", "addresses": [address]}],
+            }]}))
+        };
+
+        for (service, address, expected) in
+            [("db", "10.1.2.2", 0), ("db", "10.1.2.3", 1), ("web", "10.1.2.2", 1), ("web", "10.1.2.3", 0)]
+        {
+            let mut table = Table::default();
+            table.set_peers(["10.1.2.0/24".parse().unwrap()].into());
+
+            let mut history = History::default();
+            for later in [running("db", "10.1.2.2"), Records::new(), running(service, address)] {
+                table.apply_all(records::changes(table.records(), &later));
+                history.update("db.shop", &table);
+            }
+            assert_eq!(history.departed.len(), expected, "{service} at {address}");
+        }
     }
 
     #[test]
