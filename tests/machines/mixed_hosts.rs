@@ -51,8 +51,22 @@ fn unusual_hosts_join_restore_rejoin_and_change_their_addresses() -> Result<()> 
         change_two_addresses(site, machines)?;
         let after = subnets(machines)?;
         ensure!(before == after, "the subnets were {before:?}, and are {after:?}");
-        site.run_expecting("cli kv get shop && cli cluster up", &["shop\nsaved", "nothing to do"]).map(drop)
+        site.run_expecting("cli kv get shop && cli cluster up", &["shop\nsaved", "nothing to do"])?;
+        purge_leaves_only_the_disks(site, machines)
     })
+}
+
+fn purge_leaves_only_the_disks(site: &Site<'_>, machines: &[Machine]) -> Result<()> {
+    machines[2].run("touch /disk/other")?.ok()?;
+    site.run("cli cluster down --purge --yes --restart-docker")?.ok()?;
+
+    for machine in machines {
+        let left = machine.run("find /etc /opt /usr/bin /var/lib /var/backups -type f -path '*weft*'")?;
+        ensure!(left.ok()?.is_empty(), "{left}");
+    }
+    let left = machines[2].run("find /disk -type f")?;
+    ensure!(left.ok()? == "/disk/other\n", "{left}");
+    Ok(())
 }
 
 fn subnets(machines: &[Machine]) -> Result<Vec<String>> {

@@ -75,6 +75,12 @@ fn a_wrong_or_missing_name_never_leads_to_another_cluster() {
 #[test]
 fn a_script_cannot_tear_down_a_cluster_that_it_has_not_named() {
     let workstation = Workstation::new();
+    workstation.expect(
+        "cli cluster down --purge --yes",
+        2,
+        "--list. To purge hosts whose cluster is already down",
+    );
+
     for dir in [".", "blue/project"] {
         for command in ["down", "restore backup.db"] {
             workstation.expect(

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use cli_common::{
     exit::Exit,
     hosts::{
@@ -49,7 +49,16 @@ pub(crate) fn inventory_for(
         return Ok(Inventory::explicit(hosts::LIST));
     }
 
-    let Some(inventory) = elsewhere? else { return Ok(Inventory::explicit(hosts::LIST)) };
+    let purge_hint = match command {
+        ClusterCommand::Down { purge: true, .. } => {
+            ". To purge hosts whose cluster is already down, name them: `cli cluster down --purge root@HOST`"
+        }
+        _ => "",
+    };
+    let Some(inventory) = elsewhere? else {
+        ensure!(purge_hint.is_empty(), "no cluster is selected{purge_hint}");
+        return Ok(Inventory::explicit(hosts::LIST));
+    };
 
     // `down` deletes its inventory, so a script that repeats it would find the next cluster.
     let destroys_unasked = match command {
@@ -58,11 +67,11 @@ pub(crate) fn inventory_for(
         _ => false,
     };
     if destroys_unasked {
+        // The advice must not contain the inventory that was found, which may be that of the wrong cluster.
         bail!(
-            "there is no {} in this directory. With --yes, this command needs its cluster to be named: set \
-             {CLUSTER_VARIABLE}, or add --list {}",
-            hosts::LIST,
-            inventory.path.display()
+            "there is no {} in this directory, so its cluster may be down already. With --yes, this command needs \
+             its cluster to be named, with {CLUSTER_VARIABLE} or --list{purge_hint}",
+            hosts::LIST
         );
     }
     Ok(inventory)
