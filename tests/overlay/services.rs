@@ -282,6 +282,8 @@ fn only_instance_keeps_its_traffic_while_its_overlayd_hangs_or_is_dead() -> Resu
     b.run("db.shop", "active")?;
     let db = a.resolve("db.shop")?;
     wait_for_servers(&a.client.ns, db, &[&b])?;
+    // Each host installs its own rules, which a stopped overlayd can no longer do.
+    wait_for_servers(&b.client.ns, db, &[&b])?;
 
     b.node.process()?.signal(Signal::SIGSTOP)?;
     a.run("db.shop", "second")?;
