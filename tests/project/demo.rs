@@ -209,6 +209,7 @@ fn unprivileged_user_can_run_the_demo() -> Result<()> {
         "cluster is healthy",
         "mesh is complete",
         "BPF programs need root",
+        "refused by the label weft.allow=",
     ] {
         ensure!(demo.log().contains(expected), "no `{expected}`:\n{}", demo.log());
     }

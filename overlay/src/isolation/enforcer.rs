@@ -23,7 +23,7 @@ use super::pending::Knowledge;
 use super::pods::Pods;
 use super::policies::Cluster;
 use super::queue::Queue;
-use super::rules::{Kind, Rules};
+use super::rules::{Kind, Rewriting, Rules};
 use super::stale_flows::{StaleFlows, flow_of, is_published};
 use super::{port_table, tables};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
@@ -76,6 +76,7 @@ pub(super) struct Enforcer {
     /// Whether the rules were written from incomplete input. Only such rules are replaced while the input is
     /// incomplete.
     is_provisional: bool,
+    rewriting: Rewriting,
     has_tried_module: bool,
     /// The reason why the kernel's behaviour may differ from the rules.
     caveat: Option<String>,
@@ -105,6 +106,7 @@ impl Enforcer {
             preexisting: BTreeMap::new(),
             stale_flows,
             is_provisional: false,
+            rewriting: Rewriting::Allowed,
             has_tried_module: false,
             caveat: None,
             reporter: OutcomeReporter::new(Code::Isolation),
@@ -263,12 +265,26 @@ impl Enforcer {
         let queue = self.queue.as_mut().and_then(|queue| queue.action(scope.vni));
         // Write the port table first, so that no address is allowed before it is bound to its bridge port.
         let ports = tables.ports.write(port_table::ports(&rules, &scope.networks, &self.endpoints));
-        let has_written = tables.connections.write(tables::connections(
-            &rules,
-            &scope.networks,
-            &scope.tunnels,
-            queue.as_ref(),
-        ))?;
+
+        let mut write_connections = |rewriting| {
+            rules.rewriting = rewriting;
+            tables.connections.write(tables::connections(
+                &rules,
+                &scope.networks,
+                &scope.tunnels,
+                queue.as_ref(),
+            ))
+        };
+        let has_written = match write_connections(self.rewriting) {
+            // Rewriting only lets some refused clients fail sooner, so the rules are as strict without it.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+                let has_written = write_connections(Rewriting::Forbidden)?;
+                self.rewriting = Rewriting::Forbidden;
+                has_written
+            }
+            written => written?,
+        };
+
         if has_written && let Some(queue) = &mut self.queue {
             queue.record_rule_change();
         }

@@ -54,9 +54,18 @@ impl Kind {
     }
 }
 
+/// Whether a rule may rewrite a packet's header. Newer kernels forbid that in a user namespace.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Rewriting {
+    #[default]
+    Allowed,
+    Forbidden,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Rules {
     pub kind: Kind,
+    pub rewriting: Rewriting,
     /// This host's subnets.
     pub own: Vec<Subnet>,
     /// The overlay network of each subnet in `own`.

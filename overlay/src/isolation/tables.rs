@@ -13,7 +13,7 @@ use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::intervals;
-use super::rules::{Kind, Peers, Policy, Rules, id};
+use super::rules::{Kind, Peers, Policy, Rewriting, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
     self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy, NotIn, Reset,
     RestoreDestination, Return, SourceNat,
@@ -289,7 +289,9 @@ fn add_refusals(layout: &mut Layout, rules: &Rules, side: Side) {
         // With `br_netfilter`, the kernel sends the reset without NAT. The client expects it from the address
         // that it has connected to.
         let restore = [has_destination_nat(), Is(Field::Direction, vec![0]), RestoreDestination(family)];
-        refuse.rule([&is_known[..], &is_syn, &restore].concat());
+        if rules.rewriting == Rewriting::Allowed {
+            refuse.rule([&is_known[..], &is_syn, &restore].concat());
+        }
         refuse.rule(is_known.into_iter().chain(is_syn).chain([Count(0), Reset])).comment(&name);
     }
     let drop = format!("drop_{side}");
