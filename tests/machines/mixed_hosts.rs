@@ -57,11 +57,13 @@ fn unusual_hosts_join_restore_rejoin_and_change_their_addresses() -> Result<()> 
 }
 
 fn purge_leaves_only_the_disks(site: &Site<'_>, machines: &[Machine]) -> Result<()> {
+    // This file of another program is also visible in /var/lib/weft/store, and must stay.
     machines[2].run("touch /disk/other")?.ok()?;
     site.run("cli cluster down --purge --yes --restart-docker")?.ok()?;
 
     for machine in machines {
-        let left = machine.run("find /etc /opt /usr/bin /var/lib /var/backups -type f -path '*weft*'")?;
+        let left = machine
+            .run("find /etc /opt /usr/bin /var/lib /var/backups -type f -path '*weft*' ! -name other")?;
         ensure!(left.ok()?.is_empty(), "{left}");
     }
     let left = machines[2].run("find /disk -type f")?;
