@@ -98,7 +98,9 @@ impl Forwarder {
                 state.timeouts = state.timeouts.saturating_add(1);
             }
             let reply = outcome.ok().flatten();
-            if reply.is_none() {
+
+            // A single label is usually a container that has not started yet, so its client needs no external names.
+            if reply.is_none() && query.name.contains('.') {
                 self.unanswered.send_modify(Unanswered::add);
             }
             sender.send_replace(reply.filter(|reply| !is_failure(reply)));
@@ -190,4 +192,22 @@ pub(super) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> 
 pub(super) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     stream.write_all(&[&length.to_be_bytes()[..], message].concat()).await
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use simple_dns::TYPE;
+
+    use super::*;
+    use crate::dns::tests::query;
+
+    #[tokio::test]
+    async fn only_external_names_count_as_unanswered() {
+        for (name, expected) in [("db", 0), ("example.com", 1)] {
+            let forwarder = Forwarder::default();
+            assert_eq!(forwarder.forward(&query(name, TYPE::A), &[]).await, None);
+            assert_eq!(forwarder.unanswered.borrow().recent(), expected, "{name}");
+        }
+    }
 }
