@@ -52,7 +52,8 @@ pub(crate) fn choose(
     // On a host, the command would ignore the user's credentials, and act as the administrator.
     let has_files = request.has_files || own_cluster::has_file_variables();
     let login = GivenLogin::new(None, None, Api::V3, &|name| std::env::var(name).ok());
-    if has_files || request.has_credentials || login != GivenLogin::Anonymous {
+    let has_credentials = request.has_credentials || own_cluster::has_credential_variables();
+    if has_files || has_credentials || login != GivenLogin::Anonymous {
         let Some(access) = own_cluster::open(&inventory, has_files) else {
             return Ok(Some(Exit::Failure.into()));
         };

@@ -55,6 +55,11 @@ pub fn has_file_variables() -> bool {
     VARIABLES[1..].iter().all(|names| is_set(names, &env_var))
 }
 
+/// Returns whether a variable names a certificate or a key, with which the user wants to authenticate.
+pub fn has_credential_variables() -> bool {
+    VARIABLES[2..].iter().any(|names| is_set(names, &env_var))
+}
+
 fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok()
 }
