@@ -26,5 +26,6 @@ mod planning;
 mod project;
 pub mod protocol;
 pub mod release;
+mod session;
 
 pub use self::{args::Command, commands::run, project::holds_data};

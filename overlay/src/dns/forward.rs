@@ -18,11 +18,10 @@ use simple_dns::RCODE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
 use super::message::{Query, Transport, code};
-use super::upstream_check::Unanswered;
 use crate::host::system::mutex::lock;
 
 /// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and
@@ -37,6 +36,26 @@ const SHORT_HEAD_START: Duration = Duration::from_millis(200);
 /// one name whose authoritative servers are at fault.
 const OUTAGE_TIMEOUTS: u32 = 3;
 const ID_BYTES: usize = 2;
+/// Failures are forgotten if no query has failed for this long, so that they are not reported forever on a host that
+/// is not meant to have a name server.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// The forwarded queries that have failed since the last reply of any server.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Unanswered {
+    count: u32,
+    latest: Option<Instant>,
+}
+
+impl Unanswered {
+    pub(super) fn add(&mut self) {
+        *self = Self { count: self.recent().saturating_add(1), latest: Some(Instant::now()) };
+    }
+
+    pub(super) fn recent(&self) -> u32 {
+        if self.latest.is_some_and(|latest| latest.elapsed() < RETENTION) { self.count } else { 0 }
+    }
+}
 
 /// A query's transport and its bytes without the ID. Identical queries have the same key.
 type QueryKey = (Transport, Vec<u8>);

@@ -14,33 +14,13 @@ use simple_dns::RCODE;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::forward::{DEADLINE, Forwarder, query_upstream};
+use super::forward::{DEADLINE, Forwarder, Unanswered, query_upstream};
 use super::message::{Query, Transport, code};
 use crate::problem::Problems;
 
 /// The number of consecutive queries from containers that must stay unanswered.
 const MIN_UNANSWERED: u32 = 3;
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The problem ends if no query has failed for this long, so that it does not stay forever on a host that is
-/// not meant to have a name server.
-const RETENTION: Duration = Duration::from_secs(600);
-
-/// The forwarded queries that have failed since the last reply of any server.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Unanswered {
-    count: u32,
-    latest: Option<Instant>,
-}
-
-impl Unanswered {
-    pub(super) fn add(&mut self) {
-        *self = Self { count: self.recent().saturating_add(1), latest: Some(Instant::now()) };
-    }
-
-    pub(super) fn recent(&self) -> u32 {
-        if self.latest.is_some_and(|latest| latest.elapsed() < RETENTION) { self.count } else { 0 }
-    }
-}
 
 /// Checks the servers after queries have failed, until the task is aborted.
 pub(super) async fn run(forwarder: &Forwarder, resolvers: &watch::Sender<Resolvers>) {

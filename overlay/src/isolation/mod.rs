@@ -72,7 +72,7 @@ use self::queue::Queue;
 use self::stale_flows::StaleFlows;
 use self::watching::ClusterWatcher;
 use crate::dns::DnsService;
-use crate::host::kernel::nftables::table::means_no_nftables;
+use crate::host::kernel::nftables::means_no_nftables;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::system::cpu_time::measure_cpu_time;
 use crate::netfilter::reconciler::{self, Reconcile};

@@ -5,11 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::net::IpAddr;
 
+use overlay_api::containers::INTERNAL;
 use overlay_api::containers::allow::Ports;
 use overlay_api::wire::mesh::reach::{Decision, Flow, Port, Side};
 use overlay_types::Subnet;
-
-use super::egress::Egress;
 
 /// A hash that identifies a group or a container. Equal values have the same ID.
 pub(super) type Id = u64;
@@ -196,5 +195,35 @@ impl Rules {
         let is_allowed = all().any(|policy| policy.allows.iter().any(allows));
         let by = all().filter(|policy| !is_allowed || policy.allows.iter().any(allows));
         (client != server).then(|| Decision { side, is_allowed, by: by.map(|it| it.name.clone()).collect() })
+    }
+}
+
+/// The egress restrictions of this host's containers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Egress {
+    /// The overlay networks, one for each of this host's subnets.
+    pub networks: Vec<Subnet>,
+    /// The addresses of this host's internal containers.
+    pub internal: BTreeSet<IpAddr>,
+    /// The addresses of the containers on all hosts that accept only the clients that they list.
+    pub protected: BTreeSet<IpAddr>,
+}
+
+impl Egress {
+    pub(super) fn confines(&self, address: IpAddr) -> bool {
+        self.internal.contains(&address)
+    }
+
+    /// Returns the refusal of a forwarded connection, if there is one. [`super::tables`] implements the
+    /// same logic in nftables.
+    fn evaluate(&self, rules: &Rules, client: IpAddr, server: IpAddr) -> Option<Decision> {
+        let refusal = |by| Decision { side: Side::Egress, is_allowed: false, by };
+        if self.confines(client) {
+            let is_allowed = self.protected.contains(&server) || client == server;
+            return (!is_allowed).then(|| refusal(vec![format!("the label {INTERNAL}")]));
+        }
+        let is_known = rules.holders.contains_key(&client) || rules.exempt.contains(&client);
+        let leaves = !self.networks.iter().any(|network| network.contains(server));
+        (rules.is_own(client) && !is_known && leaves).then(|| refusal(Vec::new()))
     }
 }

@@ -13,7 +13,7 @@ use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::intervals;
-use super::rules::{Kind, Peers, Policy, Rewriting, Rules, id};
+use super::rules::{Egress, Kind, Peers, Policy, Rewriting, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
     self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy, NotIn, Reset,
     RestoreDestination, Return, SourceNat,
@@ -136,9 +136,37 @@ pub(super) fn connections(
     if let Some(egress) = &rules.egress {
         add_refusals(&mut layout, rules, Side::Egress);
         add_drops(&mut layout, networks, Side::Egress, queue);
-        egress.add_chains(&mut layout, rules);
+        add_internal_containers(&mut layout, rules, egress);
     }
     layout
+}
+
+/// Adds a separate base chain, because the exemption of published ports must not apply to egress.
+fn add_internal_containers(layout: &mut Layout, rules: &Rules, egress: &Egress) {
+    let chain = "internal";
+    let is_reply = Is(Field::Direction, vec![1]);
+    layout.base_chain(chain, Hook::Forward, PRIORITY - 1).rule([is_reply, Accept]);
+    for (own, network) in rules.own.iter().zip(&egress.networks) {
+        let family = own.family();
+        let [from, to] = [Field::Source(family), Field::Destination(family)];
+        let [internal, protected, known] = ["internal", "protected", "known"].map(|it| named(it, family));
+        layout.set(&internal, &[from], keys(family, egress.internal.iter().copied()));
+        layout.set(&protected, &[to], keys(family, egress.protected.iter().copied()));
+        let is_internal = In(vec![from], &internal);
+        let leaves = is_outside(to, *network);
+        layout
+            .chain(chain)
+            .rule([is_family(family), leaves.clone(), is_internal.clone(), Goto("refuse_egress")])
+            // The server may be too new to be known here, so the packet waits instead of causing a reset.
+            .rule([is_family(family), is_internal, NotIn(vec![to], &protected), Goto("closed_egress")])
+            .rule([
+                is_family(family),
+                leaves,
+                is_in(from, *own),
+                NotIn(vec![from], &known),
+                Goto("closed_egress"),
+            ]);
+    }
 }
 
 /// Drops tunnel packets that come from containers. A container could otherwise encapsulate a packet with a

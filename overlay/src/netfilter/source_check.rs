@@ -18,7 +18,8 @@ use tracing::debug;
 
 use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
-use crate::host::kernel::nftables::table::{NetlinkTable, TableChange, means_no_nftables};
+use crate::host::kernel::nftables::means_no_nftables;
+use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
 use crate::host::system::mutex::lock;
 use crate::problem::Problems;
 

@@ -10,10 +10,9 @@ use cli_common::{output::last_line, run::try_stdout};
 use futures_util::future::join_all;
 use serde_json::Value;
 
-use super::prepare::upload_missing;
+use super::uploads::upload_missing;
 use crate::{
     cluster::Host,
-    commands::Session,
     image::Image,
     planning::{
         Plan, World,
@@ -21,6 +20,7 @@ use crate::{
     },
     project::{Draft, Project},
     protocol::{Request, Survey},
+    session::Session,
 };
 
 /// Returns those of the project's images that the operator's Docker has. There need not be a Docker.

@@ -11,3 +11,4 @@ pub(crate) mod images;
 pub(crate) mod prepare;
 mod readiness;
 pub(crate) mod rollout;
+mod uploads;

@@ -1,20 +1,20 @@
 //! Gives the hosts the images, files and definitions of the new replicas. No container changes meanwhile, so a failure
 //! here leaves the application as it was.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
 
-use super::images;
+use super::{images, uploads::upload_missing};
 use crate::{
     cluster::Host,
-    commands::Session,
     image::pinned_tag,
     planning::{Plan, World, data, steps},
-    project::{self, Project, Uploads, document},
-    protocol::{Container, Definition, Request, Survey},
+    project::{self, Project, document},
+    protocol::{Container, Definition, Request},
     release::{ADOPTED, Release},
+    session::Session,
 };
 
 pub(crate) async fn prepare(
@@ -46,23 +46,6 @@ pub(crate) async fn prepare(
             host.request::<()>(Request::Define { service: name.to_owned(), revision, definition }).await
         };
         prepared.await.with_context(|| format!("cannot prepare {name}"))?;
-    }
-    Ok(())
-}
-
-/// Copies the files that the host does not have yet. A directory comes before the paths inside it.
-pub(super) async fn upload_missing(host: &Host, uploads: &Uploads) -> Result<()> {
-    if uploads.is_empty() {
-        return Ok(());
-    }
-
-    let data = uploads.keys().cloned().collect();
-    let survey: Survey = host.request(Request::Survey { images: BTreeSet::new(), data }).await?;
-    for (path, upload) in uploads.iter().filter(|(path, _)| !survey.data.contains(*path)) {
-        host.upload(upload.tree.archive()?).await?;
-        host.request::<()>(Request::Unpack { path: path.clone() })
-            .await
-            .with_context(|| upload.shown.clone())?;
     }
     Ok(())
 }

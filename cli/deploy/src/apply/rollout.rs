@@ -17,13 +17,13 @@ use tokio::time::sleep;
 use super::readiness::{Expectation, Verdict, judge};
 use crate::{
     cluster::Host,
-    commands::Session,
     planning::{
         World,
         steps::{Action, Stage, Step},
     },
     protocol::{Container, Hold, Launch, LogLine, RegistryChange, Request},
     release::Release,
+    session::Session,
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

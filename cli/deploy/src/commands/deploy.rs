@@ -18,7 +18,6 @@ use cli_common::{
 use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
 use overlay_api::containers::{Health, Name};
 
-use super::session::{Refusal, Session, require_whole_cluster};
 use crate::{
     apply::{
         images, prepare,
@@ -33,6 +32,7 @@ use crate::{
     project::{self, Compose, Project},
     protocol::{Config, Request, Resolved, State},
     release::Release,
+    session::{Refusal, Session, require_whole_cluster},
 };
 
 impl Compose for Host {

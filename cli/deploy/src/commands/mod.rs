@@ -1,11 +1,10 @@
-//! Runs the commands. Those that change a project share a [`Session`].
+//! Runs the commands. Those that change a project share a [session].
 
 mod deploy;
 mod exec;
 mod logs;
 mod ps;
 mod replicas;
-mod session;
 mod undeploy;
 
 use std::process::ExitCode;
@@ -14,8 +13,7 @@ use anyhow::Result;
 use cli_common::runtime::with_runtime;
 use cli_install::cluster::transport::ssh::Ssh;
 
-pub(crate) use self::session::Session;
-use crate::args::Command;
+use crate::{args::Command, session};
 
 /// Runs the command.
 pub fn run(command: &Command) -> Result<ExitCode> {

@@ -6,7 +6,6 @@ use anyhow::Result;
 use cli_common::{exit::Exit, output::with_causes};
 use cli_install::cluster::{screen::Screen, transport::ssh::Ssh};
 
-use super::session::{Refusal, Session, require_whole_cluster};
 use crate::{
     apply::rollout::{Rollout, Timing},
     args::UndeployArgs,
@@ -16,6 +15,7 @@ use crate::{
         steps::{self, Purpose},
     },
     release::History,
+    session::{Refusal, Session, require_whole_cluster},
 };
 
 pub(super) async fn run(ssh: &Ssh, screen: &Screen, args: &UndeployArgs) -> Result<Exit, Refusal> {

@@ -14,7 +14,7 @@ use overlay_types::{Family, Subnet};
 
 use super::decode::{interface, is_main, output_interface, route, route_to, stable_address};
 use super::netlink::{Netlink, NetlinkError, failed};
-use super::own_routes;
+use super::route_tags;
 use super::state::{Change, Route};
 use crate::host::underlay::endpoint::HostInterfaces;
 use crate::host::underlay::iface::Interface;
@@ -231,7 +231,7 @@ fn reached_by_route(
     names: &BTreeMap<u32, &str>,
 ) -> Option<ReachableNetwork> {
     if message.header.kind != RouteType::Unicast
-        || [RouteProtocol::Kernel, own_routes::PROTOCOL].contains(&message.header.protocol)
+        || [RouteProtocol::Kernel, route_tags::PROTOCOL].contains(&message.header.protocol)
     {
         return None;
     }

@@ -35,6 +35,7 @@ pub(crate) mod packet_queue;
 mod probe_table;
 mod requests;
 mod responses;
+mod route_tags;
 pub(crate) mod rule_effects;
 pub(crate) mod ruleset_watch;
 mod service_routes;

@@ -7,20 +7,14 @@ use std::fmt;
 use std::net::IpAddr;
 
 use netlink_packet_route::link::{LinkFlags, LinkMessage};
-use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteMessage, RouteProtocol, RouteScope, RouteType,
-};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteScope, RouteType};
 use nix::errno::Errno;
 use overlay_types::{Family, Subnet};
 
 use super::decode::{is_main, output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed, list_addresses};
-use super::service_routes;
+use super::route_tags::{PROTOCOL, SERVICE_METRIC};
 use super::state::Route;
-
-/// The protocol number of our routes, which `ip route` shows as `proto 70`. No routing daemon is known to use
-/// it.
-pub(super) const PROTOCOL: RouteProtocol = RouteProtocol::Other(70);
 
 /// A route that overlayd installs and tags with its protocol number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +80,7 @@ impl OwnRoute {
     /// Decodes a route. Returns `None` if overlayd did not install it, or if [`service_routes`] manages it.
     pub(super) fn from_message(message: &RouteMessage) -> Option<Self> {
         if message.header.protocol != PROTOCOL
-            || message.attributes.contains(&RouteAttribute::Priority(service_routes::METRIC))
+            || message.attributes.contains(&RouteAttribute::Priority(SERVICE_METRIC))
         {
             return None;
         }
@@ -240,6 +234,8 @@ impl Netlink {
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use netlink_packet_route::route::RouteProtocol;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use overlay_types::{Family, Subnet, VtepMac};
 
+use super::route_tags::{PROTOCOL, SERVICE_METRIC};
 use super::state::Route;
 
 // `NLMSG_ERROR` and `NLMSG_DONE` from linux/netlink.h.
@@ -79,7 +80,7 @@ pub(super) fn any_neighbour(body: &[u8], device: u32) -> Option<(VtepMac, IpAddr
 /// index `device`. For IPv6, skips the routes that the kernel creates for addresses, and cached routes to
 /// single destinations. Also skips the routes to service addresses.
 pub(super) fn route(body: &[u8], device: u32) -> Option<Route> {
-    if interface(body)? != device || super::service_routes::is_service_route(body) {
+    if interface(body)? != device || is_service_route(body) {
         return None;
     }
     let mut table = u32::from(*body.get(4)?);
@@ -149,6 +150,13 @@ pub(super) fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
 
 fn read_u16(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..)?.first_chunk().copied().map(u16::from_ne_bytes)
+}
+
+/// Returns whether a `struct rtmsg` with its attributes is a route to service addresses.
+pub(super) fn is_service_route(body: &[u8]) -> bool {
+    // Attribute 6 is `RTA_PRIORITY`.
+    body.get(5) == Some(&u8::from(PROTOCOL))
+        && attribute(body, 12, 6).and_then(|metric| read_u32(metric, 0)) == Some(SERVICE_METRIC)
 }
 
 #[cfg(test)]

@@ -9,19 +9,9 @@ use rtnetlink::packet_core::Parseable as _;
 
 use super::decode::{output_interface, route, route_to};
 use super::netlink::{Netlink, NetlinkError, failed};
-use super::own_routes::PROTOCOL;
 use super::requests::DumpKind;
-use super::responses::{attribute, read_u32};
-
-/// The metric that distinguishes these routes from overlayd's other routes.
-pub(super) const METRIC: u32 = 7070;
-
-/// Returns whether a `struct rtmsg` with its attributes is one of these routes.
-pub(super) fn is_service_route(body: &[u8]) -> bool {
-    // Attribute 6 is `RTA_PRIORITY`.
-    body.get(5) == Some(&u8::from(PROTOCOL))
-        && attribute(body, 12, 6).and_then(|metric| read_u32(metric, 0)) == Some(METRIC)
-}
+use super::responses::is_service_route;
+use super::route_tags::{PROTOCOL, SERVICE_METRIC};
 
 impl Netlink {
     /// Routes each `wanted` range to the device with that index, and removes the other service routes inside
@@ -44,7 +34,7 @@ impl Netlink {
             route_to(range)
                 .protocol(PROTOCOL)
                 .scope(RouteScope::Link)
-                .priority(METRIC)
+                .priority(SERVICE_METRIC)
                 .output_interface(device)
                 .build()
         };

@@ -16,6 +16,7 @@ use std::io;
 use std::net::IpAddr;
 
 use netlink_sys::Socket;
+use nix::libc;
 use overlay_types::Family;
 
 use super::bulk::{REQUEST_ACK, REQUEST_DUMP, query};
@@ -129,13 +130,19 @@ pub(super) fn list<T>(request: u16, family: u8, read: impl Fn(&[u8]) -> Option<T
 }
 
 fn empty_without_nftables<T>(dump: io::Result<Vec<T>>) -> io::Result<Vec<T>> {
-    dump.or_else(|error| if table::means_no_nftables(&error) { Ok(Vec::new()) } else { Err(error) })
+    dump.or_else(|error| if means_no_nftables(&error) { Ok(Vec::new()) } else { Err(error) })
+}
+
+/// Whether this is the error of a kernel that has no nftables, or none for the table's family.
+pub(crate) fn means_no_nftables(error: &std::io::Error) -> bool {
+    matches!(
+        error.raw_os_error(),
+        Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::EINVAL | libc::EOPNOTSUPP)
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use nix::libc;
-
     use super::*;
 
     #[test]

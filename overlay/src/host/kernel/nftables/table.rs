@@ -15,7 +15,9 @@ use super::batch::{
     NEW_SET, NEW_TABLE, attribute, commit, message, nested, number, text,
 };
 use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
-use super::{GET_RULE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, query};
+use super::{
+    GET_RULE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, means_no_nftables, query,
+};
 use crate::host::kernel::responses::{self, attributes};
 
 const GET_TABLE: u16 = 0xa01;
@@ -129,14 +131,6 @@ pub(crate) fn is_missing(family: Family, name: &str) -> bool {
 /// Whether a result of [`NetlinkTable::is_active`] proves that there is no table. An error such as `ENOBUFS` proves nothing.
 fn means_missing(result: &io::Result<Option<bool>>) -> bool {
     result.as_ref().map_or_else(means_no_nftables, Option::is_none)
-}
-
-/// Whether this is the error of a kernel that has no nftables, or none for the table's family.
-pub(crate) fn means_no_nftables(error: &io::Error) -> bool {
-    matches!(
-        error.raw_os_error(),
-        Some(libc::EPROTONOSUPPORT | libc::EAFNOSUPPORT | libc::EINVAL | libc::EOPNOTSUPP)
-    )
 }
 
 /// Returns whether the kernel supports [`TableChange::CreateOwned`].

@@ -27,7 +27,7 @@ use crate::{
 
 /// The problems that have ended a command before it changed any container.
 #[derive(Debug)]
-pub(super) struct Refusal(pub(super) Vec<String>);
+pub(crate) struct Refusal(pub(super) Vec<String>);
 
 impl<E: Into<anyhow::Error>> From<E> for Refusal {
     fn from(error: E) -> Self {
@@ -36,7 +36,7 @@ impl<E: Into<anyhow::Error>> From<E> for Refusal {
 }
 
 /// Runs a command that reports its progress, and prints why it has refused to begin.
-pub(super) async fn with_screen(
+pub(crate) async fn with_screen(
     args: &ChangeArgs,
     command: impl AsyncFnOnce(&Screen) -> Result<Exit, Refusal>,
 ) -> Result<ExitCode> {
@@ -55,7 +55,7 @@ pub(super) async fn with_screen(
 }
 
 /// Refuses to change anything unless the store and every host that is not skipped respond.
-pub(super) fn require_whole_cluster(cluster: &Cluster) -> Result<(), Refusal> {
+pub(crate) fn require_whole_cluster(cluster: &Cluster) -> Result<(), Refusal> {
     let mut problems = Vec::new();
     for (host, why) in &cluster.down {
         problems.push(format!("{host}: {why}. To go on without this host, add --skip {host}"));
@@ -71,13 +71,13 @@ pub(crate) struct Session<'a> {
     pub(crate) cluster: Cluster,
     pub(crate) screen: &'a Screen,
     pub(crate) project: Name,
-    pub(super) history: History,
+    pub(crate) history: History,
     registry: Registry,
 }
 
 impl<'a> Session<'a> {
     /// Locks the project on all hosts, and reads its history.
-    pub(super) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
+    pub(crate) async fn lock(mut cluster: Cluster, screen: &'a Screen, project: Name) -> Result<Self> {
         let lock =
             async |host: &Host| host.request::<History>(Request::Lock { project: project.clone() }).await;
         let hosts: Vec<&Host> = cluster.docker_hosts().collect();
@@ -107,23 +107,23 @@ impl<'a> Session<'a> {
         Ok(format!("{service}.{}", self.project).parse()?)
     }
 
-    pub(super) fn record(&self) -> Deployment {
+    pub(crate) fn record(&self) -> Deployment {
         self.registry.deployments.get(&self.project).cloned().unwrap_or_default()
     }
 
     /// Returns whether the store gives the project's services their addresses.
-    pub(super) fn has_addresses(&self) -> bool {
+    pub(crate) fn has_addresses(&self) -> bool {
         self.registry.projects.contains(&self.project)
     }
 
     /// Inspects the project on all hosts, and also looks for these images and data.
-    pub(super) async fn survey(&self, images: &BTreeSet<String>, data: &BTreeSet<String>) -> Result<World> {
+    pub(crate) async fn survey(&self, images: &BTreeSet<String>, data: &BTreeSet<String>) -> Result<World> {
         let (world, mut errors) = self.survey_responding(images, data).await;
         errors.pop().map_or(Ok(world), Err)
     }
 
     /// Inspects the project. The hosts that do not respond count as skipped, and their errors are returned too.
-    pub(super) async fn survey_responding(
+    pub(crate) async fn survey_responding(
         &self,
         images: &BTreeSet<String>,
         data: &BTreeSet<String>,
@@ -181,7 +181,7 @@ impl<'a> Session<'a> {
     }
 
     /// Shows a plan and asks for confirmation. Returns whether the command may go on.
-    pub(super) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
+    pub(crate) fn confirm(&self, args: &ChangeArgs, plan: &str, notes: &[String]) -> Result<bool> {
         let cluster =
             self.cluster.inventory.describe(&self.cluster.listed, &KnownClusters::for_current_user());
         self.screen.print(&format!("project {}", self.project));
@@ -202,14 +202,14 @@ impl<'a> Session<'a> {
         Ok(answer == Some(true))
     }
 
-    pub(super) fn print_notes(&self, notes: &[String]) {
+    pub(crate) fn print_notes(&self, notes: &[String]) {
         for note in notes {
             self.screen.print(&format!("Note: {note}."));
         }
     }
 
     /// Writes the history to the hosts. One copy is enough, because the newest one counts.
-    pub(super) async fn save_history(&mut self) -> Result<()> {
+    pub(crate) async fn save_history(&mut self) -> Result<()> {
         self.history.generation += 1;
         let save = async |host: &Host| host.request::<()>(Request::SaveHistory(self.history.clone())).await;
         let results = join_all(self.cluster.docker_hosts().map(save)).await;
@@ -217,7 +217,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns whether the store lacks something that [`Self::add_addresses`] or [`Self::save_record`] would write.
-    pub(super) fn is_store_outdated(&self, release: &Release, world: &World) -> bool {
+    pub(crate) fn is_store_outdated(&self, release: &Release, world: &World) -> bool {
         let lacks_address =
             |name: &String| self.service_name(name).is_ok_and(|name| self.registry.is_due(name.as_str()));
         let lacks_instance = |(name, service): (&String, &Service)| {
@@ -233,7 +233,7 @@ impl<'a> Session<'a> {
     }
 
     /// Gives the release's services their addresses. Their clients resolve them before any replica runs.
-    pub(super) async fn add_addresses(&self, release: &Release, world: &World) -> Result<()> {
+    pub(crate) async fn add_addresses(&self, release: &Release, world: &World) -> Result<()> {
         let services =
             addressed_services(release).map(|name| self.service_name(name)).collect::<Result<_>>()?;
         let balanced = records::no_longer_single(release, world)
@@ -249,7 +249,7 @@ impl<'a> Session<'a> {
     }
 
     /// Makes the running replica of each single-instance service its active instance.
-    pub(super) async fn activate_instances(&self, release: &Release, world: &World) -> Result<()> {
+    pub(crate) async fn activate_instances(&self, release: &Release, world: &World) -> Result<()> {
         for (name, service) in release.services.iter().filter(|(_, service)| service.needs_activation()) {
             let mut replicas = world.replicas(name).filter(|(host, _)| service.replicas.contains_key(*host));
             if let Some((_, container)) = replicas.find(|(_, container)| container.is_running()) {
@@ -264,7 +264,7 @@ impl<'a> Session<'a> {
     }
 
     /// Records in the store that `release` runs, and removes the addresses of the services or the project in `removed`.
-    pub(super) async fn save_record(
+    pub(crate) async fn save_record(
         &self,
         release: &Release,
         world: &World,
@@ -277,14 +277,14 @@ impl<'a> Session<'a> {
     }
 
     /// Ends all drains that this command has begun.
-    pub(super) async fn end_drains(&self) -> Result<()> {
+    pub(crate) async fn end_drains(&self) -> Result<()> {
         let results =
             join_all(self.cluster.docker_hosts().map(|host| host.request::<()>(Request::EndDrains))).await;
         results.into_iter().collect()
     }
 
     /// Deletes what neither release of the history needs. A failure only wastes disk space until the next deployment.
-    pub(super) async fn clean(&self) {
+    pub(crate) async fn clean(&self) {
         let keep: BTreeSet<_> =
             self.history.services().map(|(name, service)| (name.clone(), service.revision.clone())).collect();
         let clean = async |host: &Host| host.request::<()>(Request::Clean { keep: keep.clone() }).await;
@@ -297,7 +297,7 @@ impl<'a> Session<'a> {
     }
 
     /// Fails unless every host on which a replica starts can run it.
-    pub(super) fn check_hosts<'h>(&self, hosts: impl Iterator<Item = &'h str>) -> Result<()> {
+    pub(crate) fn check_hosts<'h>(&self, hosts: impl Iterator<Item = &'h str>) -> Result<()> {
         for name in hosts.collect::<BTreeSet<_>>() {
             let docker = self.cluster.host(name)?.docker();
             let problem =
