@@ -8,6 +8,7 @@
 //! |---|---|---|
 //! | 6 | `daemon` | start-up, the main loop, and the wiring between the modules |
 //! | 5 | `diagnosis` | what overlayd reports: to `cli`, on the health port and in its log |
+//! | 4 | `dns` | the DNS server of containers |
 //! | 4 | `isolation` | network isolation: which containers may connect to which |
 //! | 4 | `services` | stable service addresses, and their load balancer |
 //! | 4 | `discovery` | the read-only Docker API through which proxies find the containers of all hosts |
@@ -15,7 +16,7 @@
 //! | 3 | `backend` | how packets get to the peers |
 //! | 3 | `cloud` | this host's route in the route table of AWS or GCE |
 //! | 3 | `netfilter` | the firewall rules |
-//! | 3 | `dns` | the DNS records of containers, and the DNS server |
+//! | 3 | `catalog` | the containers of all hosts, and whether they are alive |
 //! | 2 | `host` | this machine: its kernel, its own networks, its container runtimes and its files |
 //! | 1 | `problem` | warnings and counters |
 //!
@@ -28,6 +29,7 @@
 pub mod testing;
 
 mod backend;
+mod catalog;
 mod cloud;
 mod daemon;
 mod diagnosis;

@@ -67,10 +67,10 @@ pub mod leases {
 }
 
 pub mod names {
+    pub use crate::catalog::table::Table;
+    pub use crate::catalog::{Publisher, follow};
     pub use crate::dns::answer::{Decision, decide};
-    pub use crate::dns::message::{Query, Transport};
-    pub use crate::dns::table::Table;
-    pub use crate::dns::{Publisher, follow};
+    pub use overlay_api::dns::message::{Query, Transport};
 }
 
 pub mod status_socket {

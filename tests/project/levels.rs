@@ -45,8 +45,8 @@ const CRATES: Levels = &[
 const OVERLAY: Levels = &[
     &["problem"],
     &["host"],
-    &["backend", "cloud", "dns", "leases", "netfilter"],
-    &["isolation", "services", "discovery"],
+    &["backend", "catalog", "cloud", "leases", "netfilter"],
+    &["dns", "isolation", "services", "discovery"],
     &["diagnosis"],
     &["daemon"],
     &["exports", "testing", "lib", "main"],

@@ -11,9 +11,10 @@ use overlay_api::config::Config;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use super::local::LocalServices;
 use super::{DaemonError, ShutdownSignals};
-use crate::discovery::DiscoveryService;
-use crate::dns::{DnsService, Role};
+use crate::catalog::Catalog;
+use crate::dns::Role;
 use crate::host::claim::is_claimed;
 use crate::host::saved_config::read_config;
 use crate::services::{Services, balancer};
@@ -28,27 +29,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), DaemonError>> {
     Box::pin(async move {
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
-        let Some(dns) = DnsService::start(config, Role::Fallback, &mut Vec::new()) else { return Ok(()) };
-        let discovery = DiscoveryService::start(config, Some(&dns));
+        let local = LocalServices::start(config, Role::Fallback, Vec::new());
+        let Some(catalog) = &local.catalog else { return Ok(()) };
         let balance = async {
-            balance_until_daemon_starts(config, &dns).await;
+            balance_until_daemon_starts(config, catalog).await;
             pending::<()>().await;
         };
         tokio::select! {
             _ = stop.wait() => {}
             () = balance => {}
         }
-        if let Some(discovery) = discovery {
-            discovery.stop().await;
-        }
-        dns.stop().await;
+        local.stop().await;
         Ok(())
     })
 }
 
 /// Maintains the load balancer, if the daemon has left one. The daemon's unit stops this process first, but an
 /// operator may also start the daemon by hand. The two must then not overwrite each other's rules.
-async fn balance_until_daemon_starts(config: &Config, dns: &DnsService) {
+async fn balance_until_daemon_starts(config: &Config, catalog: &Catalog) {
     let Some(network) = read_config(&config.persistent_file("config.json")) else { return };
     let vni = network.backend.vni();
     if !balancer::exists(vni) {
@@ -57,7 +55,7 @@ async fn balance_until_daemon_starts(config: &Config, dns: &DnsService) {
     // The rules in dockerd's chains do not depend on the replicas.
     let settings = balancer::Settings { docker_rules: false, ..config.into() };
     let mut tasks = JoinSet::new();
-    let _services = Services::start(settings, Some(dns), Some(network), &mut tasks);
+    let _services = Services::start(settings, Some(catalog), Some(network), &mut tasks);
     while !is_claimed(vni) {
         sleep(POLL_INTERVAL).await;
     }

@@ -15,7 +15,7 @@
 //! needs a new WireGuard key.
 //!
 //! This module connects the subsystems that do not import each other: a `Stack` for each address family
-//! passes the peers from `leases` to `backend`, `netfilter` and `dns`.
+//! passes the peers from `leases` to `backend`, `netfilter` and `catalog`.
 //!
 //! On exit the device, routes, rules, `subnet.env` and lease all stay, so a restart does not interrupt traffic.
 //!
@@ -29,6 +29,7 @@ mod ipv6_stack;
 mod key_clock;
 mod leasing;
 pub(crate) mod leftovers;
+mod local;
 mod main_loop;
 mod missing_address;
 mod serving;
@@ -51,11 +52,12 @@ use tracing::{debug, info, warn};
 
 pub(crate) use self::error::DaemonError;
 pub use self::fallback::run_fallback_dns;
+use self::local::LocalServices;
 use self::start::start;
 use crate::backend::vxlan::fd_store::FdStore;
+use crate::catalog::Catalog;
 use crate::diagnosis::{crash_loop, last_report};
-use crate::discovery::DiscoveryService;
-use crate::dns::{DnsService, Role};
+use crate::dns::Role;
 use crate::host::system::service_manager::notify;
 use crate::host::{HostError, saved_subnet};
 use crate::leases::lease::LeaseLoss;
@@ -80,14 +82,12 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
             Vec::new()
         });
         let fd_stores = FdStore::inherited(&mut files);
-        let dns = DnsService::start(&config, Role::Daemon, &mut files);
-        drop(files);
-        let discovery = DiscoveryService::start(&config, dns.as_ref());
+        let local = LocalServices::start(&config, Role::Daemon, files);
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
         crash_loop::record_start(&config);
         let mut tasks = JoinSet::new();
         let outcome = tokio::select! {
-            outcome = run_with_restarts(&config, &fd_stores, dns.as_ref(), &mut tasks) => outcome,
+            outcome = run_with_restarts(&config, &fd_stores, local.catalog.as_ref(), &mut tasks) => outcome,
             name = stop.wait() => {
                 info!(signal = name, "shutdownHandler sent cancel signal...");
                 crash_loop::record_clean_stop(&config);
@@ -103,12 +103,7 @@ pub fn run(config: Config) -> LocalBoxFuture<'static, Result<(), DaemonError>> {
         if let Some(client) = source::open(&config).ok().and_then(|source| source.store()) {
             last_report::record_exit_reason(&client, &config, why).await;
         }
-        if let Some(discovery) = discovery {
-            discovery.stop().await;
-        }
-        if let Some(dns) = dns {
-            dns.stop().await;
-        }
+        local.stop().await;
         // Tasks clean up when they are dropped. Otherwise the kernel would close each port's BPF links during
         // process exit, which takes seconds.
         let _ = timeout(SHUTDOWN_TIMEOUT, tasks.shutdown()).await;
@@ -143,7 +138,7 @@ impl ShutdownSignals {
 async fn run_with_restarts(
     config: &Config,
     fd_stores: &[FdStore; 2],
-    dns: Option<&DnsService>,
+    catalog: Option<&Catalog>,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), DaemonError> {
     let mut has_moved = false;
@@ -153,7 +148,8 @@ async fn run_with_restarts(
     let mut mac = rand::random();
     loop {
         problem::clear_persistent();
-        let outcome = Box::pin(start(config, fd_stores, dns, has_moved, rejected_key, &mut mac, tasks)).await;
+        let outcome =
+            Box::pin(start(config, fd_stores, catalog, has_moved, rejected_key, &mut mac, tasks)).await;
         // Wait until the tasks have closed their sockets, because the next start needs the ports.
         tasks.shutdown().await;
         match outcome {

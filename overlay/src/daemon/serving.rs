@@ -26,10 +26,10 @@ use super::stack::Stack;
 use super::stack_setup::StackSetup;
 use super::start::Startup;
 use crate::backend::DualStack;
+use crate::catalog::Catalog;
 use crate::daemon::leftovers;
 use crate::diagnosis::Reporter;
 use crate::diagnosis::probe::{self, Identity, ProbeContext, Prober};
-use crate::dns::DnsService;
 use crate::host::CloudRoute;
 use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
@@ -64,12 +64,12 @@ impl ConfiguredHost {
     /// peers.
     fn sync_dns_records(
         &self,
-        dns_service: &DnsService,
+        catalog: &Catalog,
         client: Client,
         prefix: &str,
     ) -> impl Future<Output = ()> + use<> {
         let peers = self.probe_contexts.iter().map(|context| context.targets.clone()).collect();
-        dns_service.sync_with_store(client, prefix.to_owned(), self.name.clone(), peers)
+        catalog.sync_with_store(client, prefix.to_owned(), self.name.clone(), peers)
     }
 }
 
@@ -149,15 +149,15 @@ impl Startup<'_> {
     pub(super) fn start_records(
         &self,
         host: &ConfiguredHost,
-        dns: &DnsService,
+        catalog: &Catalog,
         client: Client,
         tasks: &mut JoinSet<()>,
     ) {
         let Some((keys, prefix)) = self.leases.keys() else { return };
         let networks = host.stacks.iter().map(|stack| stack.own_networks.subscribe()).collect();
-        tasks.spawn(services::publish_networks(networks, dns.balancer_facts()).boxed());
-        tasks.spawn(host.sync_dns_records(dns, client.clone(), &prefix).boxed());
-        let (network, table, facts) = (self.network.clone(), dns.subscribe().1, dns.balancer_facts());
+        tasks.spawn(services::publish_networks(networks, catalog.balancer_facts()).boxed());
+        tasks.spawn(host.sync_dns_records(catalog, client.clone(), &prefix).boxed());
+        let (network, table, facts) = (self.network.clone(), catalog.subscribe().1, catalog.balancer_facts());
         tasks.spawn(Registrar { client, keys, prefix, network, table, facts }.run().boxed());
     }
 

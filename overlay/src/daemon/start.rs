@@ -23,9 +23,9 @@ use super::{DaemonError, leftovers, missing_address};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
 use crate::backend::{self, Backend, vxlan};
+use crate::catalog::Catalog;
 use crate::diagnosis::probe::handshakes::HandshakeStatus;
 use crate::diagnosis::{Exchange, Health, Mailbox, Reporter, StoreKeys};
-use crate::dns::DnsService;
 use crate::host::claim::VniClaim;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
@@ -77,7 +77,7 @@ pub(super) struct Startup<'a> {
 pub(super) async fn start(
     config: &Config,
     fd_stores: &[FdStore; 2],
-    dns: Option<&DnsService>,
+    catalog: Option<&Catalog>,
     has_moved: bool,
     rejected_key: Option<WireGuardKey>,
     mac: &mut [u8; 6],
@@ -96,8 +96,8 @@ pub(super) async fn start(
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
     let config = &source.apply_overrides(config).await;
-    let isolation = Isolation::start(config, dns, source.kubernetes(), tasks);
-    let services = Services::start(config.into(), dns, saved_config.clone(), tasks);
+    let isolation = Isolation::start(config, catalog, source.kubernetes(), tasks);
+    let services = Services::start(config.into(), catalog, saved_config.clone(), tasks);
     Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
     let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
     let resumed = resume_datapaths(config, &netlink, &endpoint.external, fd_stores, tasks).await;
@@ -117,7 +117,7 @@ pub(super) async fn start(
     let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).map_err(|error| DaemonError::Health { address, error })?;
-        let table = dns.map(|dns| dns.subscribe().1);
+        let table = catalog.map(|catalog| catalog.subscribe().1);
         tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, table, netlink.clone()).boxed());
     }
     let mailbox = Mailbox::default();
@@ -176,8 +176,8 @@ pub(super) async fn start(
         .map(|status| status.serve_with(Arc::clone(&configured.source), Some(startup.isolation.clone())));
 
     services.configure(&startup.network);
-    if let Some((dns, client)) = dns.zip(source.store()) {
-        startup.start_records(&configured, dns, client, tasks);
+    if let Some((catalog, client)) = catalog.zip(source.store()) {
+        startup.start_records(&configured, catalog, client, tasks);
     }
     let main_loop = startup.serve(configured, &bridge, ready, ready_rx, tasks)?;
     tokio::select! {

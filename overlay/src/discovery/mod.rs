@@ -6,14 +6,13 @@
 //! |---|---|---|
 //! | `observation` | extracts each host's state from the DNS table | yes |
 //! | `tracker` | keeps the containers whose records are missing although they have not stopped | yes |
-//! | `catalog` | selects and names the containers that clients see, and derives events | yes |
+//! | `view` | selects and names the containers that clients see, and derives events | yes |
 //! | `request` | parses requests and their filters | yes |
 //! | `render` | encodes responses | yes |
 //! | `clients` | limits the connections and event streams | yes |
 //! | `server` | serves HTTP on the socket | |
 //! | `service` | starts the other parts, and reports problems | |
 
-mod catalog;
 mod clients;
 mod observation;
 mod render;
@@ -24,5 +23,6 @@ mod service;
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests;
 mod tracker;
+mod view;
 
 pub(crate) use self::service::DiscoveryService;

@@ -1,4 +1,4 @@
-//! Extracts from the DNS table what the discovery API needs to know about each host. This module performs no
+//! Extracts from the catalog what the discovery API needs to know about each host. This module performs no
 //! I/O.
 
 use std::collections::BTreeMap;
@@ -9,8 +9,8 @@ use overlay_api::containers::{Container, List, Text};
 use overlay_api::dns::records;
 use overlay_types::Subnet;
 
-use crate::dns::LocalList;
-use crate::dns::table::{Liveness, Table};
+use crate::catalog::LocalList;
+use crate::catalog::table::{Liveness, Table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HostKey {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use super::catalog::{Action, Entry, Event, NETWORK};
+use super::view::{Action, Entry, Event, NETWORK};
 
 /// The API version that clients negotiate. Docker 29.0's client refuses older ones.
 pub(super) const API_VERSION: &str = "1.44";

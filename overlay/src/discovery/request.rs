@@ -7,8 +7,8 @@ use hyper::{Method, StatusCode, Uri};
 use regex::{RegexSet, RegexSetBuilder};
 use serde::Deserialize;
 
-use super::catalog::{Entry, NETWORK};
 use super::render;
+use super::view::{Entry, NETWORK};
 
 /// The maximum number of values in a request's filters.
 const MAX_FILTER_VALUES: usize = 64;

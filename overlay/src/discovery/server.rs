@@ -1,6 +1,6 @@
 //! Serves the discovery API over HTTP/1.1 on a Unix socket.
 //!
-//! Responses are rendered from an immutable [`Catalog`] as the client reads them. A slow client therefore
+//! Responses are rendered from an immutable [`View`] as the client reads them. A slow client therefore
 //! holds no lock, and no queue grows for it.
 
 use std::convert::Infallible;
@@ -24,10 +24,10 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tracing::debug;
 
-use super::catalog::{Catalog, Entry, Event, LIST_VALIDITY};
 use super::clients::{Clients, ConnectionId, MAX_STREAMS, MAX_STREAMS_PER_PROCESS};
 use super::render;
 use super::request::{self, Call, Filter, Refusal};
+use super::view::{Entry, Event, LIST_VALIDITY, View};
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
@@ -37,7 +37,7 @@ const BUFFER_BYTES: usize = 32 << 10;
 const MAX_BODY_BYTES: usize = 1 << 20;
 /// The number of containers that a request examines before it lets other tasks run.
 const BATCH: usize = 128;
-/// How long a request waits for the catalog before it fails.
+/// How long a request waits for the view before it fails.
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(3);
 /// A client that sends no request for this long has finished inspecting the containers of its list.
 const QUIET_PERIOD: Duration = Duration::from_millis(300);
@@ -48,9 +48,9 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    /// The current catalog, or `None` while it would be incomplete.
-    pub(super) catalog: watch::Sender<Option<Arc<Catalog>>>,
-    /// The time at which a request last needed the catalog.
+    /// The current view, or `None` while it would be incomplete.
+    pub(super) view: watch::Sender<Option<Arc<View>>>,
+    /// The time at which a request last needed the view.
     pub(super) used_at: watch::Sender<Option<Instant>>,
     clients: Mutex<Clients>,
     is_stopping: AtomicBool,
@@ -76,7 +76,7 @@ impl Server {
         }
     }
 
-    /// Returns whether a client has needed the catalog within this time, or is waiting for events.
+    /// Returns whether a client has needed the view within this time, or is waiting for events.
     pub(super) fn is_used_within(&self, time: Duration) -> bool {
         self.has_request_within(time) || lock(&self.clients).has_streams()
     }
@@ -142,9 +142,9 @@ impl Server {
                 return Err(Refusal(StatusCode::SERVICE_UNAVAILABLE, "overlayd is stopping".to_owned()));
             }
             Call::List(filter) => {
-                list(self.wait_for_catalog().await?.listed.values().cloned().collect(), filter)
+                list(self.wait_for_view().await?.listed.values().cloned().collect(), filter)
             }
-            Call::Inspect(name) => match self.wait_for_catalog().await?.find(&name, Instant::now())[..] {
+            Call::Inspect(name) => match self.wait_for_view().await?.find(&name, Instant::now())[..] {
                 [entry] => json_body(&render::inspection(entry)),
                 [] => return Err(Refusal(StatusCode::NOT_FOUND, format!("No such container: {name}"))),
                 _ => {
@@ -153,7 +153,7 @@ impl Server {
                 }
             },
             Call::Events { is_selected } => {
-                self.wait_for_catalog().await?;
+                self.wait_for_view().await?;
                 if request.method() == Method::GET && !lock(&self.clients).start_stream(id) {
                     let message = format!(
                         "too many event streams: the limits are {MAX_STREAMS_PER_PROCESS} for each process \
@@ -161,16 +161,16 @@ impl Server {
                     );
                     return Err(Refusal(StatusCode::TOO_MANY_REQUESTS, message));
                 }
-                if is_selected { events(self.catalog.subscribe()) } else { stream_body(stream::pending()) }
+                if is_selected { events(self.view.subscribe()) } else { stream_body(stream::pending()) }
             }
         };
         Ok((JSON, body))
     }
 
-    async fn wait_for_catalog(&self) -> Result<Arc<Catalog>, Refusal> {
+    async fn wait_for_view(&self) -> Result<Arc<View>, Refusal> {
         self.used_at.send_replace(Some(Instant::now()));
-        let mut catalog = self.catalog.subscribe();
-        let ready = timeout(CATALOG_TIMEOUT, catalog.wait_for(Option::is_some)).await;
+        let mut view = self.view.subscribe();
+        let ready = timeout(CATALOG_TIMEOUT, view.wait_for(Option::is_some)).await;
         ready.ok().and_then(|ready| ready.ok()?.clone()).ok_or_else(|| {
             let message =
                 "overlayd does not know the containers of all hosts yet: if this lasts, run `cli health`";
@@ -209,15 +209,15 @@ fn list(entries: Vec<Arc<Entry>>, filter: Filter) -> Body {
     }))
 }
 
-fn events(mut catalog: watch::Receiver<Option<Arc<Catalog>>>) -> Body {
-    fn last_event(catalog: &mut watch::Receiver<Option<Arc<Catalog>>>) -> Option<Event> {
-        catalog.borrow_and_update().as_ref()?.last_event.clone()
+fn events(mut view: watch::Receiver<Option<Arc<View>>>) -> Body {
+    fn last_event(view: &mut watch::Receiver<Option<Arc<View>>>) -> Option<Event> {
+        view.borrow_and_update().as_ref()?.last_event.clone()
     }
     // Traefik lists the containers before it subscribes, and would miss a change in between.
-    let recent = last_event(&mut catalog).filter(|event| event.at.elapsed() < LIST_VALIDITY);
-    let later = stream::unfold(catalog, |mut catalog| async {
-        catalog.changed().await.ok()?;
-        Some((last_event(&mut catalog)?, catalog))
+    let recent = last_event(&mut view).filter(|event| event.at.elapsed() < LIST_VALIDITY);
+    let later = stream::unfold(view, |mut view| async {
+        view.changed().await.ok()?;
+        Some((last_event(&mut view)?, view))
     });
     stream_body(stream::iter(recent).chain(later).map(|event| {
         let time = UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(event.at.elapsed());

@@ -1,6 +1,6 @@
 //! Runs the discovery API for overlayd's entire lifetime, whether or not the store is reachable.
 //!
-//! The catalog and its liveness checks are maintained only while the API has clients, because most hosts run
+//! The view and its liveness checks are maintained only while the API has clients, because most hosts run
 //! no proxy.
 
 use std::fs::{self, Permissions};
@@ -21,26 +21,26 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tracing::info;
 use weft_common::host::hostname;
 
-use super::catalog::Catalog;
 use super::observation::{ObservedHost, is_standby, observe};
 use super::server::Server;
 use super::tracker::Tracker;
-use crate::dns::table::{Origin, Table};
-use crate::dns::{DnsService, LivenessChecks, LocalList, Scope};
+use super::view::View;
+use crate::catalog::table::{Origin, Table};
+use crate::catalog::{Catalog, LivenessChecks, LocalList, Scope};
 use crate::host::system::unix_socket::{self, SocketError, SocketFile};
 use crate::problem::Problems;
 
-/// How long the catalog is maintained after the last request.
+/// How long the view is maintained after the last request.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time for which changes are collected into one update.
 const BATCH_DELAY: Duration = Duration::from_millis(100);
-/// How long after overlayd's start a gap in any host's records delays the first catalog.
+/// How long after overlayd's start a gap in any host's records delays the first view.
 const GAP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after overlayd's start the saved records are not used, because the store has newer ones.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long the first catalog waits for the first liveness checks.
+/// How long the first view waits for the first liveness checks.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How often the catalog is updated while it depends on a timeout.
+/// How often the view is updated while it depends on a timeout.
 const TIMER_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -53,11 +53,11 @@ pub(crate) struct DiscoveryService {
 
 impl DiscoveryService {
     /// Starts the service, or returns `None` if it is disabled.
-    pub(crate) fn start(config: &Config, dns: Option<&DnsService>) -> Option<Self> {
+    pub(crate) fn start(config: &Config, catalog: Option<&Catalog>) -> Option<Self> {
         let options = config.discovery.clone()?;
         let server = Arc::new(Server::default());
         let mut tasks = JoinSet::new();
-        let Some(dns) = dns else {
+        let Some(catalog) = catalog else {
             // This is not a usage error, because disabling DNS must not take the host's network down.
             tasks.spawn(async {
                 let mut problems = Problems::new(Code::DiscoveryApi);
@@ -66,13 +66,13 @@ impl DiscoveryService {
             });
             return Some(Self { server, tasks });
         };
-        let (list, table) = dns.subscribe();
+        let (list, table) = catalog.subscribe();
         tasks.spawn(listen(options.socket, Arc::clone(&server)).boxed());
         tasks.spawn(report_problems(list.clone(), options.prefixes.clone()).boxed());
         let updater = Updater {
             server: Arc::clone(&server),
             prefixes: options.prefixes,
-            checks: dns.liveness_checks(),
+            checks: catalog.liveness_checks(),
             started_at: Instant::now(),
             list,
             table,
@@ -151,7 +151,7 @@ fn describe_omitted(Summary { omitted, omitted_names, .. }: &Summary) -> String 
     )
 }
 
-/// Keeps the server's catalog up to date.
+/// Keeps the server's view up to date.
 struct Updater {
     server: Arc<Server>,
     prefixes: Prefixes,
@@ -167,7 +167,7 @@ impl Updater {
         while used_at.wait_for(|at| at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT)).await.is_ok() {
             self.checks.set(Scope::All);
             self.update_while_used().await;
-            self.server.catalog.send_replace(None);
+            self.server.view.send_replace(None);
             self.checks.set(Scope::Services([].into()));
         }
     }
@@ -180,7 +180,7 @@ impl Updater {
             self.update(&mut tracker, &mut first_observed_at, now);
             // In a large cluster that changes constantly, use at most a third of a CPU.
             let earliest = now + 3 * now.elapsed();
-            let has_timers = tracker.has_timers() || self.server.catalog.borrow().is_none();
+            let has_timers = tracker.has_timers() || self.server.view.borrow().is_none();
             tokio::select! {
                 _ = self.table.changed() => {}
                 () = sleep(if has_timers { TIMER_INTERVAL } else { IDLE_TIMEOUT }) => {}
@@ -196,7 +196,7 @@ impl Updater {
             return;
         };
         tracker.update(&observation, now);
-        let current = self.server.catalog.borrow().clone();
+        let current = self.server.view.borrow().clone();
         if current.is_none() {
             let awaits_checks = now < *first_observed_at.get_or_insert(now) + CHECK_TIMEOUT
                 && observation.values().flat_map(ObservedHost::with_listing).any(|it| !it.is_checked);
@@ -215,10 +215,10 @@ impl Updater {
         };
         let next = match current {
             Some(current) => current.next(candidates, now),
-            None => Some(Catalog::default().next(candidates, now).unwrap_or_default()),
+            None => Some(View::default().next(candidates, now).unwrap_or_default()),
         };
         if let Some(next) = next {
-            self.server.catalog.send_replace(Some(Arc::new(next)));
+            self.server.view.send_replace(Some(Arc::new(next)));
         }
     }
 }

@@ -14,13 +14,13 @@ use serde_json::json;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
-use super::catalog::{Catalog, LIST_VALIDITY};
 use super::clients::{self, Clients, MAX_CONNECTIONS, MAX_STREAMS};
 use super::observation::observe;
 use super::request::{self, Call};
 use super::tracker::{GRACE_PERIOD, MAX_RETENTION, Tracker};
-use crate::dns::LocalList;
-use crate::dns::table::Table;
+use super::view::{LIST_VALIDITY, View};
+use crate::catalog::LocalList;
+use crate::catalog::table::Table;
 
 const PREFIXES: &str = "traefik.,prometheus.";
 
@@ -50,7 +50,7 @@ fn list(host: u8, time_ms: u64, prefixes: &str, containers: &[(&str, &str, u8)])
 struct Reader {
     table: Table,
     tracker: Tracker,
-    catalog: Catalog,
+    view: View,
     now: Instant,
 }
 
@@ -60,7 +60,7 @@ impl Reader {
         table.set_peers([lease(2).subnet, lease(3).subnet].into());
         table.set_records(&Records::new());
         let tracker = Tracker::new(PREFIXES.parse().unwrap());
-        Self { table, tracker, catalog: Catalog::default(), now: Instant::now() }
+        Self { table, tracker, view: View::default(), now: Instant::now() }
     }
 
     fn changes(&self, host: u8, wanted: &Records) -> Vec<records::Change> {
@@ -78,11 +78,11 @@ impl Reader {
         self.now += time;
         let observation = observe(&self.table, &LocalList::Missing, &Text::lossy("reader")).unwrap();
         self.tracker.update(&observation, self.now);
-        if let Some(next) = self.catalog.next(self.tracker.candidates(|_, _| true), self.now) {
-            assert!(self.catalog.listed.keys().all(|id| next.find(id, self.now).len() == 1));
-            self.catalog = next;
+        if let Some(next) = self.view.next(self.tracker.candidates(|_, _| true), self.now) {
+            assert!(self.view.listed.keys().all(|id| next.find(id, self.now).len() == 1));
+            self.view = next;
         }
-        self.catalog.listed.values().map(|it| format!("{} {}", it.name, it.ipv4.unwrap())).collect()
+        self.view.listed.values().map(|it| format!("{} {}", it.name, it.ipv4.unwrap())).collect()
     }
 }
 
@@ -125,7 +125,7 @@ fn faults_change_nothing_and_delay_no_other_host() {
                     let all = running.iter().map(|it| (2, it)).chain(others.iter().map(|it| (3, it)));
                     let expected = all.map(|(host, (name, _, last))| format!("{name} 10.1.{host}.{last}"));
                     assert_eq!(listed, expected.collect(), "seed {seed}, fault {fault}");
-                    assert!(reader.catalog.listed.values().all(|it| it.labels().len() == 2), "seed {seed}");
+                    assert!(reader.view.listed.values().all(|it| it.labels().len() == 2), "seed {seed}");
                 }
                 reader.now += GRACE_PERIOD / 4;
             }
@@ -140,11 +140,11 @@ fn container_without_a_record_is_retained_for_a_limited_time_and_not_across_a_re
     let before = list(2, 1, PREFIXES, &[("db", "db", 3), ("web", "web", 2)]);
     reader.publish(3, Some(&list(3, 1, PREFIXES, &[("web", "web", 2)])));
     reader.publish(2, Some(&before));
-    let db = Arc::clone(reader.catalog.listed.keys().next().unwrap());
+    let db = Arc::clone(reader.view.listed.keys().next().unwrap());
     assert_eq!(reader.publish(2, None).len(), 3);
     assert_eq!(reader.listed_after(GRACE_PERIOD), ["db 10.1.2.3", "web 10.1.3.2"]);
     assert_eq!(reader.listed_after(MAX_RETENTION), ["web 10.1.3.2"]);
-    assert!(reader.catalog.find(&db, reader.now + LIST_VALIDITY).is_empty());
+    assert!(reader.view.find(&db, reader.now + LIST_VALIDITY).is_empty());
 
     assert_eq!(reader.publish(2, Some(&before)).len(), 3);
     let mut starting = list(2, 2, PREFIXES, &[("new", "new", 3)]);
@@ -160,7 +160,7 @@ fn drained_container_leaves_only_for_a_healthy_replacement() {
     let mut blue = list(2, 1, PREFIXES, &[("blue", "shop", 2)]);
     blue.containers[0].withdraw();
     reader.publish(2, Some(&blue));
-    assert!(reader.catalog.find("blue", reader.now)[0].listing.health.is_ready());
+    assert!(reader.view.find("blue", reader.now)[0].listing.health.is_ready());
     let mut green = list(3, 1, PREFIXES, &[("green", "shop", 2)]);
     green.containers[0].health = Health::Starting;
     assert_eq!(reader.publish(3, Some(&green)).len(), 2);
@@ -176,7 +176,7 @@ fn requests_are_filtered_or_refused() {
         let encoded: String = form_urlencoded::byte_serialize(filters.as_bytes()).collect();
         let uri = format!("/v1.24/containers/json?limit=0&filters={encoded}").parse().unwrap();
         let Call::List(filter) = request::parse(&Method::GET, &uri).ok()? else { panic!("{uri}") };
-        Some(reader.catalog.listed.values().filter(|entry| filter.matches(entry)).count())
+        Some(reader.view.listed.values().filter(|entry| filter.matches(entry)).count())
     };
     for (filters, expected) in [
         (r#"{"label":{"prometheus.port=1":true},"status":["running"],"health":["none"]}"#, Some(2)),

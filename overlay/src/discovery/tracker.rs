@@ -17,9 +17,9 @@ use overlay_api::containers::{Container, Text};
 use overlay_types::Subnet;
 use tokio::time::Instant;
 
-use super::catalog::{Entry, Standing};
 use super::observation::{HostKey, Observation, ObservedContainer, ObservedHost};
-use crate::dns::table::Liveness;
+use super::view::{Entry, Standing};
+use crate::catalog::table::Liveness;
 
 /// How long a container without a record is listed as before. Hosts repair their records within this time.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(30);

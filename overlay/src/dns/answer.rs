@@ -22,12 +22,12 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use overlay_api::containers::health_check::OwnName;
+use overlay_api::dns::message::{Query, code};
+use overlay_api::dns::strip_domain;
 use overlay_api::dns::{SEARCH_DOMAIN, ZONE};
 use simple_dns::{RCODE, TYPE};
 
-use super::message::{Query, code};
-use super::strip_domain;
-use super::table::{Claim, Digest, Table};
+use crate::catalog::table::{Claim, Digest, Table};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
@@ -130,16 +130,9 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     })
 }
 
-/// Resolves a container's name as `client` would see it. Returns `None` for an external name.
-pub(crate) fn addresses(name: &str, client: IpAddr, table: &Table) -> Option<Vec<IpAddr>> {
-    let found = strip_domain(name, ZONE)
-        .map_or_else(|| table.lookup_short(name, client), |name| table.lookup(name, client));
-    Some(found?.addresses)
-}
-
 /// Answers a liveness check, in which another host asks for the digest of the local containers, or for the
 /// addresses of one of them.
-pub(super) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
+pub(crate) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
     let addresses = |name| match strip_domain(name, Digest::NAME) {
         None if name != Digest::NAME => table.own_addresses(name),
         id => table.own_digest(id).map(|digest| digest.to_addresses()),

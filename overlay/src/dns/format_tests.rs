@@ -13,10 +13,10 @@ use simple_dns::TYPE;
 use tempfile::TempDir;
 use tokio::sync::watch;
 
-use super::saved;
-use super::saved_registry::SavedRegistry;
-use super::table::Table;
 use super::tests::resolve;
+use crate::catalog::saved;
+use crate::catalog::saved_registry::SavedRegistry;
+use crate::catalog::table::Table;
 use crate::host::system::file;
 
 const NAMES: &str = "overlayd.names.json";

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use overlay_api::dns::message::{Query, Transport, code};
 use overlay_types::Family;
 use simple_dns::RCODE;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -21,7 +22,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 
-use super::message::{Query, Transport, code};
 use crate::host::system::mutex::lock;
 
 /// The total timeout across all upstream servers. Docker's embedded DNS server waits 4 s for overlayd, and

@@ -7,6 +7,7 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
+use overlay_api::dns::message::Transport;
 use overlay_api::wire::mesh::reach::Protocol;
 use overlay_api::wire::problem::Code;
 use socket2::{Domain, Socket, Type};
@@ -14,7 +15,6 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tracing::info;
 
-use super::message::Transport;
 use super::server::Server;
 use crate::host::kernel::listeners;
 use crate::host::system::service_manager;

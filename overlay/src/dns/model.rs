@@ -21,9 +21,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::json;
 
-use super::checker::tests::{HostChecks, run_round};
-use super::table::Table;
 use super::tests::{container, lease, replica, resolve_a};
+use crate::catalog::checker::tests::{HostChecks, run_round};
+use crate::catalog::table::Table;
 
 const HOSTS: [u8; 3] = [1, 2, 3];
 const PROJECTS: [&str; 2] = ["shop", "blog"];

@@ -8,8 +8,8 @@ use simple_dns::rdata::RData;
 use simple_dns::{Packet, TYPE};
 
 use super::answer::{Decision, decide, should_wait_for_address, should_wait_for_list};
-use super::table::{Origin, Table, Upstream};
 use super::tests::{container, ip, lease, query, replica, resolve, resolve_a, services_of, table};
+use crate::catalog::table::{Origin, Table, Upstream};
 
 const HOST: &str = "10.1.1.1";
 const CLIENT: &str = "10.1.1.2";

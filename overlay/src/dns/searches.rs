@@ -11,13 +11,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use overlay_api::dns::SEARCH_DOMAIN;
+use overlay_api::dns::message::{Query, is_empty};
+use overlay_api::dns::strip_domain;
 use simple_dns::RCODE;
 use tokio::time::Instant;
 
 use super::answer::Decision;
-use super::message::{Query, is_empty};
-use super::strip_domain;
-use super::table::Table;
+use crate::catalog::table::Table;
 
 /// How long a client may take to work through its search list. glibc retries a lost query after 5 s.
 const MAX_SEARCH_TIME: Duration = Duration::from_secs(10);

@@ -10,6 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::libc::MSG_DONTWAIT;
+use overlay_api::dns::message::{Query, Transport};
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::dns::PORT;
 use simple_dns::RCODE;
@@ -24,11 +25,11 @@ use super::admission::{LocalNetworks, Quota};
 use super::answer::{
     Decision, Fallback, answer_liveness_check, claims, decide, should_wait_for_address, should_wait_for_list,
 };
-use super::checker::{LivenessChecker, RESPONSE_TIMEOUT};
 use super::forward::{Forwarder, OwnForwarders, read_message, write_message};
-use super::message::{Query, Transport};
 use super::searches::SearchTracker;
-use super::table::{Table, Upstream};
+use crate::catalog::Catalog;
+use crate::catalog::checker::{LivenessChecker, RESPONSE_TIMEOUT};
+use crate::catalog::table::{Table, Upstream};
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
@@ -64,7 +65,7 @@ const ERROR_DELAY: Duration = Duration::from_millis(100);
 pub(super) struct Server {
     pub(super) table: watch::Sender<Table>,
     pub(super) resolvers: watch::Sender<Resolvers>,
-    pub(super) checker: Arc<LivenessChecker>,
+    checker: Arc<LivenessChecker>,
     searches: Mutex<SearchTracker>,
     networks: LocalNetworks,
     pub(super) forwarder: Forwarder,
@@ -75,14 +76,14 @@ pub(super) struct Server {
 }
 
 impl Server {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(catalog: &Catalog) -> Self {
         let [waiting, connections, unknown_clients] =
             [WAITING_LIMITS, CONNECTION_LIMITS, UNKNOWN_CLIENT_LIMITS]
                 .map(|(total, per_client)| Quota::new(total, per_client));
         Self {
-            table: watch::Sender::default(),
+            table: catalog.table(),
             resolvers: watch::Sender::default(),
-            checker: Arc::default(),
+            checker: catalog.checker(),
             searches: Mutex::default(),
             networks: LocalNetworks::default(),
             forwarder: Forwarder::default(),

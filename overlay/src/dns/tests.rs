@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use overlay_api::containers::{Container, Health, List, Text};
+use overlay_api::dns::message::{Query, Transport, code};
 use overlay_api::dns::records::{self, Records};
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::lease::LeaseName;
@@ -18,17 +19,16 @@ use tokio::time::Instant;
 
 use super::admission::Quota;
 use super::answer::{Decision, answer_liveness_check, decide, should_wait_for_list};
-use super::message::{Query, Transport, code};
 use super::searches::SearchTracker;
-use super::table::{Table, Verdict};
+use crate::catalog::table::{Table, Verdict};
 
 const HOST: &str = "10.1.1.1";
 
-pub(super) fn ip(text: &str) -> IpAddr {
+pub(crate) fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-pub(super) fn container(name: &str, addresses: &[&str]) -> Container {
+pub(crate) fn container(name: &str, addresses: &[&str]) -> Container {
     let networks = json!([{"name": "weft", "addresses": addresses}]);
     serde_json::from_value(
         json!({"id": format!("id-{name}"), "runtime": "docker", "name": name, "networks": networks}),
@@ -36,14 +36,14 @@ pub(super) fn container(name: &str, addresses: &[&str]) -> Container {
     .unwrap()
 }
 
-pub(super) fn replica(project: &str, service: &str, number: u32, address: &str) -> Container {
+pub(crate) fn replica(project: &str, service: &str, number: u32, address: &str) -> Container {
     let compose =
         serde_json::from_value(json!({"project": project, "service": service, "replica": number})).unwrap();
     Container { compose: Some(compose), ..container(&format!("{project}-{service}-{number}"), &[address]) }
 }
 
 /// Returns a host's subnet lease name. For example, host 2 has `10.1.2.0/24` and `fd00:2::/64`.
-pub(super) fn lease(host: u8) -> LeaseName {
+pub(crate) fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24&fd00:{host}::-64")).unwrap()
 }
 
@@ -52,7 +52,7 @@ fn published(host: u8, containers: Vec<Container>) -> Records {
 }
 
 /// Builds the table of host 1, whose peers are 2 and 3.
-pub(super) fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
+pub(crate) fn table(local: &[Container], remote: Vec<(u8, Vec<Container>)>) -> Table {
     let subnets = |host| [lease(host).subnet, lease(host).ipv6().unwrap()];
     let mut table = Table::default();
     table.set_local(&subnets(1), local);
@@ -71,12 +71,12 @@ fn message(name: &str, kind: TYPE, edns: Option<u16>) -> Vec<u8> {
     packet.build_bytes_vec().unwrap()
 }
 
-pub(super) fn query(name: &str, kind: TYPE) -> Query {
+pub(crate) fn query(name: &str, kind: TYPE) -> Query {
     Query::parse(&message(name, kind, None), Transport::Udp).unwrap()
 }
 
 /// Formats the sorted records of a reply, or its response code if there are none.
-pub(super) fn format_reply(reply: &[u8]) -> String {
+pub(crate) fn format_reply(reply: &[u8]) -> String {
     let packet = Packet::parse(reply).unwrap();
     let records = packet.answers.iter().map(|record| match &record.rdata {
         RData::A(a) => std::net::Ipv4Addr::from(a.address).to_string(),
@@ -90,7 +90,7 @@ pub(super) fn format_reply(reply: &[u8]) -> String {
 
 /// Returns the answer that `client` gets if the upstream servers reply with the code `upstream`, or do not
 /// reply (`None`).
-pub(super) fn resolve(
+pub(crate) fn resolve(
     table: &Table,
     client: &str,
     name: &str,
@@ -109,7 +109,7 @@ pub(super) fn resolve(
     }
 }
 
-pub(super) fn resolve_a(table: &Table, client: &str, name: &str) -> String {
+pub(crate) fn resolve_a(table: &Table, client: &str, name: &str) -> String {
     resolve(table, client, name, TYPE::A, Some(RCODE::NameError))
 }
 
@@ -280,7 +280,7 @@ fn service_name_resolves_within_the_clients_project() {
 }
 
 /// Returns only the persistent services record of a host on which these containers have run.
-pub(super) fn services_of(host: u8, containers: Vec<Container>) -> Records {
+pub(crate) fn services_of(host: u8, containers: Vec<Container>) -> Records {
     let mut own = table(&[], vec![]);
     own.set_local(&[lease(host).subnet], &containers);
     let ((key, value), _) =
@@ -687,7 +687,7 @@ fn container_start_is_one_change_and_large_lists_are_batched() {
     let before = published(2, containers[1..].to_vec());
     let after = published(2, containers.clone());
     assert_eq!(records::changes(&before, &after).len(), 1);
-    let batches = super::store::batches(records::changes(&Records::new(), &after));
+    let batches = crate::catalog::store::batches(records::changes(&Records::new(), &after));
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [100, 100, 51]);
     let mut all = after.clone();
     all.extend(records::for_host(&lease(2).subnet.into(), "a\nb", None));

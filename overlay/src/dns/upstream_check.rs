@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use overlay_api::dns::message::{Query, Transport, code};
 use overlay_api::dns::resolvers::Resolvers;
 use overlay_api::wire::problem::Code;
 use simple_dns::RCODE;
@@ -15,7 +16,6 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::forward::{DEADLINE, Forwarder, Unanswered, query_upstream};
-use super::message::{Query, Transport, code};
 use crate::problem::Problems;
 
 /// The number of consecutive queries from containers that must stay unanswered.

@@ -1,5 +1,5 @@
 //! The source of the label-based isolation rules. It builds the container inventory from the lists that
-//! [`crate::dns`] watches, and saves to a file the entries that could not be rebuilt after a restart.
+//! [`crate::catalog`] watches, and saves to a file the entries that could not be rebuilt after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,8 +19,8 @@ use super::egress;
 use super::inventory::{Entry, Inventory, Moment};
 use super::labels;
 use super::rules::Rules;
-use crate::dns::table::Table;
-use crate::dns::{LocalList, answer};
+use crate::catalog::LocalList;
+use crate::catalog::table::Table;
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::container_sockets;
 use crate::host::system::file;
@@ -242,8 +242,7 @@ impl Containers {
     /// Returns the addresses at which a client's connections to a name or an address would arrive.
     pub(super) fn resolve(&self, name: &str, client: IpAddr) -> Reply {
         let table = self.table.borrow();
-        let dialled =
-            name.parse().map_or_else(|_| answer::addresses(name, client, &table), |it| Some(vec![it]));
+        let dialled = name.parse().map_or_else(|_| table.resolve_for(name, client), |it| Some(vec![it]));
         let Some(dialled) = dialled else { return Reply::default() };
         let (mut servers, mut service_addresses) = (Vec::new(), Vec::new());
         for address in dialled {

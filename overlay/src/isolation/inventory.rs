@@ -23,7 +23,7 @@ pub(super) const GRACE_PERIOD_MS: u64 = 1000;
 const LIST_UPDATE_MS: u64 = 1000;
 /// How long the cooldown of a reused address is enforced at most. Its host ends it earlier, but cannot publish that
 /// while the store is down.
-pub(super) const MAX_COOLDOWN_MS: u64 = crate::dns::COOLDOWN_MS + 1000;
+pub(super) const MAX_COOLDOWN_MS: u64 = crate::catalog::COOLDOWN_MS + 1000;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Entry {

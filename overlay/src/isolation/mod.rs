@@ -71,7 +71,7 @@ use self::pods::Pods;
 use self::queue::Queue;
 use self::stale_flows::StaleFlows;
 use self::watching::ClusterWatcher;
-use crate::dns::DnsService;
+use crate::catalog::Catalog;
 use crate::host::kernel::nftables::means_no_nftables;
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::system::cpu_time::measure_cpu_time;
@@ -119,20 +119,20 @@ impl Isolation {
     /// [`Self::configure`].
     pub(crate) fn start(
         config: &Config,
-        dns: Option<&DnsService>,
+        catalog: Option<&Catalog>,
         api: Option<Client>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let api = api.filter(|_| config.kube.as_ref().is_some_and(|kube| kube.enforces_policies));
         let pods = api.as_ref().map(|_| Pods::new(config.runtime_file("pods.json")));
         let watcher = pods.as_ref().map(|pods| Arc::clone(&pods.watcher));
-        let source = match (pods, dns.zip(config.dns.as_ref())) {
+        let source = match (pods, catalog.zip(config.dns.as_ref())) {
             (Some(pods), _) => Source::Pods(pods),
-            (None, Some((dns, options))) => {
+            (None, Some((catalog, options))) => {
                 let list = options.containers_file.clone();
                 let saved = config.runtime_file("separation.json");
                 let internal = config.persistent_file("internal.json");
-                Source::Containers(Box::new(Containers::new(dns.subscribe(), list, saved, internal)))
+                Source::Containers(Box::new(Containers::new(catalog.subscribe(), list, saved, internal)))
             }
             (None, None) => Source::Disabled,
         };
@@ -155,7 +155,7 @@ impl Isolation {
         if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
             tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
             tasks.spawn(async move { watcher.follow(&api).await });
-        } else if let Some((list, table)) = dns.map(DnsService::subscribe) {
+        } else if let Some((list, table)) = catalog.map(Catalog::subscribe) {
             tasks.spawn(this.clone().wake_on_change(list).boxed());
             tasks.spawn(this.clone().wake_on_change(table).boxed());
         } else {
@@ -169,7 +169,7 @@ impl Isolation {
         let checks = Checks {
             isolation: this.clone(),
             link_changes,
-            poll_list: dns.map(DnsService::poll_trigger),
+            poll_list: catalog.map(Catalog::poll_trigger),
             not_before: Instant::now(),
             has_pending_timeout: false,
             has_changed: false,
@@ -177,7 +177,7 @@ impl Isolation {
         };
         tasks.spawn(reconciler::run_loop(checks, config.iptables_resync).boxed());
         tasks.spawn(this.clone().sweep().boxed());
-        tasks.spawn(this.clone().serve_queue(dns.map(DnsService::poll_trigger)).boxed());
+        tasks.spawn(this.clone().serve_queue(catalog.map(Catalog::poll_trigger)).boxed());
         this
     }
 

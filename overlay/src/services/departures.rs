@@ -11,7 +11,7 @@ use overlay_api::containers::{Runtime, Text};
 use overlay_types::Subnet;
 
 use super::balancer::Plan;
-use crate::dns::table::Table;
+use crate::catalog::table::Table;
 
 #[derive(Debug, Default)]
 pub(super) struct Departures {

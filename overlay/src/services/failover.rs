@@ -15,7 +15,7 @@ use overlay_api::wire::lease::LeaseName;
 use overlay_types::Subnet;
 use tokio::time::Instant;
 
-use crate::dns::table::{Liveness, Table};
+use crate::catalog::table::{Liveness, Table};
 
 /// The grace period of an instance that was started after the active one had gone.
 pub(super) const SHORT_GRACE: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 //!
 //! | module | purpose | free of I/O |
 //! |---|---|---|
-//! | `planner` | turns the DNS table into the load balancer's plan | |
+//! | `planner` | turns the catalog into the load balancer's plan | |
 //! | `departures` | finds the replicas that have stopped | yes |
 //! | [`balancer`] | programs the kernel | |
 //! | `registrar` | writes new addresses and active instances to the store | |
@@ -30,8 +30,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 pub(crate) use self::registrar::Registrar;
-use crate::dns::DnsService;
-use crate::dns::table::{Origin, Table};
+use crate::catalog::Catalog;
+use crate::catalog::table::{Origin, Table};
 
 /// A handle to the tasks that maintain this host's load balancer. They do not need the store.
 pub(crate) struct Services {
@@ -42,19 +42,21 @@ impl Services {
     /// Starts the tasks. They use the `saved` network config until [`Self::configure`] is called.
     pub(crate) fn start(
         settings: balancer::Settings,
-        dns: Option<&DnsService>,
+        catalog: Option<&Catalog>,
         saved: Option<NetworkConfig>,
         tasks: &mut JoinSet<()>,
     ) -> Self {
         let (network, network_rx) = watch::channel(saved);
         let (plans, plans_rx) = watch::channel(None);
-        tasks.spawn(match dns {
-            Some(dns) => planner::run(dns.subscribe().1, dns.liveness_checks(), network_rx, plans).boxed(),
+        tasks.spawn(match catalog {
+            Some(catalog) => {
+                planner::run(catalog.subscribe().1, catalog.liveness_checks(), network_rx, plans).boxed()
+            }
             None => planner::run_without_dns(network_rx, plans).boxed(),
         });
         let receipts = watch::Sender::default();
-        if let Some(dns) = dns {
-            tasks.spawn(report_installed(receipts.subscribe(), dns.table()).boxed());
+        if let Some(catalog) = catalog {
+            tasks.spawn(report_installed(receipts.subscribe(), catalog.table()).boxed());
         }
         tasks.spawn(balancer::run_with_receipts(settings, plans_rx, receipts));
         Self { network }

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use self::Event::{Daemon, Drain, Healthy, Power, Remove, Start, Stop, Store, StoreLink};
 use super::failover::{Failover, LONG_GRACE, OVERLAP, SHORT_GRACE};
 use super::planner::plan;
-use crate::dns::table::{Origin, Table, Verdict};
+use crate::catalog::table::{Origin, Table, Verdict};
 
 const HOSTS: usize = 4;
 const SERVICE: &str = "db.shop";

@@ -1,4 +1,4 @@
-//! Computes the load balancer's [`Plan`] from the DNS table, whenever the table changes.
+//! Computes the load balancer's [`Plan`] from the catalog, whenever the table changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::balancer::{Plan, PublishedPort, Range, Service};
 use super::departures::Departures;
-use crate::dns::table::{Backends, Origin, Table};
-use crate::dns::{LivenessChecks, Scope};
+use crate::catalog::table::{Backends, Origin, Table};
+use crate::catalog::{LivenessChecks, Scope};
 
 /// How long the first plan waits for the store and for the liveness checks. The kernel still has the previous
 /// process's plan, which may be newer than the saved records.

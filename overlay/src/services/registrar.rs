@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use super::failover::Failover;
-use crate::dns::table::{Origin, Table};
+use crate::catalog::table::{Origin, Table};
 use crate::problem::log_warn;
 
 /// The minimum time between two rounds.

@@ -7,6 +7,7 @@
 //! | [`drain`] | the requests of `cli drain` to a host | yes |
 //! | [`resolvers`] | the host's DNS servers and search domains | yes |
 //! | [`published`] | reads and changes the records in the store | no |
+//! | [`message`] | parses queries and encodes replies | yes |
 //! | [`client`] | queries a DNS server | no |
 //! | [`counts`] | a reference-counted set of names | yes |
 
@@ -14,6 +15,7 @@ pub mod client;
 pub mod counts;
 pub mod drain;
 pub mod known;
+pub mod message;
 pub mod published;
 pub mod records;
 pub mod resolvers;
@@ -29,3 +31,8 @@ pub const SEARCH_DOMAIN: &str = "weft-short.internal";
 
 /// The variable in `subnet.env` that holds the address of overlayd's DNS server, if DNS is enabled.
 pub const ENV_VARIABLE: &str = "WEFT_DNS";
+
+/// Returns `name` without the suffix `.domain`, or `None` if `name` is not a subdomain of `domain`.
+pub fn strip_domain<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
+    name.strip_suffix(domain)?.strip_suffix('.')
+}

@@ -30,7 +30,7 @@ use self::metrics::{
     render_times,
 };
 use super::Reporter;
-use crate::dns::table::{Origin, Table};
+use crate::catalog::table::{Origin, Table};
 use crate::host::kernel::netlink::Netlink;
 use crate::problem::{self, stats};
 

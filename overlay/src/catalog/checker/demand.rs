@@ -10,7 +10,7 @@ use overlay_types::Subnet;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::dns::table::{Claim, Table};
+use crate::catalog::table::{Claim, Table};
 
 /// How long a host is checked after the last query for one of its containers.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -22,14 +22,14 @@ const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
-pub(super) struct SavedRegistry {
+pub(crate) struct SavedRegistry {
     path: PathBuf,
     /// This file exists if the registry has been saved since the host booted.
     marker: PathBuf,
 }
 
 impl SavedRegistry {
-    pub(super) fn new(config: &Config, has_rebooted: bool) -> Self {
+    pub(crate) fn new(config: &Config, has_rebooted: bool) -> Self {
         let marker = config.runtime_file("services.current");
         if has_rebooted {
             let _ = file::remove(&marker);
@@ -38,7 +38,7 @@ impl SavedRegistry {
     }
 
     /// Replaces the table's registry with the saved one, unless the store has answered by now.
-    pub(super) fn restore(&self, table: &watch::Sender<Table>) {
+    pub(crate) fn restore(&self, table: &watch::Sender<Table>) {
         let text = file::read(&self.path, true).unwrap_or_default();
         let Ok(saved) = serde_json::from_str::<Registry>(&text) else { return };
         table.send_modify(|table| {
@@ -52,7 +52,7 @@ impl SavedRegistry {
     }
 
     /// Saves every registry that the table receives from the store.
-    pub(super) async fn run(self, mut table: watch::Receiver<Table>) {
+    pub(crate) async fn run(self, mut table: watch::Receiver<Table>) {
         let mut problems = Problems::new(Code::NamesServer);
         let mut saved = Arc::default();
         loop {

@@ -10,7 +10,7 @@ mod host;
 mod probe;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-pub(super) mod tests;
+pub(crate) mod tests;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -34,7 +34,7 @@ use crate::problem::{log_info, log_warn, retract};
 /// The time between the starts of two rounds.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A host that sends no response for this long is considered unresponsive.
-pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1200);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1200);
 /// The number of individual checks that are sent to a host at once.
 const BATCH_SIZE: usize = 32;
 /// The minimum time between two searches of the table for hosts that have entered a scope.
@@ -45,7 +45,7 @@ const WARN_AFTER: Duration = Duration::from_secs(40);
 
 /// Runs one check loop for each host that needs checks.
 #[derive(Debug, Default)]
-pub(super) struct LivenessChecker {
+pub(crate) struct LivenessChecker {
     /// Code that locks both the table and this field must lock the table first.
     demand: Mutex<Demand>,
     demand_changed: Notify,
@@ -73,7 +73,7 @@ impl Drop for LivenessChecks {
 }
 
 impl LivenessChecker {
-    pub(super) fn handle(self: &Arc<Self>) -> LivenessChecks {
+    pub(crate) fn handle(self: &Arc<Self>) -> LivenessChecks {
         LivenessChecks { checker: Arc::clone(self), number: self.next_handle.fetch_add(1, Ordering::Relaxed) }
     }
 
@@ -85,7 +85,7 @@ impl LivenessChecker {
 
     /// Records that an answer depends on these claims, and starts checking their hosts. Returns whether the
     /// answer can be sent now.
-    pub(super) fn mark_in_use(&self, claims: Vec<&Arc<Claim>>, table: &Table) -> bool {
+    pub(crate) fn mark_in_use(&self, claims: Vec<&Arc<Claim>>, table: &Table) -> bool {
         if claims.is_empty() {
             return true;
         }
@@ -98,7 +98,7 @@ impl LivenessChecker {
     }
 
     /// Keeps the table's verdicts up to date. Never returns.
-    pub(super) async fn run(&self, table: &watch::Sender<Table>) {
+    pub(crate) async fn run(&self, table: &watch::Sender<Table>) {
         let follow_table = async {
             let mut changes = table.subscribe();
             while changes.changed().await.is_ok() {

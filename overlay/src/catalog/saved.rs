@@ -48,7 +48,7 @@ fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
 
 /// Loads the file after a reboot. The container records count as stale, so an address is served only if its
 /// host confirms it. Errors are ignored here, because [`restore`] reports them.
-pub(super) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
+pub(crate) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
     if let Ok(Saved { peers, records, stale, answered }) = read(path) {
         table.send_modify(|table| {
             table.set_peers(peers);
@@ -60,7 +60,7 @@ pub(super) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
 }
 
 /// Fills the table from the file, unless the store has answered by now.
-pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
+pub(crate) fn restore(path: &Path, table: &watch::Sender<Table>) {
     match read(path) {
         Ok(Saved { peers, records, stale, answered }) => table.send_modify(|table| {
             if !table.is_complete() {
@@ -80,7 +80,7 @@ pub(super) fn restore(path: &Path, table: &watch::Sender<Table>) {
 
 /// Writes the file after changes of the table, and when it is dropped.
 #[derive(Debug)]
-pub(super) struct Saver {
+pub(crate) struct Saver {
     path: PathBuf,
     table: watch::Receiver<Table>,
     /// The version of the table that was last saved.
@@ -89,12 +89,12 @@ pub(super) struct Saver {
 }
 
 impl Saver {
-    pub(super) fn new(path: PathBuf, table: watch::Receiver<Table>) -> Self {
+    pub(crate) fn new(path: PathBuf, table: watch::Receiver<Table>) -> Self {
         let version = table.borrow().version();
         Self { path, table, version, problems: Problems::new(Code::NamesServer) }
     }
 
-    pub(super) async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         while self.table.changed().await.is_ok() {
             let intervals = u32::try_from(1 + self.save() / BYTES_PER_INTERVAL).unwrap_or(u32::MAX);
             tokio::time::sleep(MIN_WRITE_INTERVAL * intervals).await;

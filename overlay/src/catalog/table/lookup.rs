@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use std::ops::Bound;
 
 use overlay_api::containers::health_check::OwnName;
+use overlay_api::dns::{ZONE, strip_domain};
 
 use super::scopes::TASKS;
 use super::{LocalClient, Table, Target};
-use crate::dns::private::NetworkId;
-use crate::dns::strip_domain;
+use crate::catalog::private::NetworkId;
 
 /// The addresses of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +51,15 @@ impl Resolution {
 }
 
 impl Table {
+    /// Resolves a container's name as `client` would see it. Returns `None` for an external name.
+    pub(crate) fn resolve_for(&self, name: &str, client: IpAddr) -> Option<Vec<IpAddr>> {
+        let found = match strip_domain(name, ZONE) {
+            Some(name) => self.lookup(name, client),
+            None => self.lookup_short(name, client),
+        };
+        Some(found?.addresses)
+    }
+
     /// Returns whether the client is this host, or a container with an address in the overlay.
     fn is_in_overlay(&self, client: IpAddr) -> bool {
         self.is_own(client) || self.client(client).is_some_and(|client| !client.joined.is_empty())

@@ -290,7 +290,7 @@ impl Publisher {
 }
 
 /// Splits the changes into transactions, preserving their order.
-pub(super) fn batches(changes: Vec<Change>) -> Vec<Vec<Change>> {
+pub(crate) fn batches(changes: Vec<Change>) -> Vec<Vec<Change>> {
     let mut batches = Vec::<Vec<Change>>::new();
     let mut bytes = 0;
     for change in changes {

@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use etherparse::IcmpEchoHeader;
 use overlay_api::dns::client::{addresses_in, build_query};
+use overlay_api::dns::message::{Query, Transport};
 use overlay_api::wire::dns::PORT;
 use overlay_types::Family;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout_at};
 
 use super::host::{Question, Response};
-use crate::dns::message::{Query, Transport};
 use crate::host::kernel::icmp;
 
 /// The time after which an unanswered query is sent again.

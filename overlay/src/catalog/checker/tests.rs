@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use overlay_api::containers::{Container, Health, List};
 use overlay_api::dns::client::{addresses_in, build_query};
+use overlay_api::dns::message::{Query, Transport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::demand::{Demand, IDLE_TIMEOUT, Scope};
-pub(in crate::dns) use super::host::HostChecks;
+pub(crate) use super::host::HostChecks;
 use super::host::{Question, Response, digest_question};
+use crate::catalog::saved::{Saver, restore, restore_as_stale};
+use crate::catalog::table::{Liveness, Origin, Table};
 use crate::dns::answer::answer_liveness_check;
-use crate::dns::message::{Query, Transport};
-use crate::dns::saved::{Saver, restore, restore_as_stale};
-use crate::dns::table::{Liveness, Origin, Table};
 use crate::dns::tests::{lease, replica, resolve_a, table};
 
 const HOST: &str = "10.1.1.1";
@@ -21,7 +21,7 @@ const HOST: &str = "10.1.1.1";
 /// Runs one round against `other`, the table of a host that is `None` while it is down. Without `has_digest`,
 /// that host treats the digest's name as an unknown ID, as release 0.3.0 does. Returns the number of queries,
 /// and whether the table's subscribers would be woken.
-pub(in crate::dns) fn run_round(
+pub(crate) fn run_round(
     checks: &mut HostChecks,
     table: &mut Table,
     other: Option<&Table>,

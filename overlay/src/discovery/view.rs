@@ -56,7 +56,7 @@ pub(super) struct Event {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Catalog {
+pub(super) struct View {
     pub(super) listed: BTreeMap<Arc<str>, Arc<Entry>>,
     /// The containers that have recently left the list, each with the time at which it left.
     departed: BTreeMap<Arc<str>, (Arc<Entry>, Instant)>,
@@ -122,8 +122,8 @@ impl Entry {
     }
 }
 
-impl Catalog {
-    /// Returns the catalog that follows this one, or `None` if the list is unchanged.
+impl View {
+    /// Returns the view that follows this one, or `None` if the list is unchanged.
     pub(super) fn next(&self, mut candidates: Vec<(Arc<Entry>, Standing)>, now: Instant) -> Option<Self> {
         rename_unrelated(&mut candidates);
         let listed: BTreeMap<_, _> =

@@ -30,15 +30,15 @@ use overlay_api::wire::lease::LeaseName;
 use overlay_types::Subnet;
 
 pub(crate) use self::backends::Backends;
-pub(super) use self::digest::Digest;
-pub(super) use self::index::Claim;
+pub(crate) use self::digest::Digest;
+pub(crate) use self::index::Claim;
 use self::index::{Index, Target};
 pub(crate) use self::instances::{Instance, Liveness};
 pub(crate) use self::liveness::Verdict;
 use self::lookup::{Precedence, Resolution};
 pub(crate) use self::services::Origin;
 use self::services::ServiceRecords;
-pub(super) use self::upstreams::Upstream;
+pub(crate) use self::upstreams::Upstream;
 use self::upstreams::Upstreams;
 use super::private::{NetworkId, PrivateNames};
 
@@ -163,7 +163,7 @@ impl Table {
 
     /// Loads records that were saved before a reboot. Container records are marked as stale, because their
     /// addresses may belong to other containers by now.
-    pub(super) fn restore_as_stale(&mut self, records: Records) {
+    pub(crate) fn restore_as_stale(&mut self, records: Records) {
         let (persistent, others): (Records, Records) =
             records.into_iter().partition(|(key, _)| records::is_persistent(key));
         for (key, value) in persistent {
@@ -173,16 +173,16 @@ impl Table {
     }
 
     /// Returns the `cli drain` request for the host with these subnets.
-    pub(super) fn drain(&self, subnets: &[Subnet]) -> Option<Drain> {
+    pub(crate) fn drain(&self, subnets: &[Subnet]) -> Option<Drain> {
         self.drains.get(subnets.first()?).cloned()
     }
 
-    pub(super) fn server_address(&self) -> Option<IpAddr> {
+    pub(crate) fn server_address(&self) -> Option<IpAddr> {
         self.own_subnets.first().copied().map(server_address)
     }
 
     /// Returns the change that this host's services record needs, if any, and the record's current value.
-    pub(super) fn change_of_services(
+    pub(crate) fn change_of_services(
         &self,
         lease: &LeaseName,
         hostname: &str,

@@ -8,17 +8,17 @@ use std::sync::Arc;
 use overlay_api::dns::ZONE;
 use overlay_types::{Family, Subnet};
 
-use crate::dns::table::{Claim, Digest, Origin, Table, Verdict};
+use crate::catalog::table::{Claim, Digest, Origin, Table, Verdict};
 
 /// How many of the containers that the digest does not confirm are checked again in each round.
 const RECHECKS_PER_ROUND: usize = 32;
 
 /// The name and the address family of a query.
-pub(in crate::dns) type Question = (String, Family);
+pub(crate) type Question = (String, Family);
 
 /// The outcome of one query.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::dns) enum Response {
+pub(crate) enum Response {
     Addresses(Vec<IpAddr>),
     /// The host is up, but only its kernel responds, or its overlayd has replied with an error.
     Inconclusive,
@@ -31,14 +31,14 @@ impl Response {
     }
 }
 
-pub(in crate::dns) fn digest_question() -> Question {
+pub(crate) fn digest_question() -> Question {
     (format!("{}.{ZONE}", Digest::NAME), Family::V6)
 }
 
 /// The state of the checks of one host. The methods that take the table mutably return whether they changed
 /// it.
 #[derive(Debug)]
-pub(in crate::dns) struct HostChecks {
+pub(crate) struct HostChecks {
     host: Subnet,
     round: u64,
     /// The host's latest digest. Releases up to 0.3.0 serve none.
@@ -59,7 +59,7 @@ struct LastCheck {
 }
 
 impl HostChecks {
-    pub(in crate::dns) fn new(host: Subnet) -> Self {
+    pub(crate) fn new(host: Subnet) -> Self {
         Self {
             host,
             round: 0,
@@ -71,7 +71,7 @@ impl HostChecks {
     }
 
     /// Starts a round with the response to [`digest_question`].
-    pub(in crate::dns) fn record_digest(&mut self, response: &Response, table: &mut Table) -> bool {
+    pub(crate) fn record_digest(&mut self, response: &Response, table: &mut Table) -> bool {
         self.round += 1;
         let digest = if let Response::Addresses(all) = response { Digest::from_addresses(all) } else { None };
         if digest == self.digest && self.confirmed_version == Some(table.version()) {
@@ -110,7 +110,7 @@ impl HostChecks {
 
     /// Returns the claims to check individually in this round, most urgent first: those that clients have
     /// `queried`, those whose verdict is missing or outdated, and some of the others in turn.
-    pub(in crate::dns) fn due(&self, queried: &BTreeSet<Arc<Claim>>, table: &Table) -> Vec<Arc<Claim>> {
+    pub(crate) fn due(&self, queried: &BTreeSet<Arc<Claim>>, table: &Table) -> Vec<Arc<Claim>> {
         let mut due = Vec::new();
         let mut others = Vec::new();
         for claim in &self.in_doubt {
@@ -127,7 +127,7 @@ impl HostChecks {
     }
 
     /// Returns the question for one container: for its digest if the host serves digests, or else its address.
-    pub(in crate::dns) fn container_question(&self, claim: &Claim) -> Question {
+    pub(crate) fn container_question(&self, claim: &Claim) -> Question {
         let id = claim.key.rsplit('/').next().unwrap_or_default();
         match self.digest {
             Some(_) => (format!("{id}.{}.{ZONE}", Digest::NAME), Family::V6),
@@ -136,7 +136,7 @@ impl HostChecks {
     }
 
     /// Records the response to [`Self::container_question`].
-    pub(in crate::dns) fn record_container(
+    pub(crate) fn record_container(
         &mut self,
         claim: &Arc<Claim>,
         response: &Response,
@@ -163,7 +163,7 @@ impl HostChecks {
     }
 
     /// Removes the host's verdicts, because they will no longer be kept up to date.
-    pub(in crate::dns) fn clear_verdicts(&self, table: &mut Table) {
+    pub(crate) fn clear_verdicts(&self, table: &mut Table) {
         for claim in self.claims.keys() {
             table.set_verdict(claim, None);
         }

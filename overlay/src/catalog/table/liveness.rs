@@ -1,7 +1,7 @@
 //! Decides which addresses of remote containers may appear in DNS answers. This module performs no I/O.
 //!
 //! The store only shows what a host last published, and that the host still renews its v3 lease. So overlayd
-//! also sends the host [liveness checks](crate::dns::checker).
+//! also sends the host [liveness checks](crate::catalog::checker).
 //!
 //! | container's record | result of the check | the address is |
 //! |---|---|---|

@@ -3,13 +3,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use overlay_api::dns::ZONE;
 use simple_dns::rdata::{OPT, PTR, RData, SOA};
 use simple_dns::{
     CLASS, Name, OPCODE, Packet, PacketFlag, Question, RCODE, ResourceRecord, TYPE, header_buffer,
 };
 
-use super::strip_domain;
+use super::{ZONE, strip_domain};
 
 const HEADER_BYTES: usize = 12;
 /// A question ends with its type and class.
@@ -176,7 +175,7 @@ impl Query {
     }
 
     /// Like [`Self::reply_with_addresses`], but the addresses in `leading` always come first.
-    pub(super) fn reply_starting_with(&self, leading: &[IpAddr], addresses: &[IpAddr]) -> Vec<u8> {
+    pub fn reply_starting_with(&self, leading: &[IpAddr], addresses: &[IpAddr]) -> Vec<u8> {
         let is_wanted = |address: &&IpAddr| self.wants(if address.is_ipv4() { TYPE::A } else { TYPE::AAAA });
         let mut wanted: Vec<IpAddr> =
             addresses.iter().filter(is_wanted).filter(|it| !leading.contains(it)).copied().collect();
@@ -268,12 +267,12 @@ fn soa_record() -> ResourceRecord<'static> {
 }
 
 /// Returns the response code of a message with a complete header.
-pub(crate) fn code(reply: &[u8]) -> RCODE {
+pub fn code(reply: &[u8]) -> RCODE {
     header_buffer::rcode(reply).unwrap_or(RCODE::ServerFailure)
 }
 
 /// Returns whether a locally built reply has no answer records.
-pub(super) fn is_empty(reply: &[u8]) -> bool {
+pub fn is_empty(reply: &[u8]) -> bool {
     header_buffer::answers(reply).is_ok_and(|count| count == 0)
 }
 

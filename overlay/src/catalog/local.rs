@@ -1,0 +1,179 @@
+//! Follows this host's subnets in `subnet.env`, and the container list that `cli watch-containers` writes.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use overlay_api::config::Config;
+use overlay_api::containers::file::{Follower, NoList, leaving_file};
+use overlay_api::containers::{Container, List, Text};
+use overlay_api::dns::drain::Drain;
+use overlay_api::wire::env::Previous;
+use overlay_api::wire::problem::Code;
+use overlay_types::{Family, Subnet};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep};
+use weft_common::host::hostname;
+
+use super::reused_addresses::ReusedAddresses;
+use super::table::Table;
+use crate::host::system::file;
+use crate::host::system::file_watch::FileWatch;
+use crate::problem::Problems;
+
+/// How often the files are checked, with one system call each.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to keep the last container list after it has become unavailable. Its writer restarts within a
+/// second.
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The state of this host's container list.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum LocalList {
+    /// There is no list yet. overlayd has only just started, and the list's writer may be starting too.
+    #[default]
+    Pending,
+    Missing,
+    Present(List),
+}
+
+/// The local containers that are being drained, and so should get no new clients.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Withdrawn {
+    all: bool,
+    ids: BTreeSet<Text>,
+}
+
+/// Polls the host's files and applies their changes to the table.
+pub(super) struct HostFiles {
+    list_file: PathBuf,
+    subnet_env: FileWatch,
+    /// The subnets from `subnet.env`. The DNS server listens in the first.
+    subnets: Vec<Subnet>,
+    follower: Follower,
+    /// The container list as read from the file.
+    raw_list: LocalList,
+    /// Whether the host is about to stop its containers.
+    is_leaving: bool,
+    withdrawn: Withdrawn,
+    reused_addresses: ReusedAddresses,
+    /// The list that is served and published, in which drained containers are marked as withdrawn.
+    list: watch::Sender<LocalList>,
+    /// The last time at which a list was available.
+    list_seen_at: Instant,
+    no_list: Problems,
+    list_problems: Problems,
+    table: watch::Sender<Table>,
+}
+
+impl HostFiles {
+    /// Reads the files for the first time, so that the table has the local containers before anybody asks for them.
+    pub(super) fn new(
+        config: &Config,
+        list_file: &Path,
+        list: watch::Sender<LocalList>,
+        table: watch::Sender<Table>,
+    ) -> Self {
+        let mut files = Self {
+            list_file: list_file.to_owned(),
+            subnet_env: FileWatch::new(&config.subnet_file),
+            subnets: Vec::new(),
+            follower: Follower::new(list_file),
+            raw_list: LocalList::Pending,
+            is_leaving: false,
+            withdrawn: Withdrawn::default(),
+            reused_addresses: ReusedAddresses::default(),
+            list,
+            list_seen_at: Instant::now(),
+            no_list: Problems::new(Code::NamesNoList),
+            list_problems: Problems::new(Code::NamesList),
+            table,
+        };
+        files.poll();
+        files
+    }
+
+    pub(super) async fn follow(mut self, trigger: Arc<Notify>) {
+        loop {
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => {}
+                () = trigger.notified() => {}
+            }
+            self.poll();
+        }
+    }
+
+    fn poll(&mut self) {
+        let subnets_changed = self.subnet_env.has_changed();
+        if subnets_changed {
+            let text = file::read(&self.subnet_env.path, false).unwrap_or_default();
+            self.subnets = Family::ALL
+                .iter()
+                .filter_map(|family| Previous::parse_family(*family, &text).subnet)
+                .collect();
+        }
+
+        let has_cooled_down = self.reused_addresses.expire(Instant::now());
+        if self.poll_list() | self.poll_withdrawn() || subnets_changed || has_cooled_down {
+            self.apply_list();
+        }
+    }
+
+    fn apply_list(&mut self) {
+        let mut list = self.raw_list.clone();
+        let Withdrawn { all, ids } = &self.withdrawn;
+        if let LocalList::Present(list) = &mut list {
+            self.reused_addresses.mark(list, Instant::now());
+            list.containers
+                .iter_mut()
+                .filter(|it| *all || ids.contains(&it.id))
+                .for_each(Container::withdraw);
+        }
+        // Update the list first, because tasks that wake up on a table change also read the list.
+        self.list.send_replace(list.clone());
+        self.table.send_modify(|table| {
+            let present = if let LocalList::Present(list) = &list { list } else { &List::default() };
+            table.set_local(&self.subnets, &present.containers);
+            if list != LocalList::Pending {
+                table.set_existing_names(present);
+            }
+        });
+    }
+
+    /// Updates the set of withdrawn containers, and returns whether it has changed.
+    fn poll_withdrawn(&mut self) -> bool {
+        let Drain { host, containers } = self.table.borrow().drain(&self.subnets).unwrap_or_default();
+        let all = self.is_leaving || host.is_some_and(|host| host == Text::lossy(&hostname()));
+        let before = std::mem::replace(&mut self.withdrawn, Withdrawn { all, ids: containers });
+        before != self.withdrawn
+    }
+
+    /// Returns whether there is a new list.
+    fn poll_list(&mut self) -> bool {
+        // Check this file before reading the list, because systemd deletes it when the list's writer exits.
+        let is_leaving = leaving_file(&self.list_file).exists();
+        let list = match self.follower.poll() {
+            Ok(list) => {
+                self.list_seen_at = Instant::now();
+                self.is_leaving = is_leaving;
+                self.list_problems.set(None);
+                self.no_list.set(None);
+                list.map(LocalList::Present)
+            }
+            Err(_) if self.list_seen_at.elapsed() < LIST_TIMEOUT => None,
+            Err(error) => {
+                let path = self.list_file.display();
+                let text = format!("this host's containers have no names, because {error} ({path})");
+                let has_writer = !matches!(error, NoList::NoWriter);
+                self.list_problems.set(has_writer.then(|| text.clone()));
+                self.no_list.set((!has_writer).then_some(text));
+                Some(LocalList::Missing)
+            }
+        };
+        // A rewritten list counts as new even if it is identical, because a container may have restarted.
+        list.filter(|list| *list != self.raw_list || *list != LocalList::Missing)
+            .map(|list| self.raw_list = list)
+            .is_some()
+    }
+}

@@ -1,0 +1,231 @@
+//! Maintains the catalog for overlayd's entire lifetime, whether or not the store is reachable.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::select_all;
+use overlay_api::config::Config;
+use overlay_api::dns::records;
+use overlay_api::services::hosts::BalancerFacts;
+use overlay_api::wire::lease::LeaseName;
+use overlay_api::wire::mesh::ProbeTarget;
+use store_client::v3::Client;
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use weft_common::host::hostname;
+
+use super::checker::{LivenessChecker, LivenessChecks};
+use super::local::{HostFiles, LocalList, POLL_INTERVAL};
+use super::saved::{self, Saver};
+use super::saved_registry::SavedRegistry;
+use super::store::{Publisher, follow, reconcile_services};
+use super::table::Table;
+
+/// How long to wait for the store after a reboot before trusting the saved records. Other hosts may have
+/// rebooted too, and their containers may have swapped addresses.
+const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The table of all containers, and its background tasks.
+#[derive(Debug)]
+pub(crate) struct Catalog {
+    table: watch::Sender<Table>,
+    checker: Arc<LivenessChecker>,
+    list: watch::Receiver<LocalList>,
+    poll_trigger: Arc<Notify>,
+    facts: watch::Sender<BalancerFacts>,
+    tasks: JoinSet<()>,
+}
+
+impl Catalog {
+    /// Loads the saved records, and starts following the local containers. Returns `None` without `-dns`.
+    pub(crate) fn start(config: &Config) -> Option<Self> {
+        let options = config.dns.as_ref()?;
+        let table = watch::Sender::<Table>::default();
+        let mut tasks = JoinSet::new();
+        let path = config.persistent_file("names.json");
+        // `subnet.env` survives a restart of overlayd, but not a reboot.
+        let has_rebooted = !config.subnet_file.exists();
+        let registry = SavedRegistry::new(config, has_rebooted);
+        if has_rebooted {
+            saved::restore_as_stale(&path, &table);
+            let (path, registry) = (path.clone(), registry.clone());
+            let table = table.clone();
+            tasks.spawn(async move {
+                sleep(STORE_TIMEOUT).await;
+                saved::restore(&path, &table);
+                registry.restore(&table);
+            });
+        } else {
+            saved::restore(&path, &table);
+        }
+        registry.restore(&table);
+        tasks.spawn(registry.run(table.subscribe()).boxed());
+        tasks.spawn(Saver::new(path, table.subscribe()).run().boxed());
+
+        let checker = Arc::<LivenessChecker>::default();
+        let (checking, checked) = (Arc::clone(&checker), table.clone());
+        tasks.spawn(async move { checking.run(&checked).await });
+
+        let (sender, list) = watch::channel(LocalList::Pending);
+        let host = HostFiles::new(config, &options.containers_file, sender, table.clone());
+        let poll_trigger = Arc::default();
+        tasks.spawn(host.follow(Arc::clone(&poll_trigger)).boxed());
+        let metrics_port = config.healthz.filter(|it| !it.ip().is_loopback()).map(|it| it.port());
+        let facts = watch::Sender::new(BalancerFacts { metrics_port, ..BalancerFacts::default() });
+        Some(Self { table, checker, list, poll_trigger, facts, tasks })
+    }
+
+    /// Returns a future that publishes this host's containers and watches those of its peers. Run it for as
+    /// long as the host holds the subnet lease `lease`. `peers` has one entry for each address family.
+    pub(crate) fn sync_with_store(
+        &self,
+        client: Client,
+        prefix: String,
+        lease: LeaseName,
+        mut peers: Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>,
+    ) -> impl Future<Output = ()> + use<> {
+        let table = self.table.clone();
+        let mut list = self.list.clone();
+        let mut facts = self.facts.subscribe();
+        async move {
+            let (wanted, to_publish) = watch::channel(None);
+            let listed = list.clone();
+            let change = |table: &Table| match &*listed.borrow() {
+                LocalList::Present(list) => table.change_of_services(&lease, &hostname(), list),
+                LocalList::Pending | LocalList::Missing => None,
+            };
+            let reconcile = reconcile_services(&client, &prefix, table.subscribe(), change);
+            let render = async {
+                loop {
+                    let mut host = |list| {
+                        let mut records = records::for_host(&lease, &hostname(), list);
+                        facts.borrow_and_update().add_to(&mut records, &lease);
+                        Some(records)
+                    };
+                    wanted.send_replace(match &*list.borrow_and_update() {
+                        LocalList::Pending => None,
+                        LocalList::Missing => host(None),
+                        LocalList::Present(list) => host(Some(list)),
+                    });
+                    tokio::select! {
+                        Ok(()) = list.changed() => {}
+                        Ok(()) = facts.changed() => {}
+                        else => return,
+                    }
+                }
+            };
+            let publish =
+                Publisher::new(client.clone(), &prefix, lease.clone()).run(to_publish, table.subscribe());
+            let subscribe = async {
+                // Wait for the peers first. With an empty set of peers, all records would be ignored, even
+                // the saved ones.
+                for family in &mut peers {
+                    let _ = family.wait_for(Option::is_some).await;
+                }
+                tokio::join!(follow_peers(peers, &table), follow(&client, &prefix, &table));
+            };
+            tokio::join!(render, publish, reconcile, subscribe);
+        }
+    }
+
+    /// Subscribes to this host's container list, and to the table of all hosts' containers.
+    pub(crate) fn subscribe(&self) -> (watch::Receiver<LocalList>, watch::Receiver<Table>) {
+        (self.list.clone(), self.table.subscribe())
+    }
+
+    pub(crate) fn checker(&self) -> Arc<LivenessChecker> {
+        Arc::clone(&self.checker)
+    }
+
+    /// Returns a new handle that keeps liveness checks running without queries.
+    pub(crate) fn liveness_checks(&self) -> LivenessChecks {
+        self.checker.handle()
+    }
+
+    /// Returns a handle through which the load balancer records its state in the table.
+    pub(crate) fn table(&self) -> watch::Sender<Table> {
+        self.table.clone()
+    }
+
+    /// Returns the facts about the load balancer that this host's record includes.
+    pub(crate) fn balancer_facts(&self) -> watch::Sender<BalancerFacts> {
+        self.facts.clone()
+    }
+
+    /// Returns a trigger that makes the service check the container list at once.
+    pub(crate) fn poll_trigger(&self) -> Arc<Notify> {
+        Arc::clone(&self.poll_trigger)
+    }
+
+    /// Stops the tasks and saves the table. For the next start, the records stay in the store.
+    pub(crate) async fn stop(mut self) {
+        self.tasks.shutdown().await;
+    }
+}
+
+async fn follow_peers(
+    mut peers: Vec<watch::Receiver<Option<Vec<ProbeTarget>>>>,
+    table: &watch::Sender<Table>,
+) {
+    loop {
+        let mut subnets = BTreeSet::new();
+        for family in &mut peers {
+            let targets = family.borrow_and_update();
+            subnets.extend(targets.iter().flatten().filter(|it| it.skip.is_none()).map(|it| it.subnet));
+        }
+        table.send_modify(|table| table.set_peers(subnets));
+        // Batch the updates, because thousands of hosts may join at once.
+        sleep(POLL_INTERVAL).await;
+        if select_all(peers.iter_mut().map(|family| Box::pin(family.changed()))).await.0.is_err() {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use overlay_api::config::{Command, parse};
+    use tokio::time::{Instant, sleep_until, timeout};
+
+    use super::*;
+    use crate::dns::tests::{container, lease, table};
+
+    #[tokio::test(start_paused = true)]
+    async fn reboot_waits_for_list_and_store_then_keeps_saved_records() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = |name: &str| directory.path().join(name).display().to_string();
+        let files = ["subnet-file", "containers-file", "dns-resolv-conf"];
+        let mut args = files.map(|flag| format!("-{flag}={}", missing(flag))).to_vec();
+        args.push("-dns".to_owned());
+        let Ok(Command::Run(config)) = parse(&args, &|_| None) else { panic!("{args:?}") };
+        let before = watch::Sender::new(Table::default());
+        let saver = Saver::new(config.persistent_file("names.json"), before.subscribe());
+        before.send_replace(table(&[], vec![(2, vec![container("db", &["10.1.2.2"])])]));
+        drop(saver);
+
+        let service = Catalog::start(&config).unwrap();
+        let start = Instant::now();
+        let has_records = || service.table.borrow().records() == before.borrow().records();
+        for (second, list, is_restored) in [
+            (4, LocalList::Pending, false),
+            (6, LocalList::Missing, false),
+            (9, LocalList::Missing, false),
+            (11, LocalList::Missing, true),
+        ] {
+            sleep_until(start + Duration::from_secs(second)).await;
+            assert_eq!((&*service.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
+        }
+
+        // In the store, records expire 24 s after their host has died. Restored records must last longer.
+        let endpoints = vec![format!("unix://{}", missing("store"))];
+        let client = Client::new(store_client::Config { endpoints, ..store_client::Config::default() });
+        let (_peers, peers) = watch::channel(Some(Vec::new()));
+        let sync = Box::pin(service.sync_with_store(client.unwrap(), "/n".to_owned(), lease(1), vec![peers]));
+        assert!(timeout(Duration::from_secs(100), sync).await.is_err() && has_records());
+        service.stop().await;
+    }
+}

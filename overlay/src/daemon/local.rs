@@ -1,0 +1,40 @@
+//! The services that need neither the store nor a tunnel. Both the daemon and the fallback server run them.
+
+use std::os::fd::OwnedFd;
+
+use overlay_api::config::Config;
+
+use crate::catalog::Catalog;
+use crate::discovery::DiscoveryService;
+use crate::dns::{DnsService, Role};
+
+/// Each service is `None` if the flags do not enable it.
+pub(super) struct LocalServices {
+    pub(super) catalog: Option<Catalog>,
+    dns: Option<DnsService>,
+    discovery: Option<DiscoveryService>,
+}
+
+impl LocalServices {
+    /// Starts the services. `files` are the descriptors that systemd has passed.
+    pub(super) fn start(config: &Config, role: Role, mut files: Vec<(OwnedFd, String)>) -> Self {
+        let catalog = Catalog::start(config);
+        let dns = DnsService::start(config, catalog.as_ref(), role, &mut files);
+        let discovery = DiscoveryService::start(config, catalog.as_ref());
+        Self { catalog, dns, discovery }
+    }
+
+    pub(super) async fn stop(self) {
+        if let Some(discovery) = self.discovery {
+            discovery.stop().await;
+        }
+        if let Some(catalog) = self.catalog {
+            catalog.stop().await;
+        }
+
+        // DNS stops last, because queries wait from now until the next process answers.
+        if let Some(dns) = self.dns {
+            dns.stop().await;
+        }
+    }
+}
