@@ -73,6 +73,8 @@ fn apply_firewall(config: &Config) -> anyhow::Result<()> {
 }
 
 fn run(config: Config, is_dns_only: bool) -> anyhow::Result<()> {
+    daemon::supervise()?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = if is_dns_only {
         runtime.block_on(daemon::run_fallback_dns(&config))

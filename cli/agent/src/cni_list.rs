@@ -58,7 +58,11 @@ pub fn run(CniListArgs { user, file, keep }: &CniListArgs) -> Result<Exit> {
     }
     let text = render_list(file, &private_list);
     let mut last_error = None;
+
+    weft_common::watchdog::start()?;
+    let progress = weft_common::watchdog::Progress::expect("the check of the CNI list");
     loop {
+        progress.advance();
         if !fs::read_to_string(file).is_ok_and(|account| account == text) {
             let current_error = install(&user, file, &private_list).err().map(|error| format!("{error:#}"));
             match &current_error {

@@ -15,6 +15,7 @@ use overlay_types::{Family, Subnet};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 use weft_common::host::hostname;
+use weft_common::watchdog::Progress;
 
 use super::reused_addresses::ReusedAddresses;
 use super::table::Table;
@@ -95,12 +96,14 @@ impl HostFiles {
     }
 
     pub(super) async fn follow(mut self, trigger: Arc<Notify>) {
+        let progress = Progress::expect("the catalog of containers");
         loop {
             tokio::select! {
                 () = sleep(POLL_INTERVAL) => {}
                 () = trigger.notified() => {}
             }
             self.poll();
+            progress.advance();
         }
     }
 

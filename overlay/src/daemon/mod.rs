@@ -37,6 +37,7 @@ pub(crate) mod source_check;
 mod stack;
 mod stack_setup;
 mod start;
+pub(crate) mod supervision;
 
 use std::time::Duration;
 

@@ -12,6 +12,7 @@ use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Peer, Subnet};
 use tokio::sync::watch;
 use tracing::{debug, info};
+use weft_common::watchdog::Progress;
 
 use super::DaemonError;
 use crate::backend::DataPath;
@@ -215,6 +216,8 @@ impl Stack {
         is_listed: bool,
         change: PeerChange,
     ) -> Result<tokio::time::Instant, DaemonError> {
+        let _progress = Progress::expect("the inspection of this host");
+
         // Inspect first, so that a route which the host has gained meanwhile is not replaced.
         let inspection = self.host_watch.inspect(self.this_host.name.subnet);
         let is_reachable = match maintainer.renew_during(inspection).await {
@@ -251,6 +254,8 @@ impl Stack {
         is_reachable: bool,
         change: PeerChange,
     ) -> tokio::time::Instant {
+        let _progress = Progress::expect("the programming of routes");
+
         self.host_watch.warn_of_overlaps(self.this_host.name.subnet, &self.table.selection().peers);
         self.warn_of_overriding_routes();
         if !self.is_secondary() {

@@ -121,8 +121,10 @@ impl Listener {
         if is_tcp {
             socket.listen(BACKLOG)?;
         }
-        service_manager::store_fds(fd_name(self.transport), &[socket.as_fd()]);
-        self.is_in_fd_store = true;
+        if self.role == Role::Daemon {
+            service_manager::store_fds(fd_name(self.transport), &[socket.as_fd()]);
+            self.is_in_fd_store = true;
+        }
         Ok(socket)
     }
 

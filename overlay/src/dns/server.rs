@@ -20,6 +20,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
+use weft_common::watchdog::Progress;
 
 use super::admission::{LocalNetworks, Quota};
 use super::answer::{
@@ -118,7 +119,9 @@ impl Server {
 
     fn receive(&self, socket: &UdpSocket, deferred: &mpsc::Sender<(Query, SocketAddr)>) {
         let mut buffer = [0; QUERY_BYTES];
+        let progress = Progress::expect("the DNS server");
         while !deferred.is_closed() {
+            progress.advance();
             let (length, from) = match socket.recv_from(&mut buffer) {
                 Ok(received) => received,
                 Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {

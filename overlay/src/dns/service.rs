@@ -16,6 +16,7 @@ use overlay_api::wire::problem::Code;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::info;
+use weft_common::watchdog::Progress;
 
 use super::listener::{Listener, Role};
 use super::server::Server;
@@ -83,7 +84,9 @@ impl HostSettings {
     async fn follow(mut self) {
         let mut table = self.server.table.subscribe();
         let mut previous = None;
+        let progress = Progress::expect("the configuration of the DNS server");
         loop {
+            progress.advance();
             let ip = table.borrow().server_address();
             let address = ip.map(|ip| SocketAddr::new(ip, PORT));
             if self.resolv_conf.has_changed() || address != previous {

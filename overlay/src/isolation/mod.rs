@@ -63,6 +63,7 @@ use tokio::sync::{Mutex, Notify, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::debug;
+use weft_common::watchdog::Progress;
 
 use self::containers::Containers;
 use self::enforcer::{Enforcer, Scope, Source};
@@ -273,6 +274,7 @@ impl Isolation {
         &self,
         work: impl FnOnce(&mut Enforcer) -> T + Send + 'static,
     ) -> T {
+        let _progress = Progress::expect("network isolation");
         let mut enforcer = Arc::clone(&self.0.enforcer).lock_owned().await;
         let shared = Arc::clone(&self.0);
         let working = spawn_blocking(move || {

@@ -1,5 +1,5 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
-//! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, and [error] messages.
+//! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, [error] messages, and a [watchdog].
 
 pub mod duration;
 pub mod error;
@@ -10,3 +10,4 @@ pub mod host;
 pub mod progress;
 pub mod text;
 pub mod url;
+pub mod watchdog;

@@ -30,6 +30,7 @@ use overlay_api::{
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use weft_common::watchdog::{self, Progress};
 
 use self::discovery::LabelSharing;
 use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
@@ -97,6 +98,7 @@ type RuntimeStates = [Option<RuntimeState>; RUNTIMES.len()];
 
 /// Runs until the list cannot be written.
 pub fn run(args: &WatchContainersArgs) -> Result<Infallible> {
+    watchdog::start()?;
     with_runtime(false, run_async(args))?
 }
 
@@ -117,7 +119,17 @@ async fn run_async(args: &WatchContainersArgs) -> Result<Infallible> {
         never = follow(1, &args.docker) => Ok(never),
         never = follow(2, &args.cni_state) => Ok(never),
         never = network::reconcile_while_enabled(Path::new(&args.docker)) => Ok(never),
+        never = report_progress() => Ok(never),
         written = write(writer, LabelSharing::new(Path::new(&args.settings)), states) => written.with_context(failed),
+    }
+}
+
+/// Tells the watchdog that no other part of the service blocks. All parts run in one task.
+async fn report_progress() -> Infallible {
+    let progress = Progress::expect("the list of containers");
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        progress.advance();
     }
 }
 

@@ -13,6 +13,7 @@ use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tracing::debug;
+use weft_common::watchdog::Progress;
 
 use super::challenge::Connection;
 use super::flows::Flow;
@@ -56,6 +57,7 @@ impl SharedInstaller {
         &self,
         work: impl FnOnce(&mut Installer) -> T + Send + 'static,
     ) -> T {
+        let _progress = Progress::expect("the load balancer");
         let mut installer = Arc::clone(&self.0).lock_owned().await;
         spawn_blocking(move || work(&mut installer)).await.unwrap_or_default()
     }

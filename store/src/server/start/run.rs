@@ -134,6 +134,7 @@ async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyh
         space,
         _lock,
     } = data_dir::open(&config, joined)?;
+    weft_common::watchdog::start()?;
     allocator::set_for_serving().context("cannot start the trim thread")?;
     revoked.extend(replay::all_revocations(&log, &machine)?);
     let members: Vec<Member> = machine.membership.members().cloned().collect();

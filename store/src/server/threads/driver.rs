@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use parking_lot::RwLockReadGuard;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use weft_common::watchdog::Progress;
 
 use crate::auth::token::{SECRET_BYTES, TokenSecret};
 use crate::consensus::raft_node::{Leadership, RaftNode, RaftNodeError};
@@ -53,6 +54,7 @@ pub struct Driver<L: LogStore> {
     received_snapshots: Vec<ReceivedState>,
     /// Sends tasks to the apply thread.
     tasks: SyncSender<ApplyTask>,
+    progress: Progress,
 }
 
 /// The connections and the applied state, as the replica queries them during a round.
@@ -173,6 +175,7 @@ impl<L: LogStore> Driver<L> {
             permits: Vec::new(),
             received_snapshots: Vec::new(),
             tasks,
+            progress: Progress::expect("the raft thread"),
         }
     }
 
@@ -210,6 +213,8 @@ impl<L: LogStore> Driver<L> {
     /// # Errors
     /// Returns [`RaftNodeError`]; the member must stop.
     pub fn round(&mut self) -> Result<bool, RaftNodeError> {
+        self.progress.advance();
+
         let wait = if std::mem::take(&mut self.is_due) {
             Duration::ZERO
         } else {
