@@ -116,7 +116,7 @@ impl Saver {
         let text = serde_json::to_string(&saved);
         drop(table);
         let text = text.expect("serialization cannot fail, because all map keys are strings");
-        self.problems.set(file::write_secret(&self.path, &text).err().map(|error| {
+        self.problems.set(file::persist_secret(&self.path, &text).err().map(|error| {
             let path = self.path.display();
             format!(
                 "containers on other hosts will not resolve if overlayd starts while the store is \

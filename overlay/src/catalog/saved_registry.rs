@@ -81,7 +81,7 @@ impl SavedRegistry {
         if *registry == Registry::default() && !self.path.exists() {
             return Ok(());
         }
-        file::write_secret(&self.path, &serde_json::to_string(registry)?)?;
+        file::persist_secret(&self.path, &serde_json::to_string(registry)?)?;
         file::write_atomically(&self.marker, "")
     }
 }

@@ -100,7 +100,7 @@ pub(super) async fn wait_until_rejected(
 
 async fn save(path: PathBuf, text: String) {
     let write = move || {
-        if let Err(error) = file::write_atomically(&path, &text) {
+        if let Err(error) = file::persist(&path, &text) {
             log_warn(&format!("{} cannot be written for the next start: {error}", path.display()));
         }
     };

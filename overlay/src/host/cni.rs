@@ -24,7 +24,7 @@ use super::HostError;
 use super::kernel::cni_bridge::{STOP_CONTAINERS, StaleAddress};
 use super::kernel::netlink::Netlink;
 use super::saved_config::read_config;
-use super::system::file::{read, remove, write_atomically};
+use super::system::file::{persist, read, remove};
 use crate::problem::{Problems, log_warn};
 
 /// The interval for checking the conflists, and for rechecking a bridge that still has an address of an
@@ -60,7 +60,7 @@ pub(crate) fn install(
         return Ok(DOCKER_BRIDGE.to_owned());
     };
     let text = render(config, &network);
-    write_atomically(&own, &text).map_err(|error| HostError::CniConf { path: own.clone(), error })?;
+    persist(&own, &text).map_err(|error| HostError::CniConf { path: own.clone(), error })?;
     info!(file = %own.display(), "container runtimes get this host's subnet from {}", file.display());
     if file != own {
         tasks.spawn(watch_root_owned_list(file, own.clone()).boxed());
@@ -111,7 +111,7 @@ fn repair(own: &Path, text: &str) -> anyhow::Result<()> {
         return Ok(());
     }
     let path = own.display();
-    write_atomically(own, text).map_err(|error| {
+    persist(own, text).map_err(|error| {
         anyhow::anyhow!("the CNI list {path} is missing or changed, and cannot be written: {error}")
     })?;
     log_warn(&format!("the CNI list {path} was missing or changed: wrote it again"));

@@ -119,7 +119,7 @@ impl Containers {
             let path = &self.internal_file;
             let written = match &runtimes {
                 Some(runtimes) => {
-                    file::write_secret(path, &serde_json::to_string(runtimes).unwrap_or_default())
+                    file::persist_secret(path, &serde_json::to_string(runtimes).unwrap_or_default())
                 }
                 None => file::remove(path),
             };

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::lease::HeldLease;
 use crate::host::saved_subnet::now_s;
-use crate::host::system::file::{self, write_atomically};
+use crate::host::system::file::{self, persist};
 
 /// Writes the file after each change of the lease.
 #[derive(Debug)]
@@ -44,7 +44,7 @@ impl LeaseSaver {
                     saved_s,
                     expires_s: remaining_s.map(|remaining_s| saved_s + remaining_s),
                 };
-                write_atomically(file, &saved.render())
+                persist(file, &saved.render())
             }
             None => file::remove(file),
         };

@@ -359,7 +359,7 @@ impl State {
         let filters: Vec<TunnelOnly> = self.managed.iter().map(|managed| managed.filter.clone()).collect();
         let outcome = match serde_json::to_string(&filters) {
             _ if filters.is_empty() => file::remove(&self.file),
-            Ok(text) => file::write_atomically(&self.file, &text),
+            Ok(text) => file::persist(&self.file, &text),
             Err(error) => Err(error.into()),
         };
         match outcome {

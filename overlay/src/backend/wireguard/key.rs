@@ -37,6 +37,8 @@ impl OwnKey {
         let file = key_file(default_path);
         for path in [file.as_path(), Path::new(FLANNEL_KEY_FILE)] {
             let text = match file::read(path, true) {
+                // A power cut can leave a file that was not synced empty.
+                Ok(text) if text.is_empty() => continue,
                 Ok(text) => text,
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 Err(error) => return Err(DeviceError::KeyFile { path: path.to_owned(), error }),
@@ -92,7 +94,7 @@ impl OwnKey {
     }
 
     fn save(&self, file: &Path) -> Result<(), DeviceError> {
-        let written = file::write_secret(file, &BASE64_STANDARD.encode(self.private));
+        let written = file::persist_secret(file, &BASE64_STANDARD.encode(self.private));
         written.map_err(|error| DeviceError::KeyFile { path: file.to_owned(), error })
     }
 }
@@ -101,6 +103,16 @@ impl OwnKey {
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
     use super::*;
+
+    #[test]
+    fn empty_key_file_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("overlayd.wgkey");
+        file::write_secret(&path, "").unwrap();
+
+        let generated = OwnKey::load_or_create(&path).unwrap();
+        assert_eq!(OwnKey::load_or_create(&path).unwrap().public, generated.public);
+    }
 
     #[test]
     fn key_is_generated_once_and_reused() {

@@ -16,6 +16,8 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat, fstatat, mkdirat};
 use nix::unistd::{UnlinkatFlags, geteuid, unlinkat};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 use weft_common::file::{Writers, replace_at};
 use weft_common::text;
 
@@ -40,6 +42,46 @@ pub(crate) fn write_atomically(file: &Path, text: &str) -> io::Result<()> {
 /// See [`write_atomically`].
 pub(crate) fn write_secret(file: &Path, text: &str) -> io::Result<()> {
     write(file, text, Mode::S_IRUSR)
+}
+
+/// Works like [`write_atomically`] for a file that must survive a power cut.
+///
+/// # Errors
+/// See [`write_atomically`].
+pub(crate) fn persist(file: &Path, text: &str) -> io::Result<()> {
+    write_and_sync(file, text, FILE_MODE)
+}
+
+/// Works like [`write_secret`] for a file that must survive a power cut.
+///
+/// # Errors
+/// See [`write_atomically`].
+pub(crate) fn persist_secret(file: &Path, text: &str) -> io::Result<()> {
+    write_and_sync(file, text, Mode::S_IRUSR)
+}
+
+fn write_and_sync(file: &Path, text: &str, mode: Mode) -> io::Result<()> {
+    let work = || {
+        let (directory, name) = Directory::create_parent(file)?;
+        replace_at(
+            &directory.file,
+            Path::new(&name),
+            text.as_bytes(),
+            Writers::One,
+            mode.bits(),
+            File::sync_all,
+        )?;
+
+        // A descriptor with `O_PATH` cannot be synced.
+        let readable = openat(&directory.file, ".", OFlag::O_RDONLY | OFlag::O_CLOEXEC, Mode::empty())?;
+        File::from(readable).sync_all()
+    };
+
+    // A slow disk must not hold up the other tasks of this thread.
+    if Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread) {
+        return block_in_place(work);
+    }
+    work()
 }
 
 fn write(file: &Path, text: &str, mode: Mode) -> io::Result<()> {

@@ -168,7 +168,7 @@ pub(crate) async fn check_duplicates(
     let text = serde_json::to_string(&conflict).unwrap_or_default();
     // A conflict found by ARP is not remembered, because it ends as soon as the other machine changes its address.
     if conflict.neighbour.is_none()
-        && let Err(error) = file::write_atomically(conflict_file, &text)
+        && let Err(error) = file::persist(conflict_file, &text)
     {
         debug!("{}: {error}", conflict_file.display());
     }

@@ -16,7 +16,7 @@ use tracing::{info, warn};
 
 use super::SourceError;
 use crate::host::saved_config::read_config;
-use crate::host::system::file::write_secret;
+use crate::host::system::file::persist_secret;
 use crate::leases::registry::{Registry, RegistryError};
 use crate::problem::{Problems, log_only};
 
@@ -76,7 +76,7 @@ async fn network_config(
     let registry = Registry::new(found.keys.clone(), &found.prefix);
     let config = match registry.network_config().await {
         Ok((config, text)) => {
-            if let Err(error) = write_secret(&last_good, &text) {
+            if let Err(error) = persist_secret(&last_good, &text) {
                 warn!(file = %last_good.display(), "the network config cannot be saved for the next start: {error}");
             }
             config

@@ -183,7 +183,7 @@ impl ProtectionMonitor {
         if self.record == self.saved {
             return;
         }
-        match file::write_atomically(&self.file, &json!(self.record).to_string()) {
+        match file::persist(&self.file, &json!(self.record).to_string()) {
             Ok(()) => self.saved = self.record.clone(),
             Err(error) => {
                 log_warn(&format!("{} cannot be written for the next start: {error}", self.file.display()));

@@ -23,13 +23,13 @@ pub(super) fn save_public_ips(config: &Config, public_ips: PublicIps) {
     if public_ips == [None; 2] {
         return warn_on_error(&path, file::remove(&path));
     }
-    warn_on_error(&path, file::write_atomically(&path, &serde_json::json!(public_ips).to_string()));
+    warn_on_error(&path, file::persist(&path, &serde_json::json!(public_ips).to_string()));
 }
 
 /// Saves the network config. The next start restores an encrypted network's tunnel filter from this copy.
 pub(super) fn save_network(config: &Config, text: &str) {
     let path = config.persistent_file("config.json");
-    warn_on_error(&path, file::write_secret(&path, text));
+    warn_on_error(&path, file::persist_secret(&path, text));
 }
 
 /// Backs up the WireGuard key next to `-saved-subnet-file`. The key lives in flanneld's file, so that either
@@ -49,7 +49,7 @@ pub(super) fn restore_key(config: &Config) {
 
 fn copy_secret(from: &Path, to: &Path) {
     match file::read(from, true) {
-        Ok(text) => warn_on_error(to, file::write_secret(to, &text)),
+        Ok(text) => warn_on_error(to, file::persist_secret(to, &text)),
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => warn!("{} cannot be read: {error}", from.display()),
     }
