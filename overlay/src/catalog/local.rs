@@ -19,6 +19,7 @@ use weft_common::watchdog::Progress;
 
 use super::reused_addresses::ReusedAddresses;
 use super::table::Table;
+use crate::host::saved_subnet;
 use crate::host::system::file;
 use crate::host::system::file_watch::FileWatch;
 use crate::problem::Problems;
@@ -48,6 +49,7 @@ struct Withdrawn {
 
 /// Polls the host's files and applies their changes to the table.
 pub(super) struct HostFiles {
+    config: Config,
     list_file: PathBuf,
     subnet_env: FileWatch,
     /// The subnets from `subnet.env`. The DNS server listens in the first.
@@ -77,6 +79,7 @@ impl HostFiles {
         table: watch::Sender<Table>,
     ) -> Self {
         let mut files = Self {
+            config: config.clone(),
             list_file: list_file.to_owned(),
             subnet_env: FileWatch::new(&config.subnet_file),
             subnets: Vec::new(),
@@ -115,6 +118,11 @@ impl HostFiles {
                 .iter()
                 .filter_map(|family| Previous::parse_family(*family, &text).subnet)
                 .collect();
+
+            // Containers now start without the store, so the saved records are all that can be known.
+            if saved_subnet::is_unconfirmed(&self.config) {
+                self.table.send_modify(Table::mark_as_complete);
+            }
         }
 
         let has_cooled_down = self.reused_addresses.expire(Instant::now());

@@ -2,7 +2,6 @@
 //! starts while the store is unreachable.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -11,10 +10,10 @@ use overlay_api::wire::problem::Code;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tracing::{info, warn};
+use tracing::info;
 
 use super::table::Table;
-use crate::host::system::file;
+use crate::host::system::{file, state_file};
 use crate::problem::Problems;
 
 /// The minimum time between two writes.
@@ -36,9 +35,7 @@ struct Saved<P, R> {
     answered: BTreeSet<Subnet>,
 }
 
-fn read(path: &Path) -> io::Result<Saved<BTreeSet<Subnet>, Records>> {
-    Ok(serde_json::from_str(&file::read(path, true)?)?)
-}
+type Loaded = Saved<BTreeSet<Subnet>, Records>;
 
 fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
     for host in hosts {
@@ -47,35 +44,28 @@ fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
 }
 
 /// Loads the file after a reboot. The container records count as stale, so an address is served only if its
-/// host confirms it. Errors are ignored here, because [`restore`] reports them.
+/// host confirms it. Other hosts may have rebooted too, and their containers may have swapped addresses.
 pub(crate) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
-    if let Ok(Saved { peers, records, stale, answered }) = read(path) {
-        table.send_modify(|table| {
-            table.set_peers(peers);
-            table.restore_as_stale(records);
-            table.add_stale(stale.unwrap_or_default());
-            add_answered(table, answered);
-        });
-    }
+    let Some(saved) = state_file::load::<Loaded>(path) else { return };
+    table.send_modify(|table| {
+        table.set_peers(saved.peers);
+        table.restore_as_stale(saved.records);
+        table.add_stale(saved.stale.unwrap_or_default());
+        add_answered(table, saved.answered);
+    });
 }
 
-/// Fills the table from the file, unless the store has answered by now.
+/// Loads the file after a restart of overlayd.
 pub(crate) fn restore(path: &Path, table: &watch::Sender<Table>) {
-    match read(path) {
-        Ok(Saved { peers, records, stale, answered }) => table.send_modify(|table| {
-            if !table.is_complete() {
-                info!("answering with the names in {} until the store answers", path.display());
-                table.set_peers(peers);
-                table.set_records(&records);
-                table.add_stale(stale.unwrap_or_default());
-                add_answered(table, answered);
-            }
-        }),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => {
-            warn!("other hosts' names are unknown until the store answers: {}: {error}", path.display());
-        }
-    }
+    let Some(saved) = state_file::load::<Loaded>(path) else { return };
+
+    info!("answering with the names in {} until the store answers", path.display());
+    table.send_modify(|table| {
+        table.set_peers(saved.peers);
+        table.take_records(saved.records);
+        table.add_stale(saved.stale.unwrap_or_default());
+        add_answered(table, saved.answered);
+    });
 }
 
 /// Writes the file after changes of the table, and when it is dropped.

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::select_all;
@@ -23,10 +22,7 @@ use super::saved::{self, Saver};
 use super::saved_registry::SavedRegistry;
 use super::store::{Publisher, follow, reconcile_services};
 use super::table::Table;
-
-/// How long to wait for the store after a reboot before trusting the saved records. Other hosts may have
-/// rebooted too, and their containers may have swapped addresses.
-const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+use crate::host::saved_subnet;
 
 /// The table of all containers, and its background tasks.
 #[derive(Debug)]
@@ -46,18 +42,10 @@ impl Catalog {
         let table = watch::Sender::<Table>::default();
         let mut tasks = JoinSet::new();
         let path = config.persistent_file("names.json");
-        // `subnet.env` survives a restart of overlayd, but not a reboot.
-        let has_rebooted = !config.subnet_file.exists();
+        let has_rebooted = !saved_subnet::has_joined(config);
         let registry = SavedRegistry::new(config, has_rebooted);
         if has_rebooted {
             saved::restore_as_stale(&path, &table);
-            let (path, registry) = (path.clone(), registry.clone());
-            let table = table.clone();
-            tasks.spawn(async move {
-                sleep(STORE_TIMEOUT).await;
-                saved::restore(&path, &table);
-                registry.restore(&table);
-            });
         } else {
             saved::restore(&path, &table);
         }
@@ -188,6 +176,8 @@ async fn follow_peers(
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod tests {
+    use std::time::Duration;
+
     use overlay_api::config::{Command, parse};
     use tokio::time::{Instant, sleep_until, timeout};
 
@@ -195,7 +185,7 @@ mod tests {
     use crate::dns::tests::{container, lease, table};
 
     #[tokio::test(start_paused = true)]
-    async fn reboot_waits_for_list_and_store_then_keeps_saved_records() {
+    async fn records_from_before_a_reboot_stay_stale_while_the_store_is_away() {
         let directory = tempfile::tempdir().unwrap();
         let missing = |name: &str| directory.path().join(name).display().to_string();
         let files = ["subnet-file", "containers-file", "dns-resolv-conf"];
@@ -209,23 +199,25 @@ mod tests {
 
         let service = Catalog::start(&config).unwrap();
         let start = Instant::now();
-        let has_records = || service.table.borrow().records() == before.borrow().records();
-        for (second, list, is_restored) in [
-            (4, LocalList::Pending, false),
-            (6, LocalList::Missing, false),
-            (9, LocalList::Missing, false),
-            (11, LocalList::Missing, true),
-        ] {
+        for (second, list) in [(4, LocalList::Pending), (6, LocalList::Missing)] {
             sleep_until(start + Duration::from_secs(second)).await;
-            assert_eq!((&*service.list.borrow(), has_records()), (&list, is_restored), "after {second} s");
+            assert_eq!(*service.list.borrow(), list, "after {second} s");
         }
+        assert!(!service.table.borrow().is_complete());
+
+        std::fs::write(config.runtime_file("unconfirmed"), "").unwrap();
+        std::fs::write(&config.subnet_file, "FLANNEL_SUBNET=10.1.1.1/24\n").unwrap();
+        sleep(2 * POLL_INTERVAL).await;
+        assert!(service.table.borrow().is_complete());
 
         // In the store, records expire 24 s after their host has died. Restored records must last longer.
         let endpoints = vec![format!("unix://{}", missing("store"))];
         let client = Client::new(store_client::Config { endpoints, ..store_client::Config::default() });
-        let (_peers, peers) = watch::channel(Some(Vec::new()));
+        let (_peers, peers) = watch::channel(None);
         let sync = Box::pin(service.sync_with_store(client.unwrap(), "/n".to_owned(), lease(1), vec![peers]));
-        assert!(timeout(Duration::from_secs(100), sync).await.is_err() && has_records());
+        assert!(timeout(Duration::from_secs(100), sync).await.is_err());
+        assert_eq!(service.table.borrow().stale().len(), 1);
+        assert!(service.table.borrow().records().is_empty());
         service.stop().await;
     }
 }

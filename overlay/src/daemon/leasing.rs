@@ -10,10 +10,11 @@ use tracing::info;
 
 use super::DaemonError;
 use super::ipv6_stack::{InspectedIpv6, OpenedIpv6};
-use super::start::{Resumed, Startup};
+use super::start::{Startup, Underlay};
 use crate::backend::{BackendContext, DataPath, DeviceError, HostSetup, remove_devices, vxlan};
 use crate::diagnosis::status_socket::server::StatusServer;
 use crate::host::claim::VniClaim;
+use crate::host::saved_subnet;
 use crate::host::system::file::Directory;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::watch::HostWatch;
@@ -59,11 +60,11 @@ impl Startup<'_> {
     /// Inspects the host, and checks that the backend can carry the network on it.
     pub(super) async fn inspect_host(
         &self,
-        mut host_watch: HostWatch,
-        mut endpoint: Endpoint,
-        [(host_options, resumed), ipv6_resumed]: [Resumed; 2],
+        underlay: Underlay,
         mac: [u8; 6],
     ) -> Result<InspectedHost, DaemonError> {
+        let Underlay { mut host_watch, mut endpoint, resumed: [(host_options, resumed), ipv6_resumed] } =
+            underlay;
         let Self { config, netlink, leases, network, previous_env, .. } = self;
         let backend = &network.backend;
         let family = self.family();
@@ -187,6 +188,14 @@ impl Startup<'_> {
         Ok(LeasedHost { host_watch, endpoint, datapath, ipv6: opened_ipv6, maintainer, name, id })
     }
 
+    async fn regenerate_ids(&self, host: &mut InspectedHost) -> Result<(), DeviceError> {
+        self.backend.regenerate_id(&mut host.setup).await?;
+        if let Some(ipv6) = &mut host.ipv6 {
+            self.backend.regenerate_id(&mut ipv6.setup).await?;
+        }
+        Ok(())
+    }
+
     /// Fails if another host has this host's public address. Takes a new VTEP address or key if this host is a clone of
     /// another, or if its key is rejected.
     async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
@@ -199,16 +208,28 @@ impl Startup<'_> {
         };
         let public_ip = host.endpoint.public_ip;
         let network = self.network.network;
-        let claim =
+        let mut claim =
             Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
-        let is_clone = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
+
+        // A clone would have the same snapshot, so a device that was created from it proves nothing.
+        let is_restored = self.leases.is_current()
+            && matches!(id, Some(HostId::Vtep(_)))
+            && saved_subnet::is_unconfirmed(self.config)
+            && saved_subnet::last(self.config).is_some_and(|saved| saved.public_ip == public_ip);
+        if is_restored {
+            claim = Claim { id: None, has_previous_address: false, ..claim };
+        }
+
+        let outcome = self.leases.check_duplicates(self.config, &self.netlink, claim).await;
+        if is_restored && outcome.is_err() {
+            self.regenerate_ids(host).await?;
+        }
+        let is_clone = outcome?;
+
         // Run this check last, because the error about a duplicate address is more helpful.
         host.host_watch.check().await?;
         if is_clone {
-            backend.regenerate_id(&mut host.setup).await?;
-            if let Some(ipv6) = &mut host.ipv6 {
-                backend.regenerate_id(&mut ipv6.setup).await?;
-            }
+            self.regenerate_ids(host).await?;
         } else if self.rejected_key.is_some_and(|key| id == Some(HostId::WireGuard(key)))
             && let Err(error) = backend.regenerate_id(&mut host.setup).await
         {

@@ -38,8 +38,10 @@ pub(super) struct MainLoop {
     pub(super) cloud_route: watch::Receiver<CloudRoute>,
     /// Notified when another program changes one of our devices.
     pub(super) device_changes: mpsc::Receiver<()>,
-    /// Saves the lease to disk, for after a reboot.
-    pub(super) saver: LeaseSaver,
+    /// Saves the leases to disk, for a start without the store.
+    pub(super) saver: Option<LeaseSaver>,
+    /// Whether the leases come from their source, rather than from a saved snapshot.
+    pub(super) is_current: bool,
     /// Whether the leases have been listed. Until then the kernel keeps the entries of an earlier run.
     pub(super) is_listed: bool,
 }
@@ -55,7 +57,9 @@ impl MainLoop {
         let mut announced = false;
         let announce_by = tokio::time::Instant::now() + READY_TIMEOUT;
         loop {
-            self.saver.save(self.maintainer.held());
+            if let Some(saver) = &mut self.saver {
+                saver.save(self.maintainer.held());
+            }
             if let Some(loss) = self.maintainer.loss() {
                 self.maintainer.give_up().await;
                 return loss.into();
@@ -103,12 +107,23 @@ impl MainLoop {
             }
             if !announced && (self.is_listed || tokio::time::Instant::now() >= announce_by) {
                 announced = true;
-                let peers = self.stacks.iter().map(|stack| stack.peers().len()).max().unwrap_or_default();
-                info!(subnet = %self.own_lease.subnet, peers, "ready");
-                if let Err(error) = notify(&[NotifyState::Ready], &[]) {
-                    warn!("NOTIFY_SOCKET: {error}");
-                }
+                self.announce();
             }
+        }
+    }
+
+    fn announce(&self) {
+        let subnet = self.own_lease.subnet;
+        let peers = self.stacks.iter().map(|stack| stack.peers().len()).max().unwrap_or_default();
+
+        // Whoever restarts overlayd relies on `READY=1` to mean that the host has joined with the current config.
+        if !self.is_current {
+            return info!(%subnet, peers, "running from the saved state until the store answers");
+        }
+
+        info!(%subnet, peers, "ready");
+        if let Err(error) = notify(&[NotifyState::Ready], &[]) {
+            warn!("NOTIFY_SOCKET: {error}");
         }
     }
 
@@ -170,6 +185,10 @@ impl MainLoop {
     /// Passes an update to the maintainer of this host's lease, then applies it to the lease tables.
     fn handle(&mut self, update: Update) {
         let is_complete = self.maintainer.observe(&update);
+        if is_complete && let Some(saver) = &self.saver {
+            saver.observe(&update);
+        }
+
         match update {
             Update::All(listing) => {
                 // A key with an invalid value keeps the lease that it had before.

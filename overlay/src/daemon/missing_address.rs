@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use overlay_api::config::{Config, InterfaceChoice};
+use overlay_api::config::Config;
 use overlay_api::wire::problem::Code;
 use overlay_types::Family;
 use tokio::task::JoinSet;
@@ -16,7 +16,6 @@ use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
 use crate::host::underlay::endpoint::{EndpointFlags, check, choose};
 use crate::host::underlay::iface::InterfaceError;
-use crate::host::watch::HostWatch;
 use crate::host::{cni, saved_subnet};
 use crate::isolation::Isolation;
 use crate::netfilter::after_reboot;
@@ -27,7 +26,7 @@ const ADVICE: &str = "Restore the address, or run `cli cluster up root@NEW` with
     host, correct the flag, and restart overlayd and then the container runtime, because the subnet may change";
 
 /// Serves the subnet from before the reboot until the host has the address that its flags specify. Returns
-/// immediately if the host has that address or `subnet.env`, has no valid saved lease, or has no default route yet.
+/// immediately if the host has that address or has joined since it booted, or if it has no valid saved lease.
 pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isolation: &Isolation) {
     let Some(saved) = saved_subnet::last(config).filter(|_| config.kube.is_none()) else { return };
     let family = Family::of(saved.public_ip);
@@ -39,24 +38,19 @@ pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isola
     if !specifies_address || mismatch(&flags, netlink).await.is_none() {
         return;
     }
-    if config.subnet_file.exists() || !saved.belongs_to(saved.public_ip, saved_subnet::now_s()) {
+    if saved_subnet::has_joined(config) || !saved.belongs_to(saved.public_ip, saved_subnet::now_s()) {
         return log_only(
             Code::HostAddress,
             &format!("this host does not have the address in its flags. {ADVICE}"),
         );
     }
-    let mut local_config = config.clone();
-    local_config.interface = InterfaceChoice::default();
-    // The default route's interface may be a public one, so it must get no access to Docker's containers.
-    local_config.docker_forward_rules = false;
-    let config = &local_config;
-    let Ok((host_watch, _)) = HostWatch::new(netlink, config, family).await else { return };
+
     if let Some(network) = read_config(&config.persistent_file("config.json")) {
         isolation.configure(&network, &saved.subnet_env).await;
     }
-    saved_subnet::restore(config, &saved, &host_watch, netlink, "this host's address is missing").await;
+    saved_subnet::restore(config, &saved, netlink, "this host's address is missing").await;
     let mut tasks = JoinSet::new();
-    after_reboot::maintain_rules(config, &saved, &host_watch, netlink, &mut tasks).await;
+    after_reboot::maintain_rules(config, &saved, None, netlink, &mut tasks).await;
     cni::restore(config);
     let mut problem = Problems::new(Code::HostAddress);
     while let Some(error) = mismatch(&flags, netlink).await {

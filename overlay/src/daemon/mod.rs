@@ -4,8 +4,8 @@
 //! 1. restore the tunnel filter if the network was encrypted in the previous run; choose the external interface and address;
 //!    if the address in the flags is missing after a reboot, restore `subnet.env` and wait for it
 //! 2. resume the user-space data path, if an earlier run used it
-//! 3. wait for the network config; if the store is unreachable after a reboot and the saved lease is still
-//!    valid, restore `subnet.env` and the firewall rules
+//! 3. read the network config; if the store is unreachable, run the remaining steps from the saved snapshot, and
+//!    repeat them when the store answers
 //! 4. open the status socket and the device, lease a subnet, set the source check, give the device its address
 //! 5. install the firewall and network isolation rules, write `subnet.env`
 //! 6. program the peers, then tell systemd that the service is ready
@@ -37,6 +37,7 @@ pub(crate) mod source_check;
 mod stack;
 mod stack_setup;
 mod start;
+mod store_wait;
 pub(crate) mod supervision;
 
 use std::time::Duration;

@@ -91,7 +91,13 @@ impl Startup<'_> {
             networks: HostNetworks::default(),
         };
         let (cloud_route_tx, cloud_route) = watch::channel(CloudRoute::Ready);
-        let setup = StackSetup { config, network, previous_env, cloud_route: &cloud_route_tx };
+        let setup = StackSetup {
+            config,
+            network,
+            previous_env,
+            cloud_route: &cloud_route_tx,
+            is_current: self.leases.is_current(),
+        };
         let (stack, probe_contexts) =
             setup.stack(this_host(&name, id, network.network), datapath, host_watch, tasks).await?;
         for other in
@@ -133,7 +139,7 @@ impl Startup<'_> {
 
     /// Installs the network isolation rules, before any container can start.
     pub(super) async fn start_isolation(&self, host: &ConfiguredHost, tasks: &mut JoinSet<()>) {
-        self.isolation.set_datapath(Arc::clone(&host.source)).await;
+        self.isolation.set_datapath(Some(Arc::clone(&host.source))).await;
         self.isolation.configure(&self.network, &host.env.render()).await;
         for context in &host.probe_contexts {
             tasks.spawn(
@@ -186,8 +192,6 @@ impl Startup<'_> {
         &self,
         host: ConfiguredHost,
         bridge: &str,
-        ready: watch::Sender<bool>,
-        ready_rx: watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
     ) -> Result<MainLoop, DaemonError> {
         let Self { config, leases, .. } = self;
@@ -238,7 +242,7 @@ impl Startup<'_> {
             renew_margin: config.renew_margin,
             certificate: config.tls.cert.clone(),
             reconcile: device_changed,
-            reconciled: ready_rx,
+            reconciled: self.ready.subscribe(),
             handshakes: self.handshakes.subscribe(),
             probers,
             metrics_port: config
@@ -250,17 +254,23 @@ impl Startup<'_> {
         self.reporter_tx.send_replace(Some(Arc::clone(&reporter)));
         tasks.spawn(reporter.serve(requests_rx).boxed());
 
-        let saver = LeaseSaver::new(config, self.render(&env), endpoint.public_ip);
+        let is_current = leases.is_current();
+        let saver = if is_current {
+            LeaseSaver::start(config, &name, self.render(&env), endpoint.public_ip, tasks)
+        } else {
+            None
+        };
         Ok(MainLoop {
             maintainer,
             endpoints: leases.endpoints(),
             own_lease: name,
             stacks,
             updates: updates_rx,
-            ready,
+            ready: self.ready.clone(),
             cloud_route,
             device_changes,
             saver,
+            is_current,
             is_listed: false,
         })
     }

@@ -37,6 +37,8 @@ pub(super) struct StackSetup<'a> {
     /// The `subnet.env` of the previous run.
     pub(super) previous_env: &'a str,
     pub(super) cloud_route: &'a watch::Sender<CloudRoute>,
+    /// Whether the leases come from their source, rather than from a saved snapshot.
+    pub(super) is_current: bool,
 }
 
 impl StackSetup<'_> {
@@ -48,7 +50,7 @@ impl StackSetup<'_> {
         host_watch: HostWatch,
         tasks: &mut JoinSet<()>,
     ) -> Result<(Stack, ProbeContext), DaemonError> {
-        let Self { config, network, previous_env, cloud_route } = *self;
+        let Self { config, network, previous_env, cloud_route, is_current } = *self;
         let own = this_host.name.subnet;
         let family = this_host.network.family();
         let check = source_check::start(&*datapath, family, config.iptables_resync, tasks).await?;
@@ -90,7 +92,8 @@ impl StackSetup<'_> {
             );
         }
         let external = &host_watch.endpoint().external;
-        if let BackendConfig::Cloud(cloud) = &network.backend {
+        // All hosts share the route table, so it must not be changed to match outdated leases.
+        if is_current && let BackendConfig::Cloud(cloud) = &network.backend {
             cloud_route.send_replace(CloudRoute::Unknown);
             let address = external.address;
             let leases = targets_rx.clone();

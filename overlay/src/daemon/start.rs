@@ -1,24 +1,24 @@
 //! Runs overlayd's start-up sequence, which [`super`] describes. This file implements the steps before the
-//! store responds. The later steps are in [`super::leasing`] and [`super::serving`].
+//! network config is known. The later steps are in [`super::leasing`] and [`super::serving`].
 
+use std::future::pending;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use overlay_api::config::Config;
 use overlay_api::config::WireGuardImplementation::BuiltIn;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::env::Previous;
-use overlay_api::wire::saved_subnet::SavedSubnet;
 use overlay_datapath::status::Source;
-use overlay_types::{Family, HostId, WireGuardKey};
+use overlay_types::{Family, HostId, Vni, WireGuardKey};
+use store_client::v3::Client;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 use tracing::warn;
 
 use super::key_clock::{self, Timestamps};
+use super::store_wait::StoreWait;
 use super::{DaemonError, leftovers, missing_address};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
@@ -33,27 +33,69 @@ use crate::host::system::file::read;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
-use crate::host::{HostError, cni, saved_subnet};
+use crate::host::{HostError, saved_subnet};
 use crate::isolation::{self, Isolation};
-use crate::leases::source::{self, Connected, LeaseSource, Leases, OnNode, ProtectionMonitor, SourceError};
-use crate::netfilter::{TunnelFilter, after_reboot, source_check};
+use crate::leases::source::{self, Connected, Leases, OnNode, ProtectionMonitor};
+use crate::netfilter::{TunnelFilter, source_check};
 use crate::services::Services;
-
-/// How long to wait for the store after a reboot before containers may start without it.
-const STORE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to wait for the store after removing the overlay's routes to it. A connection attempt that began with those
-/// routes has to time out first.
-const STORE_TIMEOUT_WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 
 /// The data path options of one family, and the previous run's data path if it was resumed.
 pub(super) type Resumed = (HostOptions, Option<UserspaceVxlan>);
 
-/// The state that all start-up steps share once the store has responded.
+/// The interface through which this host reaches the others, and the data paths that already use it.
+pub(super) struct Underlay {
+    pub(super) host_watch: HostWatch,
+    pub(super) endpoint: Endpoint,
+    pub(super) resumed: [Resumed; 2],
+}
+
+impl Underlay {
+    async fn open(
+        config: &Config,
+        netlink: &Netlink,
+        fd_stores: &[FdStore; 2],
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Self, HostError> {
+        let (host_watch, endpoint) = choose_endpoint(config, netlink).await?;
+        let resumed = resume_datapaths(config, netlink, &endpoint.external, fd_stores, tasks).await;
+        Ok(Self { host_watch, endpoint, resumed })
+    }
+}
+
+/// The state of the previous run, which is kept until the new run has replaced it.
+pub(super) struct PreviousRun {
+    vni: Option<Vni>,
+    protection: Option<ProtectionMonitor>,
+    /// The task that keeps the previous source check from expiring.
+    renewal: JoinSet<()>,
+}
+
+impl PreviousRun {
+    fn load(config: &Config, network: Option<&NetworkConfig>) -> Self {
+        let vni = network.map(|network| network.backend.vni());
+        let mut previous =
+            Self { vni, protection: Some(ProtectionMonitor::load(config, network)), renewal: JoinSet::new() };
+        previous.keep_source_check();
+        previous
+    }
+
+    pub(super) fn keep_source_check(&mut self) {
+        self.renewal = JoinSet::new();
+        if let Some(vni) = self.vni {
+            self.renewal.spawn(source_check::renew_previous(vni));
+        }
+    }
+}
+
+/// The state that all start-up steps share once the network config is known.
 pub(super) struct Startup<'a> {
     pub(super) config: &'a Config,
     pub(super) netlink: Netlink,
     pub(super) filter: TunnelFilter,
     pub(super) isolation: Isolation,
+    services: &'a Services,
+    /// The catalog, and the store in which it publishes this host's containers.
+    records: Option<(&'a Catalog, Client)>,
     pub(super) leases: Box<dyn Leases>,
     pub(super) network: NetworkConfig,
     pub(super) backend: Box<dyn Backend>,
@@ -67,6 +109,8 @@ pub(super) struct Startup<'a> {
     pub(super) rejected_key: Option<WireGuardKey>,
     /// Publishes which peers do not answer WireGuard handshakes.
     pub(super) handshakes: watch::Sender<HandshakeStatus>,
+    /// Passes this host's readiness to `/readyz`.
+    pub(super) ready: watch::Sender<bool>,
     /// Passes the data path's status to `/metrics`.
     pub(super) status_tx: watch::Sender<Option<Arc<dyn Source>>>,
     /// Passes the reporter, which detects this host's problems, to `/metrics`.
@@ -86,107 +130,136 @@ pub(super) async fn start(
     let netlink = Netlink::open()?;
     let filter = TunnelFilter::resume(config).await?;
     let saved_config = read_config(&config.persistent_file("config.json"));
-    let protection = ProtectionMonitor::load(config, saved_config.as_ref());
-    let last_vni = saved_config.as_ref().map(|saved_config| saved_config.backend.vni());
-    // Keep the previous run's source check from expiring until the new one is installed.
-    let mut startup_tasks = JoinSet::new();
-    if let Some(vni) = last_vni {
-        startup_tasks.spawn(source_check::renew_previous(vni));
-    }
+    let mut previous = PreviousRun::load(config, saved_config.as_ref());
+
     let source = source::open(config)?;
     tasks.spawn(filter.clone().maintain(config.iptables_resync, source.endpoints()).boxed());
     let config = &source.apply_overrides(config).await;
     let isolation = Isolation::start(config, catalog, source.kubernetes(), tasks);
     let services = Services::start(config.into(), catalog, saved_config.clone(), tasks);
     Box::pin(missing_address::serve_saved_subnet(config, &netlink, &isolation)).await;
-    let (host_watch, endpoint) = choose_endpoint(config, &netlink).await?;
-    let resumed = resume_datapaths(config, &netlink, &endpoint.external, fd_stores, tasks).await;
+    let mut underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;
+    let public_ip = underlay.endpoint.public_ip;
 
-    let saved = saved_subnet::from_before_reboot(config, endpoint.public_ip);
+    let saved = saved_subnet::from_before_reboot(config, public_ip);
     let previous_env = saved
         .as_ref()
         .map_or_else(|| read_previous_env(&config.subnet_file), |saved| saved.subnet_env.clone());
-    protect_host_routes(&netlink, &host_watch, &previous_env).await;
+    protect_host_routes(&netlink, &underlay.host_watch, &previous_env).await;
     if let Some(saved_config) = &saved_config {
         // Containers may start before the store answers.
         isolation.configure(saved_config, &previous_env).await;
     }
-    let previous_env = saved_subnet::or_expired(previous_env, config, endpoint.public_ip);
+    let previous_env = saved_subnet::or_expired(previous_env, config, public_ip);
+
     let (ready, ready_rx) = watch::channel(false);
     let (status_tx, status_rx) = watch::channel(None);
     let (reporter_tx, reporter) = watch::channel(None);
     if let Some(address) = config.healthz {
         let health = Health::bind(address).map_err(|error| DaemonError::Health { address, error })?;
         let table = catalog.map(|catalog| catalog.subscribe().1);
-        tasks.spawn(health.serve(ready_rx.clone(), status_rx, reporter, table, netlink.clone()).boxed());
+        tasks.spawn(health.serve(ready_rx, status_rx, reporter, table, netlink.clone()).boxed());
     }
+
     let mailbox = Mailbox::default();
-    let on_node = node_observer(&mailbox, &isolation);
-    let (leases, network) =
-        wait_for_store(config, &netlink, &*source, on_node, &host_watch, saved.as_ref()).await?;
-    let backend = backend::select(&network.backend);
-    let exchange = match leases.keys() {
-        Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
-        None => Exchange::Kube(mailbox),
-    };
-    let startup = Startup {
+    let startup = |(leases, network): Connected| Startup {
         config,
-        netlink,
-        filter,
-        isolation,
+        netlink: netlink.clone(),
+        filter: filter.clone(),
+        isolation: isolation.clone(),
+        services: &services,
+        records: catalog.zip(source.store()),
+        backend: backend::select(&network.backend),
+        exchange: match leases.keys() {
+            Some((keys, prefix)) => Exchange::Store(StoreKeys { keys, prefix }),
+            None => Exchange::Kube(mailbox.clone()),
+        },
         leases,
         network,
-        backend,
-        exchange,
-        previous_env,
+        previous_env: previous_env.clone(),
         has_moved,
         rejected_key,
         handshakes: watch::Sender::default(),
-        status_tx,
-        reporter_tx,
+        ready: ready.clone(),
+        status_tx: status_tx.clone(),
+        reporter_tx: reporter_tx.clone(),
     };
 
-    let host = startup.inspect_host(host_watch, endpoint, resumed, *mac).await?;
-    let (status, mut claim) = startup.claim_files_and_vni().await?;
-    tasks.spawn(startup.leases.monitor_protection(protection));
-    startup.filter.configure(&startup.network, config.kube.is_some()).await;
-    let leased = Box::pin(startup.lease(host, mac)).await?;
-    claim.advertise_subnet(leased.name.subnet);
+    let mut connecting = source.connect(config, node_observer(&mailbox, &isolation));
+    let wait = StoreWait { config, netlink: &netlink, endpoints: source.endpoints(), saved: saved.as_ref() };
+    let mut connected = wait.first_network(&underlay.host_watch, &mut connecting).await?;
+    if !connected.0.is_current() {
+        connected =
+            Box::pin(wait.run_from_snapshot(startup(connected), underlay, &mut previous, connecting)).await?;
+        underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;
+    }
+    Box::pin(startup(connected).run(underlay, &mut previous, mac, tasks, pending())).await
+}
 
-    let key_rejection = startup.key_rejection(leased.id);
-    let configured = startup.set_up(leased, tasks).await?;
-    drop(startup_tasks);
-    startup.start_isolation(&configured, tasks).await;
-    // If the network's VNI has changed, remove the old VNI's rules. If the claim fails, another overlayd now
-    // uses that VNI.
-    if let Some(vni) = last_vni.filter(|saved_config| *saved_config != startup.network.backend.vni())
-        && let Ok(_claim) = VniClaim::try_take(vni, startup.leases.name())
-    {
+impl Startup<'_> {
+    /// Sets the network up, and runs the main loop until it fails or `end` completes.
+    pub(super) async fn run<T>(
+        &self,
+        underlay: Underlay,
+        previous: &mut PreviousRun,
+        mac: &mut [u8; 6],
+        tasks: &mut JoinSet<()>,
+        end: impl Future<Output = T>,
+    ) -> Result<T, DaemonError> {
+        let is_current = self.leases.is_current();
+        let host = self.inspect_host(underlay, *mac).await?;
+        let (status, mut claim) = self.claim_files_and_vni().await?;
+        if is_current && let Some(protection) = previous.protection.take() {
+            tasks.spawn(self.leases.monitor_protection(protection));
+        }
+
+        self.filter.configure(&self.network, self.config.kube.is_some()).await;
+        let leased = Box::pin(self.lease(host, mac)).await?;
+        claim.advertise_subnet(leased.name.subnet);
+        let key_rejection = self.key_rejection(leased.id);
+
+        let configured = self.set_up(leased, tasks).await?;
+        previous.renewal.abort_all();
+        self.start_isolation(&configured, tasks).await;
+        if let Some(vni) = previous.vni.filter(|vni| *vni != self.network.backend.vni()) {
+            self.remove_rules_of(vni).await;
+        }
+
+        let bridge = self.publish_subnet(&configured, tasks)?;
+        if is_current {
+            saved_subnet::confirm(self.config);
+        }
+
+        // Dropping this removes the socket.
+        let _status = status
+            .map(|status| status.serve_with(Arc::clone(&configured.source), Some(self.isolation.clone())));
+
+        self.services.configure(&self.network);
+        if let Some((catalog, client)) = &self.records {
+            self.start_records(&configured, catalog, client.clone(), tasks);
+        }
+
+        let main_loop = self.serve(configured, &bridge, tasks)?;
+        tokio::select! {
+            error = main_loop.run() => Err(error),
+            Some(error) = key_rejection => Err(error),
+            outcome = end => Ok(outcome),
+        }
+    }
+
+    /// Removes the rules of the network's previous VNI, unless another overlayd now uses that VNI.
+    async fn remove_rules_of(&self, vni: Vni) {
+        let Ok(_claim) = VniClaim::try_take(vni, self.leases.name()) else { return };
+
         for family in Family::ALL {
             leftovers::remove_source_check(family, vni);
             crate::services::balancer::remove(family, vni).await;
         }
-        isolation::remove(vni).unwrap_or_else(|error| {
+        if let Err(error) = isolation::remove(vni) {
             warn!("cannot remove the network isolation rules for VNI {vni}: {error}");
-        });
+        }
     }
-    let bridge = startup.publish_subnet(&configured, tasks)?;
-    // Dropping this removes the socket.
-    let _status = status
-        .map(|status| status.serve_with(Arc::clone(&configured.source), Some(startup.isolation.clone())));
 
-    services.configure(&startup.network);
-    if let Some((catalog, client)) = catalog.zip(source.store()) {
-        startup.start_records(&configured, catalog, client, tasks);
-    }
-    let main_loop = startup.serve(configured, &bridge, ready, ready_rx, tasks)?;
-    tokio::select! {
-        error = main_loop.run() => Err(error),
-        Some(error) = key_rejection => Err(error),
-    }
-}
-
-impl Startup<'_> {
     /// Waits until this host needs a new WireGuard key. Returns `None` if `id` is not a WireGuard key, or if an
     /// attempt to replace it has already failed.
     async fn key_rejection(&self, id: HostId) -> Option<DaemonError> {
@@ -258,35 +331,6 @@ async fn protect_host_routes(netlink: &Netlink, host_watch: &HostWatch, previous
         // Containers may start, and turn on forwarding, before the store answers.
         netlink.keep_router_advertisements(None).await;
     }
-}
-
-/// Waits for the network config. If that takes long, lets containers start in the `saved` subnet meanwhile.
-async fn wait_for_store(
-    config: &Config,
-    netlink: &Netlink,
-    source: &dyn LeaseSource,
-    on_node: OnNode,
-    host_watch: &HostWatch,
-    saved: Option<&SavedSubnet>,
-) -> Result<Connected, SourceError> {
-    let mut connecting = source.connect(config, on_node);
-    if let Ok(connected) = timeout(STORE_TIMEOUT, &mut connecting).await {
-        return connected;
-    }
-    // These tasks end when the store answers.
-    let mut interim_tasks = JoinSet::new();
-    if let Some(saved) = saved {
-        saved_subnet::restore(config, saved, host_watch, netlink, "the store does not answer").await;
-        after_reboot::maintain_rules(config, saved, host_watch, netlink, &mut interim_tasks).await;
-    }
-    cni::restore(config);
-    let routes = host_watch.remove_routes_to_store(&source.endpoints()).await;
-    let wait = if routes.is_empty() { Duration::ZERO } else { STORE_TIMEOUT_WITHOUT_ROUTES };
-    if let Ok(connected) = timeout(wait, &mut connecting).await {
-        return connected;
-    }
-    host_watch.restore_routes(routes).await;
-    connecting.await
 }
 
 /// Reads the text of the previous run's `subnet.env`; empty if there is none.

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use overlay_api::config::Config;
 use overlay_api::config::network::NetworkConfig;
+use overlay_api::host_networks::{HostNetworks, ReachableNetwork};
 use overlay_api::wire::env::{Previous, VERSION_FILE};
 use overlay_api::wire::saved_subnet::SavedSubnet;
 use overlay_types::Family;
@@ -22,7 +23,27 @@ use super::kernel::netlink::Netlink;
 use super::kernel::own_routes::OwnRoute;
 use super::saved_config::read_config;
 use super::system::file::{self, write_atomically};
-use super::watch::HostWatch;
+
+/// This runtime file exists while `subnet.env` has a subnet that the store has not confirmed since the host booted.
+const UNCONFIRMED_FILE: &str = "unconfirmed";
+
+/// Returns whether containers use the subnet from before the reboot, without the store's confirmation.
+pub(crate) fn is_unconfirmed(config: &Config) -> bool {
+    config.runtime_file(UNCONFIRMED_FILE).exists()
+}
+
+/// Records that the store has given this host its lease.
+pub(crate) fn confirm(config: &Config) {
+    if let Err(error) = file::remove(&config.runtime_file(UNCONFIRMED_FILE)) {
+        debug!("cannot record that the lease is confirmed: {error}");
+    }
+}
+
+/// Returns whether this host has had its lease from the store since it booted.
+pub(crate) fn has_joined(config: &Config) -> bool {
+    // `subnet.env` survives a restart of the daemon, but not a reboot.
+    config.subnet_file.exists() && !is_unconfirmed(config)
+}
 
 /// Writes `subnet.env`, and after it the [`VERSION_FILE`], which only the plugin's `CHECK` needs.
 pub(crate) fn write_subnet_env(config: &Config, text: &str) -> io::Result<()> {
@@ -44,8 +65,7 @@ pub(crate) fn last_family(config: &Config) -> Family {
 /// Returns the subnet that was saved before a reboot, if its lease is still valid. If there is no such subnet
 /// after a reboot, removes the CNI conflist.
 pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<SavedSubnet> {
-    // `subnet.env` survives a restart of the daemon, but not a reboot.
-    if config.subnet_file.exists() {
+    if has_joined(config) {
         return None;
     }
     let saved = config.saved_subnet_file.as_deref().and_then(read).filter(|saved| {
@@ -72,19 +92,32 @@ pub(crate) fn last(config: &Config) -> Option<SavedSubnet> {
 ///
 /// Containers wait for the store instead if the subnet overlaps a host network, if another machine has this
 /// host's address, or if packets could leave unencrypted.
-pub(crate) async fn restore(
-    config: &Config,
-    saved: &SavedSubnet,
-    host_watch: &HostWatch,
-    netlink: &Netlink,
-    why: &str,
-) {
-    let previous = Previous::parse(&saved.subnet_env);
-    if let Some(reached) = host_watch.shadowed_by(&previous).await {
+///
+/// Returns whether containers may start.
+pub(crate) async fn restore(config: &Config, saved: &SavedSubnet, netlink: &Netlink, why: &str) -> bool {
+    if !prepare_host(config, saved, netlink).await {
+        cni::withdraw(config);
+        return false;
+    }
+
+    let path = config.subnet_file.display();
+    let marked = write_atomically(&config.runtime_file(UNCONFIRMED_FILE), "");
+    if let Err(error) = marked.and_then(|()| write_subnet_env(config, &saved.subnet_env)) {
+        warn!("-subnet-file {path}: {error}");
+        return false;
+    }
+
+    info!("Wrote subnet file to {path} as before the reboot: {why}, and the lease is still valid");
+    true
+}
+
+/// Returns whether the host can use the saved subnet safely. Logs the reason if it cannot.
+async fn prepare_host(config: &Config, saved: &SavedSubnet, netlink: &Netlink) -> bool {
+    if let Some(reached) = shadowed_network(&Previous::parse(&saved.subnet_env), netlink).await {
         warn!(
             "this host's subnet from before the reboot overlaps {reached}: containers wait until the store gives it another one"
         );
-        return cni::withdraw(config);
+        return false;
     }
     let public_ip = saved.public_ip;
     match arp::find_conflict(public_ip).await {
@@ -93,7 +126,7 @@ pub(crate) async fn restore(
                 "the machine with the MAC address {mac} has this host's public address {public_ip} too, and the lease may be \
                  that machine's: containers wait for the store. Give one of the two another address"
             );
-            return cni::withdraw(config);
+            return false;
         }
         Ok(None) => {}
         Err(error) => debug!("ARP probe for {public_ip} failed: {error}"),
@@ -106,16 +139,17 @@ pub(crate) async fn restore(
             warn!(
                 "containers wait for the store, because nothing would keep their packets from leaving unencrypted: {error}"
             );
-            return cni::withdraw(config);
+            return false;
         }
     }
-    match write_subnet_env(config, &saved.subnet_env) {
-        Ok(()) => info!(
-            "Wrote subnet file to {} as before the reboot: {why}, and the lease is still valid",
-            config.subnet_file.display()
-        ),
-        Err(error) => warn!("-subnet-file {}: {error}", config.subnet_file.display()),
-    }
+    true
+}
+
+/// Returns the network that would become unreachable if containers used the subnet from before the reboot.
+async fn shadowed_network(previous: &Previous, netlink: &Netlink) -> Option<ReachableNetwork> {
+    let (network, own) = previous.network.zip(previous.subnet)?;
+    let host = netlink.for_family(network.family()).host_state(None, Some(network)).await.ok()?;
+    HostNetworks::new(network, host.networks).shadowed_by_own(own).cloned()
 }
 
 /// Returns `previous_env`, or if that is empty, the `subnet.env` of an expired lease of this host. Containers must

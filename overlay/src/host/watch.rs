@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use overlay_api::config::network::BackendConfig;
 use overlay_api::config::{Config, public_ip_flag};
 use overlay_api::host_networks::{HostNetworks, ReachableNetwork, ReachedBy, is_overlay_device};
-use overlay_api::wire::env::Previous;
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Peer, Routing, Subnet, Vni};
 use tracing::{info, warn};
@@ -193,14 +192,6 @@ impl HostWatch {
                 Err(error) => warn!("{error}"),
             }
         }
-    }
-
-    /// Returns the network that would become unreachable if containers used the subnet from before the
-    /// reboot.
-    pub(crate) async fn shadowed_by(&self, previous: &Previous) -> Option<ReachableNetwork> {
-        let (network, own) = previous.network.zip(previous.subnet)?;
-        let host = self.netlink.host_state(None, Some(network)).await.ok()?;
-        HostNetworks::new(network, host.networks).shadowed_by_own(own).cloned()
     }
 
     /// Finds the host's own networks inside the overlay `network`. Call it right after the store has answered.

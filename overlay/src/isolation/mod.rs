@@ -244,8 +244,8 @@ impl Isolation {
     }
 
     /// Sets the data path whose flow cache is invalidated after a repair of the rules.
-    pub(crate) async fn set_datapath(&self, datapath: Arc<dyn Datapath>) {
-        self.0.enforcer.lock().await.datapath = Some(datapath);
+    pub(crate) async fn set_datapath(&self, datapath: Option<Arc<dyn Datapath>>) {
+        self.0.enforcer.lock().await.datapath = datapath;
     }
 
     /// Waits until no packet of a new container is queued, but at most for [`DRAIN_TIMEOUT`]. Call this before

@@ -7,14 +7,16 @@
 //! | [`lease`] | which subnet to ask for, and when to renew it | yes |
 //! | [`registry`] | reads, writes and watches the keys in the store | |
 //! | [`source`] | the tasks that acquire, renew and follow leases | |
-//! | `saver`, [`peer_log`] | saves this host's lease for a reboot; logs changes of the peers | |
+//! | [`snapshot`] | the state from which overlayd starts without the store | yes |
+//! | `saver`, [`peer_log`] | saves and loads that state; logs changes of the peers | |
 
 pub(crate) mod lease;
 pub(crate) mod peer_log;
 pub(crate) mod registry;
 mod saver;
+pub(crate) mod snapshot;
 pub(crate) mod source;
 
 pub(crate) use self::lease::{Ipv6Settings, LeaseSettings};
-pub(crate) use self::saver::LeaseSaver;
+pub(crate) use self::saver::{LeaseSaver, load_snapshot};
 pub(crate) use self::source::duplicate::Claim;

@@ -1,5 +1,5 @@
-//! Installs the forwarding and masquerading rules for the saved subnet after a reboot, so that containers
-//! have connectivity before the store first responds.
+//! Installs the forwarding and masquerading rules for the saved subnet after a reboot, on a host that cannot open
+//! its tunnel yet because it has no underlay address or no snapshot.
 
 use futures_util::FutureExt as _;
 use overlay_api::config::Config;
@@ -15,7 +15,6 @@ use super::rules::FirewallConfig;
 use super::rules::scope::ScopeChoice;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::saved_config::read_config;
-use crate::host::watch::HostWatch;
 
 /// Maintains the firewall rules for the subnet from before the reboot, until `tasks` is dropped. Without
 /// masquerading, containers could not reach external networks. No tunnel exists yet, so the rules are those
@@ -23,7 +22,7 @@ use crate::host::watch::HostWatch;
 pub(crate) async fn maintain_rules(
     config: &Config,
     saved: &SavedSubnet,
-    host_watch: &HostWatch,
+    uplink: Option<&str>,
     netlink: &Netlink,
     tasks: &mut JoinSet<()>,
 ) {
@@ -48,7 +47,7 @@ pub(crate) async fn maintain_rules(
             network,
             subnet,
             vni: saved_config.backend.vni(),
-            device: DeviceName::new(&host_watch.endpoint().external.name),
+            device: DeviceName::new(uplink.unwrap_or("lo")),
             uplink: None,
             scope: rule_set.scope,
             is_divided: rule_set.is_divided,
@@ -56,7 +55,7 @@ pub(crate) async fn maintain_rules(
             forward: config.forward_rules,
             // Without the tunnel, these rules would accept packets from the uplink that must arrive only
             // through the tunnel.
-            docker: config.docker_forward_rules && routing != Routing::Tunnel,
+            docker: config.docker_forward_rules && routing != Routing::Tunnel && uplink.is_some(),
             dns: config.dns.is_some() && network == saved_config.network,
         };
         if let Some(firewall) = Firewall::find(wanted, None, saved_config.nftables) {

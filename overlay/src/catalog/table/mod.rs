@@ -225,9 +225,13 @@ impl Table {
                 self.apply((key, Some(value)));
             }
         }
+        self.mark_as_complete();
+        self.reloads += 1;
+    }
+
+    pub(super) fn mark_as_complete(&mut self) {
         self.version += u64::from(!self.is_complete);
         self.is_complete = true;
-        self.reloads += 1;
     }
 
     /// Applies one put or deletion from the store, and updates the indexes.

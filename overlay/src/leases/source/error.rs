@@ -19,6 +19,8 @@ pub enum SourceError {
     /// Kubernetes has assigned this host another subnet or address. The daemon restarts with it.
     #[error("{0}")]
     Reassigned(String),
+    #[error("the other hosts know this host by a different address or key")]
+    UnknownToPeers,
     #[error(transparent)]
     PodCidr(#[from] NoSubnet),
     #[error(

@@ -10,6 +10,7 @@ mod error;
 pub(crate) mod kube;
 mod network_config;
 mod protection;
+mod saved;
 mod store;
 mod store_maintainer;
 
@@ -29,6 +30,7 @@ use tokio::sync::{mpsc, watch};
 use self::duplicate::Claim;
 pub(crate) use self::error::SourceError;
 pub(crate) use self::protection::ProtectionMonitor;
+pub(crate) use self::saved::from_snapshot;
 pub(crate) use self::store::StoredNetwork;
 use super::lease::{HeldLease, LeaseSettings};
 use super::registry::Update;
@@ -87,6 +89,11 @@ pub(crate) trait LeaseSource: Send + Sync {
 pub(crate) trait Leases: Send + Sync {
     /// The network's name in messages.
     fn name(&self) -> &str;
+
+    /// Returns whether the leases come from their source, rather than from a saved snapshot.
+    fn is_current(&self) -> bool {
+        true
+    }
 
     /// Returns the URLs of the source's servers, like [`LeaseSource::endpoints`].
     fn endpoints(&self) -> Vec<String>;
