@@ -1,13 +1,16 @@
 //! The fallback server (`-dns-only`), which runs while the daemon is stopped. It does not use the store.
 //!
-//! Containers have no other name server, even for external names. The server also updates the discovery API and the
-//! load balancer, which would otherwise send requests to whichever container reuses an address.
+//! Containers have no other name server, even for external names. The server also updates the discovery API, the load
+//! balancer and the isolation rules, which would otherwise apply to whichever container reuses an address.
 
 use std::future::pending;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 use overlay_api::config::Config;
+use overlay_api::config::network::NetworkConfig;
+use overlay_api::wire::lease::Lease;
+use overlay_types::Family;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -17,6 +20,9 @@ use crate::catalog::Catalog;
 use crate::dns::Role;
 use crate::host::claim::is_claimed;
 use crate::host::saved_config::read_config;
+use crate::host::system::file;
+use crate::isolation::Isolation;
+use crate::leases::load_snapshot;
 use crate::services::{Services, balancer};
 
 /// How often to check whether a daemon has started.
@@ -31,32 +37,66 @@ pub fn run_fallback_dns(config: &Config) -> LocalBoxFuture<'_, Result<(), Daemon
         let mut stop = ShutdownSignals::new().map_err(DaemonError::Signal)?;
         let local = LocalServices::start(config, Role::Fallback, Vec::new());
         let Some(catalog) = &local.catalog else { return Ok(()) };
-        let balance = async {
-            balance_until_daemon_starts(config, catalog).await;
+        let rules = async {
+            maintain_rules_until_daemon_starts(config, catalog).await;
             pending::<()>().await;
         };
         tokio::select! {
             _ = stop.wait() => {}
-            () = balance => {}
+            () = rules => {}
         }
         local.stop().await;
         Ok(())
     })
 }
 
-/// Maintains the load balancer, if the daemon has left one. The daemon's unit stops this process first, but an
+/// Maintains the load balancer and network isolation. The daemon's unit stops this process first, but an
 /// operator may also start the daemon by hand. The two must then not overwrite each other's rules.
-async fn balance_until_daemon_starts(config: &Config, catalog: &Catalog) {
+async fn maintain_rules_until_daemon_starts(config: &Config, catalog: &Catalog) {
     let Some(network) = read_config(&config.persistent_file("config.json")) else { return };
     let vni = network.backend.vni();
-    if !balancer::exists(vni) {
+
+    // During a restart of the daemon, this process ends before it has rewritten any table.
+    sleep(POLL_INTERVAL).await;
+    if is_claimed(vni) {
         return;
     }
+
+    let mut tasks = JoinSet::new();
+    start_isolation(config, catalog, &network, &mut tasks).await;
+
     // The rules in dockerd's chains do not depend on the replicas.
     let settings = balancer::Settings { docker_rules: false, ..config.into() };
-    let mut tasks = JoinSet::new();
-    let _services = Services::start(settings, Some(catalog), Some(network), &mut tasks);
+    let _services = if balancer::exists(vni) {
+        Some(Services::start(settings, Some(catalog), Some(network), &mut tasks))
+    } else {
+        None
+    };
+
     while !is_claimed(vni) {
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Starts network isolation, unless there is no snapshot because the host is leaving its cluster.
+async fn start_isolation(
+    config: &Config,
+    catalog: &Catalog,
+    network: &NetworkConfig,
+    tasks: &mut JoinSet<()>,
+) {
+    let Some(snapshot) = load_snapshot(config) else { return };
+
+    // A daemon that is started by hand could not replace tables that this process owns.
+    let mut config = config.clone();
+    config.owns_isolation_tables = false;
+    let isolation = Isolation::start(&config, Some(catalog), None, tasks);
+
+    let leases: Vec<Lease> =
+        snapshot.peers().flat_map(|lease| [lease.ipv6_lease(), Some(lease)]).flatten().collect();
+    for family in Family::ALL {
+        let peers = leases.iter().filter(|lease| lease.subnet.family() == family && lease.value.is_valid());
+        isolation.set_hosts(family, peers.map(|lease| lease.value.public_ip).collect()).await;
+    }
+    isolation.configure(network, &file::read(&config.subnet_file, false).unwrap_or_default()).await;
 }

@@ -45,6 +45,7 @@ mod watching;
 
 use std::future::pending;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -214,16 +215,20 @@ impl Isolation {
                 .filter(|it| it.skip.is_none())
                 .map(|it| it.public_ip)
                 .collect();
-            let mut enforcer = self.0.enforcer.lock().await;
-            let Source::Containers(containers) = &mut enforcer.source else { return };
-            containers.hosts.insert(family, peers);
-            drop(enforcer);
-            self.0.wake.notify_one();
+            self.set_hosts(family, peers).await;
+
             // Batch the updates, because thousands of hosts may join at once.
             sleep(TICK).await;
             if targets.changed().await.is_err() {
                 return;
             }
+        }
+    }
+
+    pub(crate) async fn set_hosts(&self, family: Family, addresses: Vec<IpAddr>) {
+        if let Source::Containers(containers) = &mut self.0.enforcer.lock().await.source {
+            containers.hosts.insert(family, addresses);
+            self.0.wake.notify_one();
         }
     }
 

@@ -85,9 +85,10 @@ pub(super) fn use_backup() -> Result<()> {
 pub(super) async fn put_all_aside() -> Result<PartialFailures> {
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
-    // The fallback DNS server would restore the load balancer, unless it starts without one. Containers need it
-    // until Docker has been released.
+    // The fallback DNS server would restore the load balancer and network isolation, unless it starts without a load
+    // balancer and a snapshot. Containers need it until Docker has been released.
     try_stdout(&["systemctl", "stop", "overlayd-names"]).await;
+    system::remove(files::SNAPSHOT)?;
     let subnet_env = fs::read_to_string(files::SUBNET_ENV).unwrap_or_default();
     let netlink = Netlink::open()?;
     for family in Family::ALL {

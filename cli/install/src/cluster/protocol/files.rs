@@ -48,6 +48,8 @@ pub const DOCKER_CONF: &str = "/usr/share/weft/docker.conf";
 
 /// overlayd's copy of its lease.
 pub const SAVED_LEASE: &str = "/var/lib/weft/overlay/subnet.env";
+/// The state from which overlayd starts without the store.
+pub const SNAPSHOT: &str = "/var/lib/weft/overlay/overlayd.snapshot.json";
 /// overlayd's copy of the network config that it has started with.
 pub(crate) const CONFIG_IN_USE: &str = "/var/lib/weft/overlay/overlayd.config.json";
 /// overlayd's copy of the service registry.
