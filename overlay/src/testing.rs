@@ -59,6 +59,7 @@ pub mod leases {
             ipv6: None,
             has_moved: false,
             renew_margin: Duration::from_secs(3600),
+            reserves: false,
             seed: rand::random(),
         };
         let stored = StoredNetwork { registry: registry.clone(), in_use: network.clone() };

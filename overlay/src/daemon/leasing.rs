@@ -1,6 +1,8 @@
 //! The start-up steps between reading the network config and holding a lease: check that the host can join,
 //! open the devices, and lease a subnet.
 
+use std::net::IpAddr;
+
 use overlay_api::config::network::BackendConfig;
 use overlay_api::host_networks::HostNetworks;
 use overlay_api::wire::env::Previous;
@@ -19,7 +21,7 @@ use crate::host::system::file::Directory;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::host::watch::HostWatch;
 use crate::leases::source::LeaseMaintainer;
-use crate::leases::{Claim, LeaseSettings};
+use crate::leases::{Claim, LeaseSettings, load_snapshot};
 use crate::problem::log_warn;
 
 /// The result of inspecting this host, before anything on it is changed.
@@ -182,10 +184,21 @@ impl Startup<'_> {
             ipv6: opened_ipv6.as_ref().map(|opened_ipv6| opened_ipv6.settings.clone()),
             has_moved: self.has_moved,
             renew_margin: self.config.renew_margin,
+            reserves: self.config.reserves_subnet,
             seed: rand::random(),
         };
         let (name, maintainer) = self.leases.acquire(self.config, settings).await?;
         Ok(LeasedHost { host_watch, endpoint, datapath, ipv6: opened_ipv6, maintainer, name, id })
+    }
+
+    /// Returns the VTEP address in this host's reservation, if the host has booted with a new public address. With it,
+    /// the host takes the reservation along unless its holder still answers. Otherwise it would stay behind forever.
+    fn mac_of_moved_reservation(&self, public_ip: IpAddr) -> Option<VtepMac> {
+        let saved = saved_subnet::last(self.config)?;
+        if saved.public_ip == public_ip || !saved_subnet::is_reserved(self.config, &saved) {
+            return None;
+        }
+        load_snapshot(self.config)?.own_lease()?.value.vtep_mac().ok()
     }
 
     async fn regenerate_ids(&self, host: &mut InspectedHost) -> Result<(), DeviceError> {
@@ -201,7 +214,14 @@ impl Startup<'_> {
     async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
         let backend = &*self.backend;
         let previous = self.previous().subnet;
-        let id = backend.previous_id(&host.setup.context).await?;
+        let mut id = backend.previous_id(&host.setup.context).await?;
+        if id.is_none()
+            && let Some(mac) = self.mac_of_moved_reservation(host.endpoint.public_ip)
+        {
+            id = Some(HostId::Vtep(mac));
+            host.setup.mac_seed = mac.octets();
+        }
+
         let has_previous_address = match previous {
             Some(subnet) => self.netlink.has_address(subnet.base()).await?,
             None => false,

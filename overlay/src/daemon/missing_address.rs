@@ -32,13 +32,17 @@ pub(super) async fn serve_saved_subnet(config: &Config, netlink: &Netlink, isola
     let family = Family::of(saved.public_ip);
     let flags =
         EndpointFlags { interface: config.interface.clone(), public_ip: config.public_ip(family), family };
-    // Without an address in the flags, overlayd uses whichever the host gets, and may lease another subnet.
+    // Without a reservation or an address in the flags, overlayd uses whichever address the host gets, and may lease another subnet.
     let specifies_address =
         flags.public_ip.is_some() || flags.interface.names.iter().any(|name| name.parse::<IpAddr>().is_ok());
-    if !specifies_address || mismatch(&flags, netlink).await.is_none() {
+    let is_reserved = saved_subnet::is_reserved(config, &saved);
+    let keeps_subnet = specifies_address || is_reserved && !saved_subnet::has_joined(config);
+    if !keeps_subnet || mismatch(&flags, netlink).await.is_none() {
         return;
     }
-    if saved_subnet::has_joined(config) || !saved.belongs_to(saved.public_ip, saved_subnet::now_s()) {
+
+    let is_valid = is_reserved || saved.belongs_to(saved.public_ip, saved_subnet::now_s());
+    if saved_subnet::has_joined(config) || !is_valid {
         return log_only(
             Code::HostAddress,
             &format!("this host does not have the address in its flags. {ADVICE}"),

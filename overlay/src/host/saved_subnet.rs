@@ -69,7 +69,7 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
         return None;
     }
     let saved = config.saved_subnet_file.as_deref().and_then(read).filter(|saved| {
-        let is_valid = saved.belongs_to(public_ip, now_s());
+        let is_valid = is_reserved(config, saved) || saved.belongs_to(public_ip, now_s());
         if !is_valid {
             info!(
                 "the lease from before the reboot has expired or belongs to another host: containers wait for a new one"
@@ -81,6 +81,11 @@ pub(crate) fn from_before_reboot(config: &Config, public_ip: IpAddr) -> Option<S
         cni::withdraw(config);
     }
     saved
+}
+
+/// Returns whether the subnet is reserved for this host, so that neither its clock nor its address matters.
+pub(crate) fn is_reserved(config: &Config, saved: &SavedSubnet) -> bool {
+    config.reserves_subnet && config.kube.is_none() && saved.expires_s.is_none()
 }
 
 /// Returns the lease that was saved last, even if it has expired or this host has another address now.

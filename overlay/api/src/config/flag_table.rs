@@ -156,6 +156,12 @@ pub(crate) const FLAGS: &[Flag] = &[
         "minutes before expiry at which the lease is renewed (1 to 1439)",
     ),
     flag(
+        "reserve-subnet",
+        Kind::Bool,
+        "false",
+        "turn this host's lease into a reservation, which never expires and must be deleted when the host is removed",
+    ),
+    flag(
         "dns",
         Kind::Bool,
         "false",

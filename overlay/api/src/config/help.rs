@@ -13,7 +13,7 @@ const EXAMPLES: &[&str] = &[
 ];
 
 const GROUPS: &[Group] = &[
-    ("Store", &["etcd-*", "subnet-lease-renew-margin"]),
+    ("Store", &["etcd-*", "subnet-lease-renew-margin", "reserve-subnet"]),
     ("Kubernetes", &["kube*", "net-config-path", "set-node-network-unavailable"]),
     ("Interface and addresses", &["iface*", "public-*"]),
     ("Firewall and routes", &["ip-*", "iptables-*", "docker-forward-rules", "firewall-only"]),

@@ -113,6 +113,8 @@ pub struct Config {
     pub cni_state_dir: Option<PathBuf>,
     /// How long before expiry the subnet lease is renewed.
     pub renew_margin: Duration,
+    /// Whether this host turns its lease into a reservation.
+    pub reserves_subnet: bool,
     /// The listen address of the health server, if it is enabled.
     pub healthz: Option<SocketAddr>,
     pub datapath: DatapathOptions,
@@ -312,6 +314,7 @@ fn build_config(parsed: &Parsed, kube: Option<KubeOptions>) -> Result<Config, Us
         cni_conf: cni_conf(parsed)?,
         cni_state_dir: parsed.value("cni-state-dir").map(PathBuf::from),
         renew_margin: Duration::from_secs(margin_minutes * 60),
+        reserves_subnet: parsed.bool("reserve-subnet"),
         healthz: healthz(parsed)?,
         datapath: datapath::options(parsed)?,
         monitors_paths: parsed.bool("monitor-paths"),

@@ -123,9 +123,10 @@ impl LeaseMachine {
             let subnet = lease.subnet;
             let shadowed = self.settings.host_networks.shadowed_by_own(subnet).filter(|_| range.fits(subnet));
             if let Some(host_network) = shadowed {
-                let what = if lease.ttl_s.is_some() { "deleting" } else { "ignoring this reservation" };
+                let may_delete = lease.ttl_s.is_some() || self.settings.reserves;
+                let what = if may_delete { "deleting" } else { "ignoring this reservation" };
                 warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {host_network}, {what}");
-                if lease.ttl_s.is_none() {
+                if !may_delete {
                     continue;
                 }
                 // Fail before deleting if no other subnet is free. Otherwise this host's containers would be cut off for
@@ -151,7 +152,7 @@ impl LeaseMachine {
     fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
         let subnet = lease.subnet;
         let prev_index = lease.modified_index;
-        let ttl_s = lease.ttl_s.map(|_| TTL_S);
+        let ttl_s = if self.settings.reserves { None } else { lease.ttl_s.map(|_| TTL_S) };
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
         let is_certainly_ours = self.settings.has_moved && self.has_our_id(&lease.value);
         if let Some(host) = self.duplicate_host(&lease.value).filter(|_| !is_certainly_ours) {

@@ -16,6 +16,7 @@
 //! | acquire | a dual-stack lease is new | `List`, because two dual-stack keys can contain the same subnet; the older lease wins |
 //! | acquire | conflict, or result unknown | `List` again; at most [`MAX_ROUNDS`] conflicts |
 //! | held | the renew margin before expiry is reached | `Update`, on condition that the key has not changed |
+//! | held | the lease has a TTL, but should be a reservation | `Update` without a TTL |
 //! | held | conflict, or the store's index is below that of our last write | `Read`; the lease is kept if the key holds our value, and is lost otherwise |
 //! | held | the store does not answer | retry after 1 s, 2 s, ... 60 s; forwarding goes on |
 //! | held | a host with our public address or our ID has taken the lease over, because we did not respond | `Update`, to reclaim the lease |
@@ -84,6 +85,8 @@ pub(crate) struct LeaseSettings {
     pub has_moved: bool,
     /// How long before expiry to renew.
     pub renew_margin: Duration,
+    /// Whether to turn the lease into a reservation. Unlike one that an operator has written, it follows the host.
+    pub reserves: bool,
     /// The seed for choosing among the free subnets.
     pub seed: u64,
 }
@@ -210,14 +213,18 @@ impl LeaseMachine {
             return;
         }
         self.deadline = None;
-        self.pending = Some(self.held.map_or(LeaseRequest::List, |held| update_request(&held)));
+        self.pending = Some(match self.held {
+            Some(held) if self.settings.reserves => update_request(&HeldLease { expires: None, ..held }),
+            Some(held) => update_request(&held),
+            None => LeaseRequest::List,
+        });
     }
 
     /// Records whether the host has its address. Without one, the lease's address is cleared: otherwise the
-    /// next owner of the old address would receive our containers' packets, and could not get a lease. A
-    /// reservation keeps its address, because the address identifies its owner.
+    /// next owner of the old address would receive our containers' packets, and could not get a lease. An
+    /// operator's reservation keeps its address, because the address identifies its owner.
     pub(crate) fn handle_address(&mut self, has_address: bool) {
-        let is_reservation = self.held.is_some_and(|held| held.expires.is_none());
+        let is_reservation = !self.settings.reserves && self.held.is_some_and(|held| held.expires.is_none());
         if self.has_address != has_address && !is_reservation {
             self.has_address = has_address;
             self.pending = self.held.as_ref().map(update_request).or(self.pending.take());

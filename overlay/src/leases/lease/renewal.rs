@@ -147,8 +147,9 @@ impl LeaseMachine {
         );
         // A reservation has no TTL and is never renewed. The delay has a minimum, so that a store which shortens every TTL
         // does not cause a loop of writes.
-        let renew =
-            |at: Instant| at.checked_sub(self.settings.renew_margin).unwrap_or(now).max(now + RETRY_FIRST);
+        let margin =
+            if self.settings.reserves { Duration::from_secs(TTL_S) } else { self.settings.renew_margin };
+        let renew = |at: Instant| at.checked_sub(margin).unwrap_or(now).max(now + RETRY_FIRST);
         self.deadline = expires.map(renew);
         if is_known {
             return;

@@ -52,6 +52,7 @@ fn settings(host: u8) -> LeaseSettings {
         ipv6: None,
         has_moved: false,
         renew_margin: HOUR,
+        reserves: false,
         seed: 7,
     }
 }

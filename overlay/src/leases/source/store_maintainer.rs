@@ -214,6 +214,7 @@ mod tests {
             ipv6: None,
             has_moved: false,
             renew_margin: Duration::from_secs(3600),
+            reserves: false,
             seed: 0,
         });
         // A lease is renewed one second after it was written, at the earliest.

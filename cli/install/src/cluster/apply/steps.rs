@@ -451,6 +451,10 @@ pub(crate) fn settings(
     variables.extend(machine.cni_setting());
     variables.extend(work.discovery.as_ref().map(Discovery::variable));
     variables.extend(work.maintenance.overlayd.iter().cloned());
+    if files::variable(overlayd, files::RESERVE_SUBNET).is_none() {
+        variables.push((files::RESERVE_SUBNET, true.to_string()));
+    }
+
     let mut all_files = vec![(files::OVERLAYD_ENV, 0o640, files::with_variables(overlayd, "", &variables))];
     if host.is_store {
         let cli =

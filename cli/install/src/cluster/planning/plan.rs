@@ -267,6 +267,7 @@ fn completion_work(
         start_store: host.is_store && is_member && !is_running,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
+            || files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), files::RESERVE_SUBNET).is_none()
             || dns.serve
             || discovery.is_some()
             || !maintenance.overlayd.is_empty()

@@ -71,6 +71,8 @@ pub const WATCHED: [(Service, &[&str]); 2] = [
 ];
 /// The setting by which overlayd finds the store.
 pub const ENDPOINTS: &str = "FLANNELD_ETCD_ENDPOINTS";
+/// With this variable, overlayd reserves its subnet, so that Docker can start after an outage of any length.
+pub(crate) const RESERVE_SUBNET: &str = "FLANNELD_RESERVE_SUBNET";
 /// The certificates of a host with a member.
 pub(crate) const CERTIFICATES: [&str; 3] = ["server", "admin", "overlay"];
 
