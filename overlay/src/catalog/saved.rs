@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tracing::info;
 
-use super::table::Table;
+use super::table::{Table, Versions};
 use crate::host::system::{file, state_file};
 use crate::problem::Problems;
 
@@ -33,6 +33,8 @@ struct Saved<P, R> {
     /// The hosts that have ever answered a liveness check. Only these can be marked as unresponsive.
     #[serde(default)]
     answered: BTreeSet<Subnet>,
+    #[serde(default)]
+    versions: Versions,
 }
 
 type Loaded = Saved<BTreeSet<Subnet>, Records>;
@@ -46,12 +48,17 @@ fn add_answered(table: &mut Table, hosts: BTreeSet<Subnet>) {
 /// Loads the file after a reboot. The container records count as stale, so an address is served only if its
 /// host confirms it. Other hosts may have rebooted too, and their containers may have swapped addresses.
 pub(crate) fn restore_as_stale(path: &Path, table: &watch::Sender<Table>) {
-    let Some(saved) = state_file::load::<Loaded>(path) else { return };
+    let Some(mut saved) = state_file::load::<Loaded>(path) else { return };
+    for versions in saved.versions.values_mut() {
+        versions.is_verified = false;
+    }
+
     table.send_modify(|table| {
         table.set_peers(saved.peers);
         table.restore_as_stale(saved.records);
         table.add_stale(saved.stale.unwrap_or_default());
         add_answered(table, saved.answered);
+        table.restore_versions(saved.versions);
     });
 }
 
@@ -65,6 +72,7 @@ pub(crate) fn restore(path: &Path, table: &watch::Sender<Table>) {
         table.take_records(saved.records);
         table.add_stale(saved.stale.unwrap_or_default());
         add_answered(table, saved.answered);
+        table.restore_versions(saved.versions);
     });
 }
 
@@ -102,6 +110,7 @@ impl Saver {
             records: table.records(),
             stale: Some(table.stale()),
             answered: table.hosts_that_have_answered(),
+            versions: table.versions().clone(),
         };
         let text = serde_json::to_string(&saved);
         drop(table);

@@ -105,8 +105,9 @@ impl Catalog {
                     }
                 }
             };
-            let publish =
-                Publisher::new(client.clone(), &prefix, lease.clone()).run(to_publish, table.subscribe());
+            let publisher = Publisher::new(client.clone(), &prefix, lease.clone());
+            let contact = follow_contact(publisher.is_store_lost.subscribe(), &table);
+            let publish = publisher.run(to_publish, table.subscribe());
             let subscribe = async {
                 // Wait for the peers first. With an empty set of peers, all records would be ignored, even
                 // the saved ones.
@@ -115,7 +116,7 @@ impl Catalog {
                 }
                 tokio::join!(follow_peers(peers, &table), follow(&client, &prefix, &table));
             };
-            tokio::join!(render, publish, reconcile, subscribe);
+            tokio::join!(render, publish, contact, reconcile, subscribe);
         }
     }
 
@@ -151,6 +152,13 @@ impl Catalog {
     /// Stops the tasks and saves the table. For the next start, the records stay in the store.
     pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
+    }
+}
+
+async fn follow_contact(mut is_lost: watch::Receiver<bool>, table: &watch::Sender<Table>) {
+    while is_lost.changed().await.is_ok() {
+        let is_lost = *is_lost.borrow_and_update();
+        table.send_if_modified(|table| table.set_store_lost(is_lost));
     }
 }
 

@@ -162,12 +162,22 @@ pub struct Publisher {
     may_adopt: bool,
     /// This host's records in the store, or `None` if they have to be read again.
     stored: Option<Records>,
+    /// Whether the latest request has found the store unavailable.
+    pub(super) is_store_lost: watch::Sender<bool>,
 }
 
 impl Publisher {
     /// Creates a publisher for the host whose subnet lease under `prefix/subnets` is named `host`.
     pub fn new(client: Client, prefix: &str, host: LeaseName) -> Self {
-        Self { client, dir: records::dir(prefix), host, lease: None, may_adopt: true, stored: None }
+        Self {
+            client,
+            dir: records::dir(prefix),
+            host,
+            lease: None,
+            may_adopt: true,
+            stored: None,
+            is_store_lost: watch::Sender::new(false),
+        }
     }
 
     /// Keeps this host's records in the store equal to `wanted`, and leaves them unchanged while `wanted` is
@@ -188,6 +198,8 @@ impl Publisher {
             if outcome.is_ok() {
                 outcome = self.write(records).await;
             }
+
+            self.is_store_lost.send_replace(outcome.as_ref().is_err_and(ClientError::is_unavailable));
             match outcome {
                 Ok(()) => problems.set(None),
                 Err(error) => {

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use overlay_api::containers::discovery::Summary;
-use overlay_api::containers::{Container, List, Text};
+use overlay_api::containers::{BootId, Container, List, Text};
 use overlay_api::dns::records;
 use overlay_types::Subnet;
 
 use crate::catalog::LocalList;
-use crate::catalog::table::{Liveness, Table};
+use crate::catalog::table::{ListState, Liveness, Table};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum HostKey {
@@ -28,7 +28,9 @@ pub(super) struct ObservedHost {
     pub(super) summary: Option<Summary>,
     /// Whether the host reports that it does not know all of its containers.
     pub(super) is_incomplete: bool,
+    is_arriving: bool,
     pub(super) is_unresponsive: bool,
+    pub(super) boot: Option<BootId>,
     /// All of the host's containers in the overlay, including those without listings.
     pub(super) containers: Vec<ObservedContainer>,
 }
@@ -58,7 +60,11 @@ pub(super) fn observe(table: &Table, local: &LocalList, hostname: &Text) -> Opti
         }
     }
     for (key, host) in &mut hosts {
-        host.is_unresponsive = matches!(key, HostKey::Peer(it) if table.is_answering(*it) == Some(false));
+        if let HostKey::Peer(subnet) = *key {
+            host.is_unresponsive = table.is_answering(subnet) == Some(false);
+            host.is_arriving = table.list_state(subnet) == ListState::Arriving;
+            host.boot = table.boot_of(subnet);
+        }
     }
     let mut own = ObservedHost::new(hostname.clone(), list);
     match own.summary.as_mut().zip(list) {
@@ -103,7 +109,9 @@ impl ObservedHost {
     /// Returns whether records are missing that the summary announces. A host needs several transactions to
     /// publish many containers.
     pub(super) fn lacks_records(&self) -> bool {
-        self.summary.as_ref().is_some_and(|summary| self.with_listing().count() < summary.records)
+        // A host with release 0.4.0 announces only the number of its listings.
+        self.is_arriving
+            || self.summary.as_ref().is_some_and(|summary| self.with_listing().count() < summary.records)
     }
 }
 

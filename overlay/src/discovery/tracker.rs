@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use overlay_api::containers::discovery::{Prefixes, Version};
-use overlay_api::containers::{Container, Text};
+use overlay_api::containers::{BootId, Container, Text};
 use overlay_types::Subnet;
 use tokio::time::Instant;
 
@@ -41,6 +41,7 @@ pub(super) struct Tracker {
 #[derive(Debug, Default)]
 struct TrackedHost {
     name: Option<Text>,
+    boot: Option<BootId>,
     /// The newest version that the host has published.
     version: Option<Version>,
     /// The time since which the store has had an earlier version.
@@ -103,6 +104,12 @@ impl TrackedHost {
         if observed.name.is_some() {
             self.name.clone_from(&observed.name);
         }
+
+        if self.boot.zip(observed.boot).is_some_and(|(known, new)| known != new) {
+            self.containers.clear();
+        }
+        self.boot = observed.boot;
+
         if observed.is_unresponsive {
             // The host may come back with other containers at these addresses, and with a clock that is behind.
             *self = Self { name: self.name.take(), ..Self::default() };

@@ -18,9 +18,10 @@
 //! A name without records of the requested type gets an empty answer (NODATA), because musl would discard the
 //! A records after an NXDOMAIN for AAAA. An empty non-terminal in the zone also gets NODATA (RFC 8020).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
+use overlay_api::containers::BootId;
 use overlay_api::containers::health_check::OwnName;
 use overlay_api::dns::message::{Query, code};
 use overlay_api::dns::strip_domain;
@@ -130,10 +131,11 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
     })
 }
 
-/// Answers a liveness check, in which another host asks for the digest of the local containers, or for the
+/// Answers a liveness check, in which another host asks for the boot ID, for the digest of the local containers, or for the
 /// addresses of one of them.
 pub(crate) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
     let addresses = |name| match strip_domain(name, Digest::NAME) {
+        None if name == BootId::NAME => table.own_boot().map(|boot| vec![Ipv6Addr::from_bits(boot.0).into()]),
         None if name != Digest::NAME => table.own_addresses(name),
         id => table.own_digest(id).map(|digest| digest.to_addresses()),
     };

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use overlay_api::containers::file::Follower;
 use overlay_api::containers::{Runtime, Text, UNIT};
-use overlay_api::dns::records::{self, HostContainers};
+use overlay_api::dns::records::HostContainers;
 use overlay_api::wire::mesh::reach::{Flow, Reply};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Subnet};
@@ -18,9 +18,10 @@ use tracing::debug;
 use super::egress;
 use super::inventory::{Entry, Inventory, Moment};
 use super::labels;
+use super::peers::{Boots, PeerLists};
 use super::rules::Rules;
-use crate::catalog::LocalList;
 use crate::catalog::table::Table;
+use crate::catalog::{Catalog, LivenessChecks, LocalList, checker};
 use crate::host::kernel::bridge_endpoints::BridgeEndpoints;
 use crate::host::kernel::container_sockets;
 use crate::host::system::file;
@@ -30,7 +31,10 @@ pub(super) struct Containers {
     list: watch::Receiver<LocalList>,
     list_file: PathBuf,
     table: watch::Receiver<Table>,
+    /// Without the store, only these checks reveal that a remote address has passed to another container.
+    checks: LivenessChecks,
     pub(super) inventory: Inventory,
+    boots: Boots,
     /// The other hosts' addresses on the underlay.
     pub(super) hosts: BTreeMap<Family, Vec<IpAddr>>,
     /// The file of the saved inventory. It is next to `subnet.env`, so a reboot removes it along with the
@@ -54,12 +58,8 @@ pub(super) struct Containers {
 }
 
 impl Containers {
-    pub(super) fn new(
-        (list, table): (watch::Receiver<LocalList>, watch::Receiver<Table>),
-        list_file: PathBuf,
-        file: PathBuf,
-        internal_file: PathBuf,
-    ) -> Self {
+    pub(super) fn new(catalog: &Catalog, list_file: PathBuf, file: PathBuf, internal_file: PathBuf) -> Self {
+        let (list, table) = catalog.subscribe();
         let saved: Inventory =
             file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
         let inventory = saved.clone();
@@ -68,7 +68,9 @@ impl Containers {
             list,
             list_file,
             table,
+            checks: catalog.liveness_checks(),
             inventory,
+            boots: Boots::new(),
             hosts: BTreeMap::new(),
             file,
             saved,
@@ -100,8 +102,16 @@ impl Containers {
     pub(super) fn has_labels(&mut self) -> bool {
         self.track_internal_containers();
         let table = self.table.borrow();
-        let search =
-            || (table.version(), table.records().values().any(|record| record.contains("\"allow\":")));
+        let search = || {
+            (
+                table.version(),
+                table
+                    .records()
+                    .values()
+                    .chain(table.stale().values())
+                    .any(|record| record.contains("\"allow\":")),
+            )
+        };
         let searched = self.label_search.filter(|it| it.0 == table.version()).unwrap_or_else(search);
         self.label_search = Some(searched);
         searched.1
@@ -152,26 +162,20 @@ impl Containers {
             ms: self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX),
             lists: self.lists,
         };
-        let (records, peers, is_complete) = {
-            let table = self.table.borrow();
-            (table.records().clone(), table.peers().clone(), table.is_complete())
-        };
-        let without_list =
-            |subnet| HostContainers { subnet, ipv6: None, hostname: Text::lossy(""), list: None };
-        let mut hosts: BTreeMap<Subnet, HostContainers> =
-            self.inventory.0.keys().map(|it| (*it, without_list(*it))).collect();
-        hosts.extend(records::hosts(&records).into_iter().map(|host| (host.subnet, host)));
-        hosts.retain(|subnet, _| peers.contains(subnet) || !is_complete);
+
+        self.checks.set(checker::Scope::WithoutStore);
+        let peers = PeerLists::read(&self.table.borrow());
+        peers.merge_into(&mut self.inventory, &mut self.boots, own[0], now.ms);
+
         let mut unenforced = Vec::from_iter((list == LocalList::Missing).then(|| {
             format!("the labels of new containers are not known, because there is no list of containers: start {UNIT}")
         }));
         let list = if let LocalList::Present(list) = list { Some(list) } else { None };
         unenforced.extend(list.iter().flat_map(labels::without_effect));
-        hosts.insert(own[0], HostContainers { ipv6: own.get(1).copied(), list, ..without_list(own[0]) });
-        self.inventory.0.retain(|subnet, _| hosts.contains_key(subnet));
-        for host in hosts.values() {
-            self.inventory.update_host(host, now.ms);
-        }
+        let this_host =
+            HostContainers { subnet: own[0], ipv6: own.get(1).copied(), hostname: Text::lossy(""), list };
+        self.inventory.update_host(&this_host, now.ms);
+
         // Check the file itself, because the cached list stays valid for some seconds after its writer has
         // exited.
         let has_writer = || Follower::new(&self.list_file).poll().is_ok();
@@ -210,6 +214,7 @@ impl Containers {
 
     /// Clears the inventory and its problems, when there is nothing to isolate.
     pub(super) fn clear(&mut self) {
+        self.checks.set(checker::Scope::Services(BTreeSet::new()));
         self.inventory = Inventory::default();
         self.faults.iter_mut().for_each(|problems| problems.set(None));
         self.save(Inventory::default());

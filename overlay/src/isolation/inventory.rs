@@ -16,7 +16,8 @@ use overlay_api::dns::records::HostContainers;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
-/// How long a container is kept after a complete list has omitted it. A long list arrives in several parts.
+/// How long a container is kept after a complete list has omitted it. Release 0.4.0 does not say whether
+/// all parts of a long list have arrived.
 pub(super) const GRACE_PERIOD_MS: u64 = 1000;
 /// The time within which a running list writer notices that a container has exited. If the list is still
 /// unchanged by then, only the container's bridge port was recreated.
@@ -78,6 +79,15 @@ pub(super) struct Inventory(pub BTreeMap<Subnet, BTreeMap<Text, Entry>>);
 impl Inventory {
     /// Merges a host's current container list. For a host that publishes nothing, `host.list` is `None`.
     pub(super) fn update_host(&mut self, host: &HostContainers, now_ms: u64) {
+        self.merge(host, host.list.as_ref(), now_ms);
+    }
+
+    /// Merges a part of a host's list, which says nothing about the containers that it lacks.
+    pub(super) fn update_part_of_host(&mut self, host: &HostContainers, now_ms: u64) {
+        self.merge(host, None, now_ms);
+    }
+
+    fn merge(&mut self, host: &HostContainers, whole_list: Option<&List>, now_ms: u64) {
         let entries = self.0.entry(host.subnet).or_default();
         for entry in entries.values_mut() {
             entry.is_listed = false;
@@ -115,9 +125,7 @@ impl Inventory {
         }
         entries.retain(|_, entry| {
             let Entry { container, is_listed, missing, .. } = entry;
-            let would_be_listed = host
-                .list
-                .as_ref()
+            let would_be_listed = whole_list
                 .is_some_and(|list| list.left_out == 0 && !list.unreachable.contains(&container.runtime));
             *missing = would_be_listed.then(|| missing.unwrap_or(now_ms)).filter(|_| !*is_listed);
             *is_listed

@@ -4,7 +4,7 @@
 //! | module | purpose | free of I/O |
 //! |---|---|---|
 //! | `rules` | models which connections are allowed | yes |
-//! | `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
+//! | `peers`, `inventory`, `labels` | tracks the containers' addresses; compiles their labels into rules | yes |
 //! | `egress` | denies egress to containers with the label `weft.internal` | yes |
 //! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
 //! | `announcements` | tracks the addresses that the CNI plugin has assigned to pods | yes |
@@ -27,6 +27,7 @@ mod inventory;
 mod labels;
 mod node_annotation;
 mod objects;
+mod peers;
 mod pending;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
@@ -134,7 +135,7 @@ impl Isolation {
                 let list = options.containers_file.clone();
                 let saved = config.runtime_file("separation.json");
                 let internal = config.persistent_file("internal.json");
-                Source::Containers(Box::new(Containers::new(catalog.subscribe(), list, saved, internal)))
+                Source::Containers(Box::new(Containers::new(catalog, list, saved, internal)))
             }
             (None, None) => Source::Disabled,
         };

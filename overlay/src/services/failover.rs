@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use overlay_api::containers::Name;
 use overlay_api::dns::known::{self, HostServices};
-use overlay_api::services::hosts::Host;
 use overlay_api::services::single::{Instance, Single, Slot};
 use overlay_api::wire::lease::LeaseName;
 use overlay_types::Subnet;
 use tokio::time::Instant;
 
-use crate::catalog::table::{Liveness, Table};
+use crate::catalog::table::{ListState, Liveness, Table};
 
 /// The grace period of an instance that was started after the active one had gone.
 pub(super) const SHORT_GRACE: Duration = Duration::from_secs(10);
@@ -153,9 +152,7 @@ impl History {
 
 /// Returns whether the table has all running containers of this host. It ignores the hosts to which there is no route.
 fn lists_all_containers(host: Subnet, table: &Table) -> bool {
-    let is_visible =
-        table.peers().contains(&host) || table.is_own(host.base()) && table.knows_local_containers();
-    is_visible && table.hosts().get(&host).is_some_and(Host::has_complete_list)
+    table.list_state(host) == ListState::Current
 }
 
 /// Returns the evidence that the active instance is gone, if there is any.

@@ -24,15 +24,16 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use cli_common::{output::print_stderr, runtime::with_runtime};
 use cli_install::cluster::protocol::files::OVERLAYD_ENV;
+use nix::time::ClockId;
 use overlay_api::{
     config::DEFAULT_CONTAINER_LIST,
-    containers::{Container, List, Name, Runtime, Text, discovery::Metadata, file::Writer},
+    containers::{Container, List, ListVersion, Name, Runtime, Text, discovery::Metadata, file::Writer},
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weft_common::watchdog::{self, Progress};
 
-use self::discovery::LabelSharing;
+use self::discovery::{BOOT_ID, LabelSharing};
 use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
 
 /// How long to wait for all runtimes before writing the first list. overlayd keeps the previous process's
@@ -151,8 +152,16 @@ async fn write(
 ) -> Result<Infallible> {
     let _ = timeout(FIRST_LIST_TIMEOUT, states.wait_for(|states| states.iter().all(Option::is_some))).await;
     let mut left_out = 0;
+    let mut previous = List::default();
     loop {
-        let list = List { has_wide_range: network::has_wide_range(), ..merge(&states.borrow_and_update()) };
+        let mut list =
+            List { has_wide_range: network::has_wide_range(), ..merge(&states.borrow_and_update()) };
+        list.version = previous.version;
+        if list.version.is_none() || list.containers != previous.containers {
+            list.version = new_version();
+        }
+        previous.clone_from(&list);
+
         let metadata = states.borrow().iter().flatten().flat_map(|state| state.metadata.clone()).collect();
         sharing.write(&mut writer, &list, &metadata)?;
         if std::mem::replace(&mut left_out, list.left_out) == 0 && left_out > 0 {
@@ -167,6 +176,13 @@ async fn write(
             () = sharing.changed() => {}
         }
     }
+}
+
+/// Returns a version that is newer than those of all earlier lists in this boot, even those of another process.
+fn new_version() -> Option<ListVersion> {
+    let boot = std::fs::read_to_string(BOOT_ID).ok()?.try_into().ok()?;
+    let uptime = Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
+    Some(ListVersion { boot, generation: uptime.as_millis().try_into().ok()? })
 }
 
 fn merge(states: &RuntimeStates) -> List {

@@ -17,6 +17,7 @@ pub mod sockets;
 #[cfg(test)]
 mod tests;
 mod text;
+mod version;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -27,6 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use self::discovery::{Listing, Summary};
 pub use self::text::{Label, Name, Text};
+pub use self::version::{BootId, ListVersion};
 use crate::wire::mesh::reach::Port;
 
 /// The systemd unit that writes the list.
@@ -74,6 +76,9 @@ pub(crate) const MAX_FILE_BYTES: usize = MAX_LIST_BYTES + discovery::MAX_HOST_BY
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct List {
     pub containers: Vec<Container>,
+    /// Releases up to 0.4.0 give their lists no version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<ListVersion>,
     /// The runtimes that are installed but do not answer. Their containers may be missing.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unreachable: Vec<Runtime>,

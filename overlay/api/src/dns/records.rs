@@ -3,7 +3,7 @@
 //!
 //! | key below `PREFIX/names/` | value |
 //! |---|---|
-//! | `LEASE` | the host's name, how complete its list is, and its Compose services |
+//! | `LEASE` | the host's name, the version and completeness of its list, and its Compose services |
 //! | `LEASE/ID` | a [`Container`] |
 //! | `LEASE/+services` | [the names that exist on the host](super::known) |
 //! | `LEASE/+drain` | [the containers that `cli drain` has drained](super::drain) |
@@ -18,7 +18,7 @@ use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
 use crate::containers::discovery::Summary;
-use crate::containers::{Container, List, MAX_SERVICES, Name, Runtime, Text};
+use crate::containers::{Container, List, ListVersion, MAX_SERVICES, Name, Runtime, Text};
 use crate::wire::lease::LeaseName;
 
 /// Values by their keys below [`dir`].
@@ -56,6 +56,11 @@ impl HostContainers {
 struct HostRecord {
     hostname: Text,
     has_list: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    version: Option<ListVersion>,
+    /// The number of container records in this version, which may take several transactions to arrive.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    containers: Option<usize>,
     #[serde(default)]
     unreachable: Vec<Runtime>,
     #[serde(default)]
@@ -91,9 +96,18 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         let records = list.with_listing().filter(|it| is_in_overlay(it)).count();
         Some(Box::new(Summary { records, ..*list.discovery.clone()? }))
     };
+
+    let containers = list.iter().flat_map(|list| &list.containers);
+    let mut records: Records = containers
+        .map(|container| (format!("{lease}/{}", container.id), container_json(container)))
+        .collect();
+
+    let version = list.and_then(|list| list.version);
     let host = HostRecord {
         hostname: Text::lossy(hostname),
         has_list: list.is_some(),
+        version,
+        containers: version.map(|_| records.len()),
         unreachable: list.map(|list| list.unreachable.clone()).unwrap_or_default(),
         left_out: list.map_or(0, |list| list.left_out),
         has_wide_range: list.is_some_and(|list| list.has_wide_range),
@@ -102,10 +116,8 @@ pub fn for_host(lease: &LeaseName, hostname: &str, list: Option<&List>) -> Recor
         answered: list.map(|list| list.answered.clone()).unwrap_or_default(),
         discovery: list.and_then(summary),
     };
-    let containers = list.iter().flat_map(|list| &list.containers);
-    let containers =
-        containers.map(|container| (format!("{lease}/{}", container.id), container_json(container)));
-    containers.chain([(lease.to_string(), json(&host))]).collect()
+    records.insert(lease.to_string(), json(&host));
+    records
 }
 
 /// Returns whether the record with this key is persistent, that is, has no v3 lease. Container IDs never
@@ -153,6 +165,8 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
     let HostRecord {
         hostname,
         has_list,
+        version,
+        containers: _,
         unreachable,
         left_out,
         has_wide_range,
@@ -162,6 +176,7 @@ pub fn host(key: &str, value: &str) -> Option<(LeaseName, HostContainers)> {
         discovery,
     } = serde_json::from_str(value).ok()?;
     let list = has_list.then_some(List {
+        version,
         unreachable,
         left_out,
         has_wide_range,

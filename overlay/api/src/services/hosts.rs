@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::pool::Obstacle;
-use crate::containers::{Name, Runtime, Text};
+use crate::containers::{ListVersion, Name, Runtime, Text};
 use crate::dns::records::Records;
 use crate::wire::lease::{Lease, LeaseName};
 
@@ -24,7 +24,11 @@ pub struct Host {
     #[serde(skip)]
     pub key: String,
     pub hostname: Text,
-    has_list: bool,
+    pub has_list: bool,
+    /// The version of the host's list. Releases up to 0.4.0 publish none.
+    pub version: Option<ListVersion>,
+    /// The number of container records in that version.
+    pub containers: Option<usize>,
     #[serde(default)]
     unreachable: Vec<Runtime>,
     #[serde(default)]

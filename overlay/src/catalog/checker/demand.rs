@@ -23,6 +23,8 @@ pub(crate) enum Scope {
     /// The replicas of these Compose services, such as `web.shop`, and the active instances of all
     /// single-instance services, even if they have no record.
     Services(BTreeSet<Name>),
+    /// The containers whose records the store does not keep up to date at the moment.
+    WithoutStore,
     All,
 }
 
@@ -84,6 +86,10 @@ impl Demand {
             match scope {
                 Scope::All => {
                     in_scope.extend(table.peers().iter().filter(|it| table.claims_of(**it).next().is_some()));
+                }
+                Scope::WithoutStore => {
+                    let hosts = table.peers().iter().filter(|host| table.depends_on_checks(**host));
+                    in_scope.extend(hosts.filter(|host| table.claims_of(**host).next().is_some()));
                 }
                 Scope::Services(services) => {
                     let replicas = services.iter().flat_map(|service| table.replicas(service.as_str()));

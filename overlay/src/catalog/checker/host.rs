@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use overlay_api::containers::BootId;
 use overlay_api::dns::ZONE;
 use overlay_types::{Family, Subnet};
 
@@ -35,6 +36,26 @@ pub(crate) fn digest_question() -> Question {
     (format!("{}.{ZONE}", Digest::NAME), Family::V6)
 }
 
+/// Returns the questions for a container's new addresses, if its host denies the old ones and the store cannot tell.
+pub(crate) fn address_questions(claim: &Claim, table: &Table) -> Option<[Question; 2]> {
+    if table.verdict(claim) != Some(Verdict::Denied) || !table.depends_on_checks(claim.host) {
+        return None;
+    }
+
+    let id = claim.key.rsplit('/').next()?;
+    Some(Family::ALL.map(|family| (format!("{id}.{ZONE}"), family)))
+}
+
+/// Records the responses to [`address_questions`], and returns whether the table has changed.
+pub(crate) fn record_addresses(claim: &Claim, responses: &[Response], table: &mut Table) -> bool {
+    let mut all = Vec::new();
+    for response in responses {
+        let Response::Addresses(addresses) = response else { return false };
+        all.extend(addresses);
+    }
+    table.relocate(claim, &all)
+}
+
 /// The state of the checks of one host. The methods that take the table mutably return whether they changed
 /// it.
 #[derive(Debug)]
@@ -49,6 +70,8 @@ pub(crate) struct HostChecks {
     claims: BTreeMap<Arc<Claim>, Option<LastCheck>>,
     /// The claims that the latest digest did not confirm.
     in_doubt: Vec<Arc<Claim>>,
+    /// Whether the host has answered every round since it told its boot ID.
+    is_boot_known: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -67,12 +90,15 @@ impl HostChecks {
             confirmed_version: None,
             claims: BTreeMap::new(),
             in_doubt: Vec::new(),
+            is_boot_known: false,
         }
     }
 
     /// Starts a round with the response to [`digest_question`].
     pub(crate) fn record_digest(&mut self, response: &Response, table: &mut Table) -> bool {
         self.round += 1;
+        self.is_boot_known &= response.is_answer();
+
         let digest = if let Response::Addresses(all) = response { Digest::from_addresses(all) } else { None };
         if digest == self.digest && self.confirmed_version == Some(table.version()) {
             return false;
@@ -106,6 +132,26 @@ impl HostChecks {
         has_changed |= response.is_answer() && self.mark_as_answering(table);
         self.confirmed_version = (self.digest.is_some() && self.in_doubt.is_empty()).then(|| table.version());
         has_changed
+    }
+
+    /// Returns the question for the host's boot ID, if the host has answered in this round and may have another one.
+    pub(crate) fn boot_question(&self, table: &Table) -> Option<Question> {
+        let is_certain = table.versions().get(&self.host)?.is_verified
+            && self.is_boot_known
+            && self.in_doubt.is_empty()
+            && !table.has_rebooted(self.host);
+        if self.digest.is_none() || is_certain {
+            return None;
+        }
+        Some((format!("{}.{ZONE}", BootId::NAME), Family::V6))
+    }
+
+    pub(crate) fn record_boot(&mut self, response: &Response, table: &mut Table) -> bool {
+        let Response::Addresses(addresses) = response else { return false };
+        let [IpAddr::V6(id)] = addresses[..] else { return false };
+
+        self.is_boot_known = true;
+        table.verify_boot(self.host, BootId(id.to_bits()))
     }
 
     /// Returns the claims to check individually in this round, most urgent first: those that clients have
@@ -187,6 +233,7 @@ impl HostChecks {
 fn is_backed_by_store(claim: &Claim, table: &Table) -> bool {
     table.origin() == Origin::Store
         && !table.is_stale(claim)
+        && !table.has_rebooted(claim.host)
         && table.is_answering(claim.host) != Some(false)
         && table.verdict(claim) != Some(Verdict::Denied)
 }

@@ -19,13 +19,13 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use overlay_api::wire::dns::{PORT, server_address};
-use overlay_types::Subnet;
+use overlay_types::{Family, Subnet};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::demand::Demand;
 pub(crate) use self::demand::Scope;
-use self::host::{HostChecks, Response, digest_question};
+use self::host::{HostChecks, Response, address_questions, digest_question, record_addresses};
 use self::probe::{Prober, RETRY_INTERVAL};
 use super::table::{Claim, Table};
 use crate::host::system::mutex::lock;
@@ -144,6 +144,13 @@ impl LivenessChecker {
             time_limit = RESPONSE_TIMEOUT;
             lock(&self.demand).set_failed(host, !response.is_answer());
             table.send_if_modified(|table| checks.record_digest(&response, table));
+
+            let boot_question = checks.boot_question(&table.borrow());
+            if let Some(question) = boot_question {
+                let response = prober.ask(&[question], RETRY_INTERVAL).await.remove(0);
+                table.send_if_modified(|table| checks.record_boot(&response, table));
+            }
+
             let queried = lock(&self.demand).queried(host);
             let due = checks.due(&queried, &table.borrow());
             check_containers(&due, &mut checks, &mut prober, table).await;
@@ -191,7 +198,26 @@ async fn check_containers(
             }
             has_changed
         });
+        find_new_addresses(batch, prober, table).await;
     }
+}
+
+/// Asks for the addresses of the containers that have lost theirs, as after a reboot while the store is down.
+async fn find_new_addresses(claims: &[Arc<Claim>], prober: &mut Prober, table: &watch::Sender<Table>) {
+    let (moved, questions): (Vec<_>, Vec<_>) =
+        claims.iter().filter_map(|claim| Some((claim, address_questions(claim, &table.borrow())?))).unzip();
+    if moved.is_empty() {
+        return;
+    }
+
+    let responses = prober.ask(questions.as_flattened(), RESPONSE_TIMEOUT).await;
+    table.send_if_modified(|table| {
+        let mut has_changed = false;
+        for (claim, responses) in moved.into_iter().zip(responses.chunks(Family::ALL.len())) {
+            has_changed |= record_addresses(claim, responses, table);
+        }
+        has_changed
+    });
 }
 
 /// Logs when a host stops responding, recovers or stays unresponsive. `was_answering` is whether it responded before

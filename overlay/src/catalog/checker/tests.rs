@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::demand::{Demand, IDLE_TIMEOUT, Scope};
 pub(crate) use super::host::HostChecks;
-use super::host::{Question, Response, digest_question};
+use super::host::{Question, Response, address_questions, digest_question, record_addresses};
 use crate::catalog::saved::{Saver, restore, restore_as_stale};
 use crate::catalog::table::{Liveness, Origin, Table};
 use crate::dns::answer::answer_liveness_check;
@@ -19,7 +19,7 @@ use crate::dns::tests::{lease, replica, resolve_a, table};
 const HOST: &str = "10.1.1.1";
 
 /// Runs one round against `other`, the table of a host that is `None` while it is down. Without `has_digest`,
-/// that host treats the digest's name as an unknown ID, as release 0.3.0 does. Returns the number of queries,
+/// that host treats the digest's name as an unknown ID, as release 0.3.0 does. Returns the number of checks,
 /// and whether the table's subscribers would be woken.
 pub(crate) fn run_round(
     checks: &mut HostChecks,
@@ -35,9 +35,16 @@ pub(crate) fn run_round(
         addresses_in(&reply, id).map_or(Response::Inconclusive, |it| Response::Addresses(it.unwrap()))
     };
     let mut has_changed = checks.record_digest(&ask(digest_question()), table);
+    if let Some(question) = checks.boot_question(table) {
+        has_changed |= checks.record_boot(&ask(question), table);
+    }
+
     let due = checks.due(&BTreeSet::new(), table);
     for claim in &due {
         has_changed |= checks.record_container(claim, &ask(checks.container_question(claim)), table);
+        if let Some(questions) = address_questions(claim, table) {
+            has_changed |= record_addresses(claim, &questions.map(ask), table);
+        }
     }
     (1 + due.len(), has_changed)
 }

@@ -47,6 +47,14 @@ impl Table {
         self.local.containers().chain(remote).map(|target| self.instance(target))
     }
 
+    /// Returns the containers of another host.
+    pub(crate) fn instances_of(&self, host: Subnet) -> impl Iterator<Item = Instance<'_>> {
+        self.remote
+            .containers_of(host)
+            .filter(|target| self.is_peer(target))
+            .map(|target| self.instance(target))
+    }
+
     /// Returns the replicas of a Compose service such as `web.shop`, starting with the local ones.
     pub(crate) fn replicas(&self, service: &str) -> impl Iterator<Item = Instance<'_>> + use<'_> {
         let replicas = self.targets(service).filter(|it| it.is_replica && it.address == it.claim.address);

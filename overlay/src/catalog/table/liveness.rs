@@ -8,15 +8,15 @@
 //! | any | the container does not have the address | never served |
 //! | in the store | confirmed or inconclusive | served |
 //! | in the store | no response from a host that has responded before | served only if the name has no better one |
-//! | stale: expired with its host's v3 lease, or saved before a reboot | confirmed | served |
+//! | stale: expired with its host's v3 lease, or from before a reboot of either host | confirmed | served |
 //! | stale | anything else | not served. [`known`](overlay_api::dns::known) says whether the name still exists |
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_api::containers::Container;
-use overlay_api::dns::records::{self, Change, Records};
+use overlay_api::containers::{Container, List, Text};
+use overlay_api::dns::records::{self, Change, HostContainers, Records};
 use overlay_api::wire::lease::LeaseName;
 use overlay_types::Subnet;
 
@@ -90,6 +90,60 @@ impl Table {
         true
     }
 
+    /// Gives a container the addresses that its host has reported, until its record changes. Returns whether they are new.
+    pub(crate) fn relocate(&mut self, claim: &Claim, addresses: &[IpAddr]) -> bool {
+        let key = &claim.key;
+        let record = self.records.get(key).or(self.stale.get(key));
+        let Some((lease, mut container)) = record.and_then(|value| records::container(key, value)) else {
+            return false;
+        };
+        if addresses.contains(&claim.address) || container.addresses().all(|address| address != claim.address)
+        {
+            return false;
+        }
+
+        for subnet in subnets(&lease) {
+            let all = container.networks.iter_mut().flat_map(|network| &mut network.addresses);
+            let mut old: Vec<_> = all.filter(|address| subnet.contains(**address)).collect();
+            let new: Vec<_> = addresses.iter().filter(|address| subnet.contains(**address)).collect();
+            match (&mut old[..], &new[..]) {
+                ([], []) => {}
+                ([old], [new]) => **old = **new,
+                // The reply does not say which address belongs to which network.
+                _ => return false,
+            }
+        }
+
+        let value = serde_json::json!(container).to_string();
+        if self.is_stale(claim) {
+            self.remove_stale(key);
+            self.keep_as_stale(key.clone(), value);
+        } else {
+            self.apply((key.clone(), Some(value)));
+            self.relocated.insert(key.clone(), claim.host);
+        }
+        true
+    }
+
+    /// Returns the containers that a host has confirmed, and those that share another container's addresses.
+    pub(crate) fn confirmed_list(&self, host: Subnet) -> Option<HostContainers> {
+        let is_confirmed = |target: &&Target| self.verdict(&target.claim) == Some(Verdict::Confirmed);
+        let confirmed: Vec<_> = self.remote.containers_of(host).filter(is_confirmed).collect();
+        let lease = LeaseName::parse(confirmed.first()?.claim.key.split('/').next()?)?;
+
+        let mut containers: Vec<_> =
+            confirmed.iter().map(|target| Container::clone(&target.container)).collect();
+        for (key, value) in
+            [&self.records, &self.stale].into_iter().flat_map(|all| records::published_by(&lease, all))
+        {
+            let parsed = records::container(&key, &value).map(|(_, container)| container);
+            containers.extend(parsed.filter(|container| container.network_of.is_some()));
+        }
+
+        let list = Some(List { containers, ..List::default() });
+        Some(HostContainers { subnet: host, ipv6: lease.ipv6(), hostname: Text::lossy(""), list })
+    }
+
     /// Adds stale records: the last known containers of hosts that have no current records.
     pub(crate) fn add_stale(&mut self, stale: Records) {
         for (key, value) in stale {
@@ -157,7 +211,9 @@ impl Table {
         match self.verdict(&target.claim) {
             Some(Verdict::Confirmed) => true,
             Some(Verdict::Denied) => false,
-            Some(Verdict::Unknown) | None => !self.is_stale(&target.claim),
+            Some(Verdict::Unknown) | None => {
+                !self.is_stale(&target.claim) && !self.has_rebooted(target.claim.host)
+            }
         }
     }
 

@@ -1,4 +1,4 @@
-//! The in-memory table from which the DNS server answers: the names and addresses of the containers on all
+//! The in-memory table of the catalog: the names and addresses of the containers on all
 //! hosts. This module performs no I/O.
 //!
 //! Local containers come from this host's container list, so they resolve even while the store is
@@ -7,6 +7,7 @@
 
 mod backends;
 mod digest;
+mod hosts;
 mod index;
 mod instances;
 mod liveness;
@@ -20,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use overlay_api::containers::{Compose, Container, List, Name, Runtime, Text};
+use overlay_api::containers::{BootId, Compose, Container, List, Name, Runtime, Text};
 use overlay_api::dns::counts::Counts;
 use overlay_api::dns::drain::{self, Drain};
 use overlay_api::dns::known::{self, HostServices, KnownNames};
@@ -31,6 +32,7 @@ use overlay_types::Subnet;
 
 pub(crate) use self::backends::Backends;
 pub(crate) use self::digest::Digest;
+pub(crate) use self::hosts::{ListState, Versions};
 pub(crate) use self::index::Claim;
 use self::index::{Index, Target};
 pub(crate) use self::instances::{Instance, Liveness};
@@ -79,6 +81,14 @@ pub struct Table {
     verdicts: BTreeMap<Arc<Claim>, Verdict>,
     /// The hosts that have ever answered a liveness check, and whether each still responds.
     answering: BTreeMap<Subnet, bool>,
+    own_boot: Option<BootId>,
+    versions: Versions,
+    /// The number of container records, by the name of their host's lease.
+    container_counts: BTreeMap<String, usize>,
+    /// The keys of the records whose addresses a liveness check has corrected, each with its host.
+    relocated: BTreeMap<String, Subnet>,
+    /// Whether this host's latest request to the store has failed.
+    has_lost_store: bool,
     /// The Compose services that the hosts' records list.
     remote_services: Counts,
     drains: BTreeMap<Subnet, Drain>,
@@ -154,6 +164,7 @@ impl Table {
         self.stopped.clone_from(&list.stopped);
         self.upstreams = Upstreams::new(list);
         self.has_list = true;
+        self.own_boot = list.version.map(|version| version.boot);
 
         self.complete_runtimes.clear();
         if list.left_out == 0 && list.unreachable.is_empty() {
@@ -208,6 +219,7 @@ impl Table {
             self.remove_stale(&key);
         }
         self.answering.retain(|host, _| peers.contains(host));
+        self.versions.retain(|host, _| peers.contains(host));
         self.peers = peers;
     }
 
@@ -218,6 +230,9 @@ impl Table {
 
     /// Replaces all records without copying them. Deletions come first, as in [`records::changes`].
     pub fn take_records(&mut self, records: Records) {
+        let versions = self.versions.clone();
+        self.relocated.clear();
+
         let deleted = self.records.keys().filter(|key| !records.contains_key(*key));
         self.apply_all(deleted.map(|key| (key.clone(), None)).collect());
         for (key, value) in records {
@@ -225,6 +240,8 @@ impl Table {
                 self.apply((key, Some(value)));
             }
         }
+
+        self.keep_newer_versions(versions);
         self.mark_as_complete();
         self.reloads += 1;
     }
@@ -238,6 +255,8 @@ impl Table {
     pub fn apply(&mut self, (key, value): Change) {
         self.version += 1;
         let old = self.records.remove(&key);
+        self.relocated.remove(&key);
+        self.track_list(&key, old.is_some(), value.as_deref());
         self.services.apply(&key, old.as_deref(), value.as_deref());
         for (value, is_added) in [(&old, false), (&value, true)] {
             let Some(value) = value else { continue };
@@ -290,14 +309,6 @@ impl Table {
     /// Returns a counter that increases whenever the records may have returned to an earlier state, as after a restore.
     pub(crate) fn reloads(&self) -> u64 {
         self.reloads
-    }
-
-    /// Returns whether the table has all running containers of this runtime on `host`.
-    pub(crate) fn lists_all_of(&self, host: Subnet, runtime: Runtime) -> bool {
-        if self.is_own(host.base()) {
-            return self.complete_runtimes.contains(&runtime);
-        }
-        self.peers.contains(&host) && self.hosts().get(&host).is_some_and(|host| host.lists_all_of(runtime))
     }
 
     /// Returns whether the address is in one of this host's subnets.
