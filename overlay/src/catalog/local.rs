@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use weft_common::host::hostname;
 use weft_common::watchdog::Progress;
 
-use super::reused_addresses::ReusedAddresses;
+use super::reused_addresses::{Assignments, ReusedAddresses};
 use super::table::Table;
 use crate::host::saved_subnet;
 use crate::host::system::file;
@@ -61,6 +61,8 @@ pub(super) struct HostFiles {
     is_leaving: bool,
     withdrawn: Withdrawn,
     reused_addresses: ReusedAddresses,
+    /// The copy of the assignments that is saved on disk.
+    assignments: watch::Sender<Assignments>,
     /// The list that is served and published, in which drained containers are marked as withdrawn.
     list: watch::Sender<LocalList>,
     /// The last time at which a list was available.
@@ -77,7 +79,9 @@ impl HostFiles {
         list_file: &Path,
         list: watch::Sender<LocalList>,
         table: watch::Sender<Table>,
+        assignments: watch::Sender<Assignments>,
     ) -> Self {
+        let reused_addresses = ReusedAddresses::new(assignments.borrow().clone());
         let mut files = Self {
             config: config.clone(),
             list_file: list_file.to_owned(),
@@ -87,7 +91,8 @@ impl HostFiles {
             raw_list: LocalList::Pending,
             is_leaving: false,
             withdrawn: Withdrawn::default(),
-            reused_addresses: ReusedAddresses::default(),
+            reused_addresses,
+            assignments,
             list,
             list_seen_at: Instant::now(),
             no_list: Problems::new(Code::NamesNoList),
@@ -136,6 +141,10 @@ impl HostFiles {
         let Withdrawn { all, ids } = &self.withdrawn;
         if let LocalList::Present(list) = &mut list {
             self.reused_addresses.mark(list, Instant::now());
+            if *self.assignments.borrow() != *self.reused_addresses.assignments() {
+                self.assignments.send_replace(self.reused_addresses.assignments().clone());
+            }
+
             list.containers
                 .iter_mut()
                 .filter(|it| *all || ids.contains(&it.id))

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_api::containers::{Container, Health, List, Name};
+use overlay_api::containers::{Container, Health, List, Name, Runtime};
 use tokio::time::Instant;
 
 /// How long a proxy may keep using an address after its container has gone. This covers the update of its routes
@@ -20,25 +20,54 @@ const COOLDOWN: Duration = Duration::from_millis(COOLDOWN_MS);
 /// An address, and the service or container that has it.
 type Assignment = (IpAddr, Option<Name>);
 
+/// The assignments that are saved for the next process, each with the runtime of its container.
+pub(super) type Assignments = BTreeSet<(Assignment, Runtime)>;
+
 #[derive(Debug, Default)]
 pub(super) struct ReusedAddresses {
-    /// The addresses of the containers that the discovery API lists.
-    current: BTreeSet<Assignment>,
+    /// The addresses of the containers that the discovery API lists, or that their runtime has yet to report on.
+    current: Assignments,
     /// The assignments that have recently ended, each with the end of its cooldown.
     ended: BTreeMap<Assignment, Instant>,
 }
 
 fn assignments(container: &Container) -> impl Iterator<Item = Assignment> {
-    let owner = container.service_name().or_else(|| container.own_name());
+    let owner = container.application();
     container.addresses().map(move |address| (address, owner.clone()))
 }
 
 impl ReusedAddresses {
+    /// Continues with the assignments of the previous process, which may have run before a reboot.
+    pub(super) fn new(current: Assignments) -> Self {
+        Self { current, ended: BTreeMap::new() }
+    }
+
+    pub(super) fn assignments(&self) -> &Assignments {
+        &self.current
+    }
+
+    fn track(&mut self, list: &List, now: Instant) {
+        let mut current = Assignments::new();
+        for container in list.with_listing() {
+            current.extend(assignments(container).map(|assignment| (assignment, container.runtime)));
+        }
+
+        let taken: BTreeSet<IpAddr> = list.containers.iter().flat_map(Container::addresses).collect();
+        for (assignment, runtime) in &self.current - &current {
+            // During a boot, the cooldown must not pass before the runtime has started its containers.
+            if list.answered.contains(&runtime) || taken.contains(&assignment.0) {
+                self.ended.insert(assignment, now + COOLDOWN);
+            } else {
+                current.insert((assignment, runtime));
+            }
+        }
+        self.current = current;
+    }
+
     /// Records the host's current list, and marks the labelled containers whose address is cooling down.
     pub(super) fn mark(&mut self, list: &mut List, now: Instant) {
-        let current = list.with_listing().flat_map(assignments).collect();
-        self.ended.extend(self.current.difference(&current).map(|it| (it.clone(), now + COOLDOWN)));
-        self.current = current;
+        self.track(list, now);
+
         let labelled_guests = list.guests().into_iter().filter(|(_, guest)| guest.allow.is_some());
         let owners: BTreeSet<_> = labelled_guests.map(|(owner, _)| owner.id.clone()).collect();
         for container in list.containers.iter_mut().filter(|it| it.allow.is_some() || owners.contains(&it.id))
@@ -94,6 +123,19 @@ mod tests {
         let Container { has_reused_address, health, listings, .. } = &list.containers[0];
         assert_eq!([health.is_ready(), listings[0].health.is_ready()], [!has_reused_address; 2]);
         *has_reused_address
+    }
+
+    #[test]
+    fn cooldown_after_a_reboot_begins_when_the_runtime_has_started() {
+        let mut before = ReusedAddresses::default();
+        let start = Instant::now();
+        assert!(!is_held(&mut before, "blog", start));
+
+        let addresses =
+            &mut ReusedAddresses::new(serde_json::from_value(json!(before.assignments())).unwrap());
+        addresses.mark(&mut List::default(), start);
+        assert!(is_held(addresses, "wiki", start + COOLDOWN * 10));
+        assert!(!is_held(addresses, "wiki", start + COOLDOWN * 11));
     }
 
     #[test]

@@ -23,6 +23,7 @@ use super::saved_registry::SavedRegistry;
 use super::store::{Publisher, follow, reconcile_services};
 use super::table::Table;
 use crate::host::saved_subnet;
+use crate::host::system::state_file;
 
 /// The table of all containers, and its background tasks.
 #[derive(Debug)]
@@ -57,8 +58,12 @@ impl Catalog {
         let (checking, checked) = (Arc::clone(&checker), table.clone());
         tasks.spawn(async move { checking.run(&checked).await });
 
+        let path = config.persistent_file("addresses.json");
+        let assignments = watch::Sender::new(state_file::load(&path).unwrap_or_default());
+        tasks.spawn(state_file::keep_saved(path, assignments.subscribe()).boxed());
+
         let (sender, list) = watch::channel(LocalList::Pending);
-        let host = HostFiles::new(config, &options.containers_file, sender, table.clone());
+        let host = HostFiles::new(config, &options.containers_file, sender, table.clone(), assignments);
         let poll_trigger = Arc::default();
         tasks.spawn(host.follow(Arc::clone(&poll_trigger)).boxed());
         let metrics_port = config.healthz.filter(|it| !it.ip().is_loopback()).map(|it| it.port());

@@ -15,6 +15,7 @@
 //! | `enforcer`, `installed` | writes the tables, and reads them back | |
 //! | `queue` | reads queued packets, and sets their verdicts | |
 //! | `stale_flows` | deletes the conntrack entries of an address's previous owner | |
+//! | `reboots` | ends the connections to the containers of a rebooted host | |
 //! | this module | starts the tasks and schedules the updates | |
 
 mod announcements;
@@ -36,6 +37,7 @@ mod pods;
 mod policies;
 mod port_table;
 mod queue;
+pub(crate) mod reboots;
 mod rules;
 mod stale_flows;
 mod tables;
@@ -113,6 +115,7 @@ struct Shared {
     sweep: Notify,
     /// Whether packets wait in the queue.
     packets_wait: watch::Sender<bool>,
+    vni: watch::Sender<Option<Vni>>,
     /// The status as of the last check.
     summary: watch::Sender<Option<IsolationStatus>>,
 }
@@ -153,12 +156,14 @@ impl Isolation {
             wake: Notify::new(),
             sweep: Notify::new(),
             packets_wait: watch::Sender::new(false),
+            vni: watch::Sender::new(None),
             summary,
         }));
         if let Some((watcher, api)) = this.0.watcher.clone().zip(api) {
             tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
             tasks.spawn(async move { watcher.follow(&api).await });
         } else if let Some((list, table)) = catalog.map(Catalog::subscribe) {
+            tasks.spawn(reboots::run(table.clone(), this.0.vni.subscribe()).boxed());
             tasks.spawn(this.clone().wake_on_change(list).boxed());
             tasks.spawn(this.clone().wake_on_change(table).boxed());
         } else {
@@ -191,6 +196,8 @@ impl Isolation {
         let own = networks.iter().map(|it| Previous::parse_family(it.family(), subnet_env).subnet).collect();
         let Some(own) = own else { return };
         let backend = &network.backend;
+        self.0.vni.send_replace(Some(backend.vni()));
+
         let mut tunnels = if backend.is_encrypted() { Vec::new() } else { network.encapsulations() };
         tunnels.dedup();
         let scope = Scope { vni: backend.vni(), networks, own, tunnels, is_isolated: network.is_isolated };
@@ -357,7 +364,7 @@ impl Isolation {
 pub fn remove(vni: Vni) -> io::Result<()> {
     match Tables::open(vni) {
         Err(error) if means_no_nftables(&error) => Ok(()),
-        tables => tables?.remove(),
+        tables => tables?.remove().and(reboots::table::remove(vni)),
     }
 }
 

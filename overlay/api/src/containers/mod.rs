@@ -447,6 +447,11 @@ impl Container {
         self.networks.iter().flat_map(|network| network.addresses.iter().copied())
     }
 
+    /// Returns the name that interchangeable containers share: that of the Compose service, or else the container's own.
+    pub fn application(&self) -> Option<Name> {
+        self.service_name().or_else(|| self.own_name())
+    }
+
     /// The name for a reverse lookup: the container's, or else its ID.
     pub fn own_name(&self) -> Option<Name> {
         self.name.iter().chain([&self.id]).find_map(|text| text.as_str().parse().ok())

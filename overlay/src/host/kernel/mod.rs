@@ -10,7 +10,7 @@
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
-//! | [`service_routes`], [`listeners`] | support for service addresses and published ports |
+//! | [`service_routes`], [`listeners`], [`challenge`] | support for service addresses and published ports |
 
 mod advertisements;
 mod apply;
@@ -18,6 +18,7 @@ pub(crate) mod arp;
 pub(crate) mod bridge;
 pub(crate) mod bridge_endpoints;
 mod bulk;
+pub(crate) mod challenge;
 pub(crate) mod cni_bridge;
 pub(crate) mod conntrack;
 pub(crate) mod container_sockets;

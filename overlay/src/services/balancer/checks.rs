@@ -10,10 +10,11 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::Receipts;
 use super::installer::SharedInstaller;
 use super::plan::{Plan, Range};
 use super::translations::HostState;
-use super::{Receipts, challenge};
+use crate::host::kernel::challenge;
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
 use crate::host::kernel::notifications::TopologyChanges;
 use crate::host::system::cpu_time::measure_cpu_time;

@@ -15,13 +15,13 @@ use tokio::task::spawn_blocking;
 use tracing::debug;
 use weft_common::watchdog::Progress;
 
-use super::challenge::Connection;
 use super::flows::Flow;
 use super::plan::Plan;
 use super::ports::PortCheck;
 use super::table;
 use super::translations::{HostState, Translations};
 use crate::host::kernel::bridge_endpoints::{BridgeEndpoints, has_bridge_filter, load_bridge_filter};
+use crate::host::kernel::challenge::Connection;
 use crate::host::kernel::conntrack;
 use crate::host::kernel::nftables::family_number;
 use crate::host::kernel::nftables::layout::ManagedTable;
@@ -207,7 +207,11 @@ fn delete_stale_flows(
     let mut connections = Vec::new();
     for (entry, flow, progress) in affected {
         if progress.is_established {
-            connections.push(Connection { client: entry.client, dialled: flow.dialled });
+            connections.push(Connection {
+                client: entry.client,
+                dialled: flow.dialled,
+                is_connecting: false,
+            });
         }
         if flow.is_stale(current, previous) {
             stale.push(entry);

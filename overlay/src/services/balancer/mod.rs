@@ -9,11 +9,9 @@
 //! | `flows` | decides which conntrack entries are stale | yes |
 //! | `ports` | finds the programs that listen on published ports | |
 //! | `installer` | writes the table, prepares the bridges, and deletes stale conntrack entries | |
-//! | `challenge` | makes idle clients notice that their connection has ended | |
 //! | `checks` | schedules the updates, and maintains the routes | |
 //! | this module | starts the load balancer with the first service, and removes it after the last | |
 
-mod challenge;
 mod checks;
 mod flows;
 mod installer;
