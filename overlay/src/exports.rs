@@ -11,7 +11,7 @@ pub mod daemon {
 }
 
 pub mod host {
-
+    pub use crate::host::kernel::arp::announce as announce_addresses;
     pub use crate::host::kernel::cni_bridge::{STOP_CONTAINERS, StaleAddress};
     pub use crate::host::kernel::netlink::{Netlink, NetlinkError};
     pub use crate::host::kernel::state::KindState;

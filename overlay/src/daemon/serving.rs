@@ -34,6 +34,7 @@ use crate::host::CloudRoute;
 use crate::host::cni;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::notifications::watch_kernel;
+use crate::host::kernel::stale_neighbours;
 use crate::host::saved_subnet::write_subnet_env;
 use crate::host::underlay::endpoint::Endpoint;
 use crate::leases::LeaseSaver;
@@ -226,6 +227,7 @@ impl Startup<'_> {
             let devices =
                 [stack.datapath.device(), &stack.host_watch.endpoint().external.name].map(str::to_owned);
             tasks.spawn(watch_kernel(devices, device_changed.clone()).boxed());
+            tasks.spawn(stale_neighbours::keep_deleting(stack.own_subnet()).boxed());
         }
         let (requests_tx, requests_rx) = watch::channel(0);
         tasks.spawn(

@@ -92,6 +92,10 @@ impl Network {
         let metadata = ContainerMetadata::from_call(attachment, &delegate, &result);
         self.state.save(attachment, &delegate, Some(&metadata))?;
         metadata.pod().into_iter().for_each(|pod| self.announce(&pod));
+
+        // This follows the pod's admission, because isolation would drop it before. A failure only delays neighbours.
+        let _ = in_container(|| overlay::exports::host::announce_addresses(&attachment.interface));
+
         let subnet_env = fs::read_to_string(self.subnet_file()).unwrap_or_default();
         add_dns_server(&mut result, &delegate, &subnet_env);
         let version = self.config.cni_version.as_str();

@@ -1,5 +1,5 @@
 //! Sends ARP probes to detect whether another machine on the LAN has an address of this host (address
-//! conflict detection, RFC 5227).
+//! conflict detection, RFC 5227), and announces the addresses of new containers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -80,6 +80,22 @@ pub(crate) async fn find_owners(local: IpAddr, address: IpAddr) -> io::Result<BT
         owners.insert(owner?);
     }
     Ok(owners)
+}
+
+/// Sends an ARP announcement for each IPv4 address of an interface, so that its neighbours forget the previous owner.
+///
+/// # Errors
+/// Fails without `CAP_NET_RAW`, and when the interface is down.
+pub fn announce(interface: &str) -> io::Result<()> {
+    let entries: Vec<_> = getifaddrs()?.filter(|entry| entry.interface_name == interface).collect();
+
+    for address in entries.iter().filter_map(|entry| Some(entry.address?.as_sockaddr_in()?.ip())) {
+        let Some((link, own)) = interface_of(address, &entries) else { continue };
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking().cloexec(), None)?;
+        bind(socket.as_raw_fd(), &link)?;
+        socket.send(&request(own, address, address))?;
+    }
+    Ok(())
 }
 
 fn open(link: &LinkAddr) -> io::Result<AsyncFd<Socket>> {

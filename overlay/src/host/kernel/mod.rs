@@ -6,7 +6,7 @@
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
 //! | [`notifications`], [`ruleset_watch`] | changes that other programs make to devices and to netfilter |
 //! | [`host`], [`arp`] | the host's own networks and addresses |
-//! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`] | the containers' bridges and ports |
+//! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`], [`stale_neighbours`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
@@ -40,6 +40,7 @@ mod route_tags;
 pub(crate) mod rule_effects;
 pub(crate) mod ruleset_watch;
 mod service_routes;
+pub(crate) mod stale_neighbours;
 pub(crate) mod state;
 pub(crate) mod sysctl;
 pub(crate) mod topology;
