@@ -116,13 +116,7 @@ impl Namespace {
     /// # Errors
     /// Fails if `nft` rejects it.
     pub fn load_saved_rules(&self, listing: &str) -> Result<()> {
-        // On a kernel without `nft_queue`, overlayd uses a target of iptables, which `nft` cannot load.
-        let has_queue = self.nft("add table ip q { chain c { queue; }; }; delete table ip q").is_ok();
-        let is_loadable = |line: &&str| has_queue || !line.contains("update @queued");
-        self.nft(&format!(
-            "flush ruleset\n{}\n",
-            listing.lines().filter(is_loadable).collect::<Vec<_>>().join("\n")
-        ))
+        self.nft(&format!("flush ruleset\n{listing}\n"))
     }
 
     /// Returns the packet count of the first counter in an nftables table. `table` is its family and name.

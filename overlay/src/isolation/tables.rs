@@ -336,18 +336,35 @@ fn add_drops(layout: &mut Layout, networks: &[Subnet], side: Side, queue: Option
             let client = Field::Source(network.family());
             let meter = named("queued", network.family());
             layout.meter(&meter, client);
-            layout.chain(&chain).rule([
+
+            let mut rule = vec![
                 is_family(network.family()),
                 is_in(client, *network),
                 // A first packet need not be `new`: it can match a flow of its address's previous owner.
                 Is(Field::Direction, vec![0]),
                 LimitBy(client, &meter, QUEUE_RATE_PER_CLIENT),
                 Limit(QUEUE_RATE),
-                queue.clone(),
-            ]);
+            ];
+            if matches!(queue, Expression::XtablesQueue(_)) {
+                rule.push(comment_out_rest_of_listing());
+            }
+            rule.push(queue.clone());
+
+            // A copy that has lost its action has lost this comment too, so it is noticed and replaced.
+            layout.chain(&chain).rule(rule).comment("a packet that may be from a new container");
         }
     }
     layout.chain(&chain).rule([Count(0), Drop]).comment(&side.to_string());
+}
+
+/// Returns a match that is always true, and that `nft` lists as `iifname != "/" #"`.
+///
+/// `nft` cannot load a target of iptables, and would reject a host's entire saved firewall because of it. After this
+/// match, the rest of the line is a comment. The loaded rule does nothing, and the next one drops the packet.
+fn comment_out_rest_of_listing() -> Expression<'static> {
+    let mut name = b"/\" #".to_vec();
+    name.resize(nix::libc::IFNAMSIZ, 0);
+    Expression::IsNot(Field::InputInterface, name)
 }
 
 /// Adds the chain that dispatches on the guarded address, and one chain for each combination of policies. A
