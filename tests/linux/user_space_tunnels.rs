@@ -167,14 +167,13 @@ fn a_connection_survives_the_switch_from_wireguard_go_and_an_upgrade() {
 }
 
 #[test]
-fn overlayd_restarts_a_process_that_has_crashed_or_lost_its_socket() {
+fn overlayd_restarts_a_process_that_hangs_or_has_lost_its_socket() {
     let hosts = Hosts::new(ENCRYPTED);
     let [(first, a), (_second, b)] = [0, 1].map(|host| hosts.ready(host, &[BUILT_IN]));
     let connection = connect(&hosts, &b);
     let hung = process(&hosts, "weft-wireguard").unwrap();
     kill(hung, Signal::SIGSTOP).unwrap();
-    eventually("the advice", SOON, || first.log().contains(&format!("`kill -9 {hung}`")).then_some(()));
-    kill(hung, Signal::SIGKILL).unwrap();
+    eventually("the end of the hung process", SOON, || kill(hung, None).err());
     wait_until_reachable(&hosts, 1, &a);
     transfer_both_ways(&connection);
     assert!(first.log().contains("has exited, and will be restarted: signal: 9"), "{}", first.log());

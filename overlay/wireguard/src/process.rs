@@ -12,7 +12,7 @@
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clocks for the protocol's timers")]
 
 use std::io::{self, BufRead, BufReader, BufWriter, ErrorKind, Read as _, Write as _};
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt as _;
@@ -24,8 +24,10 @@ use std::{env, fs, thread};
 
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
-use nix::sys::socket::{getsockopt, sockopt};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{MsgFlags, getsockopt, recv, sockopt};
 use nix::sys::stat::{Mode, umask};
+use nix::unistd::Pid;
 use overlay_datapath::engine::Engine;
 use overlay_datapath::engine::ip_tunnel::Codec;
 use overlay_datapath::kernel::socket::open_duplex;
@@ -81,23 +83,41 @@ pub fn build_id(mtu: u16) -> io::Result<String> {
 pub fn running_build_id(device: &str) -> io::Result<Option<String>> {
     let stream = request(device, "weft_build")?;
     let response =
-        read_message(&mut BufReader::new(&stream)).map_err(|error| explain_timeout(&stream, error))?;
+        read_message(&mut BufReader::new(&stream)).map_err(|error| handle_timeout(&stream, error))?;
     Ok(response.and_then(|text| Some(text.lines().next()?.strip_prefix("build=")?.to_owned())))
 }
 
-/// Replaces a timeout on a control socket with an error that names the process and the fix. The process is not
-/// killed automatically, because it may only be slow, and still carry traffic.
-pub fn explain_timeout(stream: &UnixStream, error: io::Error) -> io::Error {
-    match getsockopt(stream, sockopt::PeerCredentials).map(|peer| peer.pid()) {
-        // The ID is 0 for a process in another PID namespace.
-        Ok(pid @ 1..) if error.kind() == ErrorKind::WouldBlock => io::Error::new(
-            ErrorKind::TimedOut,
-            format!(
-                "its process does not respond: if that lasts, run `kill -9 {pid}`, and overlayd starts a new one"
-            ),
-        ),
-        _ => error,
+/// Handles an error on a control socket. After a timeout, kills a built-in process that hangs, so that overlayd starts
+/// a new one. A busy process is left alone, because it may still carry traffic.
+pub fn handle_timeout(stream: &UnixStream, error: io::Error) -> io::Error {
+    // The ID is 0 for a process in another PID namespace.
+    let Ok(pid @ 1..) = getsockopt(stream, sockopt::PeerCredentials).map(|peer| peer.pid()) else {
+        return error;
+    };
+    if error.kind() != ErrorKind::WouldBlock {
+        return error;
     }
+
+    let pid = Pid::from_raw(pid);
+    let text = if is_hung(pid, stream) && kill(pid, Signal::SIGKILL).is_ok() {
+        "its process did not respond, and has been killed".to_owned()
+    } else {
+        format!(
+            "its process does not respond: if that lasts, run `kill -9 {pid}`, and overlayd starts a new one"
+        )
+    };
+    io::Error::new(ErrorKind::TimedOut, text)
+}
+
+/// Returns whether a built-in process does nothing, although a request waits on `stream`.
+fn is_hung(pid: Pid, stream: &UnixStream) -> bool {
+    let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    if name.trim_end() != NAME || weft_common::watchdog::is_busy(pid) {
+        return false;
+    }
+
+    // The process may have become idle because it has just responded.
+    recv(stream.as_raw_fd(), &mut [0], MsgFlags::MSG_PEEK | MsgFlags::MSG_DONTWAIT) == Err(Errno::EAGAIN)
 }
 
 fn request(device: &str, operation: &str) -> io::Result<UnixStream> {

@@ -18,7 +18,7 @@ use netlink_packet_wireguard::{
 use netlink_sys::Socket;
 use netlink_sys::protocols::NETLINK_GENERIC;
 use overlay_types::{Family, Subnet, WireGuardKey};
-use overlay_wireguard::process::{explain_timeout, socket_path};
+use overlay_wireguard::process::{handle_timeout, socket_path};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkDeserializable, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
@@ -307,7 +307,7 @@ where
 
 /// Sends a UAPI request, and returns the `key=value` lines of the response.
 fn uapi_request(stream: &UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
-    uapi_exchange(stream, request).map_err(|error| explain_timeout(stream, error))
+    uapi_exchange(stream, request).map_err(|error| handle_timeout(stream, error))
 }
 
 fn uapi_exchange(mut stream: &UnixStream, request: &str) -> io::Result<Vec<(String, String)>> {
