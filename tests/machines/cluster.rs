@@ -403,7 +403,13 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
     let unpacked = web2.run(&format!("cd /root\n{unpack}cat /run/flannel/subnet.env"))?;
     expect_stdout(&unpacked, "FLANNEL_NETWORK=172.17.0.0/16")?;
-    expect_stdout(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")?;
+
+    expect_stdout(&web2.run("bash -lc 'cli health'")?, "[bridge-address]")?;
+    web2.run("systemctl restart docker")?.ok()?;
+    wait_for("a healthy cluster", TIMEOUT, || {
+        expect_stdout(&web2.run("bash -lc 'cli health'")?, "cluster is healthy")
+    })?;
+
     let has_filter = || Ok::<_, anyhow::Error>(web2.run("iptables-save")?.ok()?.contains("OVERLAYD-TUNNEL"));
     ensure!(has_filter()?, "the tunnel's firewall rules are missing");
     let ended = site.run(
