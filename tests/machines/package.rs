@@ -439,6 +439,7 @@ fn services_work_with_the_privileges_of_their_units() -> Result<()> {
     container_runtimes_get_the_subnet(&machine, &subnet)?;
     a_second_network_shares_the_port(&machine)?;
     systemd_keeps_packet_queues_across_restarts(&machine)?;
+    frozen_services_are_restarted(&machine)?;
 
     // An upgrade restarts neither service, and prints how to do so.
     let pids = "systemctl show --property=MainPID store overlayd";
@@ -673,4 +674,29 @@ fn wait_for_firewall_rules(machine: &Machine) -> Result<()> {
         expect_output(&rules, "-A FORWARD -s 172.17.0.0/16 -j ACCEPT")?;
         expect_output(&rules, "-A POSTROUTING ! -s 172.17.0.0/16 -d 172.17.0.0/16 -j MASQUERADE")
     })
+}
+
+/// Freezes each long-running service. overlayd is not ready at that time, because it waits for the frozen store.
+fn frozen_services_are_restarted(machine: &Machine) -> Result<()> {
+    let freeze = r"
+        freeze() { pid=$(systemctl show --value --property=MainPID $1); kill -STOP $pid; echo $pid; }
+        systemctl start weft-containers
+        freeze store
+        systemctl stop overlayd
+        systemctl start --no-block overlayd
+        until journalctl -u overlayd | grep -q 'running from the saved state'; do sleep 1; done
+        freeze overlayd
+        freeze weft-containers";
+    let frozen = machine.run(freeze)?;
+
+    for pid in frozen.ok()?.lines() {
+        wait_for("the watchdog", TIMEOUT, || machine.run(&format!("test ! -e /proc/{pid}"))?.ok().map(drop))?;
+    }
+    wait_for("the restarts", TIMEOUT, || {
+        expect_output(
+            &machine.run("systemctl is-active store overlayd weft-containers")?,
+            "active\nactive\nactive\n",
+        )
+    })?;
+    machine.run("systemctl stop weft-containers")?.ok().map(drop)
 }

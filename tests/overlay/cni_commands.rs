@@ -60,6 +60,23 @@ fn del_releases_each_attachment_independently() -> Result<()> {
 }
 
 #[test]
+fn new_pod_replaces_its_predecessor_in_the_neighbour_tables() -> Result<()> {
+    let host = Host::new()?;
+    host.write_subnet_env(1, "10.1.7", "10.1.0.0/16")?;
+    let [client, server] = [Namespace::new("client")?, Namespace::new("server")?];
+    host.ok("ADD", ("client", &client, "eth0"), &host.config(1))?;
+    client.ip("neighbour add 10.1.7.3 lladdr 0a:00:00:00:00:03 dev eth0 nud reachable")?;
+
+    let added = host.ok("ADD", ("server", &server, "eth0"), &host.config(1))?;
+    let mac = added["interfaces"][2]["mac"].as_str().context("the pod's interface")?;
+    wait_for("the announcement", SOON, || {
+        let entry = client.ip("neighbour show 10.1.7.3")?;
+        ensure!(entry.contains(mac), "{entry}");
+        Ok(())
+    })
+}
+
+#[test]
 fn status_agrees_with_add_and_check_detects_faults() -> Result<()> {
     let host = Host::new()?;
     let ns = Namespace::new("pod")?;

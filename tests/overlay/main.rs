@@ -47,6 +47,7 @@ mod operating_the_fast_path;
 mod overlapping_lans;
 mod protection;
 mod real_etcd;
+mod self_sufficiency;
 mod service_traffic;
 mod services;
 mod tutorial;

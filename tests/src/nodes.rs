@@ -160,6 +160,15 @@ impl Node<'_> {
         Ok(())
     }
 
+    /// Stops overlayd as `systemctl stop` does, which also frees its DNS port.
+    ///
+    /// # Errors
+    /// See [`Self::stop`].
+    pub fn stop_unit(&mut self) -> Result<()> {
+        self.stop()?;
+        self.manager.close_files()
+    }
+
     /// Starts overlayd again after [`Self::kill9`] or [`Self::stop`], with the same flags and files, and waits until it is ready.
     ///
     /// # Errors

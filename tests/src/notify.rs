@@ -98,6 +98,13 @@ impl NotifySocket {
         })
     }
 
+    /// Closes the stored file descriptors, as systemd does when a unit is stopped rather than restarted.
+    pub(crate) fn close_files(&self) -> Result<()> {
+        self.catch_up()?;
+        self.state.fd_store().clear();
+        Ok(())
+    }
+
     /// Wraps the daemon's command so that it gets `NOTIFY_SOCKET`, and inherits the descriptors that its
     /// previous instance stored.
     ///

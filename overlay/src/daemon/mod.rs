@@ -32,6 +32,9 @@ pub(crate) mod leftovers;
 mod local;
 mod main_loop;
 mod missing_address;
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod model;
 mod serving;
 pub(crate) mod source_check;
 mod stack;

@@ -21,7 +21,7 @@ mod server;
 mod service;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-mod tests;
+pub(crate) mod tests;
 mod tracker;
 mod view;
 

@@ -1,6 +1,7 @@
 //! Tests which containers are listed while records change or get lost, and which requests are accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,7 +23,23 @@ use super::view::{LIST_VALIDITY, View};
 use crate::catalog::LocalList;
 use crate::catalog::table::Table;
 
-const PREFIXES: &str = "traefik.,prometheus.";
+pub(crate) const PREFIXES: &str = "traefik.,prometheus.";
+
+/// The discovery API of one host, for the model of a whole cluster.
+#[derive(Default)]
+pub(crate) struct ModelDiscovery(Option<Tracker>);
+
+impl ModelDiscovery {
+    /// Returns the ID and the address of each listed container.
+    pub(crate) fn update(&mut self, table: &Table, local: &List, now: Instant) -> Vec<(Text, IpAddr)> {
+        let tracker = self.0.get_or_insert_with(|| Tracker::new(PREFIXES.parse().unwrap()));
+        tracker
+            .update(&observe(table, &LocalList::Present(local.clone()), &Text::lossy("host")).unwrap(), now);
+
+        let entries = tracker.candidates(|_, _| true);
+        entries.iter().map(|(entry, _)| (entry.listing.id.clone(), entry.ipv4.unwrap().into())).collect()
+    }
+}
 
 fn lease(host: u8) -> LeaseName {
     LeaseName::parse(&format!("10.1.{host}.0-24")).unwrap()

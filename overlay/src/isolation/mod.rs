@@ -43,7 +43,7 @@ mod stale_flows;
 mod tables;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
-mod tests;
+pub(crate) mod tests;
 mod watching;
 
 use std::future::pending;

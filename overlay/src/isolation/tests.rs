@@ -16,9 +16,35 @@ use serde_json::{Value, json};
 use super::inventory::{Inventory, MAX_COOLDOWN_MS, Moment};
 use super::node_annotation::NodeAnnotation;
 use super::objects::{ApiPod, CachedKind, Key, Namespace, NetworkPolicy};
+use super::peers::{Boots, PeerLists};
 use super::policies::Cluster;
 use super::rules::{Kind, Rules};
 use super::{egress, labels};
+use crate::catalog::table::Table;
+
+/// The label-based isolation of one host, for the model of a whole cluster.
+#[derive(Default)]
+pub(crate) struct ModelIsolation {
+    inventory: Inventory,
+    boots: Boots,
+    rules: Rules,
+}
+
+impl ModelIsolation {
+    pub(crate) fn update(&mut self, table: &Table, local: &List, now_ms: u64) {
+        let subnet = table.own_subnets()[0];
+        PeerLists::read(table).merge_into(&mut self.inventory, &mut self.boots, subnet, now_ms);
+        self.inventory
+            .update_host(&HostContainers { subnet, list: Some(local.clone()), ..host(0, None) }, now_ms);
+
+        let rules = Rules { own: vec![subnet], ..Rules::default() };
+        self.rules = labels::compile(rules, &self.inventory, &BTreeSet::new());
+    }
+
+    pub(crate) fn allows(&self, client: IpAddr, server: IpAddr) -> bool {
+        self.rules.allows(Flow { client, server, port: "80".parse().unwrap() })
+    }
+}
 
 /// Expands a short address: `1.2` means 10.0.1.2. The local host has 10.0.1.0/24.
 fn ip(short: &str) -> IpAddr {

@@ -246,7 +246,7 @@ impl Table {
         self.reloads += 1;
     }
 
-    pub(super) fn mark_as_complete(&mut self) {
+    pub(crate) fn mark_as_complete(&mut self) {
         self.version += u64::from(!self.is_complete);
         self.is_complete = true;
     }

@@ -105,6 +105,32 @@ fn own_lease_is_reused_and_a_reservation_gets_no_ttl() {
 }
 
 #[test]
+fn host_that_reserves_its_subnet_removes_the_ttl_but_still_withdraws_a_lost_address() {
+    let now = Instant::now();
+    let mut machine =
+        LeaseMachine::new(LeaseSettings { reserves: true, previous: Some(subnet(5)), ..settings(1) });
+    for reply in [listed(Vec::new()), Reply::Written { modified_index: 10, ttl_s: Some(TTL_S) }] {
+        machine.poll_request();
+        machine.handle_reply(reply, now).unwrap();
+    }
+
+    machine.handle_timeout(now + RETRY_FIRST);
+    assert_eq!(
+        machine.poll_request(),
+        Some(LeaseRequest::Update { subnet: subnet(5), prev_index: 10, ttl_s: None })
+    );
+    machine.handle_reply(Reply::Written { modified_index: 11, ttl_s: None }, now).unwrap();
+    assert_eq!(machine.poll_timeout(), None);
+
+    machine.handle_address(false);
+    assert_eq!(
+        machine.poll_request(),
+        Some(LeaseRequest::Update { subnet: subnet(5), prev_index: 11, ttl_s: None })
+    );
+    assert!(machine.value().has_no_address());
+}
+
+#[test]
 fn subnets_of_dual_stack_hosts_and_invalid_keys_are_not_free() {
     let range = Range { max: [172, 17, 3, 0].into(), ..settings(1).range };
     for seed in 0..8 {
