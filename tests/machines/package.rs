@@ -698,5 +698,9 @@ fn frozen_services_are_restarted(machine: &Machine) -> Result<()> {
             "active\nactive\nactive\n",
         )
     })?;
+
+    // The unit's sandbox hides the boot ID that systemd-nspawn has given to the machine.
+    let has_boot_id = "grep -r $(tr -d - </proc/sys/kernel/random/boot_id) /run/weft-containers";
+    wait_for("a list with the machine's boot ID", TIMEOUT, || machine.run(has_boot_id)?.ok().map(drop))?;
     machine.run("systemctl stop weft-containers")?.ok().map(drop)
 }

@@ -68,8 +68,7 @@ pub(super) struct State {
 impl State {
     /// Locates the state of `network`, which must satisfy [`is_name`].
     pub(super) fn new(data_dir: &Path, network: &str) -> Self {
-        let boot_id =
-            fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().map(|id| id.trim().to_owned());
+        let boot_id = weft_common::host::boot_id();
         let dir = data_dir.join(NETWORKS).join(network);
         Self { data_dir: data_dir.to_owned(), network: network.to_owned(), dir, boot_id }
     }

@@ -18,8 +18,8 @@ use overlay_api::containers::discovery::{Metadata, Prefixes, VARIABLE, Version};
 use overlay_api::containers::file::Writer;
 use overlay_api::containers::{List, Text};
 use tokio::time::sleep;
+use weft_common::host::boot_id;
 
-pub(super) const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// overlayd's group. It does not exist on hosts where overlayd runs as root.
 const GROUP: &str = "weft-overlay";
@@ -116,7 +116,7 @@ fn read_prefixes(settings: &Path) -> Result<Option<Prefixes>> {
 }
 
 fn current_version() -> Version {
-    let boot = fs::read_to_string(BOOT_ID).unwrap_or_default();
+    let boot = boot_id().unwrap_or_default();
     let time_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or_default();
-    Version { boot: Text::lossy(boot.trim()), time_ms }
+    Version { boot: Text::lossy(&boot), time_ms }
 }

@@ -31,9 +31,10 @@ use overlay_api::{
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use weft_common::host::boot_id;
 use weft_common::watchdog::{self, Progress};
 
-use self::discovery::{BOOT_ID, LabelSharing};
+use self::discovery::LabelSharing;
 use crate::{flannel_plugin, network, runtime_api::docker::SOCKET};
 
 /// How long to wait for all runtimes before writing the first list. overlayd keeps the previous process's
@@ -180,7 +181,7 @@ async fn write(
 
 /// Returns a version that is newer than those of all earlier lists in this boot, even those of another process.
 fn new_version() -> Option<ListVersion> {
-    let boot = std::fs::read_to_string(BOOT_ID).ok()?.try_into().ok()?;
+    let boot = boot_id()?.try_into().ok()?;
     let uptime = Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
     Some(ListVersion { boot, generation: uptime.as_millis().try_into().ok()? })
 }
