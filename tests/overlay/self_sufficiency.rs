@@ -285,6 +285,27 @@ fn fallback_server_isolates_the_containers_that_start_while_overlayd_is_stopped(
 }
 
 #[test]
+fn rebooted_host_keeps_the_vtep_address_that_its_peers_have_saved() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, &config("vxlan"))?;
+    let [mut a, mut b] = start_projects(&overlay, false, &["-datapath=rust"])?;
+    let vtep_address = |host: &Host| -> Result<String> {
+        let link = host.node.host.ns.run("ip", "-brief link show flannel.1")?;
+        Ok(link.ok()?.split_whitespace().nth(2).context("the device has no address")?.to_owned())
+    };
+    let known_to_peer = vtep_address(&b)?;
+
+    a.lose_power()?;
+    b.lose_power()?;
+    b.node.spawn()?;
+    b.wait_for_log("asking whether another host has the lease", 1)?;
+
+    let after_reboot = wait_for("the new device", TIMEOUT, || vtep_address(&b))?;
+    ensure!(after_reboot == known_to_peer, "{known_to_peer} has become {after_reboot}");
+    Ok(())
+}
+
+#[test]
 fn reservation_serves_a_host_without_an_address_and_follows_it_to_a_new_one() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let overlay = Overlay::new(&fabric, &config("vxlan"))?;

@@ -1,8 +1,6 @@
 //! The start-up steps between reading the network config and holding a lease: check that the host can join,
 //! open the devices, and lease a subnet.
 
-use std::net::IpAddr;
-
 use overlay_api::config::network::BackendConfig;
 use overlay_api::host_networks::HostNetworks;
 use overlay_api::wire::env::Previous;
@@ -191,14 +189,26 @@ impl Startup<'_> {
         Ok(LeasedHost { host_watch, endpoint, datapath, ipv6: opened_ipv6, maintainer, name, id })
     }
 
-    /// Returns the VTEP address in this host's reservation, if the host has booted with a new public address. With it,
-    /// the host takes the reservation along unless its holder still answers. Otherwise it would stay behind forever.
-    fn mac_of_moved_reservation(&self, public_ip: IpAddr) -> Option<VtepMac> {
+    /// Gives the new devices their VTEP addresses from before the reboot, and returns the one that identifies the host.
+    /// Peers that run from their snapshots know no other.
+    ///
+    /// A host with a new public address does so only if it has a reservation. It then takes the reservation along,
+    /// unless its holder still answers. Otherwise the reservation would stay behind forever.
+    fn restore_vtep_addresses(&self, host: &mut InspectedHost) -> Option<VtepMac> {
         let saved = saved_subnet::last(self.config)?;
-        if saved.public_ip == public_ip || !saved_subnet::is_reserved(self.config, &saved) {
+        if saved.public_ip != host.endpoint.public_ip && !saved_subnet::is_reserved(self.config, &saved) {
             return None;
         }
-        load_snapshot(self.config)?.own_lease()?.value.vtep_mac().ok()
+
+        let lease = load_snapshot(self.config)?.own_lease()?;
+        let mac = lease.value.vtep_mac().ok()?;
+        host.setup.mac_seed = mac.octets();
+
+        let ipv6_mac = lease.ipv6_lease().and_then(|lease| lease.value.vtep_mac().ok());
+        if let (Some(ipv6), Some(ipv6_mac)) = (&mut host.ipv6, ipv6_mac) {
+            ipv6.setup.mac_seed = ipv6_mac.octets();
+        }
+        Some(mac)
     }
 
     async fn regenerate_ids(&self, host: &mut InspectedHost) -> Result<(), DeviceError> {
@@ -214,37 +224,35 @@ impl Startup<'_> {
     async fn check_identity(&self, host: &mut InspectedHost) -> Result<(), DaemonError> {
         let backend = &*self.backend;
         let previous = self.previous().subnet;
-        let mut id = backend.previous_id(&host.setup.context).await?;
-        if id.is_none()
-            && let Some(mac) = self.mac_of_moved_reservation(host.endpoint.public_ip)
-        {
-            id = Some(HostId::Vtep(mac));
-            host.setup.mac_seed = mac.octets();
-        }
-
         let has_previous_address = match previous {
             Some(subnet) => self.netlink.has_address(subnet.base()).await?,
             None => false,
         };
+
+        let mut id = backend.previous_id(&host.setup.context).await?;
+        let has_no_device = id.is_none() && !has_previous_address;
+        if has_no_device {
+            id = self.restore_vtep_addresses(host).map(HostId::Vtep);
+        }
+
         let public_ip = host.endpoint.public_ip;
         let network = self.network.network;
-        let mut claim =
+        let claim =
             Claim { public_ip, id, previous, has_previous_address, has_moved: self.has_moved, network };
 
-        // A clone would have the same snapshot, so a device that was created from it proves nothing.
+        // A clone would have the same snapshot, so a VTEP address from it does not prove that a lease is ours.
         let is_restored = self.leases.is_current()
             && matches!(id, Some(HostId::Vtep(_)))
-            && saved_subnet::is_unconfirmed(self.config)
+            && (has_no_device || saved_subnet::is_unconfirmed(self.config))
             && saved_subnet::last(self.config).is_some_and(|saved| saved.public_ip == public_ip);
         if is_restored {
-            claim = Claim { id: None, has_previous_address: false, ..claim };
+            let anonymous = Claim { id: None, has_previous_address: false, ..claim };
+            if let Err(error) = self.leases.check_duplicates(self.config, &self.netlink, anonymous).await {
+                self.regenerate_ids(host).await?;
+                return Err(error.into());
+            }
         }
-
-        let outcome = self.leases.check_duplicates(self.config, &self.netlink, claim).await;
-        if is_restored && outcome.is_err() {
-            self.regenerate_ids(host).await?;
-        }
-        let is_clone = outcome?;
+        let is_clone = self.leases.check_duplicates(self.config, &self.netlink, claim).await?;
 
         // Run this check last, because the error about a duplicate address is more helpful.
         host.host_watch.check().await?;
