@@ -73,7 +73,11 @@ impl LeaseMachine {
                     self.adopt(subnet, modified_index, ttl_s, now);
                     self.sync_address(self.had_address);
                 }
-                info!(%subnet, "Lease renewed, new expiration: in {} s", ttl_s.unwrap_or_default());
+                if let Some(ttl_s) = ttl_s {
+                    info!(%subnet, "Lease renewed, new expiration: in {ttl_s} s");
+                } else {
+                    info!(%subnet, "the subnet is reserved, so its lease does not expire");
+                }
             }
             Reply::Found(lease) => self.handle_stored_lease(held, lease, now),
             Reply::Conflict => self.pending = Some(LeaseRequest::Read(subnet)),
