@@ -3,41 +3,11 @@
 //! The label prefixes are a variable in `overlayd.env`, so upgrades and restores keep them, and no host can
 //! make another share more labels. `cli watch-containers` notices a change by itself.
 
-use overlay_api::config::DEFAULT_DISCOVERY_SOCKET;
-use overlay_api::containers::discovery::{Prefixes, VARIABLE};
+use overlay_api::containers::discovery::VARIABLE;
 
+pub(crate) use super::discovery_setting::Discovery;
 use super::{dns, finding::Finding, inspected::InspectedHost, target::Target};
 use crate::cluster::protocol::files;
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Discovery {
-    Off,
-    On(Prefixes),
-}
-
-impl Discovery {
-    fn parse(value: Option<&str>) -> Option<Self> {
-        Some(Prefixes::parse_setting(value.unwrap_or_default()).ok()?.map_or(Self::Off, Self::On))
-    }
-
-    /// Returns the variable for `overlayd.env`.
-    pub(crate) fn variable(&self) -> (&'static str, String) {
-        match self {
-            Self::Off => (VARIABLE, String::new()),
-            Self::On(prefixes) => (VARIABLE, prefixes.to_string()),
-        }
-    }
-
-    /// Describes the change to this setting for the printed plan.
-    pub(crate) fn describe(&self) -> String {
-        match self {
-            Self::Off => "disable the discovery API".to_owned(),
-            Self::On(prefixes) => format!(
-                "share the labels \"{prefixes}\" with all hosts, and serve the discovery API at {DEFAULT_DISCOVERY_SOCKET}"
-            ),
-        }
-    }
-}
 
 fn setting(machine: &InspectedHost) -> Option<&str> {
     files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), VARIABLE)

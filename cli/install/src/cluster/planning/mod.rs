@@ -18,6 +18,7 @@ pub mod checks;
 pub(super) mod cluster_checks;
 pub(super) mod credentials;
 pub(super) mod discovery;
+mod discovery_setting;
 pub mod dns;
 pub(super) mod docker;
 pub mod dockerd;

@@ -5,7 +5,7 @@ use cli_common::hosts::{Entry, Host};
 use pki::identity::HostId;
 
 use super::{
-    credentials::Credentials, discovery::Discovery, dns, docker, dockerd, inspected::InspectedHost,
+    credentials::Credentials, discovery_setting::Discovery, dns, docker, dockerd, inspected::InspectedHost,
     maintenance,
 };
 use crate::cluster::protocol::{files, wire::AllowRule};

@@ -16,7 +16,7 @@ use overlay_api::{config::network::NetworkConfig, containers::discovery};
 use overlay_types::Subnet;
 use time::OffsetDateTime;
 
-use super::wire::Service;
+use super::service::Service;
 use crate::cluster::protocol::settings;
 
 /// The path of the `cli` binary on a host.

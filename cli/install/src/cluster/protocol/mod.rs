@@ -5,6 +5,7 @@ pub(super) mod checked;
 pub mod files;
 pub mod packages;
 pub mod prefix;
+mod service;
 pub mod settings;
 pub mod store_wire;
 pub mod wire;

@@ -8,6 +8,7 @@ use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 use weft_common::flags;
 
+pub use super::service::Service;
 use super::{checked, packages::PackageManager, store_wire::StoreChange};
 
 /// The first line that `cli host serve` prints. Output of the login shell may come before it.
@@ -21,23 +22,6 @@ pub const LOCKED: &str = "another `cli cluster` command is running on this host"
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for saving or restoring a backup.
 pub const BACKUP_TIMEOUT: Duration = Duration::from_secs(1800);
-
-/// One of Weft's services on a host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Service {
-    Store,
-    Overlayd,
-}
-
-impl Service {
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Store => "store",
-            Self::Overlayd => "overlayd",
-        }
-    }
-}
 
 /// A report that a host can produce for the operator.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
