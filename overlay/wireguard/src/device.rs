@@ -11,16 +11,18 @@ use gotatun::noise::index_table::IndexTable;
 use gotatun::packet::{Packet, WgKind};
 use overlay_datapath::packet::datagrams::{Datagrams, Endpoint};
 use overlay_datapath::packet::ip::{IpPacket, addresses};
+use overlay_datapath::packet::too_big::host_unreachable;
 use overlay_types::WireGuardKey;
 
 use crate::allowed_ips::AllowedIps;
-use crate::peer::{Identity, Local, Now, Peer, Receiver};
+use crate::load::Load;
+use crate::peer::{Identity, Local, Now, Peer};
 use crate::uapi::{Change, Status};
 
 /// Packets are padded to a multiple of this length, but not beyond the MTU.
 const PADDING_BYTES: usize = 16;
-/// The number of handshake messages from all addresses that are processed between two ticks without a cookie.
-const HANDSHAKES_PER_TICK: usize = 250;
+/// The number of ICMP errors between two ticks. It is the kernel's `icmp_msgs_burst`.
+const ERRORS_PER_TICK: usize = 50;
 
 pub(crate) struct Device {
     local: Local,
@@ -29,7 +31,8 @@ pub(crate) struct Device {
     allowed_ips: AllowedIps,
     /// The peers by their endpoints at the last configuration change.
     by_endpoint: BTreeMap<SocketAddr, WireGuardKey>,
-    handshakes_since_tick: usize,
+    load: Load,
+    errors_since_tick: usize,
     /// The memory of the packet that gotatun is working on. It is reused once gotatun has dropped the packet.
     buffer: BytesMut,
 }
@@ -41,13 +44,15 @@ impl Device {
                 identity: None,
                 indices: IndexTable::from_os_rng(),
                 receivers: BTreeMap::new(),
+                last_generation: 0,
                 now,
             },
             mtu: mtu.into(),
             peers: BTreeMap::new(),
             allowed_ips: AllowedIps::default(),
             by_endpoint: BTreeMap::new(),
-            handshakes_since_tick: 0,
+            load: Load::default(),
+            errors_since_tick: 0,
             buffer: BytesMut::new(),
         }
     }
@@ -57,9 +62,6 @@ impl Device {
         if let Some(key) = change.private_key.filter(|key| Some(*key) != self.private_key()) {
             self.local.identity = (key != [0; 32]).then(|| Identity::new(key));
             self.peers.values_mut().for_each(Peer::retire_sessions);
-            for receiver in self.local.receivers.values_mut() {
-                receiver.is_retired = true;
-            }
         }
         if change.replace_peers {
             self.peers.clear();
@@ -100,18 +102,28 @@ impl Device {
             identity.limiter.try_reset_count();
             identity.strict_limiter.try_reset_count();
         }
-        self.handshakes_since_tick = 0;
+        self.load.tick(now.monotonic);
+        self.errors_since_tick = 0;
         for peer in self.peers.values_mut() {
             peer.tick(local, out);
         }
         local.receivers.retain(|index, _| local.indices.in_use(*index));
     }
 
-    /// Encrypts a packet for the peer that owns its destination. The packet is dropped if there is none.
-    pub(crate) fn encrypt(&mut self, packet: &IpPacket<'_>, out: &mut Datagrams) {
+    /// Encrypts a packet for the peer that owns its destination. If there is none, or its endpoint is unknown, the
+    /// packet is dropped, and the result is an ICMP error for its sender.
+    pub(crate) fn encrypt(&mut self, packet: &IpPacket<'_>, out: &mut Datagrams) -> Option<Vec<u8>> {
         let owner =
             addresses(packet.bytes()).and_then(|[_, destination]| self.allowed_ips.owner(destination));
-        let Some(peer) = owner.and_then(|key| self.peers.get_mut(key)) else { return };
+        let peer = owner.and_then(|key| self.peers.get_mut(key));
+        let Some(peer) = peer.filter(|peer| peer.endpoint.is_some()) else {
+            self.errors_since_tick += 1;
+            if self.errors_since_tick > ERRORS_PER_TICK {
+                return None;
+            }
+            return host_unreachable(packet.bytes());
+        };
+
         packet.for_each_segment(|parts| {
             let length: usize = parts.iter().map(|part| part.len()).sum();
             let padded = length.next_multiple_of(PADDING_BYTES).min(self.mtu).max(length);
@@ -122,6 +134,7 @@ impl Device {
             self.buffer.resize(padded, 0);
             peer.send(Packet::from_bytes(self.buffer.split()), &mut self.local, out);
         });
+        None
     }
 
     /// Handles a datagram. Returns the padded packet in it, if it is authentic and its peer owns its source
@@ -129,24 +142,37 @@ impl Device {
     pub(crate) fn decrypt(&mut self, from: Endpoint, datagram: &[u8], out: &mut Datagrams) -> Option<Packet> {
         let identity = self.local.identity.as_ref()?;
         self.buffer.extend_from_slice(datagram);
-        let is_under_load = self.handshakes_since_tick >= HANDSHAKES_PER_TICK;
-        let limiter = if is_under_load { &identity.strict_limiter } else { &*identity.limiter };
+        let limiter = if self.load.is_high() { &identity.strict_limiter } else { &*identity.limiter };
         let message = match limiter.verify_packet(from.remote, Packet::from_bytes(self.buffer.split())) {
             Ok(message) => message,
             Err(TunnResult::WriteToNetwork(cookie)) => {
+                self.load.record(self.local.now.monotonic);
                 out.push(from, &[&Packet::from(cookie)]);
                 return None;
             }
             Err(_) => return None,
         };
-        if matches!(message, WgKind::HandshakeInit(_) | WgKind::HandshakeResp(_)) {
-            self.handshakes_since_tick += 1;
+
+        let ephemeral_key = match &message {
+            WgKind::HandshakeInit(initiation) => Some(initiation.unencrypted_ephemeral),
+            WgKind::HandshakeResp(response) => Some(response.unencrypted_ephemeral),
+            WgKind::CookieReply(_) | WgKind::Data(_) => None,
+        };
+        if let Some(key) = ephemeral_key {
+            let is_admitted = self.load.admit(from.remote.ip());
+            self.load.record(self.local.now.monotonic);
+            if !is_admitted || !identity.shares_a_secret_with(key) {
+                return None;
+            }
         }
+
         let by_index = |index: u32| self.local.receivers.get(&index).copied();
         let receiver = match &message {
             WgKind::HandshakeInit(initiation) => {
                 let sender = parse_handshake_anon(&identity.private, &identity.public, initiation).ok()?;
-                Receiver { peer: WireGuardKey(sender.peer_static_public), is_retired: false }
+                let peer = self.peers.get_mut(&WireGuardKey(sender.peer_static_public))?;
+                peer.respond(datagram, from, &mut self.local, out);
+                return None;
             }
             WgKind::HandshakeResp(response) => by_index(response.receiver_idx.get())?,
             WgKind::CookieReply(cookie) => by_index(cookie.receiver_idx.get())?,
@@ -162,7 +188,7 @@ impl Device {
         };
         let peer = self.peers.get_mut(&receiver.peer)?;
         let packet =
-            peer.receive((message, datagram.len()), from, receiver.is_retired, &mut self.local, out)?;
+            peer.receive((message, datagram.len()), from, receiver.generation, &mut self.local, out)?;
         let [source, _] = addresses(&packet)?;
         (self.allowed_ips.owner(source) == Some(&receiver.peer)).then_some(packet)
     }

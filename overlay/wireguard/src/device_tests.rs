@@ -3,11 +3,12 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use etherparse::PacketBuilder;
+use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, SlicedPacket, TransportSlice, icmpv4, icmpv6};
 use overlay_datapath::packet::vnet::Vnet;
 use proptest::prelude::*;
 
 use super::*;
+use crate::load::{HANDSHAKES_PER_SENDER, HANDSHAKES_PER_TICK};
 use crate::uapi::Hex;
 
 /// Host `n` has the subnet 10.0.n.0/24.
@@ -117,7 +118,7 @@ fn the_newest_packets_wait_for_simultaneous_handshakes() {
 }
 
 #[test]
-fn handshakes_from_many_addresses_need_cookies_until_the_next_tick() {
+fn handshakes_from_many_addresses_need_cookies_for_a_second() {
     let [mut a, mut b] = [1, 2].map(Host::new);
     a.send(0);
     let initiation = a.take();
@@ -209,8 +210,8 @@ fn a_handshake_moves_the_endpoint_only_when_it_is_confirmed() {
     let initiation = a.take();
     b.receive(a.address, &initiation);
     b.take();
-    // After the clock step, the same initiation is accepted again.
-    b.advance(1, 3600);
+    // After a restart, the same initiation is accepted again.
+    b = Host::new(2);
     b.receive(elsewhere, &initiation);
     assert_eq!(b.out.iter().map(|(to, _)| to.remote).collect::<Vec<_>>(), [elsewhere]);
     assert_eq!(b.peer_status().endpoint, Some(a.address));
@@ -248,6 +249,156 @@ fn a_new_private_key_loses_no_packet() {
     b.set(&format!("{}\npersistent_keepalive_interval=1\n{}\nremove=true", add_peer(5, 1), peer(1)));
     exchange(&mut a, &mut b);
     assert_eq!([a.delivered, b.delivered], [[2], [1]]);
+}
+
+/// Returns an initiation of host 1 with a newer timestamp than all before it.
+fn new_initiation() -> Vec<Vec<u8>> {
+    let mut restarted = Host::new(1);
+    restarted.send(0);
+    restarted.take()
+}
+
+#[test]
+fn unconfirmed_handshakes_never_replace_the_working_session() {
+    let [mut a, mut b] = connected();
+    for byte in 0..20 {
+        b.receive(a.address, &new_initiation());
+        assert_eq!(b.take_lengths(), [RESPONSE]);
+        a.send(byte);
+        b.send(byte);
+        exchange(&mut a, &mut b);
+    }
+    assert_eq!(a.delivered, Vec::from_iter(0..20));
+    assert_eq!(b.delivered, a.delivered);
+}
+
+#[test]
+fn an_old_initiation_is_rejected_after_a_confirmed_handshake() {
+    let old = new_initiation();
+    let [a, mut b] = connected();
+    b.receive(a.address, &old);
+    assert!(b.out.is_empty());
+}
+
+#[test]
+fn a_keepalive_in_either_direction_renews_an_old_session() {
+    for sender in [1, 2] {
+        let [mut a, mut b] = connected();
+        let first = a.peer_status().handshake;
+        a.advance(120, 120);
+        b.advance(120, 120);
+        assert!(a.out.is_empty(), "an idle session must not be renewed");
+        a.send(9);
+        let delayed = a.take();
+
+        let host = if sender == 1 { &mut a } else { &mut b };
+        host.set(&format!("{}\npersistent_keepalive_interval=25", peer(3 - sender)));
+        exchange(&mut a, &mut b);
+        assert_eq!(a.peer_status().handshake, first + Duration::from_secs(120));
+        b.receive(a.address, &delayed);
+        assert_eq!(b.delivered, [9]);
+    }
+}
+
+#[test]
+fn a_sender_with_a_valid_cookie_is_limited_under_load() {
+    let mut b = Host::new(2);
+    b.receive(([198, 51, 100, 1], 1).into(), &vec![new_initiation().remove(0); HANDSHAKES_PER_TICK]);
+    b.take();
+
+    let mut responses = 0;
+    for _ in 0..2 * HANDSHAKES_PER_SENDER {
+        let identity = Identity::new([1; 32]);
+        let public = Identity::new([2; 32]).public;
+        let mut sender = gotatun::noise::Tunn::new(
+            identity.private,
+            public,
+            None,
+            None,
+            IndexTable::from_os_rng(),
+            identity.limiter,
+        );
+        // The first attempt fetches the cookie.
+        for _ in 0..2 {
+            let initiation = sender.format_handshake_initiation(true).unwrap().into_bytes();
+            b.receive(([192, 0, 2, 1], 1).into(), &[initiation.to_vec()]);
+            for reply in b.take() {
+                responses += usize::from(reply.len() == RESPONSE);
+                sender.handle_incoming_packet(Packet::from_bytes(reply[..].into()).try_into_wg().unwrap());
+            }
+        }
+    }
+    assert_eq!(responses, HANDSHAKES_PER_SENDER);
+}
+
+#[test]
+fn a_key_of_low_order_gets_no_handshake() {
+    for first_byte in [0, 1] {
+        let mut key = [0; 32];
+        key[0] = first_byte;
+        let mut a = Host::new(1);
+        a.set(&format!("public_key={}\nendpoint=192.0.2.9:1\nallowed_ip=10.0.9.0/24", Hex(key)));
+        a.send_between([1, 9], &[1]);
+        assert!(a.out.is_empty());
+    }
+}
+
+/// Returns a UDP packet of each family from host 1 to host `to`.
+fn packets_to(to: u8, ecn: u8) -> [Vec<u8>; 2] {
+    let [mut ipv4, mut ipv6] = [Vec::new(), Vec::new()];
+    PacketBuilder::ipv4([10, 0, 1, 2], [10, 0, to, 2], 64).udp(1, 2).write(&mut ipv4, &[7]).unwrap();
+    PacketBuilder::ipv6([1; 16], [to; 16], 64).udp(1, 2).write(&mut ipv6, &[7]).unwrap();
+    ipv4[1] = 0xb8 | ecn;
+    ipv6[1] = 0x80 | (ecn << 4);
+    [ipv4, ipv6]
+}
+
+fn encrypt(host: &mut Host, packet: &[u8]) -> Option<Vec<u8>> {
+    let mut frame = [&Vnet::default().encode()[..], packet].concat();
+    host.device.encrypt(&IpPacket::parse(&mut frame).unwrap(), &mut host.out)
+}
+
+#[test]
+fn ecn_is_copied_to_the_outer_header() {
+    let [mut a, _] = connected();
+    a.set(&format!("{}\nallowed_ip=202::/16", peer(2)));
+    for family in 0..2 {
+        for ecn in [2, 0, 3, 1] {
+            encrypt(&mut a, &packets_to(2, ecn)[family]);
+        }
+        assert_eq!(a.out.bursts().map(|(burst, _)| burst.ecn).collect::<Vec<_>>(), [2, 0, 2, 1]);
+        a.take();
+    }
+}
+
+#[test]
+fn packets_without_a_peer_or_an_endpoint_get_a_limited_number_of_errors() {
+    let mut a = Host::new(1);
+    a.set(&format!("{}\nallowed_ip=10.0.5.0/24", peer(5)));
+    for packet in [packets_to(5, 0), packets_to(9, 0)].concat() {
+        let error = encrypt(&mut a, &packet).unwrap();
+        assert!(error.ends_with(&packet));
+        assert_eq!(addresses(&error).unwrap()[1], addresses(&packet).unwrap()[0]);
+        match SlicedPacket::from_ip(&error).unwrap().transport.unwrap() {
+            TransportSlice::Icmpv4(icmp) => {
+                assert_eq!(
+                    icmp.icmp_type(),
+                    Icmpv4Type::DestinationUnreachable(icmpv4::DestUnreachableHeader::Host)
+                );
+            }
+            TransportSlice::Icmpv6(icmp) => {
+                assert_eq!(
+                    icmp.icmp_type(),
+                    Icmpv6Type::DestinationUnreachable(icmpv6::DestUnreachableCode::Address)
+                );
+            }
+            other => panic!("{other:?}"),
+        }
+        assert_eq!(encrypt(&mut a, &error), None, "an error must not cause another one");
+    }
+
+    a.advance(1, 1);
+    assert_eq!((0..200).filter_map(|_| encrypt(&mut a, &packets_to(9, 0)[0])).count(), ERRORS_PER_TICK);
 }
 
 #[test]

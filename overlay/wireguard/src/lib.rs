@@ -7,6 +7,7 @@
 //! | `uapi` | the text format of the control socket, which `wg` and wireguard-go use too |
 //! | `device` | the keys and peers of a device, and the choice of the peer for each packet |
 //! | `peer` | the sessions with one peer, and the packets that wait for a handshake |
+//! | `load` | the limits on handshakes during a flood |
 //! | `allowed_ips` | the map from addresses to peers |
 //!
 //! Only `process` performs I/O. Types that hold secret keys have no `Debug`.
@@ -15,6 +16,7 @@
 
 mod allowed_ips;
 mod device;
+mod load;
 mod peer;
 pub mod process;
 mod uapi;

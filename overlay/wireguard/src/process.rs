@@ -308,8 +308,7 @@ struct SharedDevice(Arc<Mutex<State>>);
 
 impl Codec for SharedDevice {
     fn encapsulate(&mut self, packet: IpPacket<'_>, out: &mut Datagrams) -> Option<Vec<u8>> {
-        self.0.lock().device.encrypt(&packet, out);
-        None
+        self.0.lock().device.encrypt(&packet, out)
     }
 
     fn decapsulate(&mut self, from: Endpoint, datagram: &mut [u8], out: &mut Datagrams) -> Option<usize> {

@@ -1,8 +1,8 @@
 //! The half of a worker that carries IP packets in UDP. It handles segmentation (GSO) and coalescing (GRO) on
 //! both the TUN device and the socket, and leaves the wire format and the choice of the peer to a [`Codec`].
 //!
-//! Outgoing datagrams are not ECN-capable (RFC 6040, compatibility mode), because flannel and wireguard-go would
-//! discard a congestion mark. Marks on incoming datagrams are copied to their packets.
+//! The codec chooses the ECN bits of outgoing datagrams. Marks on incoming datagrams are copied to their packets
+//! (RFC 6040).
 
 use std::io::{self, IoSlice};
 
@@ -13,7 +13,7 @@ use crate::kernel::socket::{Message, Received, SendFailure};
 use crate::kernel::tap::TapOffloads;
 use crate::packet::assemble::{BufferRange, FrameAssembler};
 use crate::packet::chain::recycle;
-use crate::packet::datagrams::{Datagrams, Endpoint};
+use crate::packet::datagrams::{Burst, Datagrams, Endpoint};
 use crate::packet::decap::{inner_tos, set_tos};
 use crate::packet::frame::Frame;
 use crate::packet::ip::IpPacket;
@@ -69,11 +69,12 @@ impl IpTunnel {
 
     fn send_queued(&mut self, underlay: &mut impl Underlay) {
         let mut slices = recycle(std::mem::take(&mut self.slices));
-        slices.extend(self.out.bursts().map(|(_, _, bytes)| IoSlice::new(bytes)));
+        slices.extend(self.out.bursts().map(|(_, bytes)| IoSlice::new(bytes)));
         let mut messages = recycle_messages(std::mem::take(&mut self.messages));
-        messages.extend(self.out.bursts().zip(slices.chunks(1)).map(|((to, size, bytes), parts)| {
+        messages.extend(self.out.bursts().zip(slices.chunks(1)).map(|((burst, bytes), parts)| {
+            let Burst { to, ecn, segment: size, .. } = *burst;
             let segment = u16::try_from(size).ok().filter(|_| bytes.len() > size);
-            Message { to: to.remote, from: to.local, parts, segment, ecn: 0 }
+            Message { to: to.remote, from: to.local, parts, segment, ecn }
         }));
         let mut rest = &messages[..];
         while let Some(first) = rest.first() {

@@ -16,11 +16,14 @@ pub struct Endpoint {
     pub local: Option<IpAddr>,
 }
 
+/// Consecutive datagrams that one message can carry.
 #[derive(Debug)]
-struct Burst {
-    to: Endpoint,
+pub struct Burst {
+    pub to: Endpoint,
+    /// The ECN bits of the outer header.
+    pub ecn: u8,
     /// The length of each datagram. The last one may be shorter.
-    segment: usize,
+    pub segment: usize,
     range: Range<usize>,
 }
 
@@ -34,6 +37,11 @@ pub struct Datagrams {
 impl Datagrams {
     /// Appends the datagram that consists of `parts`, unless it is empty or too large for UDP.
     pub fn push(&mut self, to: Endpoint, parts: &[&[u8]]) {
+        self.push_with_ecn(to, 0, parts);
+    }
+
+    /// Works like [`Self::push`], and sets the ECN bits of the outer header.
+    pub fn push_with_ecn(&mut self, to: Endpoint, ecn: u8, parts: &[&[u8]]) {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         if !(1..=SEND_BYTES).contains(&length) {
             return;
@@ -44,25 +52,26 @@ impl Datagrams {
         }
         let fits = |burst: &&mut Burst| {
             burst.to == to
+                && burst.ecn == ecn
                 && length <= burst.segment
                 && burst.range.len().is_multiple_of(burst.segment)
                 && burst.range.len() + length <= SEND_BYTES.min(MAX_SEGMENTS * burst.segment)
         };
         match self.bursts.last_mut().filter(fits) {
             Some(burst) => burst.range.end += length,
-            None => self.bursts.push(Burst { to, segment: length, range: start..start + length }),
+            None => self.bursts.push(Burst { to, ecn, segment: length, range: start..start + length }),
         }
     }
 
-    /// Returns the destination, the segment size and the bytes of each burst.
-    pub fn bursts(&self) -> impl Iterator<Item = (Endpoint, usize, &[u8])> {
-        self.bursts.iter().map(|burst| (burst.to, burst.segment, &self.bytes[burst.range.clone()]))
+    /// Returns each burst with its bytes.
+    pub fn bursts(&self) -> impl Iterator<Item = (&Burst, &[u8])> {
+        self.bursts.iter().map(|burst| (burst, &self.bytes[burst.range.clone()]))
     }
 
     /// Returns the individual datagrams.
     pub fn iter(&self) -> impl Iterator<Item = (Endpoint, &[u8])> {
         self.bursts()
-            .flat_map(|(to, segment, bytes)| bytes.chunks(segment).map(move |datagram| (to, datagram)))
+            .flat_map(|(burst, bytes)| bytes.chunks(burst.segment).map(|datagram| (burst.to, datagram)))
     }
 
     pub fn is_empty(&self) -> bool {
@@ -96,7 +105,7 @@ mod tests {
                 }
             }
             prop_assert!(queue.iter().map(|(to, bytes)| (to, bytes.to_vec())).eq(expected));
-            prop_assert!(queue.bursts().all(|(_, size, bytes)| bytes.len() <= (64 * size).min(65_507)));
+            prop_assert!(queue.bursts().all(|(burst, bytes)| bytes.len() <= (64 * burst.segment).min(65_507)));
             prop_assert!(queue.bursts().count() <= 3 * series.len());
         }
     }

@@ -293,7 +293,7 @@ pub(super) fn segment_size(vnet: &Vnet, layout: &Frame) -> Option<usize> {
 
 /// Returns the outer ECN bits (RFC 6040 section 4.1, normal mode, as Linux implements it). They equal the
 /// inner bits, except that "congestion experienced" becomes ECT(0), because the inner header keeps the mark.
-fn outer_ecn(tos: u8) -> u8 {
+pub(super) fn outer_ecn(tos: u8) -> u8 {
     match tos & 3 {
         3 => 2,
         bits => bits,

@@ -67,3 +67,12 @@ pub fn addresses(packet: &[u8]) -> Option<[IpAddr; 2]> {
         _ => None,
     }
 }
+
+/// Returns the ECN bits for the outer header of an IP packet, or 0 if it is empty.
+pub fn outer_ecn(packet: &[u8]) -> u8 {
+    match *packet {
+        [first, second, ..] if first >> 4 == 6 => super::encap::outer_ecn(second >> 4),
+        [_, tos, ..] => super::encap::outer_ecn(tos),
+        _ => 0,
+    }
+}

@@ -1,5 +1,5 @@
 //! Builds the ICMP error for a packet that exceeds the overlay's MTU, so that path MTU discovery works with
-//! the user-space data path.
+//! the user-space data path. A layer 3 tunnel uses the same rules for [`host_unreachable`].
 //!
 //! The input is a frame from the TAP device. The output is the frame to write back, with the same VLAN tags,
 //! complete checksums and no virtio-net header. The caller limits the rate (RFC 1812 section 4.3.2.8, RFC
@@ -12,6 +12,8 @@ use overlay_types::VtepMac;
 use super::checksum::{Sum, pseudo_v6};
 use super::frame::{Frame, ICMPV6, Network};
 
+/// The flag in the seventh byte of an IPv4 header.
+const DONT_FRAGMENT: u8 = 0x40;
 const IPV6_HEADER_BYTES: usize = 40;
 /// The longest ICMPv4 error, its IP header included (RFC 1812 section 4.3.2.3).
 const ERROR_V4_MAX_BYTES: usize = 576;
@@ -53,9 +55,14 @@ fn build_error(frame: &[u8], mtu: u16, local_mac: VtepMac, from: IpAddr, out: &m
     match layout.network {
         Network::V4 => {
             let IpAddr::V4(from) = from else { return None };
-            let to = error_destination_v4(packet).filter(|_| is_host_v4(from.octets()))?;
+            let to = error_destination_v4(packet)?;
+            if packet[6] & DONT_FRAGMENT == 0 || !is_host_v4(from.octets()) {
+                return None;
+            }
             ethernet(out, sender, local_mac.octets(), head);
-            fragmentation_needed(out, packet, mtu, from.octets(), to);
+            // ICMP type 3, code 4 is "fragmentation needed".
+            let [high, low] = mtu.to_be_bytes();
+            icmp_v4(out, packet, [3, 4, 0, 0, 0, 0, high, low], from.octets(), to);
         }
         Network::V6 => {
             let (destination, to) = error_addresses_v6(packet)?;
@@ -75,15 +82,29 @@ fn build_error(frame: &[u8], mtu: u16, local_mac: VtepMac, from: IpAddr, out: &m
     Some(())
 }
 
+/// Builds an ICMPv4 "host unreachable" or an ICMPv6 "address unreachable" error about an IP packet, unless no error
+/// may be sent about it. The error's source is the packet's destination, because a local one would be a martian.
+pub fn host_unreachable(packet: &[u8]) -> Option<Vec<u8>> {
+    let mut out = Vec::new();
+    if packet.first()? >> 4 == 4 {
+        let to = error_destination_v4(packet)?;
+        icmp_v4(&mut out, packet, [3, 1, 0, 0, 0, 0, 0, 0], octets(packet, 16)?, to);
+    } else {
+        let (from, to) = error_addresses_v6(packet)?;
+        let mut message = [1, 3, 0, 0, 0, 0, 0, 0];
+        let quote = &packet[..packet.len().min(ERROR_V6_MAX_BYTES - IPV6_HEADER_BYTES - message.len())];
+        icmp_v6(&mut out, from, to, 64, &mut message, quote);
+    }
+    Some(out)
+}
+
 /// Returns the destination for an ICMP error about this packet, or `None` if no error may be sent.
 fn error_destination_v4(packet: &[u8]) -> Option<[u8; 4]> {
-    const DONT_FRAGMENT: u16 = 0x4000;
     const FRAGMENT_OFFSET: u16 = 0x1fff;
     let fragmentation = u16::from_be_bytes(octets(packet, 6)?);
     let source = octets::<4>(packet, 12)?;
     let destination = octets::<4>(packet, 16)?;
-    let may_answer = fragmentation & DONT_FRAGMENT != 0
-        && fragmentation & FRAGMENT_OFFSET == 0
+    let may_answer = fragmentation & FRAGMENT_OFFSET == 0
         && is_host_v4(source)
         && is_host_v4(destination)
         && (packet[9] != 1 || is_icmp_query(packet));
@@ -97,8 +118,8 @@ fn is_icmp_query(packet: &[u8]) -> bool {
     matches!(kind, Some(0 | 8..=10 | 13..=18 | 42 | 43))
 }
 
-/// Appends the IPv4 and ICMP parts of the error. `out` already holds the Ethernet header.
-fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4], to: [u8; 4]) {
+/// Appends the IPv4 and ICMP parts of the error.
+fn icmp_v4(out: &mut Vec<u8>, packet: &[u8], mut message: [u8; 8], from: [u8; 4], to: [u8; 4]) {
     let quote = &packet[..packet.len().min(ERROR_V4_MAX_BYTES - 28)];
     #[allow(clippy::cast_possible_truncation, reason = "at most 576")]
     let total = (28 + quote.len()) as u16;
@@ -111,9 +132,6 @@ fn fragmentation_needed(out: &mut Vec<u8>, packet: &[u8], mtu: u16, from: [u8; 4
     let checksum = Sum::default().add(&header).checksum();
     header[10..12].copy_from_slice(&checksum.to_be_bytes());
 
-    // ICMP type 3, code 4 is "fragmentation needed".
-    let mut message = [3, 4, 0, 0, 0, 0, 0, 0];
-    message[6..].copy_from_slice(&mtu.to_be_bytes());
     let checksum = Sum::default().add(&message).add(quote).checksum();
     message[2..4].copy_from_slice(&checksum.to_be_bytes());
     for part in [&header[..], &message, quote] {
