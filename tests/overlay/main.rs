@@ -52,3 +52,4 @@ mod service_traffic;
 mod services;
 mod tutorial;
 mod v3;
+mod vpn;

@@ -10,6 +10,7 @@
 //! | [`protection`] | the rule that encryption and isolation end only on request |
 //! | [`containers`] | the list of a host's containers, and the parser that builds it from Docker API responses |
 //! | [`host_networks`] | the host's own networks, which the overlay must not shadow |
+//! | [`vpn`] | the interfaces and packet marks of mesh VPNs |
 //! | [`runtimes`] | how Docker, podman and CNI share a host's subnet |
 //! | [`wire`] | the formats of files, keys and messages |
 //! | [`http_client`] | a minimal HTTP client with TLS and proxy support |
@@ -27,4 +28,5 @@ pub mod leases;
 pub mod protection;
 pub mod runtimes;
 pub mod services;
+pub mod vpn;
 pub mod wire;

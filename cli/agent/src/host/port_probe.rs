@@ -13,6 +13,8 @@ use cli_install::cluster::{
 };
 use futures_util::future::join_all;
 use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use overlay::exports::host::Netlink;
+use overlay_api::vpn::Vpn;
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream, UdpSocket},
@@ -82,22 +84,27 @@ impl Listeners {
 /// Probes all targets concurrently.
 pub(super) async fn probe(targets: &[ProbeTarget]) -> Vec<Reachability> {
     join_all(targets.iter().map(async |&target| {
-        let lost = Reachability { target, arrives: false, longest: None, hangs: false };
+        let lost = Reachability { target, arrives: false, longest: None, hangs: false, captured_by: None };
         match target.port {
             Port::Tcp(port) => match timeout(TCP_TIMEOUT, TcpStream::connect((target.address, port))).await {
                 Ok(Ok(stream)) => {
                     let hangs = ports::ALL.contains(&target.port) && is_mtu_black_hole(stream).await;
                     Reachability { arrives: true, hangs, ..lost }
                 }
-                _ => lost,
+                _ => Reachability { captured_by: capturing_vpn(target.address).await, ..lost },
             },
             Port::Udp(port) => match probe_udp_mtu((target.address, port).into()).await {
                 Ok(longest) => Reachability { arrives: true, longest, ..lost },
-                Err(_) => lost,
+                Err(_) => Reachability { captured_by: capturing_vpn(target.address).await, ..lost },
             },
         }
     }))
     .await
+}
+
+async fn capturing_vpn(address: Ipv4Addr) -> Option<Vpn> {
+    let index = Netlink::open().ok()?.interface_towards(address.into()).await.ok()??;
+    Vpn::capturing(address.into(), nix::net::if_::if_indextoname(index).ok()?.to_str().ok()?)
 }
 
 /// Returns whether a full-sized segment is never acknowledged, which indicates an MTU black hole. The kernel

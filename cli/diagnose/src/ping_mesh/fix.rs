@@ -37,13 +37,14 @@ const PURPOSES: [&str; 3] = [FIX, "to let their packets through", "to mend that"
 ///
 /// `(a|b)` is an alternative, and `<kind>` is a placeholder that [`Requirements::allows`] validates.
 /// `IPTABLES` and `NFT` expand to the constants below.
-const COMMANDS: [&str; 27] = [
+const COMMANDS: [&str; 28] = [
     "sysctl -w net.ipv4.ip_forward=1",
     "sysctl -w net.ipv6.conf.all.forwarding=1",
     "sysctl -w net.ipv4.conf.(<bridge>|<sysctl tunnel>).forwarding=1",
     // Switches reverse path filtering from strict to loose on one interface.
     "sysctl -w net.ipv4.conf.<sysctl device>.rp_filter=2",
     "ip link set <bridge> up",
+    "ip (|-6 )rule add to (<network>|<host>) lookup main priority 99",
     "chgrp <number> /proc/net/(ip|ip6)_tables_names",
     "IPTABLES (-i|-o) <tunnel> -j ACCEPT",
     "IPTABLES -s <network> -d <network> -j ACCEPT",
@@ -132,6 +133,8 @@ impl Requirements {
             }
             // Any source network is safe, because it only narrows what the command opens.
             "sender" => parse_canonical::<Subnet>(value).is_some(),
+            // A wider network could take all of the host's traffic out of its VPN.
+            "host" => parse_canonical::<Subnet>(value).is_some_and(|host| host == Subnet::host(host.base())),
             // Only the tunnel port and the probe port are allowed.
             "port" => parse_canonical(value)
                 .is_some_and(|port| port == PORT || self.encapsulations.contains(&Encapsulation::Udp(port))),
@@ -310,6 +313,7 @@ mod tests {
             "ufw delete allow in 8472/udp",
             "sysctl -w net.netfilter.nf_conntrack_max=1",
             "sysctl -w net.ipv4.conf.all.rp_filter=2",
+            "ip rule add to 0.0.0.0/0 lookup main priority 99",
             "sysctl -w kernel.modprobe=/tmp/x",
             "sysctl -w net.netfilter.nf_conntrack_max=1;reboot",
             "sysctl -w net.ipv4.conf.eth0.forwarding=1",

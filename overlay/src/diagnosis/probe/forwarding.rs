@@ -6,6 +6,7 @@ use std::net::IpAddr;
 
 use overlay_api::host_networks::ReachedBy;
 use overlay_api::runtimes::is_runtime_bridge;
+use overlay_api::vpn::{self, Vpn};
 use overlay_api::wire::mesh::{Fault, UNTIL_BOOT};
 use overlay_api::wire::problem::Code;
 use overlay_types::{Family, Routing, Subnet};
@@ -69,6 +70,10 @@ pub(super) async fn other_interface(
         let mut networks = host.networks.iter().filter(|it| matches!(it.by, ReachedBy::Address { .. }));
         networks.find(|it| it.interface == interface && it.network.contains(peer)).map(|it| it.network)
     };
+    if let Some(vpn) = Vpn::capturing(peer, name) {
+        return Some(captured(vpn, Subnet::host(peer)));
+    }
+
     let is_bridge = netlink.bridges().await.ok()?.iter().any(|bridge| bridge.index == index);
     let is_neighbour = netlink.neighbours(name).await.ok()?.iter().any(|(_, ip)| *ip == peer);
     let found = OtherInterface {
@@ -82,6 +87,11 @@ pub(super) async fn other_interface(
         is_strict: peer.is_ipv4() && has_strict_rp_filter(&context.uplink),
     };
     Some(found.fault())
+}
+
+fn captured(vpn: Vpn, destination: Subnet) -> Fault {
+    let fix = format!("{UNTIL_BOOT}run: {}", vpn::bypass_command(destination));
+    Fault::new(Code::Routes, vpn.describe_capture(destination), fix)
 }
 
 /// Returns whether `device` has strict reverse path filtering. The kernel uses the higher of the values for
@@ -107,7 +117,10 @@ pub(super) async fn route_override(
     let interfaces = netlink.interfaces().await.inspect_err(log_error).ok()?;
     let via = match interfaces.iter().find(|interface| Some(interface.index) == towards) {
         Some(interface) if is_expected(&interface.name) => return None,
-        Some(interface) => format!("through {}", interface.name),
+        Some(interface) => match Vpn::from_interface(&interface.name) {
+            Some(vpn) => return Some(captured(vpn, firewall.network)),
+            None => format!("through {}", interface.name),
+        },
         None => "nowhere".to_owned(),
     };
     let fix = if context.routing == Routing::Cloud {

@@ -20,6 +20,7 @@ enum Condition {
     Output(String),
     Port(&'static str, u16),
     MarkBits(u32),
+    Mark(u32),
     TranslatedFrom(Subnet),
     TranslatedFromPort(Port),
     NftOnly(String),
@@ -29,6 +30,7 @@ enum Condition {
 enum Verdict {
     Accept,
     Drop,
+    UncountedDrop,
     Return,
     Masquerade,
 }
@@ -94,6 +96,11 @@ impl Rule {
         Self { verdict: Some(Verdict::Drop), ..self }
     }
 
+    /// Drops the packets with exactly this mark. They are expected, so listings do not count them.
+    pub(crate) fn drop_marked(self, mark: u32) -> Self {
+        Self { verdict: Some(Verdict::UncountedDrop), ..self.with(Condition::Mark(mark), true) }
+    }
+
     pub(crate) fn leave_chain(self) -> Self {
         Self { verdict: Some(Verdict::Return), ..self }
     }
@@ -147,6 +154,7 @@ impl Rule {
                 Condition::Output(name) => format!("{not}-o {}", pattern(name)),
                 Condition::Port(protocol, port) => format!("-p {protocol} -m {protocol} --dport {port}"),
                 Condition::MarkBits(bits) => format!("-m mark --mark {bits:#x}/{bits:#x}"),
+                Condition::Mark(mark) => format!("-m mark --mark {mark:#x}"),
                 Condition::TranslatedFrom(addresses) => {
                     format!("-m conntrack --ctstate DNAT --ctorigdst {addresses}")
                 }
@@ -160,7 +168,7 @@ impl Rule {
         let comment = self.comment.iter().map(|text| format!("-m comment --comment {text}"));
         let verdict = self.verdict.map(|verdict| match verdict {
             Verdict::Accept => "-j ACCEPT",
-            Verdict::Drop => "-j DROP",
+            Verdict::Drop | Verdict::UncountedDrop => "-j DROP",
             Verdict::Return => "-j RETURN",
             Verdict::Masquerade => "-j MASQUERADE",
         });
@@ -179,6 +187,7 @@ impl Rule {
                 Condition::Output(name) => format!("oifname {not}\"{name}\""),
                 Condition::Port(protocol, port) => format!("{protocol} dport {port}"),
                 Condition::MarkBits(bits) => format!("meta mark & {bits:#010x} == {bits:#010x}"),
+                Condition::Mark(mark) => format!("meta mark {mark:#010x}"),
                 Condition::TranslatedFrom(addresses) => {
                     format!("ct status dnat ct original {} daddr {addresses}", ip(addresses))
                 }
@@ -191,6 +200,7 @@ impl Rule {
         let verdict = self.verdict.map(|verdict| match verdict {
             Verdict::Accept => "accept",
             Verdict::Drop => "counter drop",
+            Verdict::UncountedDrop => "drop",
             Verdict::Return => "return",
             Verdict::Masquerade => "masquerade",
         });

@@ -131,7 +131,9 @@ impl Table {
             // The jump must be the first rule, because an earlier rule might accept any packet.
             if saved_rules(saved, &built_in).next().is_some_and(|(_, rule)| jumps_to(rule, name)) {
                 for (packets, rule) in saved_rules(saved, name) {
-                    listed.push(chain.name, rule.to_owned(), packets * u64::from(rule.ends_with("-j DROP")));
+                    // iptables also has counters for the rules of `Rule::drop_marked`.
+                    let is_counted = rule.ends_with("-j DROP") && !rule.contains("--mark ");
+                    listed.push(chain.name, rule.to_owned(), packets * u64::from(is_counted));
                 }
             }
         }

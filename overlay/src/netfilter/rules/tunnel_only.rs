@@ -21,6 +21,9 @@
 //! SSH and for the tunnel's outer packets. Its containers are blocked from them, and [`TunnelOnly::gap`]
 //! warns about that.
 //!
+//! The outgoing chain also drops the datagrams of a mesh VPN. It offers all of the host's addresses to its peers,
+//! and would otherwise connect through the overlay, which may itself run over that VPN.
+//!
 //! The rules match interfaces by name, so they can be installed before the interfaces exist.
 
 use std::collections::BTreeSet;
@@ -29,6 +32,7 @@ use std::net::IpAddr;
 use overlay_api::config::network::Range;
 use overlay_api::host_networks::{HostNetworks, ReachableNetwork, ReachedBy, is_overlay_device};
 use overlay_api::runtimes::RUNTIME_BRIDGES;
+use overlay_api::vpn::Vpn;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 
@@ -238,6 +242,12 @@ impl TunnelOnly {
                 let match_remote =
                     |subnet: Option<Subnet>| subnet.map_or_else(Rule::new, |it| remote(Rule::new(), it));
                 let mut rules = vec![not_remote(Rule::new(), self.network).leave_chain()];
+                if let Some(own) = self.own
+                    && hook == "postrouting"
+                {
+                    let from_host = Rule::new().source(Subnet::host(own.base()));
+                    rules.extend(Vpn::ALL.map(|vpn| from_host.clone().drop_marked(vpn.mark())));
+                }
                 rules.extend(steps.iter().map(|step| match step {
                     FilterRule::Pass(subnet, name) => interface(match_remote(*subnet), name).leave_chain(),
                     FilterRule::Drop(subnet) => match_remote(*subnet).count_and_drop(),

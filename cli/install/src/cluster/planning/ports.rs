@@ -7,7 +7,7 @@ use std::{
 };
 
 use cli_common::hosts::Host;
-use overlay_api::wire::mesh;
+use overlay_api::{vpn, wire::mesh};
 use overlay_types::Subnet;
 
 use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
@@ -43,6 +43,12 @@ impl ProbeResult {
 
 /// Reports blocked ports between hosts, and a small path MTU.
 pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) -> Vec<Finding> {
+    // A VPN also captures the replies to other hosts' probes, so open ports would look closed.
+    let captured = captured_routes(probes);
+    if !captured.is_empty() {
+        return captured;
+    }
+
     let mut blocked: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
     for ProbeResult { from, reached } in probes.iter().filter(|probes| !probes.reached.arrives) {
         blocked.entry((reached.target.address, reached.target.port)).or_default().push(from);
@@ -84,6 +90,29 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
         Finding::warning("length", "all hosts", text)
     });
     found.chain(mtu_black_holes(hosts, probes)).chain(small_mtu).collect()
+}
+
+/// Reports the hosts whose probes were lost in a VPN.
+fn captured_routes(probes: &[ProbeResult]) -> Vec<Finding> {
+    let mut by_sender = BTreeMap::new();
+    for ProbeResult { from, reached } in probes {
+        if let Some(vpn) = reached.captured_by {
+            by_sender
+                .entry(from)
+                .or_insert((vpn, BTreeSet::new()))
+                .1
+                .insert(Subnet::host(reached.target.address));
+        }
+    }
+
+    let mut findings = Vec::new();
+    for (name, (vpn, destinations)) in by_sender {
+        let commands: Vec<String> = destinations.into_iter().map(vpn::bypass_command).collect();
+        let cause = vpn.describe_capture("other hosts");
+        let text = format!("{cause}. Run this on {name} now and at each boot: {}", commands.join(" && "));
+        findings.push(Finding::problem("ports", name, text));
+    }
+    findings
 }
 
 /// Reports hosts behind an MTU black hole. Lowering the overlay's MTU does not help the store's own TCP connections.
@@ -200,7 +229,13 @@ mod tests {
         ]
         .map(|(from, port, arrives, longest)| ProbeResult {
             from: from.to_owned(),
-            reached: Reachability { target: ProbeTarget { address, port }, arrives, longest, hangs: false },
+            reached: Reachability {
+                target: ProbeTarget { address, port },
+                arrives,
+                longest,
+                hangs: false,
+                captured_by: None,
+            },
         });
         let found = findings(&[(&host, &inspected)], &probes);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
@@ -232,7 +267,13 @@ mod tests {
             let target = ProbeTarget { address: hosts[to].address, port: Port::Tcp(2380) };
             ProbeResult {
                 from: hosts[from].name.clone(),
-                reached: Reachability { target, arrives: true, longest: None, hangs: true },
+                reached: Reachability {
+                    target,
+                    arrives: true,
+                    longest: None,
+                    hangs: true,
+                    captured_by: None,
+                },
             }
         });
         let inspected = InspectedHost::default();
@@ -246,6 +287,19 @@ mod tests {
             "{}",
             found[0].text
         );
+    }
+
+    #[test]
+    fn probes_that_a_vpn_captures_are_not_reported_as_closed_ports() {
+        let probes = ALL.map(|port| {
+            let target = ProbeTarget { address: Ipv4Addr::new(10, 0, 0, 1), port };
+            let captured_by = Some(vpn::Vpn::Tailscale);
+            let reached = Reachability { target, arrives: false, longest: None, hangs: false, captured_by };
+            ProbeResult { from: "web2".to_owned(), reached }
+        });
+        let text = "an exit node or an accepted route of Tailscale captures the packets to other hosts. Run this on \
+            web2 now and at each boot: ip rule add to 10.0.0.1/32 lookup main priority 99";
+        assert_eq!(findings(&[], &probes), [Finding::problem("ports", "web2", text)]);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 
 use std::{collections::BTreeMap, net::Ipv4Addr, path::PathBuf, time::Duration};
 
+use overlay_api::vpn::Vpn;
 use overlay_types::Subnet;
 use serde::{Deserialize, Serialize};
 use weft_common::flags;
@@ -183,6 +184,9 @@ pub struct Reachability {
     pub longest: Option<u16>,
     /// For TCP: the connection is established, but full-sized segments are lost.
     pub hangs: bool,
+    /// The VPN into which the sender routes the probe, if it was lost.
+    #[serde(default)]
+    pub captured_by: Option<Vpn>,
 }
 
 /// The facts about a host that checks and plans depend on.
