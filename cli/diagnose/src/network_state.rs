@@ -43,9 +43,9 @@ pub(crate) fn hosts_without_lease<'a>(
 /// Describes a host that is in the cluster's host list, but has no subnet lease.
 pub(crate) fn describe_missing_lease(host: &Host) -> String {
     let name = &host.name;
-    let address = host.reached_at();
+    let location = overlay_types::site::describe_location(host.reached_at().into());
     format!(
-        "{name} at {address} has no lease, so its containers are unreachable: run `cli cluster up`, which starts \
+        "{name} {location} has no lease, so its containers are unreachable: run `cli cluster up`, which starts \
          overlayd there, or `cli cluster remove {name}` if the host was removed permanently. If it has a new \
          address, run `cli cluster up root@NEW`"
     )

@@ -24,7 +24,7 @@ fn route(network: &str, via: [u8; 4]) -> ReachableNetwork {
 }
 
 fn peer(public_ip: [u8; 4]) -> Peer {
-    Peer { id: HostId::Address, public_ip: public_ip.into(), port: None }
+    Peer { id: HostId::Address, public_ip: public_ip.into(), port: None, nat: None }
 }
 
 const PEER_IP: [u8; 4] = [203, 0, 113, 9];

@@ -5,6 +5,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod site;
 pub mod vxlan;
 
 use std::fmt;
@@ -426,6 +427,8 @@ pub struct Peer {
     pub public_ip: IpAddr,
     /// The peer's UDP port, if its lease has one.
     pub port: Option<u16>,
+    /// The peer's location, if it cannot be reached at `public_ip`.
+    pub nat: Option<site::BehindNat>,
 }
 
 /// How containers' packets are encapsulated between the hosts.
@@ -491,7 +494,7 @@ impl VxlanPeer {
 
 impl From<VxlanPeer> for Peer {
     fn from(peer: VxlanPeer) -> Self {
-        Self { id: HostId::Vtep(peer.mac), public_ip: peer.public_ip, port: None }
+        Self { id: HostId::Vtep(peer.mac), public_ip: peer.public_ip, port: None, nat: None }
     }
 }
 

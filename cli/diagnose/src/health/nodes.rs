@@ -23,6 +23,7 @@ use overlay_api::{
     },
 };
 use overlay_types::Subnet;
+use overlay_types::site::{describe_location, is_id_address};
 use serde::Serialize;
 use store_client::ClientError;
 
@@ -129,13 +130,18 @@ impl<'a> Hosts<'a> {
 
     fn name(&self, report: &NodeReport) -> String {
         let name = self.names.get(&report.subnet).unwrap_or(&report.hostname);
+        if is_id_address(report.public_ip) {
+            return format!("{} (behind NAT)", output::name(name));
+        }
         format!("{} ({})", output::name(name), report.public_ip)
     }
 
     /// Returns the name of a host that has not reported.
     fn holder(&self, lease: &Lease) -> String {
-        let name = self.names.get(&lease.subnet).map_or_else(String::new, |name| format!("{name} at "));
-        format!("{name}{} ({})", lease.value.public_ip, lease.subnet)
+        match self.names.get(&lease.subnet) {
+            Some(name) => format!("{name} {} ({})", describe_location(lease.value.public_ip), lease.subnet),
+            None => format!("{} ({})", lease.value.public_ip, lease.subnet),
+        }
     }
 
     fn reports(&self) -> impl Iterator<Item = (&Lease, &NodeReport)> {

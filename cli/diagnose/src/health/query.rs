@@ -59,7 +59,9 @@ impl HostReports {
         // The address of a dead host may now belong to a host that has reported.
         let reported: BTreeSet<_> = self.fresh.values().map(|(report, _)| report.public_ip).collect();
         let missing = leases.iter().filter(|lease| {
-            !self.fresh.contains_key(&lease.subnet) && !reported.contains(&lease.value.public_ip)
+            !self.fresh.contains_key(&lease.subnet)
+                && !reported.contains(&lease.value.public_ip)
+                && lease.value.nat().is_none()
         });
         let queries = missing.filter_map(|lease| {
             let address = SocketAddr::new(lease.value.public_ip, self.previous_report(lease)?.metrics_port?);

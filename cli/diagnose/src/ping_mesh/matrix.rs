@@ -151,6 +151,8 @@ pub(super) struct Mesh {
     pub(super) encrypted: Pairs,
     /// The paths that rely on keepalives to stay open while idle, and for which this has not been verified.
     pub(super) untested_when_idle: Pairs,
+    /// The ID of the relay of each path between two sites.
+    pub(super) relays: BTreeMap<(Subnet, Subnet), Subnet>,
     /// The requirements of the network config.
     pub(super) requirements: Requirements,
     /// Suggested changes to the network config that would fix paths.
@@ -274,6 +276,7 @@ impl Mesh {
             {
                 mesh.untested_when_idle.insert((from.id, to.id));
             }
+            mesh.relays.extend(details.via.map(|relay| ((from.id, to.id), relay)));
             mesh.paths.insert(ends, path);
         }
         // If all paths work, a reported fault matters only if it affects individual containers, or a host
@@ -290,6 +293,11 @@ impl Mesh {
 
     pub(super) fn node(&self, id: Subnet) -> Option<&MeshHost> {
         Some(&self.nodes[*self.index_by_id.get(&id)?])
+    }
+
+    /// Returns the host that relays the packets of a path.
+    pub(super) fn relay(&self, from: &MeshHost, to: &MeshHost) -> Option<&MeshHost> {
+        self.node(*self.relays.get(&(from.id, to.id))?)
     }
 
     pub(super) fn path(&self, from: Subnet, to: Subnet) -> Option<&PathResult> {

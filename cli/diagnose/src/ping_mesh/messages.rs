@@ -9,7 +9,10 @@ use overlay_api::{
         keepalive::{MAX_CONFIRMATION_S, wireguard_keepalive_interval},
     },
 };
-use overlay_types::Encapsulation;
+use overlay_types::{
+    Encapsulation,
+    site::{describe_location, is_id_address},
+};
 
 use super::{
     fix::{self, Requirements},
@@ -40,7 +43,7 @@ impl MeshHost {
     /// Returns the host's display name with its address and subnet.
     pub(super) fn full_name(&self) -> String {
         if self.is_named {
-            return format!("{} at {} ({})", self.name, self.public_ip, self.subnet);
+            return format!("{} {} ({})", self.name, describe_location(self.public_ip), self.subnet);
         }
         if self.name.contains('(') { self.name.clone() } else { format!("{} ({})", self.name, self.subnet) }
     }
@@ -169,6 +172,11 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
         {
             String::new()
         }
+        PathFault::UnderlayBlocked { encapsulation, .. } | PathFault::RepliesOnly { encapsulation }
+            if is_id_address(from.public_ip) || is_id_address(to.public_ip) =>
+        {
+            blocked_behind_nat([from, to], encapsulation.port())
+        }
         PathFault::RepliesOnly { encapsulation: Encapsulation::IpInIp } => format!(
             "keepalives are lost, so packets arrive only shortly after {0} has sent one itself; allow IP \
              protocol 4 in the firewall of {0} and in any firewall in front of it, and try again after \
@@ -239,6 +247,29 @@ pub(super) fn describe_fault(fault: PathFault, from: &MeshHost, to: &MeshHost) -
         PathFault::Tcp => TCP_ADVICE.to_owned(),
         PathFault::Ipv6 => "IPv4 passes, but not IPv6".to_owned(),
     }
+}
+
+/// Describes lost packets between two hosts of which at least one is behind NAT, where no port has to be forwarded.
+fn blocked_behind_nat(mut ends: [&MeshHost; 2], port: u16) -> String {
+    ends.sort_by_key(|node| !is_id_address(node.public_ip));
+    let [caller, other] = ends;
+    let name = &caller.name;
+    if caller.host.as_ref().is_some_and(|host| host.encryption.is_none()) {
+        return format!(
+            "{name} is behind NAT, which needs the wireguard backend: run `cli cluster up --encrypt`"
+        );
+    }
+    if is_id_address(other.public_ip) {
+        return format!(
+            "both are behind NAT; within one site, UDP port {port} must be open between them, and otherwise both must \
+             reach a relay that forwards packets on flannel-wg"
+        );
+    }
+    format!(
+        "{name} is behind NAT, and has no tunnel to UDP port {port} of {}; that port must be open for all sources, \
+         and the router of {name} must allow outgoing UDP",
+        other.name
+    )
 }
 
 /// Describes a stateful firewall that lets only replies reach the tunnel port of the host `to`.

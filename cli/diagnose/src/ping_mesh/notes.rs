@@ -15,8 +15,14 @@ impl Mesh {
     /// Returns all notes, one line each.
     pub(super) fn notes(&self) -> Vec<String> {
         let ports = [self.untested_ports(), self.keepalive_mismatches(), self.untested_idle_paths()];
-        [self.encryption(), ports.into_iter().flatten().collect(), self.unprobed(), self.small_bridges()]
-            .concat()
+        [
+            self.encryption(),
+            self.relayed_paths(),
+            ports.into_iter().flatten().collect(),
+            self.unprobed(),
+            self.small_bridges(),
+        ]
+        .concat()
     }
 
     /// Formats the names of the hosts that satisfy `predicate`, or returns `None` if there are none.
@@ -62,6 +68,19 @@ impl Mesh {
             );
         }
         lines
+    }
+
+    /// Returns a note for each host that relays traffic between sites.
+    fn relayed_paths(&self) -> Vec<String> {
+        let by_relay = grouped(self.pairs().filter_map(|(from, to, _)| {
+            let mut ends = [from.name.as_str(), to.name.as_str()];
+            ends.sort_unstable();
+            Some((self.relay(from, to)?.name.as_str(), ends.join(" <-> ")))
+        }));
+        let line = |(relay, paths): (&str, BTreeSet<String>)| {
+            format!("{}: via {relay}, which can read this traffic", join_truncated(paths))
+        };
+        by_relay.into_iter().map(line).collect()
     }
 
     /// Returns a note about the hosts whose tunnel port was not tested. Their own probes may have opened a

@@ -196,6 +196,9 @@ struct PathJson {
     /// Whether the path relies on keepalives that have not been verified to keep it open.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     untested_when_idle: bool,
+    /// The name of the host that relays the packets between two sites.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    via: Option<String>,
 }
 
 /// Prints one JSON object on one line.
@@ -235,6 +238,7 @@ pub(super) fn json(out: &mut dyn Write, mesh: &Mesh) -> io::Result<()> {
             fault: path.fault().map(|fault| fault.code().to_string().replace("path-", "")),
             encrypted: mesh.encrypted.contains(&(from.id, to.id)),
             untested_when_idle: mesh.untested_when_idle.contains(&(from.id, to.id)),
+            via: mesh.relay(from, to).map(|relay| relay.name.clone()),
             longest_packet: path.path_mtu(),
         }
     });

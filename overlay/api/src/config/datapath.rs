@@ -1,10 +1,12 @@
-//! Parses overlayd's flags that select and tune the data path (`-datapath*`, `-wireguard-implementation`), and
+//! Parses overlayd's flags that select and tune the data path (`-datapath*`, `-wireguard-implementation`, `-site`), and
 //! `-status-socket`.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use overlay_types::DatapathChoice;
+use overlay_types::site::{ID_RANGE, is_id_address};
 use weft_common::flags::Parsed;
 
 use super::{UsageError, invalid_value, number, sibling_file, text};
@@ -26,6 +28,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
     Ok(DatapathOptions {
         choice: choice.transpose()?,
         wireguard: wireguard(text(parsed, "wireguard-implementation"))?,
+        site: site(parsed)?,
         spin: Duration::from_micros(number(parsed, "datapath-spin-us", 1000)?),
         queues,
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
@@ -52,6 +55,18 @@ fn wireguard(value: &str) -> Result<Option<WireGuardImplementation>, UsageError>
         ));
     }
     Ok(found)
+}
+
+fn site(parsed: &Parsed) -> Result<Option<String>, UsageError> {
+    let Some(name) = parsed.value("site") else { return Ok(None) };
+    if parsed.bool("kube-subnet-mgr") {
+        return Err(invalid_value("site", name, "needs a store, so remove it or -kube-subnet-mgr"));
+    }
+    if !text(parsed, "public-ip").parse::<IpAddr>().is_ok_and(is_id_address) {
+        let why = format!("needs -public-ip with an address in {ID_RANGE} that no other host has");
+        return Err(invalid_value("site", name, &why));
+    }
+    Ok(Some(name.to_owned()))
 }
 
 fn cpus(value: Option<&str>, queues: usize) -> Result<Vec<usize>, UsageError> {
@@ -95,7 +110,7 @@ impl WireGuardImplementation {
     }
 }
 
-/// The data path options from the command line. All except `choice` and `wireguard` apply only to the Rust
+/// The data path options from the command line. All except `choice`, `wireguard` and `site` apply only to the Rust
 /// data path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DatapathOptions {
@@ -103,6 +118,8 @@ pub struct DatapathOptions {
     pub choice: Option<DatapathChoice>,
     /// `-wireguard-implementation`, or `None` for `auto`.
     pub wireguard: Option<WireGuardImplementation>,
+    /// `-site`: the name of this host's LAN, if it is behind NAT.
+    pub site: Option<String>,
     /// `-datapath-spin-us`: the maximum time that a thread busy-polls for the next packet. Zero disables busy
     /// polling.
     pub spin: Duration,
@@ -132,6 +149,7 @@ impl Default for DatapathOptions {
         Self {
             choice: None,
             wireguard: None,
+            site: None,
             spin: Duration::from_micros(50),
             queues: 1,
             cpus: Vec::new(),

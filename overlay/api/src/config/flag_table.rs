@@ -96,6 +96,12 @@ pub(crate) const FLAGS: &[Flag] = &[
     ),
     flag("public-ip", Kind::Value, "", "IPv4 address to advertise to other hosts"),
     flag("public-ipv6", Kind::Value, "", "IPv6 address to advertise to other hosts"),
+    flag(
+        "site",
+        Kind::Value,
+        "",
+        "wireguard backend: name of this host's LAN, if it is behind NAT; -public-ip is then a unique ID in 253.77.0.0/16",
+    ),
     flag("ip-masq", Kind::Bool, "false", "masquerade traffic that leaves the overlay"),
     flag(
         "isolation-table-owner",

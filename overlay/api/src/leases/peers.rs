@@ -346,7 +346,7 @@ impl Accepted {
         if let Some(other) = self.overlapping(Subnet::host(public_ip)) {
             bail!("has the PublicIP {public_ip}, which lies in {other}");
         }
-        Ok(Peer { id, public_ip, port: value.port() })
+        Ok(Peer { id, public_ip, port: value.port(), nat: value.nat() })
     }
 
     /// Returns the holder of an accepted subnet that overlaps `subnet`, if there is one.

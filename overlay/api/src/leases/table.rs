@@ -152,7 +152,7 @@ mod tests {
             change_after(vxlan("172.17.6.0/24", 6, 6, 3)),
             Some(SelectionChange::Other(PeerSelection::default()))
         );
-        let peer = Peer { id: HostId::Vtep(mac(7)), public_ip: [10, 0, 0, 7].into(), port: None };
+        let peer = Peer { id: HostId::Vtep(mac(7)), public_ip: [10, 0, 0, 7].into(), port: None, nat: None };
         let added = [("172.17.7.0/24".parse().unwrap(), peer)].into();
         assert_eq!(change_after(vxlan("172.17.7.0/24", 7, 7, 4)), Some(SelectionChange::Added(added)));
         // A skipped lease is reported too.

@@ -8,10 +8,11 @@
 //!
 //! Leases of other backends have a different `BackendType` or none (`udp`), and different data or none. A
 //! dual-stack host adds `PublicIPv6` and `BackendV6Data`. An IPv6-only host writes these two without
-//! `BackendData`, and sets `PublicIP` to 0.0.0.0.
+//! `BackendData`, and sets `PublicIP` to 0.0.0.0. A WireGuard host behind NAT adds `Site` and `SiteIP` to its data.
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use overlay_types::site::{BehindNat, Site};
 use overlay_types::{Family, HostId, Subnet, TypeError, VtepMac, non_host_address_kind};
 use serde::Serialize;
 use serde_json::Value;
@@ -199,6 +200,14 @@ impl LeaseValue {
         let Some(Value::Object(map)) = &self.backend_data else { return None };
         let port = gojson::unsigned(map, "Port").ok()??;
         u16::try_from(port).ok().filter(|port| *port > 0)
+    }
+
+    /// Returns the holder's location, if it is behind NAT.
+    pub fn nat(&self) -> Option<BehindNat> {
+        let data = self.backend_data.as_ref()?;
+        let address =
+            data["SiteIP"].as_str()?.parse().ok().filter(|ip| non_host_address_kind(*ip).is_none())?;
+        Some(BehindNat { site: Site::new(data["Site"].as_str()?), address })
     }
 
     /// The VTEP address of a VXLAN lease.

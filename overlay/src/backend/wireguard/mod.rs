@@ -1,19 +1,22 @@
 //! The `wireguard` backend: sends encrypted packets over UDP. The device picks the peer for each packet itself, and accepts from each peer
 //! only packets from its subnet.
 //!
-//! A network with both address families has a device for each, or one for both: see [`Mode`].
+//! A network with both address families has a device for each, or one for both: see [`Mode`]. Hosts behind different
+//! NAT routers reach each other through [`relays`].
 //!
 //! Departures from flannel: the device stays when the daemon exits, so a restart interrupts nothing, and the private key
 //! survives a reboot. If the kernel has no WireGuard, overlayd uses its built-in one: see [`provider`].
 
+mod heartbeat;
 mod key;
 mod peers;
 mod provider;
+mod relays;
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
 use overlay_api::config::network::wireguard::{Mode, OVERHEAD, WireGuardConfig};
@@ -21,22 +24,27 @@ use overlay_api::wire::lease::WIREGUARD;
 use overlay_datapath::capture::Capture;
 use overlay_datapath::counters::PeerSnapshot;
 use overlay_datapath::status::{PeerReport, Report, Source};
+use overlay_types::site::{self, Site};
 use overlay_types::{Family, HostId, Mtu, Peer, Subnet, Vni, WireGuardKey};
 use serde_json::Value;
 use tokio::sync::watch;
-use tracing::info;
+use tokio::task::JoinSet;
+use tracing::{debug, info};
 
 use self::key::{OwnKey, key_file};
 use self::peers::{AddressChanges, Hosts};
 use self::provider::Provider;
 pub(crate) use self::provider::implementation;
+use self::relays::Relays;
 use super::device::{DeviceError, check_ipv6_fits, inner_mtu};
 use super::routed::{RouteMode, Routed};
 use super::status::DeviceStatus;
 use super::tunnel::{self, Tunnel};
 use super::{Backend, BackendContext, DataPath, DualStackPaths, HostSetup, open_each, vxlan};
 use crate::host::kernel::state::KindSpec;
+use crate::host::kernel::sysctl;
 use crate::host::kernel::wireguard::{self, DeviceChange};
+use crate::host::system::mutex::lock;
 
 pub(super) struct WireGuard {
     pub(super) config: WireGuardConfig,
@@ -57,6 +65,7 @@ impl WireGuard {
         host: HostSetup,
         role: Role,
         mtu: Mtu,
+        relays: Option<SharedRelays>,
     ) -> Result<Box<dyn DataPath>, DeviceError> {
         let HostSetup { context, host_options, resumed, has_moved, .. } = host;
         vxlan::stop_userspace(resumed, &host_options);
@@ -75,8 +84,26 @@ impl WireGuard {
             &DeviceChange { private_key: Some(key.private), ..DeviceChange::default() },
         );
         info!(device = name, "this host's WireGuard key is {}", key.public);
-        let status = Arc::new(Status { device: Arc::clone(&tunnel.status), name, family });
-        let config = WireGuardConfig { port, ..self.config.clone() };
+
+        let mut config = WireGuardConfig { port, ..self.config.clone() };
+        let mut lease_data = serde_json::json!({ "PublicKey": key.public.to_string(), "Port": port });
+        if let Some(site) = &host_options.options.site {
+            lease_data["Site"] = site.as_str().into();
+            lease_data["SiteIP"] = context.external.address.to_string().into();
+            if config.keepalive_s == 0 {
+                config.keepalive_s = site::KEEPALIVE_S;
+            }
+        }
+
+        let mut heartbeats = JoinSet::new();
+        if let Some(relays) = &relays
+            && !matches!(role, Role::SharedIpv4(_))
+        {
+            heartbeats.spawn(heartbeat::run(name, Arc::clone(relays)));
+        }
+
+        let status =
+            Arc::new(Status { device: Arc::clone(&tunnel.status), name, family, relays: relays.clone() });
         // The host's IPv6 prefix may have changed while overlayd was down.
         let may_have_moved = context.external.address.is_ipv6()
             && !context.netlink.host_state(None, None).await?.deprecated.is_empty();
@@ -90,9 +117,22 @@ impl WireGuard {
             applied: Hosts::new(),
             address_changes,
             status,
+            lease_data,
+            relays,
+            _heartbeats: heartbeats,
         };
         Ok(Box::new(Routed::new(context, Vni::DEFAULT, RouteMode::OnlyTunnel, Some(Box::new(data_path)))))
     }
+}
+
+/// The relays of one device. The lock is held while the device's peers are read and written.
+type SharedRelays = Arc<Mutex<Relays>>;
+
+/// Returns `None` unless this host is behind NAT.
+fn relays(host: &HostSetup) -> Result<Option<SharedRelays>, DeviceError> {
+    let Some(site) = &host.host_options.options.site else { return Ok(None) };
+    let key = OwnKey::load_or_create(&host.context.key_file)?;
+    Ok(Some(Arc::new(Mutex::new(Relays::new(Site::new(site), key.public)))))
 }
 
 impl Backend for WireGuard {
@@ -110,7 +150,8 @@ impl Backend for WireGuard {
     fn open(&self, host: HostSetup) -> BoxFuture<'_, Result<Box<dyn DataPath>, DeviceError>> {
         Box::pin(async move {
             let mtu = self.mtu(&host.context)?;
-            self.open_for(host, Role::Dedicated, mtu).await
+            let relays = relays(&host)?;
+            self.open_for(host, Role::Dedicated, mtu, relays).await
         })
     }
 
@@ -126,9 +167,10 @@ impl Backend for WireGuard {
             let mtu = self.mtu(&ipv4.context)?.min(self.mtu(&ipv6.context)?);
             let (sender, ipv4_peers) = watch::channel(None);
             let ipv6_role = Role::SharedIpv6 { ipv4_peers, own: ipv6.context.external.address };
+            let relays = relays(&ipv4)?;
             Ok([
-                self.open_for(ipv4, Role::SharedIpv4(sender), mtu).await?,
-                self.open_for(ipv6, ipv6_role, mtu).await?,
+                self.open_for(ipv4, Role::SharedIpv4(sender), mtu, relays.clone()).await?,
+                self.open_for(ipv6, ipv6_role, mtu, relays).await?,
             ])
         })
     }
@@ -145,6 +187,10 @@ struct WireGuardDataPath {
     applied: Hosts,
     address_changes: AddressChanges,
     status: Arc<Status>,
+    lease_data: Value,
+    relays: Option<SharedRelays>,
+    /// Dropping this ends the task.
+    _heartbeats: JoinSet<()>,
 }
 
 /// Which family's data path writes the peers to the device. If both share one device, each keeps its own address and route,
@@ -164,16 +210,23 @@ struct Status {
     device: Arc<DeviceStatus>,
     name: &'static str,
     family: Family,
+    relays: Option<SharedRelays>,
 }
 
 impl Source for Status {
     fn report(&self) -> Report {
         let report = self.device.report();
         let state = wireguard::read(self.name).unwrap_or_default();
+        let relayed = self.relays.as_ref().map(|relays| lock(relays).relayed_subnets()).unwrap_or_default();
         let peer = |(key, peer): (&WireGuardKey, &wireguard::PeerState)| {
             Some(PeerReport {
                 // WireGuard counts per peer, not per subnet, so report a peer with two subnets only once.
-                subnet: peer.allowed.iter().copied().min().filter(|subnet| subnet.family() == self.family)?,
+                subnet: peer
+                    .allowed
+                    .difference(&relayed)
+                    .copied()
+                    .min()
+                    .filter(|subnet| subnet.family() == self.family)?,
                 underlay: peer.endpoint.map_or(Family::V4.unspecified(), |endpoint| endpoint.ip()),
                 // WireGuard identifies a peer by its public key instead of a MAC address.
                 mac: key.to_string(),
@@ -197,7 +250,7 @@ impl WireGuardDataPath {
     /// Writes keys and peers to the device. Returns the number of changes.
     fn write_peers(&mut self, peers: &BTreeMap<Subnet, Peer>) -> io::Result<usize> {
         let port = self.config.port;
-        let hosts = match &self.role {
+        let mut hosts = match &self.role {
             Role::Dedicated => peers::single_stack_hosts(peers, port),
             Role::SharedIpv4(sender) => {
                 sender.send_replace(Some(peers.clone()));
@@ -210,7 +263,20 @@ impl WireGuardDataPath {
                 None => return Ok(0),
             },
         };
+
+        let mut relays = self.relays.as_deref().map(lock);
         let state = self.provider.read_device()?;
+        if let Some(relays) = &mut relays {
+            relays.set_hosts(hosts, &state);
+            hosts = relays.peers();
+            self.address_changes.is_behind_nat = true;
+        } else if hosts.values().any(|host| host.site.is_some())
+            && let Err(error) = sysctl::relay_through(self.device())
+        {
+            // A container runtime enables forwarding too.
+            debug!("cannot prepare {} for relaying: {error}", self.device());
+        }
+
         self.address_changes.record(&self.applied, &hosts);
         let change = peers::changes(
             &self.config,
@@ -240,7 +306,7 @@ impl DataPath for WireGuardDataPath {
     }
 
     fn lease_data(&self) -> Option<Value> {
-        Some(serde_json::json!({ "PublicKey": self.key.public.to_string(), "Port": self.config.port }))
+        Some(self.lease_data.clone())
     }
 
     fn reserve(&mut self, network: Subnet) {

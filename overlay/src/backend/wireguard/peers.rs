@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use overlay_api::config::network::wireguard::{Mode, WireGuardConfig};
+use overlay_types::site::Site;
 use overlay_types::{HostId, Peer, Subnet, WireGuardKey};
 
 use crate::host::kernel::wireguard::{DeviceChange, DeviceState, PeerState, WantedPeer};
@@ -16,8 +17,10 @@ pub(super) const SESSION_LIFETIME: Duration = Duration::from_secs(180);
 /// The endpoint and subnets of another host, according to its lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct LeaseHolder {
-    endpoint: SocketAddr,
-    subnets: BTreeSet<Subnet>,
+    pub(super) endpoint: SocketAddr,
+    pub(super) subnets: BTreeSet<Subnet>,
+    /// The host's site, if it is behind NAT. The endpoint is valid only there.
+    pub(super) site: Option<Site>,
 }
 
 /// The other hosts, by their keys.
@@ -30,13 +33,15 @@ pub(super) type Hosts = BTreeMap<WireGuardKey, LeaseHolder>;
 pub(super) struct AddressChanges {
     /// Whether this host's address has changed.
     own_changed: bool,
+    /// Whether this host is behind NAT, where a peer that has moved cannot reach it to correct the endpoint.
+    pub(super) is_behind_nat: bool,
     /// The previous IPv6 prefix of each peer whose address has changed.
     previous_prefixes: BTreeMap<WireGuardKey, Subnet>,
 }
 
 impl AddressChanges {
     pub(super) fn new(own_changed: bool) -> Self {
-        Self { own_changed, previous_prefixes: BTreeMap::new() }
+        Self { own_changed, ..Self::default() }
     }
 
     /// Records the address changes between the last `applied` peers and the current `hosts`.
@@ -65,8 +70,10 @@ pub(super) fn single_stack_hosts(peers: &BTreeMap<Subnet, Peer>, port: u16) -> H
     let mut hosts = Hosts::new();
     for (subnet, peer) in peers {
         let HostId::WireGuard(key) = peer.id else { continue };
-        let endpoint = SocketAddr::new(peer.public_ip, peer.port.unwrap_or(port));
-        let host = hosts.entry(key).or_insert(LeaseHolder { endpoint, subnets: BTreeSet::new() });
+        let address = peer.nat.map_or(peer.public_ip, |nat| nat.address);
+        let site = peer.nat.map(|nat| nat.site);
+        let endpoint = SocketAddr::new(address, peer.port.unwrap_or(port));
+        let host = hosts.entry(key).or_insert(LeaseHolder { endpoint, subnets: BTreeSet::new(), site });
         host.subnets.insert(*subnet);
     }
     hosts
@@ -108,7 +115,8 @@ pub(super) fn dual_stack_hosts(
 ///
 /// A host behind NAT has a different endpoint from the one in its lease, and the device learns that endpoint
 /// from incoming packets. A learned endpoint is therefore overwritten only if the lease has changed, there
-/// was no recent handshake, or the endpoint is in a prefix that the host has left.
+/// was no recent handshake, or the endpoint is in a prefix that the host has left. A host that still has a
+/// `site` here is only ever reached at its learned endpoint.
 ///
 /// A handshake is initiated with any host that has a new key. That host attempted its own handshake before
 /// its peers knew the key, and holds its packets back until it retries 5 s later.
@@ -132,19 +140,24 @@ pub(super) fn changes(
         let known_as = previous_key.unwrap_or(key);
         let is_alive = |peer: &&PeerState| peer.handshake.is_some_and(|ago| ago < SESSION_LIFETIME);
         // If the key is new, only the previous lease shows whether this is still the same host.
+        let may_assume_unchanged = previous_key.is_none() && !address_changes.is_behind_nat;
         let is_endpoint_unchanged =
-            applied.get(known_as).map_or(previous_key.is_none(), |applied| applied.endpoint == host.endpoint);
+            applied.get(known_as).map_or(may_assume_unchanged, |applied| applied.endpoint == host.endpoint);
         let learned = state.peers.get(known_as).filter(is_alive).and_then(|peer| peer.endpoint);
         let learned = learned
             .filter(|learned| is_endpoint_unchanged && !address_changes.is_outdated(key, host, *learned));
-        let endpoint = learned.unwrap_or(host.endpoint);
+        let endpoint = if host.site.is_some() {
+            state.peers.get(known_as).and_then(|peer| peer.endpoint)
+        } else {
+            Some(learned.unwrap_or(host.endpoint))
+        };
         // Setting the endpoint makes the device choose its own source address again.
         let has_old_source = address_changes.own_changed && !applied.contains_key(key);
         let is_up_to_date = found.is_some_and(|found| {
             found.allowed == host.subnets
                 && found.shared_key == config.shared_key
                 && found.keepalive_s == config.keepalive_s
-                && found.endpoint == Some(endpoint)
+                && found.endpoint == endpoint
         });
         (!is_up_to_date || has_old_source).then(|| WantedPeer {
             key: *key,
@@ -194,7 +207,15 @@ mod tests {
     /// Builds peers from (subnet, key, address) tuples.
     fn hosts(leases: &[(u8, u8, u8)]) -> Hosts {
         let peer = |&(n, id, ip)| {
-            (subnet(n), Peer { id: HostId::WireGuard(key(id)), public_ip: [10, 0, 0, ip].into(), port: None })
+            (
+                subnet(n),
+                Peer {
+                    id: HostId::WireGuard(key(id)),
+                    public_ip: [10, 0, 0, ip].into(),
+                    port: None,
+                    nat: None,
+                },
+            )
         };
         single_stack_hosts(&leases.iter().map(peer).collect(), 51820)
     }
@@ -218,7 +239,7 @@ mod tests {
         state: &DeviceState,
     ) -> Vec<(WireGuardKey, SocketAddr, bool)> {
         let change = changes(&DEFAULT_CONFIG, [9; 32], (before, now), &AddressChanges::default(), state);
-        change.peers.iter().map(|peer| (peer.key, peer.endpoint, peer.initiate_handshake)).collect()
+        change.peers.iter().map(|peer| (peer.key, peer.endpoint.unwrap(), peer.initiate_handshake)).collect()
     }
 
     #[test]
@@ -249,6 +270,30 @@ mod tests {
     }
 
     #[test]
+    fn a_private_address_of_another_site_never_becomes_an_endpoint() {
+        let mut now = hosts(&[(1, 1, 1), (2, 2, 2)]);
+        now.get_mut(&key(2)).unwrap().site = Some(Site::new("home"));
+        assert_eq!(updated_peers(&now, &now, &device(500)), []);
+
+        let first = changes(
+            &DEFAULT_CONFIG,
+            [9; 32],
+            (&now, &now),
+            &AddressChanges::default(),
+            &DeviceState::default(),
+        );
+        assert_eq!(first.peers[1].endpoint, None);
+    }
+
+    #[test]
+    fn a_host_behind_nat_finds_a_peer_that_has_moved_while_overlayd_was_stopped() {
+        let now = hosts(&[(1, 1, 1), (2, 2, 2)]);
+        let moves = AddressChanges { is_behind_nat: true, ..AddressChanges::default() };
+        let change = changes(&DEFAULT_CONFIG, [9; 32], (&Hosts::new(), &now), &moves, &device(5));
+        assert_eq!(change.peers[0].endpoint, Some(endpoint(2, 51820)));
+    }
+
+    #[test]
     fn new_key_triggers_a_handshake_at_the_learned_endpoint() {
         let before = hosts(&[(1, 1, 1), (2, 2, 2)]);
         let now = hosts(&[(1, 1, 1), (2, 5, 2)]);
@@ -271,7 +316,7 @@ mod tests {
         let moves = AddressChanges::new(true);
         let set = |before: &Hosts| -> Vec<SocketAddr> {
             let change = changes(&DEFAULT_CONFIG, [9; 32], (before, &now), &moves, &device(5));
-            change.peers.iter().map(|peer| peer.endpoint).collect()
+            change.peers.iter().map(|peer| peer.endpoint.unwrap()).collect()
         };
         assert_eq!(set(&Hosts::new()), [endpoint(1, 51820), endpoint(99, 1024)]);
         assert!(set(&now).is_empty());
@@ -280,8 +325,9 @@ mod tests {
     #[test]
     fn an_endpoint_in_the_prefix_that_a_host_has_left_is_not_kept() {
         let at = |ip: &str| SocketAddr::new(ip.parse().unwrap(), 51820);
-        let lease =
-            |ip| Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into() })]);
+        let lease = |ip| {
+            Hosts::from([(key(2), LeaseHolder { endpoint: at(ip), subnets: [subnet(2)].into(), site: None })])
+        };
         let now = lease("2001:db8:2::1");
         let mut moves = AddressChanges::default();
         moves.record(&lease("2001:db8:1::1"), &now);
@@ -292,7 +338,7 @@ mod tests {
             let mut state = device(5);
             state.peers.get_mut(&key(2)).unwrap().endpoint = Some(at(learned));
             let change = changes(&DEFAULT_CONFIG, [9; 32], (&now, &now), &moves, &state);
-            let set = change.peers.first().map(|peer| peer.endpoint);
+            let set = change.peers.first().map(|peer| peer.endpoint.unwrap());
             assert_eq!(set, (!is_kept).then_some(now[&key(2)].endpoint), "{learned}");
         }
     }
@@ -312,13 +358,17 @@ mod tests {
             (Mode::Ipv6, "fd99::9", "10.0.0.1", "10.0.0.1", "10.0.0.1:51820"),
         ] {
             let one_peer = |subnet, ip: &str, port| {
-                let peer = Peer { id: HostId::WireGuard(key(1)), public_ip: ip.parse().unwrap(), port };
+                let peer =
+                    Peer { id: HostId::WireGuard(key(1)), public_ip: ip.parse().unwrap(), port, nat: None };
                 BTreeMap::from([(subnet, peer)])
             };
             let peers_by_family =
                 [&one_peer(subnet(1), ipv4, Some(51820)), &one_peer(ipv6_subnet, ipv6, Some(51821))];
-            let host =
-                LeaseHolder { endpoint: wanted.parse().unwrap(), subnets: [subnet(1), ipv6_subnet].into() };
+            let host = LeaseHolder {
+                endpoint: wanted.parse().unwrap(),
+                subnets: [subnet(1), ipv6_subnet].into(),
+                site: None,
+            };
             let found = dual_stack_hosts(peers_by_family, 1, mode, own.parse().unwrap());
             assert_eq!(found, Hosts::from([(key(1), host)]), "{mode:?} at {own}");
         }

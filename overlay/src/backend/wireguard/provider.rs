@@ -200,15 +200,13 @@ impl Provider {
 /// Returns the change that gives a new device the configuration of its predecessor, including the learned
 /// endpoints of hosts behind NAT. Sessions cannot be copied, so every peer that had one gets a handshake.
 fn restoration(state: &DeviceState) -> DeviceChange {
-    let peers = state.peers.iter().filter_map(|(key, peer)| {
-        Some(WantedPeer {
-            key: *key,
-            endpoint: peer.endpoint?,
-            subnets: peer.allowed.clone(),
-            shared_key: peer.shared_key,
-            keepalive_s: peer.keepalive_s,
-            initiate_handshake: peer.handshake.is_some_and(|age| age < SESSION_LIFETIME),
-        })
+    let peers = state.peers.iter().map(|(key, peer)| WantedPeer {
+        key: *key,
+        endpoint: peer.endpoint,
+        subnets: peer.allowed.clone(),
+        shared_key: peer.shared_key,
+        keepalive_s: peer.keepalive_s,
+        initiate_handshake: peer.handshake.is_some_and(|age| age < SESSION_LIFETIME),
     });
     DeviceChange {
         private_key: state.private_key,

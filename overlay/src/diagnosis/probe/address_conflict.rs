@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use overlay_api::wire::mesh::Fault;
 use overlay_api::wire::problem::{Code, Severity};
+use overlay_types::site::is_id_address;
 use tokio::time::timeout;
 
 use super::Prober;
@@ -49,6 +50,9 @@ pub(super) async fn own_conflict(address: IpAddr) -> Option<Fault> {
 
 /// Returns a peer's address with the MAC addresses that answer for it, if there are several.
 async fn peer_conflict(own: IpAddr, peer: IpAddr) -> Option<(IpAddr, Vec<String>)> {
+    if is_id_address(peer) {
+        return None;
+    }
     let macs = arp::find_owners(own, peer).await.ok()?;
     (macs.len() > 1).then(|| (peer, macs.iter().map(ToString::to_string).collect()))
 }

@@ -11,6 +11,7 @@ use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::mesh::{
     ContainerPath, Fault, HostState, PathDetails, Probe, ProbeRequest, ProbeTarget, Unprobed,
 };
+use overlay_types::site::is_id_address;
 use overlay_types::{Encapsulation, Routing, Subnet};
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tracing::debug;
@@ -175,13 +176,19 @@ impl Prober {
             Box::pin(self.discard_filtered_tcp(&remotes, &mut paths)).await;
         }
         for probe in &mut probes {
+            let via = if is_id_address(probe.public_ip) {
+                after.relay(probe.subnet, &self.targets())
+            } else {
+                None
+            };
+            // A relayed path has no firewall state of its own that could expire.
+            let keepalives = if via.is_some() { None } else { self.keepalives.as_ref() };
             probe.details = Some(PathDetails {
+                via,
                 heard: heard(probe.subnet.base()),
                 is_port_open: ports.is_open.get(&probe.subnet.base()).copied(),
-                is_open_when_idle: self
-                    .keepalives
-                    .as_ref()
-                    .and_then(|it| lock(it).is_open(probe.subnet.base())),
+                is_open_when_idle: keepalives
+                    .and_then(|keepalives| lock(keepalives).is_open(probe.subnet.base())),
                 is_encrypted: after.has_carried(&before, probe.subnet),
                 containers: paths.get(&probe.subnet).copied(),
                 ..PathDetails::default()
@@ -227,7 +234,10 @@ impl Prober {
         }
         let tunnel = SocketAddr::new(self.context.address, self.me.encapsulation.port());
         let me = Tester { id, base: self.me.subnet.base(), tunnel };
-        let tested = peers.iter().filter(|peer| self.tests_tunnel_to(peer, sessions));
+        // A host behind NAT is not expected to have an open port.
+        let tested = peers
+            .iter()
+            .filter(|peer| !is_id_address(peer.public_ip) && self.tests_tunnel_to(peer, sessions));
         let mut hosts: BTreeMap<IpAddr, IpAddr> =
             tested.map(|peer| (peer.subnet.base(), peer.public_ip)).collect();
         let all = peers.iter().map(|peer| peer.subnet.base()).collect();
@@ -248,7 +258,7 @@ impl Prober {
         let mut ports =
             PortResults { is_answering: Some(listening.is_some()), is_open, unheard: BTreeSet::new() };
         if let Some(mut unheard) = listening {
-            let is_tested = |peer: &IpAddr| hosts.contains_key(peer);
+            let is_tested = |peer: &IpAddr| !is_id_address(self.me.public_ip) && hosts.contains_key(peer);
             let _ = timeout_at(end, unheard.wait_for(|unheard| !unheard.iter().any(is_tested))).await;
             ports.unheard = unheard.borrow().iter().copied().filter(is_tested).collect();
         }
@@ -258,7 +268,8 @@ impl Prober {
     /// For each peer that did not reply, records whether it answers an underlay ping and whether it is in the
     /// LAN.
     async fn examine_underlay(&self, probes: &mut [Probe]) {
-        let is_unanswered = |probe: &Probe| probe.sent > 0 && probe.received == 0;
+        let is_unanswered =
+            |probe: &Probe| probe.sent > 0 && probe.received == 0 && !is_id_address(probe.public_ip);
         let unresponsive: BTreeSet<IpAddr> =
             probes.iter().filter(|probe| is_unanswered(probe)).map(|probe| probe.public_ip).collect();
         if unresponsive.is_empty() {

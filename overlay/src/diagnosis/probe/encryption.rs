@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use overlay_api::wire::mesh::Encryption;
+use overlay_api::wire::mesh::{Encryption, ProbeTarget};
+use overlay_types::site::is_id_address;
 use overlay_types::{Family, Subnet};
 use tracing::debug;
 
@@ -38,6 +39,14 @@ impl Sessions {
                 && now.sent_bytes > then.sent_bytes
                 && now.received_bytes > then.received_bytes
         })
+    }
+
+    /// Returns the host among `all` that relays the packets to `subnet`, which belongs to a host behind NAT.
+    pub(super) fn relay(&self, subnet: Subnet, all: &[ProbeTarget]) -> Option<Subnet> {
+        let allowed = &self.0.get(&subnet)?.allowed;
+        let relay =
+            all.iter().find(|host| !is_id_address(host.public_ip) && allowed.contains(&host.subnet))?;
+        Some(relay.host)
     }
 
     /// Returns the bytes sent to and received from each peer.

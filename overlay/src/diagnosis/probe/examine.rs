@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
 use overlay_api::wire::problem::Code;
+use overlay_types::site::is_id_address;
 use overlay_types::{Family, Routing, Subnet, VtepMac, number};
 use tokio::time::{sleep, timeout};
 use tracing::debug;
@@ -193,7 +194,7 @@ impl Prober {
             if self.context.is_one_flow
                 && let Err(error) = underlay::knock(
                     own,
-                    peers.iter().map(|peer| peer.public_ip),
+                    peers.iter().map(|peer| peer.public_ip).filter(|ip| !is_id_address(*ip)),
                     self.me.encapsulation.port(),
                 )
             {
@@ -381,7 +382,7 @@ impl Prober {
     async fn check_underlay_routes(&self, peers: &[ProbeTarget]) -> Option<Fault> {
         let netlink = self.me.netlink().ok()?;
         let mut found = Vec::new();
-        for peer in peers {
+        for peer in peers.iter().filter(|peer| !is_id_address(peer.public_ip)) {
             found.extend(other_interface(&netlink, peer.public_ip, &self.context).await);
         }
         found.into_iter().min_by_key(|fault| fault.is_guess)
@@ -442,7 +443,12 @@ impl Prober {
     }
 
     fn fault_of(&self, rule: &rule::Rule, kinds: &BTreeSet<TrafficKind>) -> Fault {
-        let peers: Vec<IpAddr> = self.targets().iter().map(|it| it.public_ip).collect();
+        let mut peers: Vec<IpAddr> = self.targets().iter().map(|peer| peer.public_ip).collect();
+        // A host behind NAT sends from an unknown address, so the fix must not name any.
+        if peers.iter().copied().any(is_id_address) {
+            peers.clear();
+        }
+
         let tunnel = rule::Tunnel { encapsulation: self.me.encapsulation, peers: &peers };
         rule::fault(rule, kinds, &self.context.firewall, tunnel)
     }

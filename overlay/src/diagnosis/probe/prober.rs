@@ -8,6 +8,7 @@ use std::sync::Arc;
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_datapath::status::Source;
 use overlay_types::Family;
+use overlay_types::site::is_id_address;
 use rand::seq::IteratorRandom as _;
 use tokio::sync::{Mutex, Notify};
 
@@ -69,7 +70,8 @@ impl Prober {
             heard: std::sync::Mutex::default(),
             examining: Mutex::default(),
             keepalives: context.keepalive_interval.map(|turn| Keepalives::new(turn).into()),
-            monitor: PathMonitor::new(context.keepalive_interval.is_some()).into(),
+            monitor: PathMonitor::new(context.keepalive_interval.is_some(), is_id_address(me.public_ip))
+                .into(),
             path_failed: Notify::new(),
             address_conflicts: std::sync::Mutex::default(),
             me,

@@ -14,6 +14,7 @@ use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::mesh::step::Step;
 use overlay_api::wire::problem::Code;
 use overlay_types::Subnet;
+use overlay_types::site::is_id_address;
 
 /// Each host probes two hosts on either side of it in a ring, and the same four hosts probe it. All releases
 /// must use the same seed.
@@ -30,6 +31,9 @@ const REQUIRED_ROUNDS: u32 = 5;
 const REQUIRED_KEEPALIVE_ROUNDS: u32 = 3;
 /// The number of lossy rounds that one round without loss cancels.
 const CLEAN_ROUND_WEIGHT: u32 = 2;
+/// The number of small pings that a round may lose if either end is behind NAT. Such a path crosses the internet, where
+/// a few percent of loss are normal, and a relayed ping crosses it four times.
+const INTERNET_LOSSES: u32 = 2;
 /// A peer that has never answered gets echoes only once in this many rounds.
 const ECHO_RETRY_ROUNDS: u32 = 12;
 
@@ -53,6 +57,7 @@ enum RoundResult {
 #[derive(Debug)]
 pub(crate) struct PathMonitor {
     required_rounds: u32,
+    is_behind_nat: bool,
     paths: BTreeMap<Subnet, MonitoredPath>,
 }
 
@@ -90,7 +95,7 @@ impl MonitoredPath {
         self.black_hole_rounds > 0
     }
 
-    fn record(&mut self, replies: Replies, required_rounds: u32) {
+    fn record(&mut self, replies: Replies, required_rounds: u32, tolerated_losses: u32) {
         let Replies { small, large, echoes_sent, echoes_answered } = replies;
         let has_ping_reply = small + large > 0;
         self.tries_bridge ^= !has_ping_reply;
@@ -105,7 +110,8 @@ impl MonitoredPath {
         }
         self.unanswered_rounds = 0;
         self.needs_echoes = small < SMALL_PINGS;
-        let is_lossless = small == SMALL_PINGS || echoes_sent > 0 && echoes_answered == echoes_sent;
+        let is_lossless =
+            small + tolerated_losses >= SMALL_PINGS || echoes_sent > 0 && echoes_answered == echoes_sent;
         self.best_round =
             self.best_round.max(if is_lossless { RoundResult::Lossless } else { RoundResult::Lossy });
         // Lost echoes alone prove nothing, because a kernel throttles its refusals.
@@ -134,9 +140,9 @@ impl MonitoredPath {
 }
 
 impl PathMonitor {
-    pub(crate) fn new(has_keepalives: bool) -> Self {
+    pub(crate) fn new(has_keepalives: bool, is_behind_nat: bool) -> Self {
         let required_rounds = if has_keepalives { REQUIRED_KEEPALIVE_ROUNDS } else { REQUIRED_ROUNDS };
-        Self { required_rounds, paths: BTreeMap::new() }
+        Self { required_rounds, is_behind_nat, paths: BTreeMap::new() }
     }
 
     /// Chooses the peers of the host with the subnet `own`. New paths are first due at `first_round`.
@@ -174,7 +180,8 @@ impl PathMonitor {
     pub(crate) fn record(&mut self, peer: Subnet, replies: Replies) -> [Option<Code>; 2] {
         let Some(path) = self.paths.get_mut(&peer) else { return [None; 2] };
         let before = path.problem(self.required_rounds);
-        path.record(replies, self.required_rounds);
+        let crosses_internet = self.is_behind_nat || is_id_address(path.peer.public_ip);
+        path.record(replies, self.required_rounds, if crosses_internet { INTERNET_LOSSES } else { 0 });
         [before, path.problem(self.required_rounds)]
     }
 

@@ -28,7 +28,7 @@ struct Simulation {
 impl Simulation {
     fn new(seed: u64) -> Self {
         let now = Instant::now();
-        let mut monitor = PathMonitor::new(false);
+        let mut monitor = PathMonitor::new(false, false);
         monitor.set_peers(host(0).subnet, &[host(1)], now);
         Self { monitor, now, random: StdRng::seed_from_u64(seed) }
     }
@@ -61,7 +61,7 @@ fn every_host_probes_at_most_four_hosts_and_is_probed_by_them() {
         for own in (0..size).map(host) {
             let mut others: Vec<_> = (0..size).map(host).filter(|other| *other != own).collect();
             others.push(ProbeTarget { skip: Some("ignored".into()), ..host(255) });
-            let mut monitor = PathMonitor::new(false);
+            let mut monitor = PathMonitor::new(false, false);
             monitor.set_peers(own.subnet, &others, now);
             let paths = monitor.take_due(now);
             assert_eq!(paths.len(), usize::from(size - 1).min(4));
@@ -136,4 +136,13 @@ fn peer_that_starts_late_and_answers_only_echoes_is_found() {
     simulation.run(CUT_OFF, 1000);
     simulation.run([100, 100, 0], ROUNDS_PER_MINUTE);
     assert_eq!(simulation.monitor.problems(), []);
+}
+
+#[test]
+fn a_relayed_path_tolerates_the_usual_loss_of_the_internet() {
+    let mut simulation = Simulation::new(1);
+    simulation.monitor = PathMonitor::new(true, true);
+    simulation.monitor.set_peers(host(0).subnet, &[host(1)], simulation.now);
+    assert_eq!(simulation.run([8; 3], 6 * 60 * ROUNDS_PER_MINUTE), [].into());
+    assert_eq!(simulation.run([50; 3], ROUNDS_PER_MINUTE), [Code::PathSustainedLoss].into());
 }

@@ -97,6 +97,17 @@ pub(crate) fn keep_router_advertisements(device: &str) -> io::Result<bool> {
     Ok(is_default)
 }
 
+/// Lets IPv4 packets leave through the `device` on which they have arrived, without ICMP redirects. The kernel sends
+/// those unless both settings are off. Its own WireGuard turns off the same two, and other devices keep theirs.
+///
+/// # Errors
+/// Fails if a parameter cannot be written.
+pub(crate) fn relay_through(device: &str) -> io::Result<()> {
+    write(&format!("/proc/sys/net/ipv4/conf/{device}/forwarding"), "1")?;
+    write(&format!("/proc/sys/net/ipv4/conf/{device}/send_redirects"), "0")?;
+    write("/proc/sys/net/ipv4/conf/all/send_redirects", "0")
+}
+
 /// Disables IPv6 on `device`.
 ///
 /// # Errors

@@ -34,7 +34,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct WantedPeer {
     pub key: WireGuardKey,
-    pub endpoint: SocketAddr,
+    /// `None` leaves it to the device to learn the endpoint from the peer's packets.
+    pub endpoint: Option<SocketAddr>,
     pub subnets: BTreeSet<Subnet>,
     pub shared_key: Option<[u8; 32]>,
     /// The interval in seconds of the keepalives that hold a NAT mapping open, or 0 to disable them.
@@ -233,9 +234,9 @@ fn encode_peer(peer: &WantedPeer) -> impl Iterator<Item = WireguardPeer> {
     let mut settings = vec![
         WireguardPeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
         WireguardPeerAttribute::PresharedKey(peer.shared_key.unwrap_or_default()),
-        WireguardPeerAttribute::Endpoint(peer.endpoint),
         WireguardPeerAttribute::AllowedIps(peer.subnets.iter().map(allowed).collect()),
     ];
+    settings.extend(peer.endpoint.map(WireguardPeerAttribute::Endpoint));
     peer.keepalives().map(move |seconds| {
         let mut attributes = vec![
             WireguardPeerAttribute::PublicKey(peer.key.0),
@@ -376,7 +377,9 @@ fn encode_uapi_change(change: &DeviceChange) -> String {
     for peer in &change.peers {
         line("public_key", &hex(&peer.key.0));
         line("preshared_key", &hex(&peer.shared_key.unwrap_or_default()));
-        line("endpoint", &peer.endpoint);
+        if let Some(endpoint) = &peer.endpoint {
+            line("endpoint", endpoint);
+        }
         // Repeat the key: wireguard-go starts a new peer only at the next `public_key` line, and would drop
         // its packets until then.
         line("public_key", &hex(&peer.key.0));
@@ -423,7 +426,7 @@ mod tests {
     fn peer(n: u8) -> WantedPeer {
         WantedPeer {
             key: WireGuardKey([n; 32]),
-            endpoint: ([0xfd99, 0, 0, 0, 0, 0, 0, n.into()], 51820).into(),
+            endpoint: Some(([0xfd99, 0, 0, 0, 0, 0, 0, n.into()], 51820).into()),
             subnets: [format!("172.17.{n}.0/24"), format!("fd00:17:0:{n}::/64")]
                 .map(|subnet| subnet.parse().unwrap())
                 .into(),
@@ -450,7 +453,7 @@ mod tests {
         assert_eq!((state.private_key, state.port, state.peers.len()), (Some([3; 32]), 51820, 2));
         let second = &state.peers[&WireGuardKey([2; 32])];
         assert_eq!((&second.allowed, second.keepalive_s), (&peer(2).subnets, 25));
-        assert_eq!((second.endpoint, second.handshake), (Some(peer(2).endpoint), None));
+        assert_eq!((second.endpoint, second.handshake), (peer(2).endpoint, None));
     }
 
     #[test]

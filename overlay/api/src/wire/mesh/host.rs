@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use overlay_types::{Encapsulation, Routing};
+use overlay_types::{Encapsulation, Routing, Subnet};
 use serde::{Deserialize, Serialize};
 
 use crate::wire::problem::Code;
@@ -182,6 +182,9 @@ pub struct PathDetails {
     /// Whether WireGuard has counted packets to and from the peer during the probes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,
+    /// The subnet of the host that relays the packets between two sites.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub via: Option<Subnet>,
     /// The result for the container path, if this host has a probe endpoint.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub containers: Option<ContainerPath>,
