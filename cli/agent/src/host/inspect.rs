@@ -9,6 +9,7 @@ use std::{
     fs,
     io::Write as _,
     net::{IpAddr, Ipv4Addr},
+    os::unix::fs::MetadataExt as _,
     path::Path,
     time::{Duration, Instant, SystemTime},
 };
@@ -103,6 +104,7 @@ pub(super) async fn facts() -> Result<Facts> {
         systemd: try_stdout(&["systemctl", "--version"]).await.and_then(|text| systemd_version(&text)),
         has_vxlan: netlink.has_vxlan().await.unwrap_or(false),
         has_wireguard: wireguard::is_in_kernel() || has_user_space_wireguard(&weft).await,
+        is_tun_closed: !wireguard::is_in_kernel() && is_tun_closed().await,
         has_ipv6: has_ipv6(&netlink).await,
         disables_ipv6: read_trimmed("/proc/sys/net/ipv6/conf/default/disable_ipv6") != "0",
         has_memory_limits: has_memory_controller(
@@ -185,6 +187,28 @@ async fn has_user_space_wireguard(weft: &Installed) -> bool {
     let command = [overlayd.as_str(), "-wireguard-implementation=built-in", "-version"];
     let has_flag = try_stdout(&command);
     tap::check().is_ok() && (weft.needs_binaries() || has_program("wireguard-go") || has_flag.await.is_some())
+}
+
+/// Returns whether the user that systemd gives overlayd lacks the permission to open the TUN device.
+async fn is_tun_closed() -> bool {
+    const TUN: &str = "/dev/net/tun";
+    let is_restricted = fs::metadata(TUN).is_ok_and(|device| device.mode() & 0o006 != 0o006);
+    if !is_restricted || !Path::new("/run/systemd/system").exists() {
+        return false;
+    }
+
+    let unit =
+        try_stdout(&["systemctl", "show", "--property=User,LoadState", "overlayd"]).await.unwrap_or_default();
+    if files::variable(&unit, "LoadState") != Some("loaded") {
+        return true;
+    }
+    match files::variable(&unit, "User") {
+        None | Some("") => false,
+        // A group or an ACL may grant the permission.
+        Some(user) => {
+            try_stdout(&["runuser", "-u", user, "--", "test", "-r", TUN, "-a", "-w", TUN]).await.is_none()
+        }
+    }
 }
 
 fn has_program(name: &str) -> bool {

@@ -2,8 +2,9 @@
 //! and the others send. UDP probes look like VXLAN packets, because some networks drop only those.
 
 use std::{
-    io,
+    io::{self, IoSlice},
     net::{Ipv4Addr, SocketAddr},
+    os::fd::AsRawFd as _,
     time::Duration,
 };
 
@@ -12,11 +13,14 @@ use cli_install::cluster::{
     protocol::wire::{Port, ProbeTarget, Reachability},
 };
 use futures_util::future::join_all;
-use nix::sys::socket::{getsockopt, setsockopt, sockopt};
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrIn, getsockopt, recvmsg, sendmsg, setsockopt,
+    sockopt,
+};
 use overlay::exports::host::Netlink;
 use overlay_api::vpn::Vpn;
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    io::{AsyncReadExt as _, AsyncWriteExt as _, Interest},
     net::{TcpListener, TcpStream, UdpSocket},
     task::JoinSet,
     time::timeout,
@@ -24,8 +28,8 @@ use tokio::{
 
 /// The timeout for the reply to a probe.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(700);
-/// How many times a datagram is sent, because one may be lost or delayed by ARP.
-const ATTEMPTS: u32 = 2;
+/// How many times a datagram is sent, because one may be lost or delayed by ARP. A late reply counts too.
+const ATTEMPTS: u32 = 4;
 /// The timeout for TCP. It allows for one retransmission, which the kernel sends after a second.
 const TCP_TIMEOUT_MS: u32 = 1400;
 const TCP_TIMEOUT: Duration = Duration::from_millis(TCP_TIMEOUT_MS as u64);
@@ -67,11 +71,11 @@ impl Listeners {
                 }
                 Port::Udp(number) => {
                     let Ok(socket) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, number)).await else { continue };
+                    if setsockopt(&socket, sockopt::Ipv4PacketInfo, &true).is_err() {
+                        continue;
+                    }
                     self.0.spawn(async move {
-                        let mut packet = [0; 2048];
-                        while let Ok((_, from)) = socket.recv_from(&mut packet).await {
-                            let _ = socket.send_to(&VXLAN, from).await;
-                        }
+                        while socket.async_io(Interest::READABLE, || answer_udp(&socket)).await.is_ok() {}
                     });
                 }
             }
@@ -79,6 +83,26 @@ impl Listeners {
         }
         free
     }
+}
+
+/// Answers one probe from the address that it was sent to. The kernel would choose the interface's first address, and
+/// the sender would ignore that reply.
+fn answer_udp(socket: &UdpSocket) -> io::Result<()> {
+    let mut control = nix::cmsg_space!(nix::libc::in_pktinfo);
+    let probe = recvmsg::<SockaddrIn>(socket.as_raw_fd(), &mut [], Some(&mut control), MsgFlags::empty())?;
+    if let Some(ControlMessageOwned::Ipv4PacketInfo(mut source)) = probe.cmsgs()?.next() {
+        source.ipi_ifindex = 0;
+        let control = [ControlMessage::Ipv4PacketInfo(&source)];
+        // A failed send counts as packet loss.
+        let _ = sendmsg(
+            socket.as_raw_fd(),
+            &[IoSlice::new(&VXLAN)],
+            &control,
+            MsgFlags::empty(),
+            probe.address.as_ref(),
+        );
+    }
+    Ok(())
 }
 
 /// Probes all targets concurrently.
@@ -149,7 +173,7 @@ async fn probe_udp(to: SocketAddr, length: u16) -> io::Result<()> {
         // An error may belong to the previous packet: the port was closed, or the packet was too large.
         if path_mtu(&socket)? >= length
             && socket.send(&packet).await.is_ok()
-            && let Ok(Ok(len)) = timeout(REPLY_TIMEOUT, socket.recv(&mut answer)).await
+            && let Ok(Ok(len)) = timeout(REPLY_TIMEOUT / 2, socket.recv(&mut answer)).await
             && answer[..len] == VXLAN
         {
             return Ok(());
@@ -202,6 +226,8 @@ mod tests {
             "{reached:?}"
         );
         assert_eq!(listeners.start(&[udp]).await, [udp]);
+        let secondary = ProbeTarget { address: Ipv4Addr::new(127, 0, 0, 2), port: udp };
+        assert!(probe(&[secondary]).await[0].arrives);
         assert!(!probe(&[target(tcp)]).await[0].arrives);
     }
 }

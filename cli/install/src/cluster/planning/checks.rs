@@ -134,8 +134,10 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        findings
-            .extend(tunnel::warning(host, facts).map(|text| Finding::warning("address", &host.name, text)));
+        findings.extend(
+            tunnel::warning(host, facts, inspected.tunnel_ports.is_encrypted)
+                .map(|text| Finding::warning("address", &host.name, text)),
+        );
         findings.extend(runtimes(host, inspected));
 
         findings.extend(
@@ -292,10 +294,20 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
 
 /// Reports hosts that cannot encrypt containers' packets.
 pub(crate) fn encryption(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
-    let without = hosts.iter().filter(|(_, inspected)| !inspected.facts.has_wireguard);
-    let text = "its kernel has no WireGuard, and the built-in one needs /dev/net/tun (modprobe tun) and \
-                Weft 0.4.0 or later (cli cluster upgrade)";
-    without.map(|(host, _)| Finding::problem("kernel", &host.name, text)).collect()
+    let mut findings = Vec::new();
+    for (host, InspectedHost { facts, .. }) in hosts {
+        let text = if !facts.has_wireguard {
+            "its kernel has no WireGuard, and the built-in one needs /dev/net/tun (modprobe tun) and Weft 0.4.0 or \
+             later (cli cluster upgrade)"
+        } else if facts.is_tun_closed && facts.systemd >= Some(files::MIN_SYSTEMD_VERSION) {
+            "its kernel has no WireGuard, and overlayd's user may not open /dev/net/tun for the built-in one. Run \
+             this there now and at each boot: chmod 0666 /dev/net/tun"
+        } else {
+            continue;
+        };
+        findings.push(Finding::problem("kernel", &host.name, text));
+    }
+    findings
 }
 
 /// Reports hosts whose tunnel device could not get an IPv6 address.
@@ -522,6 +534,8 @@ mod tests {
         assert!(findings[0].starts_with("kernel web2: its kernel has no WireGuard"), "{findings:?}");
         assert_eq!(ipv6(&[(&one, &a)]).len(), 1);
         let mut b = a.clone();
+        b.facts.is_tun_closed = true;
+        assert!(encryption(&[(&two, &b)])[0].text.ends_with("chmod 0666 /dev/net/tun"));
         b.facts.disables_ipv6 = true;
         assert!(
             format_findings(&disabled_ipv6(&[(&one, &a), (&two, &b)]))[0].starts_with("kernel web2: IPv6 is")

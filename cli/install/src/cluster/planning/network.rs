@@ -31,11 +31,13 @@ pub(crate) fn in_use(machine: &InspectedHost) -> Option<&str> {
 /// Plans the requested or unfinished network change, and records the tunnel's ports for each target.
 pub(crate) fn plan(layout: &mut Layout, options: Option<&NetworkOptions>) {
     let stored = layout.store.network.clone();
+    let mut first_config = None;
     let planned = match (options, &stored) {
         (Some(options), Some(stored)) => change(layout, options, stored),
         (Some(options), None) => {
             options.new_config(options.network.unwrap_or(checks::placeholder_network()), None).map(|text| {
                 layout.findings.extend(check_requirements(layout, None, &text));
+                first_config = Some(text);
                 None
             })
         }
@@ -58,13 +60,16 @@ pub(crate) fn plan(layout: &mut Layout, options: Option<&NetworkOptions>) {
                 .collect::<BTreeSet<_>>(),
         )
     };
-    let text = layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref());
+    let text =
+        layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref()).or(first_config.as_ref());
+    let is_encrypted = text.is_some_and(|text| Protection::in_text(text).contains(&Protection::Encryption));
     let Some(ports) = text.and_then(|text| ports_of(text)) else { return };
     for target in &mut layout.targets {
         let bound_ports = in_use(&target.machine).and_then(ports_of);
         let is_new =
             layout.change.is_some() && bound_ports.is_some_and(|bound_ports| !ports.is_subset(&bound_ports));
-        target.machine.tunnel_ports = TunnelPorts { ports: ports.iter().copied().collect(), is_new };
+        target.machine.tunnel_ports =
+            TunnelPorts { ports: ports.iter().copied().collect(), is_new, is_encrypted };
     }
 }
 

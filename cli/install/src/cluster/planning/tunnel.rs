@@ -7,7 +7,7 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::Host;
-use overlay_api::wire::env::SubnetFile;
+use overlay_api::{vpn, wire::env::SubnetFile};
 
 use crate::cluster::protocol::{
     files,
@@ -24,11 +24,12 @@ pub struct TunnelPorts {
     pub(crate) ports: Vec<Port>,
     /// Whether the host's running overlayd is about to use a port that it does not use yet.
     pub(crate) is_new: bool,
+    pub(crate) is_encrypted: bool,
 }
 
 impl Default for TunnelPorts {
     fn default() -> Self {
-        Self { ports: vec![OVERLAY], is_new: false }
+        Self { ports: vec![OVERLAY], is_new: false, is_encrypted: false }
     }
 }
 
@@ -109,8 +110,13 @@ pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
     }
 }
 
+/// Returns whether the internet routes packets to this address.
+pub(crate) fn is_public(address: Ipv4Addr) -> bool {
+    !(address.is_private() || address.is_link_local() || vpn::is_shared_address(address.into()))
+}
+
 /// Warns if containers' packets use an address that the operator may not expect.
-pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
+pub(crate) fn warning(host: &Host, facts: &Facts, is_encrypted: bool) -> Option<String> {
     let address = host.reached_at();
     if is_overlayd_running(facts) {
         let other = mismatched_address(host, facts.tunnel)?;
@@ -123,10 +129,7 @@ pub(crate) fn warning(host: &Host, facts: &Facts) -> Option<String> {
             "containers' packets use its address {other}, not {address} of the list of hosts. {fix}"
         ));
     }
-    // 100.64.0.0/10 is the shared address space of carrier-grade NAT, which VPNs also use.
-    let is_shared = address.octets()[0] == 100 && address.octets()[1] >> 6 == 1;
-    let is_public = !(address.is_private() || address.is_link_local() || is_shared);
-    (is_public && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
+    (is_public(address) && !is_encrypted && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
         format!(
             "the others reach it at the public address {address}. Unless the cluster is created with \
              --encrypt, container traffic can be read in transit. To use a private network, write the \
@@ -161,25 +164,26 @@ mod tests {
         assert_eq!(settings(&plain, &new), [(IFACE, "10.0.0.7".to_owned())]);
         assert_eq!(settings(&nat, &new)[1], (PUBLIC_IP, "198.51.100.7".to_owned()));
         assert_eq!(describe(&nat, &new), "  a: address 10.0.0.7, behind NAT as 198.51.100.7\n");
-        assert_eq!(warning(&plain, &new), None);
-        assert!(warning(&nat, &new).unwrap().contains("--encrypt"));
+        assert_eq!(warning(&plain, &new, false), None);
+        assert!(warning(&nat, &new, false).unwrap().contains("--encrypt"));
+        assert_eq!(warning(&nat, &new, true), None);
     }
 
     #[test]
     fn tunnel_is_moved_unless_the_operator_chose_its_address() {
         let host = host("a 10.0.0.7");
         let right = running("", "10.0.0.7");
-        assert!(!needs_update(&host, &right) && warning(&host, &right).is_none());
+        assert!(!needs_update(&host, &right) && warning(&host, &right, false).is_none());
         // In the second case, an earlier command was interrupted before the restart.
         for settings in ["", "FLANNELD_IFACE=10.0.0.7"] {
             let wrong = running(settings, "203.0.113.114");
             assert!(describe(&host, &wrong).contains("move the tunnel from 203.0.113.114 to 10.0.0.7"));
-            assert!(warning(&host, &wrong).unwrap().ends_with("`cli cluster up` changes that"));
+            assert!(warning(&host, &wrong, false).unwrap().ends_with("`cli cluster up` changes that"));
         }
         for chosen in ["FLANNELD_IFACE=eth2", "FLANNELD_IFACE_REGEX=^192", "FLANNELD_PUBLIC_IP=192.168.0.7"] {
             let own = running(chosen, "192.168.0.7");
             assert!(!needs_update(&host, &own) && settings(&host, &own).is_empty(), "{chosen}");
-            assert!(warning(&host, &own).unwrap().contains("192.168.0.7, not 10.0.0.7"));
+            assert!(warning(&host, &own, false).unwrap().contains("192.168.0.7, not 10.0.0.7"));
         }
     }
 }

@@ -219,6 +219,9 @@ pub struct Facts {
     /// Whether WireGuard is available, in the kernel or in user space.
     #[serde(default)]
     pub has_wireguard: bool,
+    /// Whether WireGuard needs /dev/net/tun, which overlayd's user may not open.
+    #[serde(default)]
+    pub is_tun_closed: bool,
     /// Whether other hosts can reach it by IPv6.
     #[serde(default)]
     pub has_ipv6: bool,

@@ -24,9 +24,12 @@ const UDP_PROBE_PEERS: usize = 8;
 pub(crate) async fn test_ports(
     mut hosts: Vec<(&Host, &InspectedHost, &mut Connection)>,
 ) -> Result<Vec<ProbeResult>> {
-    // If overlayd runs everywhere, the services and `ping-mesh` show any blocked port.
-    let works = |inspected: &InspectedHost| inspected.runs("overlayd") && !inspected.tunnel_ports.is_new;
-    if hosts.iter().all(|(_, inspected, _)| works(inspected)) {
+    // If no port is about to be used for the first time, the services and `ping-mesh` show any blocked one.
+    let works = |host: &Host, inspected: &InspectedHost| {
+        let gets_member = host.is_store && !inspected.has_data();
+        inspected.runs("overlayd") && !inspected.tunnel_ports.is_new && !gets_member
+    };
+    if hosts.iter().all(|(host, inspected, _)| works(host, inspected)) {
         return Ok(Vec::new());
     }
     let answering = join_all(hosts.iter_mut().map(async |(host, machine, connection)| {
