@@ -113,7 +113,7 @@ pub(super) async fn facts() -> Result<Facts> {
         ),
         has_firewall_tool: has_program("iptables") || has_program("nft"),
         firewall: firewall().await,
-        opened: super::firewall::opened().unwrap_or_default().into_iter().map(|(_, rule)| rule).collect(),
+        opened: super::firewall::opened().unwrap_or_default(),
         mislabeled: mislabeled().await,
         free: statvfs(data_disk).map_or(0, |stats| stats.blocks_available() * stats.fragment_size()),
         // A full or failed disk must not prevent the commands that repair it.

@@ -225,7 +225,8 @@ async fn handle_request(
         Request::OpenBackup { path } => json(backup.open(path)?),
         Request::ReadBackup => json(backup.next_chunk()?),
         Request::OpenPorts { firewall, openings } => json(firewall::open(firewall, &openings).await?),
-        Request::ClosePorts => json(firewall::close().await?),
+        Request::ClosePorts => json(firewall::close(|_| true).await?),
+        Request::RemoveRules { rules } => json(firewall::close(|rule| rules.contains(rule)).await?),
         Request::Tell { text } => {
             Screen::new(OutputFormat::Simple).print(&text);
             json(())

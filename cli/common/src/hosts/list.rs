@@ -8,7 +8,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 /// The number of members, if the cluster has enough hosts.
-const STORES: usize = 3;
+pub const STORES: usize = 3;
 
 /// A host of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -138,7 +138,15 @@ pub fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
 /// Chooses the hosts that run a store member: three if there are that many hosts, otherwise one. Existing
 /// members stay, and only hosts that satisfy `is_eligible` get a new one.
 pub fn choose_stores(hosts: &mut [Host], is_eligible: impl Fn(&Host) -> bool) {
-    let wanted = if hosts.len() < STORES { 1 } else { STORES };
+    add_stores(hosts, default_store_count(hosts), is_eligible);
+}
+
+pub fn default_store_count(hosts: &[Host]) -> usize {
+    if hosts.len() < STORES { 1 } else { STORES }
+}
+
+/// Gives hosts that satisfy `is_eligible` a member, until there are `wanted` members.
+pub fn add_stores(hosts: &mut [Host], wanted: usize, is_eligible: impl Fn(&Host) -> bool) {
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
     for host in hosts.iter_mut().filter(|host| !host.is_store && is_eligible(host)) {
         if missing == 0 {

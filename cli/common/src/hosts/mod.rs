@@ -21,8 +21,11 @@ use self::locate::{Inventory, Scope};
 pub use self::{
     fingerprints::{Fingerprints, keys_in},
     known::KnownClusters,
-    list::{Host, choose_stores, is_destination, is_name, line, parse, parse_lenient, print, unknown},
-    roster::{Entry, LeavingHost, Roster},
+    list::{
+        Host, STORES, add_stores, choose_stores, default_store_count, is_destination, is_name, line, parse,
+        parse_lenient, print, unknown,
+    },
+    roster::{Choices, Entry, LeavingHost, Roster},
 };
 
 /// Each host's copy of the inventory. It exists only on hosts installed by `cli cluster`.

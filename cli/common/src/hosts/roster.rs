@@ -22,6 +22,26 @@ pub struct Roster {
     pub leaving: Vec<LeavingHost>,
     /// Removed hosts whose certificates are not all known. Those stay valid until the CA is replaced.
     pub unrevoked: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Choices::is_default")]
+    pub choices: Choices,
+}
+
+/// The operator's choices that later commands keep, and that the hosts' own settings do not show.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Choices {
+    /// The number of members, if `--store` has named fewer than the default.
+    pub members: Option<usize>,
+    /// The hosts that `--no-store` has named.
+    pub without_member: BTreeSet<HostId>,
+    /// Whether `--open-ports` is in force.
+    pub opens_ports: bool,
+}
+
+impl Choices {
+    pub fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// A host with its identity.

@@ -312,11 +312,20 @@ pub(crate) struct ChangeArgs {
     /// Hosts whose store member is removed. They stay in the cluster as worker hosts
     #[arg(long, value_name = "HOSTS", value_delimiter = ',')]
     pub(crate) no_store: Vec<String>,
-    /// Open the cluster's ports in ufw or firewalld, on hosts where they are blocked
+    /// Open the cluster's ports in ufw or firewalld, on hosts where they are blocked. Later commands keep these rules current
     #[arg(long)]
-    pub(crate) open_ports: bool,
+    open_ports: bool,
+    /// Stop changing the hosts' firewalls. The existing rules stay
+    #[arg(long, conflicts_with = "open_ports")]
+    no_open_ports: bool,
     #[command(flatten)]
     pub(crate) consent: ConsentArgs,
+}
+
+impl ChangeArgs {
+    pub(crate) fn open_ports(&self) -> Option<bool> {
+        (self.open_ports || self.no_open_ports).then_some(self.open_ports)
+    }
 }
 
 /// The options that configure the container network.

@@ -24,6 +24,8 @@ pub(crate) enum Operation<'a> {
     OpenPorts(Firewall, &'a [AllowRule]),
     /// Closes the ports that `OpenPorts` opened. Ports that were already open before stay open.
     ClosePorts,
+    /// Works like `ClosePorts`, but only for these rules.
+    RemoveRules(&'a [AllowRule]),
     /// Installs the binaries, units and users.
     Install,
     Write {

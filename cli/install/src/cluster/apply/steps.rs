@@ -294,6 +294,15 @@ impl<'a, R: Remote> Cluster<'a, R> {
         Ok(findings)
     }
 
+    /// Removes the firewall rules that no host needs any more.
+    pub(crate) async fn remove_stale_rules(&mut self) -> Result<()> {
+        let remote = self.remote;
+        let remove = async |target: &mut Target| {
+            target.apply(remote, Operation::RemoveRules(&target.work.stale_rules)).await
+        };
+        self.for_each_target(|target| !target.work.stale_rules.is_empty(), remove).await.map(drop)
+    }
+
     /// Installs the binaries where they are missing.
     pub(crate) async fn install(&mut self) -> Result<()> {
         let remote = self.remote;

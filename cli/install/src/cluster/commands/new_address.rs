@@ -93,6 +93,7 @@ pub(super) async fn run<R: Remote>(
     if let Some(exit) = session.confirm(consent, &describe(&hosts, is_stopped), false)? {
         return Ok(Next::Exit(exit));
     }
+    admit_new_addresses(session.remote, layout, &hosts).await.context(UNFINISHED)?;
     if is_stopped {
         Box::pin(reconnect_members(session, layout, &authority, &hosts)).await.context(UNFINISHED)?;
     } else {
@@ -162,6 +163,26 @@ fn describe(hosts: &[Move], is_stopped: bool) -> String {
         "  start any store member that is stopped"
     };
     text + "\n  then plan the remaining work"
+}
+
+/// Opens the ports that `--open-ports` has opened for a host's old address for its new one too. The rest of `up`
+/// removes the old rules.
+async fn admit_new_addresses(remote: &impl Remote, layout: &Layout, hosts: &[Move]) -> Result<()> {
+    let is_moved = |target: &&Target| hosts.iter().any(|host| host.target.machine.ssh == target.machine.ssh);
+    let unmoved = layout.targets.iter().filter(|target| !is_moved(target));
+    for target in unmoved.chain(hosts.iter().map(|host| &host.target)) {
+        let facts = &target.machine.facts;
+        let rules: Vec<_> = hosts.iter().flat_map(|host| host.firewall_rules(&facts.opened)).collect();
+        if let Some(firewall) = facts.firewall
+            && !rules.is_empty()
+        {
+            target
+                .apply(remote, Operation::OpenPorts(firewall, &rules))
+                .await
+                .with_context(|| facts.name.clone())?;
+        }
+    }
+    Ok(())
 }
 
 /// Restarts the members so that they find each other at their current addresses. They keep their data and

@@ -61,11 +61,12 @@ pub(crate) async fn inspect<R: Remote>(
         return Ok(Some(layout));
     }
     network::plan(&mut layout, desired.network);
+    let may_open = desired.may_add && desired.open_ports.unwrap_or(layout.roster.choices.opens_ports);
     let mut probes = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
         let is_blocked = |probes: &ports::ProbeResult| probes.is_blocked_at(host);
         machine.firewall_to_open =
-            machine.facts.firewall.filter(|_| desired.may_open && probes.iter().any(is_blocked));
+            machine.facts.firewall.filter(|_| may_open && probes.iter().any(is_blocked));
         probes.retain(|probes| machine.firewall_to_open.is_none() || !is_blocked(probes));
     }
     layout.path_mtu = ports::path_mtu(&probes);

@@ -26,6 +26,7 @@ use crate::cluster::{
         discovery::{self, Discovery},
         dns::{self, Scope},
         finding::Finding,
+        firewall,
         layout::{Departure, DesiredChange, Layout, Status},
         maintenance, network,
         plan::{self, OptionalFeatures, VERSION},
@@ -60,7 +61,7 @@ pub(crate) async fn run<R: Remote>(
         stores: &args.store,
         no_stores: &args.no_store,
         replace_member: up.and_then(|up| up.replace_member.as_deref()),
-        may_open: args.open_ports,
+        open_ports: args.open_ports(),
         network: up.map(|_| requested),
         stops_store: false,
     };
@@ -166,12 +167,7 @@ async fn plan<R: Remote>(
         ipv4_network(&layout, requested).map_err(|finding| findings.push(finding)).ok().or(requested.network);
     if let Some(network) = network {
         let networks = plan::networks(&layout, network, requested.ipv6);
-        findings.extend(plan::assign_firewall_rules(
-            &mut layout,
-            &networks,
-            args.open_ports,
-            features.metrics == Some(true),
-        ));
+        findings.extend(firewall::assign_rules(&mut layout, &networks, features.metrics == Some(true)));
     }
     if features.include_existing_hosts {
         findings.extend(plan::assign_docker_restarts(
@@ -382,6 +378,7 @@ async fn apply<R: Remote>(
     }
     cluster.restart_members().await?;
     cluster.start_backups().await?;
+    cluster.remove_stale_rules().await?;
     Ok(Some(removed))
 }
 

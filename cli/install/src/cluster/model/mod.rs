@@ -16,6 +16,7 @@
 mod admin;
 mod advice;
 mod changes;
+mod choices;
 mod incidents;
 mod recovery;
 mod regressions;

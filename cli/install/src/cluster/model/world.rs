@@ -27,7 +27,7 @@ use crate::cluster::{
     protocol::{
         files, settings,
         store_wire::{Enforcement, Member, StoreChange, StoreState},
-        wire::{Address, DnsFacts, Docker, Facts, Installed, Service},
+        wire::{Address, AllowRule, DnsFacts, Docker, Facts, Firewall, Installed, Service},
     },
     remote::Operation,
 };
@@ -67,6 +67,8 @@ pub(super) struct Disk {
     pub(super) reported: Protections,
     /// The protections that were overwritten while overlayd used them, and whose end it must report.
     overwritten: Protections,
+    /// The rules of `--open-ports`. A machine without any has no firewall.
+    pub(super) opened: BTreeSet<AllowRule>,
     /// The state of the DNS services.
     pub(super) dns: DnsFacts,
     /// The values of `files::WATCHED` with which the services were started.
@@ -409,6 +411,8 @@ impl World {
             has_wireguard: true,
             has_memory_limits: true,
             has_firewall_tool: true,
+            firewall: (!disk.opened.is_empty()).then_some(Firewall::Ufw),
+            opened: disk.opened.iter().copied().collect(),
             has_other_runtime: false,
             docker: self.machines[index].has_docker.then(|| self.machines[index].docker()),
             free: 10 << 30,
@@ -449,10 +453,12 @@ impl World {
             roster.hosts.iter().any(|entry| self.machines[index].has_had(entry.host.address))
         });
         match operation {
-            Operation::OpenPorts(..)
-            | Operation::ClosePorts
-            | Operation::VerifyTunnel
-            | Operation::DrainDns => {}
+            Operation::OpenPorts(_, rules) => self.machines[index].disk.opened.extend(rules),
+            Operation::RemoveRules(rules) => {
+                self.machines[index].disk.opened.retain(|rule| !rules.contains(rule))
+            }
+            Operation::ClosePorts => self.machines[index].disk.opened.clear(),
+            Operation::VerifyTunnel | Operation::DrainDns => {}
             Operation::DisableStore => self.machines[index].disk.backup = None,
             Operation::StartBackups => {
                 self.machines[index].disk.backup.get_or_insert(self.backups.len());

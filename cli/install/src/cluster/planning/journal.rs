@@ -194,6 +194,10 @@ impl Journal {
         let mut roster = self.roster.clone();
         if !self.is_complete {
             roster.unrevoked.extend(saved.unrevoked);
+            // A roster that was derived from the hosts' files has no choices.
+            if self.roster_revision == 0 {
+                roster.choices = saved.choices;
+            }
         }
         let staying = saved.hosts.into_iter().map(|entry| (entry, true));
         for (old, was_staying) in staying.chain(saved.leaving.into_iter().map(|leaver| (leaver.entry, false)))

@@ -4,7 +4,7 @@
 //! The inputs are the current roster (the list of hosts in the store), the machines reached over SSH, and the
 //! operator's request. This module performs no I/O.
 
-use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail};
 use cli_common::hosts::{self, Entry, Host, LeavingHost, Roster};
 use pki::identity::HostId;
 
@@ -16,6 +16,7 @@ use super::{
     inspected::InspectedHost,
     logins,
     recognize::{Machine, Match, Relation, Survey, has_host_address, member_on},
+    stores::StoreRequest,
     target::Target,
 };
 use crate::cluster::protocol::{files, store_wire::StoreState};
@@ -44,8 +45,8 @@ pub(crate) struct DesiredChange<'a> {
     pub(crate) no_stores: &'a [String],
     /// The host that `--replace-member` names.
     pub(crate) replace_member: Option<&'a str>,
-    /// Whether ports may be opened in the hosts' firewalls.
-    pub(crate) may_open: bool,
+    /// The choice of `--open-ports` or `--no-open-ports`, if either was given.
+    pub(crate) open_ports: Option<bool>,
     /// The requested network settings. Only `up` sets them.
     pub(crate) network: Option<&'a NetworkOptions>,
     /// Whether the command will stop the store. If so, the layout is computed as if the status were
@@ -130,8 +131,21 @@ impl Layout {
         }
         layout.add(newcomers, seed);
         if may_add {
-            layout.choose_stores(desired.stores, &existing_ids)?;
-            layout.apply_no_store(desired.no_stores)?;
+            let replaces_member = desired.departure.is_some_and(|departure| departure.is_replaced)
+                && layout.departing.as_ref().is_some_and(|entry| entry.host.is_store);
+            let mut heirs: Vec<HostId> = layout.targets.iter().map(|target| target.id).collect();
+            heirs.retain(|id| layout.departing.is_some() && !existing_ids.contains(id));
+            let request = StoreRequest {
+                stores: desired.stores,
+                no_stores: desired.no_stores,
+                heirs: &heirs,
+                replaces_member,
+                is_new_cluster: layout.status == Status::Missing,
+            };
+            request.apply(&mut layout.roster, &mut layout.targets)?;
+
+            let choices = &mut layout.roster.choices;
+            choices.opens_ports = desired.open_ports.unwrap_or(choices.opens_ports);
             if let Some(name) = desired.replace_member {
                 let target = layout.targets.iter_mut().find(|it| it.host.is_store && it.host.is_called(name));
                 let unknown = || format!("--replace-member {name}: no store host of that name was reached");
@@ -305,6 +319,9 @@ impl Layout {
                 || machine.credentials.belong_to(&entry));
         if is_reinstalled {
             self.roster.hosts[at] = Entry::new(entry.host.clone(), seed);
+            if self.roster.choices.without_member.remove(&entry.id) {
+                self.roster.choices.without_member.insert(self.roster.hosts[at].id);
+            }
             self.retire(entry);
         }
         if !is_same {
@@ -433,61 +450,6 @@ impl Layout {
         self.forget(&mut machine, relation);
         self.targets.push(target(&entry, machine));
         self.roster.hosts.push(entry);
-    }
-
-    fn choose_stores(&mut self, chosen: &[String], existing_ids: &[HostId]) -> Result<()> {
-        let mut hosts = self.roster.list();
-        let target =
-            |host: &Host| self.targets.iter().find(|target| target.host.reached_at() == host.reached_at());
-        if chosen.is_empty() {
-            // A new host inherits the departing host's member.
-            let is_replacement =
-                |target: &Target| self.departing.is_some() && !existing_ids.contains(&target.id);
-            hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(is_replacement));
-            hosts::choose_stores(&mut hosts, |host| target(host).is_some());
-        }
-        for name in chosen {
-            let host = hosts.iter_mut().find(|host| host.is_called(name));
-            host.with_context(|| format!("--store {name}: no host has that name"))?.is_store = true;
-        }
-        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
-            entry.host = host;
-        }
-        Ok(())
-    }
-
-    /// Applies `--no-store` to the named hosts. Other hosts get a member if the store would otherwise be too
-    /// small.
-    fn apply_no_store(&mut self, names: &[String]) -> Result<()> {
-        if names.is_empty() {
-            return Ok(());
-        }
-        for name in names {
-            let target = self.targets.iter_mut().find(|target| target.host.is_called(name));
-            let unknown = || {
-                format!(
-                    "--no-store {name}: no host of that name was reached. If it belongs to the cluster and \
-                     is dead, use `cli cluster replace`"
-                )
-            };
-            target.with_context(unknown)?.gives_up_member = true;
-        }
-        let target = |host: &Host| self.targets.iter().find(|it| it.host.reached_at() == host.reached_at());
-        let mut hosts = self.roster.list();
-        for host in &mut hosts {
-            host.is_store &= !target(host).is_some_and(|target| target.gives_up_member);
-        }
-        hosts::choose_stores(&mut hosts, |host| target(host).is_some_and(|target| !target.gives_up_member));
-        let mut with_enough_members = hosts.clone();
-        hosts::choose_stores(&mut with_enough_members, |_| true);
-        ensure!(
-            with_enough_members == hosts,
-            "--no-store: the store would have too few members. Add a host that can take one over"
-        );
-        for (entry, host) in self.roster.hosts.iter_mut().zip(hosts) {
-            entry.host = host;
-        }
-        Ok(())
     }
 
     /// Gives the host of a sole initial member a random id, which no backup can have revoked. Several initial

@@ -8,9 +8,9 @@
 //! | Task | Modules |
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
-//! | Computing the desired state of the cluster | [`layout`], [`address`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
+//! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
 //! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`dockerd`], [`finding`] |
-//! | Computing the remaining work on each host | [`plan`], [`target`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
+//! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 
 pub(super) mod address;
 pub(super) mod change;
@@ -23,6 +23,7 @@ pub mod dns;
 pub(super) mod docker;
 pub mod dockerd;
 pub(super) mod finding;
+pub(super) mod firewall;
 pub mod inspected;
 pub(super) mod journal;
 pub(super) mod layout;
@@ -34,5 +35,6 @@ pub(super) mod plan;
 pub mod ports;
 pub(super) mod recognize;
 pub(super) mod restored_network;
+mod stores;
 pub(super) mod target;
 pub(super) mod tunnel;

@@ -4,6 +4,7 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::{Entry, Host};
+use overlay_types::Subnet;
 
 use super::{
     address, checks, cluster_checks,
@@ -13,7 +14,7 @@ use super::{
     recognize::{Machine, has_host_address, member_on},
     target::Target,
 };
-use crate::cluster::protocol::files;
+use crate::cluster::protocol::{files, wire::AllowRule};
 
 /// A host and its previous address.
 #[derive(Debug, Clone)]
@@ -45,6 +46,17 @@ impl Move {
         // An interrupted move may have left a third address there.
         let old = listen_address(machine).unwrap_or(self.old);
         Some(machine.file(files::STORE_ENV)?.replace(&format!("//{old}:"), &format!("//{}:", host.address)))
+    }
+
+    /// Returns a rule with the new address for each of the `opened` rules that has the old one.
+    pub(crate) fn firewall_rules(&self, opened: &[AllowRule]) -> Vec<AllowRule> {
+        let changes = [(self.old, self.target.host.address)];
+        let moved = |rule: &AllowRule| {
+            let AllowRule::PortFrom(port, source) = *rule else { return None };
+            let (_, new) = changes.into_iter().find(|(old, _)| Subnet::host(*old) == source)?;
+            Some(AllowRule::PortFrom(port, Subnet::host(new)))
+        };
+        opened.iter().filter_map(moved).filter(|rule| !opened.contains(rule)).collect()
     }
 
     pub(crate) fn member_name(&self) -> Option<&str> {

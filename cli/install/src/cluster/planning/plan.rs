@@ -13,18 +13,16 @@ use super::{
     docker,
     dockerd::{self, Setup},
     finding::Finding,
+    firewall,
     inspected::InspectedHost,
     layout::{Layout, Status},
     maintenance::{self, MaintenanceOptions},
-    moves, ports,
+    moves,
     recognize::{Machine, member_on},
     target::{Target, Work},
     tunnel,
 };
-use crate::cluster::protocol::{
-    files,
-    wire::{AllowRule, Docker, Port},
-};
+use crate::cluster::protocol::{files, wire::Docker};
 
 /// The version of this binary, and of the binaries that it installs.
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -58,53 +56,6 @@ pub(crate) fn assign_work(layout: &mut Layout, features: OptionalFeatures<'_>) {
     for (target, work) in layout.targets.iter_mut().zip(all) {
         target.work = work;
     }
-}
-
-/// Adds the required firewall rules to each target's work. Without `may_open`, returns warnings with the
-/// commands to run instead. `networks` are the container networks.
-pub(crate) fn assign_firewall_rules(
-    layout: &mut Layout,
-    networks: &[Subnet],
-    may_open: bool,
-    metrics: bool,
-) -> Vec<Finding> {
-    let added = layout.change.as_ref().and_then(|change| change.added_ipv6);
-    let mut findings = Vec::new();
-    for Target { host, machine, work, .. } in
-        layout.targets.iter_mut().filter(|_| layout.status != Status::Stopped)
-    {
-        let Some(firewall) = machine.facts.firewall else { continue };
-        let opened = &machine.facts.opened;
-        let mut extra_rules = Vec::from_iter(added.map(AllowRule::Network));
-        // The port of a running tunnel cannot be probed. If an earlier command opened a tunnel port here,
-        // open the configured ports too.
-        if opened.iter().any(|rule| matches!(rule, AllowRule::Port(Port::Udp(_)))) {
-            extra_rules.extend(machine.tunnel_ports.ports.iter().copied().map(AllowRule::Port));
-        }
-        if metrics || work.maintenance.enables_metrics {
-            extra_rules.extend(
-                maintenance::metrics_ports(host, machine)
-                    .into_iter()
-                    .map(|port| AllowRule::Port(Port::Tcp(port))),
-            );
-        }
-        if machine.firewall_to_open.is_some() {
-            work.firewall_rules = ports::allow_rules(&ports::required(host, machine), networks);
-        }
-        extra_rules.retain(|rule| !opened.contains(rule) && !work.firewall_rules.contains(rule));
-        if may_open {
-            // Open the cluster's standard ports last, so that a successful probe of them implies that all
-            // rules are in place.
-            work.firewall_rules.splice(..0, extra_rules);
-        } else if !extra_rules.is_empty() {
-            let text = format!(
-                "its firewall may block traffic. Add --open-ports, or run there: {}",
-                ports::allow_command(firewall, &extra_rules)
-            );
-            findings.push(Finding::warning("ports", &host.name, text));
-        }
-    }
-    findings
 }
 
 /// Returns the container networks: `ipv4`, followed by the stored or requested IPv6 network.
@@ -254,6 +205,7 @@ fn completion_work(
     }
     Work {
         firewall_rules: Vec::new(),
+        stale_rules: Vec::new(),
         move_aside: machine.has_stale_files,
         install: machine.needs_binaries(),
         certificates: if restrict { vec!["overlay"] } else { missing_certificates(target) },
@@ -434,14 +386,7 @@ pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     for Target { host, machine, .. } in &layout.targets {
         text += &tunnel::describe(host, &machine.facts);
     }
-    for Target { host, machine, work, .. } in
-        layout.targets.iter().filter(|it| !it.work.firewall_rules.is_empty())
-    {
-        if let Some(firewall) = machine.facts.firewall {
-            let _ =
-                writeln!(text, "  {}: {}", host.name, ports::describe_rules(firewall, &work.firewall_rules));
-        }
-    }
+    text.extend(layout.targets.iter().map(firewall::describe));
     text.extend(layout.change.as_ref().map(super::change::Change::describe));
     for Target { host, work, .. } in &layout.targets {
         text += &work.docker.describe(&host.name);

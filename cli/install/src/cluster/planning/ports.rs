@@ -16,8 +16,10 @@ use crate::cluster::protocol::wire::{AllowRule, Firewall, Port, Reachability};
 /// An MTU that nearly every network carries.
 const SAFE_MTU: u16 = 1280;
 
+/// The store's peer port, to which only members connect.
+pub(crate) const PEER: Port = Port::Tcp(2380);
 /// The store's client and peer ports, and the overlay's port.
-pub const ALL: [Port; 3] = [Port::Tcp(2379), Port::Tcp(2380), OVERLAY];
+pub const ALL: [Port; 3] = [Port::Tcp(2379), PEER, OVERLAY];
 pub(crate) const STORE_METRICS: u16 = 2381;
 pub(crate) const OVERLAYD_METRICS: u16 = 2382;
 pub const METRICS: [Port; 2] = [Port::Tcp(STORE_METRICS), Port::Tcp(OVERLAYD_METRICS)];
@@ -73,7 +75,7 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
         let them = if ports.len() == 1 { "it" } else { "them" };
         let fix = match inspected.facts.firewall.filter(|_| inspected.firewall_to_open.is_none()) {
             Some(firewall) => {
-                let command = allow_command(firewall, &allow_rules(&ports, &[]));
+                let command = allow_command(firewall, &advised_rules(&ports, host, hosts));
                 format!("`cli cluster up --open-ports` opens {them}, or on {name}: {command}")
             }
             None => {
@@ -149,19 +151,27 @@ pub(crate) fn path_mtu(probes: &[ProbeResult]) -> Option<u16> {
     probes.iter().filter_map(|probes| probes.reached.longest).min()
 }
 
-/// Returns the firewall rules for these ports and the container `networks`. The ports come last, so that open
-/// ports imply that all rules are in place.
-pub(crate) fn allow_rules(ports: &[Port], networks: &[Subnet]) -> Vec<AllowRule> {
-    networks
-        .iter()
-        .copied()
-        .map(AllowRule::Network)
-        .chain(ports.iter().copied().map(AllowRule::Port))
-        .collect()
+/// Returns the rules that the operator is advised to add. The store's ports require certificates, but VXLAN accepts
+/// packets from anyone who reaches its port.
+fn advised_rules(ports: &[Port], host: &Host, hosts: &[(&Host, &InspectedHost)]) -> Vec<AllowRule> {
+    let others = hosts.iter().map(|(other, _)| *other).filter(|other| *other != host);
+    let mut rules = Vec::new();
+    for &port in ports {
+        match port {
+            Port::Tcp(_) => rules.push(AllowRule::Port(port)),
+            Port::Udp(_) => rules.extend(rules_for(port, others.clone())),
+        }
+    }
+    rules
 }
 
-/// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. No argument
-/// contains a space.
+/// Returns the rules that let these `senders` reach a port.
+pub(crate) fn rules_for<'a>(port: Port, senders: impl Iterator<Item = &'a Host>) -> Vec<AllowRule> {
+    senders.map(|sender| AllowRule::PortFrom(port, Subnet::host(sender.reached_at()))).collect()
+}
+
+/// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. An argument
+/// that contains spaces is the last one, and is in single quotes.
 pub fn commands(firewall: Firewall, rule: AllowRule, is_open: bool) -> Vec<String> {
     let (ufw, change) = if is_open { ("ufw allow", "add") } else { ("ufw delete allow", "remove") };
     // Change both the permanent and the runtime config. A reload would drop runtime changes made by others.
@@ -169,6 +179,17 @@ pub fn commands(firewall: Firewall, rule: AllowRule, is_open: bool) -> Vec<Strin
         |change| vec![format!("firewall-cmd --permanent {change}"), format!("firewall-cmd {change}")];
     match (firewall, rule) {
         (Firewall::Ufw, AllowRule::Port(port)) => vec![format!("{ufw} {port}")],
+        (Firewall::Ufw, AllowRule::PortFrom(port, source)) => {
+            let (number, protocol) = port.parts();
+            vec![format!("{ufw} from {} to any port {number} proto {protocol}", format_source(source))]
+        }
+        (Firewall::Firewalld, AllowRule::PortFrom(port, source)) => {
+            let (number, protocol) = port.parts();
+            let family = if source.base().is_ipv4() { "ipv4" } else { "ipv6" };
+            permanent_and_runtime(format!(
+                "--{change}-rich-rule 'rule family={family} source address={source} port port={number} protocol={protocol} accept'"
+            ))
+        }
         // Where `cli ping-mesh` cannot send as a container, it probes overlayd itself, through the tunnel.
         (Firewall::Ufw, AllowRule::Network(it)) => {
             vec![format!("{ufw} from {it} to any port {} proto udp", mesh::PORT)]
@@ -189,20 +210,19 @@ pub(crate) fn allow_command(firewall: Firewall, rules: &[AllowRule]) -> String {
     commands.collect::<Vec<_>>().join(" && ")
 }
 
-/// Describes these firewall rules for the printed plan.
-pub(crate) fn describe_rules(firewall: Firewall, rules: &[AllowRule]) -> String {
-    let port = |rule: &AllowRule| if let AllowRule::Port(port) = rule { Some(*port) } else { None };
-    let ports: Vec<Port> = rules.iter().filter_map(port).collect();
-    let (name, network) = match firewall {
-        Firewall::Ufw => ("ufw", "let the probes of `cli ping-mesh` through ufw"),
-        Firewall::Firewalld => ("firewalld", "put the containers' addresses into the trusted zone"),
-    };
-    let network = (ports.len() < rules.len()).then_some(network);
-    let ports = (!ports.is_empty()).then(|| format!("open {} in {name}, for all sources", list(&ports)));
-    ports.as_deref().into_iter().chain(network).collect::<Vec<_>>().join(", and ")
+/// Splits one of the [`commands`] into its arguments.
+pub fn arguments(command: &str) -> Vec<&str> {
+    let mut parts = command.split('\'');
+    let unquoted = parts.next().unwrap_or_default();
+    unquoted.split_whitespace().chain(parts.next()).collect()
 }
 
-fn list(ports: &[Port]) -> String {
+/// Formats a source as ufw lists it.
+pub(super) fn format_source(source: Subnet) -> String {
+    if source == Subnet::host(source.base()) { source.base().to_string() } else { source.to_string() }
+}
+
+pub(super) fn list(ports: &[Port]) -> String {
     ports.iter().map(Port::to_string).collect::<Vec<_>>().join(", ")
 }
 
@@ -237,13 +257,14 @@ mod tests {
                 captured_by: None,
             },
         });
-        let found = findings(&[(&host, &inspected)], &probes);
+        let other = Host { address: Ipv4Addr::new(10, 0, 0, 2), ..host.clone() };
+        let found = findings(&[(&host, &inspected), (&other, &inspected)], &probes);
         assert_eq!(found.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["ports", "length"]);
         assert_eq!(found[0].host, "web1");
         assert_eq!(
             found[0].text,
             "2380/tcp, 8472/udp of 10.0.0.1 cannot be reached from web2, web3. `cli cluster up --open-ports` opens them, or on web1: \
-             ufw allow 2380/tcp && ufw allow 8472/udp"
+             ufw allow 2380/tcp && ufw allow from 10.0.0.2 to any port 8472 proto udp"
         );
         assert_eq!((path_mtu(&probes), path_mtu(&probes[..3])), (Some(1400), None));
         // Once the ports have been opened in ufw, the advice no longer suggests that.
@@ -304,9 +325,12 @@ mod tests {
 
     #[test]
     fn firewalld_runtime_and_permanent_configs_change_without_a_reload() {
-        let network = Subnet::new([172, 17, 0, 0].into(), 16);
+        let network = Subnet::new([172, 17, 0, 0].into(), 16).unwrap_or(Subnet::ANY);
+        let removal = commands(Firewall::Firewalld, AllowRule::PortFrom(OVERLAY, network), false);
+        let rule = "rule family=ipv4 source address=172.17.0.0/16 port port=8472 protocol=udp accept";
+        assert_eq!(arguments(&removal[1]), ["firewall-cmd", "--remove-rich-rule", rule]);
         assert_eq!(
-            allow_command(Firewall::Firewalld, &allow_rules(&[Port::Udp(8472)], network.as_slice())),
+            allow_command(Firewall::Firewalld, &[AllowRule::Network(network), AllowRule::Port(OVERLAY)]),
             "firewall-cmd --permanent --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd \
              --zone=trusted --add-source=172.17.0.0/16 && firewall-cmd --permanent --add-port=8472/udp && \
              firewall-cmd --add-port=8472/udp"

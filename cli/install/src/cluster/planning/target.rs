@@ -63,6 +63,8 @@ impl Target {
 pub(crate) struct Work {
     /// Add these rules to the host's firewall.
     pub(crate) firewall_rules: Vec<AllowRule>,
+    /// Remove these rules, which an earlier command has added to the firewall.
+    pub(crate) stale_rules: Vec<AllowRule>,
     /// Move aside the files from a cluster that the host used to belong to.
     pub(crate) move_aside: bool,
     /// Install the binaries, units and users.

@@ -78,6 +78,8 @@ pub enum Request {
     OpenPorts { firewall: Firewall, openings: Vec<AllowRule> },
     /// Reverts `OpenPorts`, except for ports that were already open before (`PartialFailures`).
     ClosePorts,
+    /// Works like `ClosePorts`, but only for these rules (`PartialFailures`).
+    RemoveRules { rules: Vec<AllowRule> },
     /// Prints a line on the host's terminal. Used by the installers that `pack` writes (nothing).
     Tell { text: String },
     /// Makes the member reject the certificates that release 0.1.0 revoked on this host. Used by `pack`
@@ -128,6 +130,8 @@ impl Request {
             Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside | Self::Purge => {
                 9 * STEP_TIMEOUT
             }
+            // Each host needs its own rules, and ufw can take a second for each.
+            Self::OpenPorts { .. } | Self::ClosePorts | Self::RemoveRules { .. } => 5 * STEP_TIMEOUT,
             Self::SaveBackup { .. }
             | Self::KeepBackup { .. }
             | Self::OpenBackup { .. }
@@ -157,12 +161,20 @@ pub enum Port {
     Udp(u16),
 }
 
+impl Port {
+    /// Returns the number and the protocol's name.
+    pub(crate) fn parts(self) -> (u16, &'static str) {
+        match self {
+            Self::Tcp(number) => (number, "tcp"),
+            Self::Udp(number) => (number, "udp"),
+        }
+    }
+}
+
 impl std::fmt::Display for Port {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Tcp(port) => write!(f, "{port}/tcp"),
-            Self::Udp(port) => write!(f, "{port}/udp"),
-        }
+        let (number, protocol) = self.parts();
+        write!(f, "{number}/{protocol}")
     }
 }
 
@@ -234,7 +246,7 @@ pub struct Facts {
     #[serde(rename = "has_packet_filter")]
     pub has_firewall_tool: bool,
     pub firewall: Option<Firewall>,
-    /// The rules that `--open-ports` has added to the firewall.
+    /// The rules that `--open-ports` has added to the firewall, or has found there.
     #[serde(default)]
     pub opened: Vec<AllowRule>,
     /// Weft's binaries whose labels differ from the policy, if `SELinux` enforces one.
@@ -345,12 +357,23 @@ pub enum Firewall {
 }
 
 /// A firewall rule that allows incoming traffic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AllowRule {
+    /// A port, for all sources.
     Port(Port),
+    PortFrom(Port, Subnet),
     /// The traffic that the host must accept from this container network.
     Network(Subnet),
+}
+
+impl AllowRule {
+    pub(crate) fn port(self) -> Option<Port> {
+        match self {
+            Self::Port(port) | Self::PortFrom(port, _) => Some(port),
+            Self::Network(_) => None,
+        }
+    }
 }
 
 /// Docker on a host.

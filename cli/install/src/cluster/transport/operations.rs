@@ -35,6 +35,10 @@ impl Executor<'_> {
                 self.report(&connection.request(Request::ClosePorts).await?);
                 Ok(())
             }
+            Operation::RemoveRules(rules) => {
+                self.report(&connection.request(Request::RemoveRules { rules: rules.to_vec() }).await?);
+                Ok(())
+            }
             Operation::Install => self.install(connection).await,
             Operation::Write { path, mode, contents } => {
                 connection.write(path, mode, contents.as_bytes()).await

@@ -1,0 +1,156 @@
+//! Plans the rules of `--open-ports`, which let only the cluster's hosts reach its ports. This module performs no I/O.
+
+use std::{collections::BTreeSet, fmt::Write as _, net::Ipv4Addr};
+
+use cli_common::{hosts::Host, section::grouped};
+use overlay_types::{Family, Subnet};
+
+use super::{
+    address,
+    finding::Finding,
+    layout::{Layout, Status},
+    maintenance, ports,
+    target::Target,
+};
+use crate::cluster::protocol::wire::{AllowRule, Firewall, Port};
+
+/// Adds the changes of each target's firewall to its work. Without `--open-ports`, returns warnings with the commands
+/// to run instead. `networks` are the container networks.
+pub(crate) fn assign_rules(layout: &mut Layout, networks: &[Subnet], metrics: bool) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if layout.status == Status::Stopped {
+        return findings;
+    }
+
+    for index in 0..layout.targets.len() {
+        let target = &layout.targets[index];
+        let Some(firewall) = target.machine.facts.firewall else { continue };
+        let opened = &target.machine.facts.opened;
+        let wanted = wanted_rules(layout, target, networks, metrics);
+        let mut missing: Vec<AllowRule> =
+            wanted.iter().copied().filter(|rule| !opened.contains(rule)).collect();
+
+        if layout.roster.choices.opens_ports {
+            // Somebody may have deleted a rule that is recorded as open.
+            let added = if target.machine.firewall_to_open.is_some() { wanted.clone() } else { missing };
+            // A host that was not reached may send from an address that the roster does not have.
+            let knows_all_sources = layout.targets.len() == layout.roster.hosts.len();
+            let is_stale =
+                |rule: &AllowRule| knows_all_sources && is_maintained(*rule) && !wanted.contains(rule);
+            let stale = opened.iter().copied().filter(is_stale).collect();
+            let work = &mut layout.targets[index].work;
+            (work.firewall_rules, work.stale_rules) = (added, stale);
+            continue;
+        }
+
+        missing.retain(|rule| rule.port().is_none_or(|port| !opened.contains(&AllowRule::Port(port))));
+        if !missing.is_empty() {
+            let command = ports::allow_command(firewall, &missing);
+            let text = format!("its firewall may block traffic. Add --open-ports, or run there: {command}");
+            findings.push(Finding::warning("ports", &target.host.name, text));
+        }
+    }
+    findings
+}
+
+/// Returns whether a rule is removed when no host needs it. A TCP port that is open for all sources stays so, because
+/// Prometheus or other clients of the store may use it.
+fn is_maintained(rule: AllowRule) -> bool {
+    matches!(rule, AllowRule::PortFrom(..) | AllowRule::Port(Port::Udp(_)))
+}
+
+/// Returns the rules that a host needs. The cluster's ports come last, so that a successful probe of them implies that
+/// all rules are in place.
+fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: bool) -> Vec<AllowRule> {
+    let Target { host, machine, work, .. } = target;
+    let opened = &machine.facts.opened;
+    let mut rules = Vec::new();
+    if machine.firewall_to_open.is_some() {
+        rules.extend(networks.iter().copied().map(AllowRule::Network));
+    } else {
+        rules.extend(layout.change.as_ref().and_then(|change| change.added_ipv6).map(AllowRule::Network));
+    }
+    if metrics || work.maintenance.enables_metrics {
+        let ports = maintenance::metrics_ports(host, machine);
+        rules.extend(ports.into_iter().map(|port| AllowRule::Port(Port::Tcp(port))));
+    }
+    if machine.firewall_to_open.is_none() && !opened.iter().copied().any(is_maintained) {
+        return rules;
+    }
+
+    for port in ports::required(host, machine) {
+        let is_udp = matches!(port, Port::Udp(_));
+        if !is_udp && machine.firewall_to_open.is_none() && opened.contains(&AllowRule::Port(port)) {
+            continue;
+        }
+        let senders = senders(layout, target, port);
+        rules.extend(ports::rules_for(port, senders.iter()).into_iter().collect::<BTreeSet<_>>());
+
+        // VXLAN carries IPv6 between IPv6 addresses, which change with the network's prefix.
+        if is_udp && networks.len() > 1 && !machine.tunnel_ports.is_encrypted {
+            rules.extend(Subnet::new(Family::V6.unspecified(), 0).map(|any| AllowRule::PortFrom(port, any)));
+        }
+    }
+    rules
+}
+
+/// Returns the hosts that connect to a port of `target`, once for each of their source addresses.
+fn senders(layout: &Layout, target: &Target, port: Port) -> Vec<Host> {
+    let mut senders = Vec::new();
+    for entry in layout.roster.hosts.iter().filter(|entry| entry.host.is_store || port != ports::PEER) {
+        let host = &entry.host;
+        // A store host behind 1:1 NAT reaches its own member through its public address.
+        if entry.id == target.id && !(host.is_store && host.public.is_some()) {
+            continue;
+        }
+        senders.push(host.clone());
+
+        let others = layout.target(entry.id).map(other_sources).unwrap_or_default();
+        senders.extend(others.into_iter().map(|address| Host { address, ..host.clone() }));
+    }
+    senders
+}
+
+/// Returns the first address of a host's interface, which the kernel prefers, and the tunnel's address, which the
+/// operator may have chosen.
+fn other_sources(Target { host, machine, .. }: &Target) -> Vec<Ipv4Addr> {
+    let facts = &machine.facts;
+    let interface = address::find_address(facts, host.address).map(|own| &own.interface);
+    let first = address::external_addresses(facts).find(|other| Some(&other.interface) == interface);
+    let chosen = if super::tunnel::is_operator_managed(host, facts) { facts.tunnel.advertised } else { None };
+    first.map(|first| first.ip).into_iter().chain(chosen).collect()
+}
+
+/// Returns the lines of the plan about a host's firewall.
+pub(super) fn describe(Target { host, machine, work, .. }: &Target) -> String {
+    let (firewall, network) = match machine.facts.firewall {
+        Some(Firewall::Ufw) => ("ufw", "let the probes of `cli ping-mesh` through ufw"),
+        Some(Firewall::Firewalld) => ("firewalld", "put the containers' addresses into the trusted zone"),
+        None => return String::new(),
+    };
+
+    let mut text = String::new();
+    for (verb, rules) in [("open", &work.firewall_rules), ("remove the rule that opens", &work.stale_rules)] {
+        let by_port = grouped(rules.iter().filter_map(|rule| match *rule {
+            AllowRule::Port(port) => Some((port, "all sources".to_owned())),
+            AllowRule::PortFrom(port, source) => Some((port, ports::format_source(source))),
+            AllowRule::Network(_) => None,
+        }));
+        let by_sources = grouped(
+            by_port.into_iter().map(|(port, sources): (Port, Vec<String>)| (sources.join(", "), port)),
+        );
+        for (sources, ports) in by_sources {
+            let ports: Vec<Port> = ports;
+            let _ = writeln!(
+                text,
+                "  {}: {verb} {} in {firewall}, for {sources}",
+                host.name,
+                ports::list(&ports)
+            );
+        }
+    }
+    if work.firewall_rules.iter().any(|rule| rule.port().is_none()) {
+        let _ = writeln!(text, "  {}: {network}", host.name);
+    }
+    text
+}
