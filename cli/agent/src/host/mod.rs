@@ -196,6 +196,7 @@ async fn handle_request(
         Request::Restart { service, limit_s } => {
             json(services::restart(service, limit_s.map(Duration::from_secs)).await?)
         }
+        Request::StopOverlayd => json(services::stop_overlayd().await?),
         Request::DisableMember => json(services::disable_member().await?),
         Request::StartBackups => json(services::start_backups(BACKUP_TIMEOUT).await?),
         Request::PutDataAside => json(data::put_data_aside().await?),

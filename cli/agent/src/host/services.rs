@@ -81,6 +81,10 @@ pub(super) async fn restart(service: Service, timeout: Option<Duration>) -> Resu
     Ok(())
 }
 
+pub(super) async fn stop_overlayd() -> Result<()> {
+    systemctl(&["stop", "overlayd"]).await
+}
+
 pub(super) async fn stop_member() -> Result<()> {
     let stopped = systemctl(&["stop", "store"]).await;
     // The unit may not exist, so an error matters only if the store is still running.

@@ -40,6 +40,7 @@ pub(crate) enum Operation<'a> {
     StartStore,
     /// Restarts a service, and waits until the store serves or the host has a subnet.
     Restart(Service),
+    StopOverlayd,
     /// Verifies that overlayd uses the host's address.
     VerifyTunnel,
     /// Configures Docker for the host's subnet, and restarts it if the plan requires that.

@@ -63,6 +63,9 @@ pub(super) async fn run<R: Remote>(
         Status::Stopped => moves::members(layout),
         Status::Working => moves::moved_hosts(layout),
     };
+    if !session.args.ignores("address") {
+        keep_working_public_addresses(session.remote, layout, &mut hosts).await?;
+    }
     if !hosts.iter().any(|it| it.has_new_address() || moves::has_extra_peer_urls(&it.target.machine)) {
         if is_stopped {
             // A worker host can move only after the store has started, so it must not prevent that.
@@ -102,6 +105,31 @@ pub(super) async fn run<R: Remote>(
     Ok(Next::InspectAgain)
 }
 
+/// Cancels the move of a host whose recorded public address still answers. SSH may just take another way to it.
+async fn keep_working_public_addresses(
+    remote: &impl Remote,
+    layout: &mut Layout,
+    hosts: &mut Vec<Move>,
+) -> Result<()> {
+    for host in hosts.iter_mut() {
+        let is_only_public = host.old.public.is_some() && host.old.address == host.target.host.address;
+        if !is_only_public || !host.has_new_address() {
+            continue;
+        }
+
+        let [old, new] = host.addresses();
+        if remote.reaches(&host.target.machine, old).await? || may_be_clone(remote, layout, host).await? {
+            let text = format!(
+                "it keeps its public address {old}, which still answers. To record {new}, add --ignore address"
+            );
+            layout.findings.push(Finding::warning("address", &host.old.name, text));
+            host.target.host = host.old.clone();
+        }
+    }
+    hosts.retain(|host| host.has_new_address() || layout.status == Status::Stopped);
+    Ok(())
+}
+
 /// Checks that the operator has asked for a move, that the new addresses are free, and that no host is a clone.
 async fn check_addresses<R: Remote>(
     session: &Session<'_, R>,
@@ -124,8 +152,10 @@ async fn check_addresses<R: Remote>(
 }
 
 /// Returns whether other hosts still reach the old address, where the original of a clone would run.
-async fn may_be_clone(remote: &impl Remote, layout: &Layout, Move { target, old }: &Move) -> Result<bool> {
-    let has_old_address = |other: &Target| other.machine.facts.addresses.iter().any(|it| it.ip == *old);
+async fn may_be_clone(remote: &impl Remote, layout: &Layout, host: &Move) -> Result<bool> {
+    let target = &host.target;
+    let [old, _] = host.addresses();
+    let has_old_address = |other: &Target| other.machine.facts.addresses.iter().any(|it| it.ip == old);
     if layout
         .targets
         .iter()
@@ -135,7 +165,7 @@ async fn may_be_clone(remote: &impl Remote, layout: &Layout, Move { target, old 
     }
     let machines = layout.survey.machines.iter().filter(|it| it.belongs_to_cluster).map(|it| &it.inspected);
     for other in machines.filter(|it| it.ssh != target.machine.ssh).take(PROBING_HOSTS) {
-        if remote.reaches(other, *old).await.with_context(|| other.facts.name.clone())? {
+        if remote.reaches(other, old).await.with_context(|| other.facts.name.clone())? {
             return Ok(true);
         }
     }
@@ -144,7 +174,9 @@ async fn may_be_clone(remote: &impl Remote, layout: &Layout, Move { target, old 
 
 fn describe(hosts: &[Move], is_stopped: bool) -> String {
     let mut text = String::new();
-    for Move { target: Target { host: Host { name, address, is_store, .. }, work, .. }, old } in hosts {
+    for host in hosts {
+        let Target { host: Host { name, is_store, .. }, work, .. } = &host.target;
+        let [old, address] = host.addresses();
         if work.install {
             let _ = writeln!(text, "  {name}: install Weft {VERSION}. A downgrade may not be possible");
         }
@@ -244,6 +276,7 @@ async fn move_hosts<R: Remote>(
         for entry in &mut roster.hosts {
             if let Some(Move { target, .. }) = move_of(entry.id) {
                 entry.host.address = target.host.address;
+                entry.host.public = target.host.public;
                 entry.host.ssh.clone_from(&target.host.ssh);
             }
         }
@@ -256,7 +289,9 @@ async fn move_hosts<R: Remote>(
             target.write(remote, path, mode, &contents).await?;
         }
         target.apply(remote, Operation::Restart(Service::Overlayd)).await?;
-        session.screen.step(&format!("{} has the address {}", target.host.name, target.host.address));
+        if let Some([_, new]) = move_of(target.id).map(Move::addresses) {
+            session.screen.step(&format!("{} has the address {new}", target.host.name));
+        }
         Ok(())
     };
     let has_network = layout.store.network.is_some();
@@ -273,7 +308,7 @@ async fn move_hosts<R: Remote>(
 /// Replaces a host's old address in its member, its leases and its own settings.
 async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Result<()> {
     let remote = cluster.remote;
-    let new = host.target.host.address;
+    let [old, new] = [&host.old, &host.target.host].map(Host::reached_at);
     let store = cluster.read_store().await?;
     // After an interruption, the member may no longer have the old address.
     let by_name = || {
@@ -282,21 +317,30 @@ async fn move_host<R: Remote>(cluster: &mut Cluster<'_, R>, host: &Move) -> Resu
             .iter()
             .find(|it| host.target.host.is_store && Some(it.name.as_str()) == host.member_name())
     };
-    let member = store.member_at(&files::peer_url(host.old)).or_else(by_name);
+    let member = store.member_at(&files::peer_url(old)).or_else(by_name);
     let mut urls = member.into_iter().flat_map(|member| &member.peer_urls);
     if let Some(from) = urls.find(|url| files::address_of_peer(url).is_some_and(|address| address != new)) {
         cluster
             .change_store(StoreChange::MoveMember { from: from.clone(), to: files::peer_url(new) })
             .await?;
     }
-    cluster.change_store(StoreChange::MoveLeases { from: host.old.into(), to: new.into() }).await?;
+
+    if host.old.public != host.target.host.public {
+        // overlayd cannot know that its public address is gone, and would take its lease back.
+        host.target.apply(remote, Operation::StopOverlayd).await?;
+    }
+    if old != new {
+        cluster.change_store(StoreChange::MoveLeases { from: old.into(), to: new.into() }).await?;
+    }
+
     let target = cluster.targets.iter_mut().find(|it| it.id == host.target.id).context("it has failed")?;
-    target.work.start_store = target.machine.has_data() && member.is_some_and(|member| !member.is_serving);
+    target.work.start_store = target.machine.has_data()
+        && member.is_some_and(|member| !member.is_serving || host.target.host.public.is_some());
     if let Some(settings) = host.store_settings() {
         target.write(remote, files::STORE_ENV, 0o640, &settings).await?;
     }
     if let Some(settings) = target.machine.file(files::OVERLAYD_ENV) {
-        let settings = tunnel::with_address(settings, host.old, new);
+        let settings = tunnel::with_address(settings, &host.old, &host.target.host);
         target.write(remote, files::OVERLAYD_ENV, 0o640, &settings).await?;
     }
     Ok(())

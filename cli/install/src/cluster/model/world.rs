@@ -459,6 +459,7 @@ impl World {
             }
             Operation::ClosePorts => self.machines[index].disk.opened.clear(),
             Operation::VerifyTunnel | Operation::DrainDns => {}
+            Operation::StopOverlayd => self.machines[index].disk.overlayd = None,
             Operation::DisableStore => self.machines[index].disk.backup = None,
             Operation::StartBackups => {
                 self.machines[index].disk.backup.get_or_insert(self.backups.len());

@@ -134,14 +134,27 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
 /// lists the cluster's hosts.
 pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
     let facts = &inspected.facts;
-    if host.public.is_some() || find_address(facts, host.address).is_some() {
+    if find_address(facts, host.address).is_some() {
         return None;
     }
+    if host.public.is_some() {
+        // If the host has its public address itself now, it is no longer behind NAT.
+        return facts.default_address.filter(|own| host.public != Some(*own));
+    }
+
     let others = || all.iter().filter(|other| other.address != host.address);
     let shared =
         external_addresses(facts).find(|it| others().any(|other| it.network.contains(other.address)));
     let [new] = candidates(inspected, shared.map(|address| address.network))[..] else { return None };
     Some(new.ip)
+}
+
+/// Returns the public address of a host behind 1:1 NAT that the operator has named: its SSH address. A host that had no
+/// public address gets one only if its line in `listed` says so, because SSH often uses one that the hosts do not.
+pub(crate) fn new_public(host: &Host, inspected: &InspectedHost, listed: &[Host]) -> Option<Ipv4Addr> {
+    let public = ssh_address(inspected).filter(|ip| find_address(&inspected.facts, *ip).is_none())?;
+    let is_listed = listed.iter().any(|line| line.name == host.name && line.public == Some(public));
+    if host.public.is_some() || is_listed { Some(public) } else { None }
 }
 
 fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {
@@ -238,6 +251,18 @@ mod tests {
         assert!(refusal.contains("connect to 10.0.0.7 instead"), "{refusal}");
         let suggested_line = refusal.split('`').nth(1).unwrap();
         assert_eq!(chosen(suggested_line, &holder("root@10.0.0.80")), "10.0.0.80");
+    }
+
+    #[test]
+    fn a_new_ssh_address_becomes_the_public_one_only_behind_nat() {
+        let [plain, nat, edited] = ["", "public=192.0.2.1", "public=192.0.2.7"]
+            .map(|field| cli_common::hosts::parse(&format!("a 10.0.0.2 {field}")).unwrap());
+        let [outside, inside] =
+            ["root@192.0.2.7", "root@10.0.0.2"].map(|ssh| inspected("a", ssh, &["10.0.0.2/24"]));
+        assert_eq!(new_public(&nat[0], &outside, &nat), edited[0].public);
+        assert_eq!(new_public(&nat[0], &inside, &nat), None);
+        assert_eq!(new_public(&plain[0], &outside, &plain), None);
+        assert_eq!(new_public(&plain[0], &outside, &edited), edited[0].public);
     }
 
     #[test]

@@ -21,40 +21,68 @@ use crate::cluster::protocol::{files, wire::AllowRule};
 pub(crate) struct Move {
     /// The host, with its current address.
     pub(crate) target: Target,
-    pub(crate) old: Ipv4Addr,
+    /// The host as it is recorded.
+    pub(crate) old: Host,
 }
 
 impl Move {
-    fn new(entry: &Entry, machine: &Machine, all: &[Host]) -> Self {
+    fn new(entry: &Entry, machine: &Machine, all: &[Host], listed: &[Host]) -> Self {
+        let old = entry.host.clone();
         let mut target = Target::new(entry, machine.inspected.clone(), machine.credentials.clone());
-        if let Some(new) = address::replacement(&entry.host, &machine.inspected, all) {
-            target.host.address = new;
-            target.host.ssh.clone_from(&machine.inspected.ssh);
+        let host = &mut target.host;
+        host.address = address::replacement(&old, &machine.inspected, all).unwrap_or(old.address);
+        if machine.is_named {
+            host.public = address::new_public(&old, &machine.inspected, listed).or(old.public);
+        }
+
+        if *host != old {
+            host.ssh.clone_from(&machine.inspected.ssh);
             target.work.certificates =
                 files::CERTIFICATES.into_iter().filter(|name| machine.credentials.has(name)).collect();
         }
-        Self { target, old: entry.host.address }
+        Self { target, old }
     }
 
     pub(crate) fn has_new_address(&self) -> bool {
-        self.old != self.target.host.address
+        self.old != self.target.host
     }
 
-    /// Returns the host's `store.env` with its current address, if it has that file.
+    /// Returns the old and the new address. They are the public ones if those differ.
+    pub(crate) fn addresses(&self) -> [Ipv4Addr; 2] {
+        let hosts = [&self.old, &self.target.host];
+        if self.old.public == self.target.host.public {
+            hosts.map(|host| host.address)
+        } else {
+            hosts.map(Host::reached_at)
+        }
+    }
+
+    /// Returns the host's `store.env` with its current addresses, if it has that file.
     pub(crate) fn store_settings(&self) -> Option<String> {
         let Target { host, machine, .. } = &self.target;
         // An interrupted move may have left a third address there.
-        let old = listen_address(machine).unwrap_or(self.old);
-        Some(machine.file(files::STORE_ENV)?.replace(&format!("//{old}:"), &format!("//{}:", host.address)))
+        let listened = listen_address(machine).unwrap_or(self.old.address);
+        let advertised =
+            store_setting(machine, "ETCD_INITIAL_ADVERTISE_PEER_URLS").and_then(files::address_of_peer);
+        let advertised = advertised.unwrap_or(self.old.reached_at());
+
+        let update = |line: &str| {
+            let (old, new) = if line.contains("ETCD_LISTEN_") {
+                (listened, host.address)
+            } else {
+                (advertised, host.reached_at())
+            };
+            line.replace(&format!("//{old}:"), &format!("//{new}:"))
+        };
+        Some(machine.file(files::STORE_ENV)?.split_inclusive('\n').map(update).collect())
     }
 
     /// Returns a rule with the new address for each of the `opened` rules that has the old one.
     pub(crate) fn firewall_rules(&self, opened: &[AllowRule]) -> Vec<AllowRule> {
-        let changes = [(self.old, self.target.host.address)];
+        let [old, new] = self.addresses().map(Subnet::host);
         let moved = |rule: &AllowRule| {
             let AllowRule::PortFrom(port, source) = *rule else { return None };
-            let (_, new) = changes.into_iter().find(|(old, _)| Subnet::host(*old) == source)?;
-            Some(AllowRule::PortFrom(port, Subnet::host(new)))
+            if source == old { Some(AllowRule::PortFrom(port, new)) } else { None }
         };
         opened.iter().filter_map(moved).filter(|rule| !opened.contains(rule)).collect()
     }
@@ -65,19 +93,20 @@ impl Move {
 
     /// Reports that the host has lost its address, and how to confirm the new one.
     pub(crate) fn unconfirmed(&self) -> Option<Finding> {
-        checks::check_address(&Host { address: self.old, ..self.target.host.clone() }, &self.target.machine)
+        checks::check_address(&self.old, &self.target.machine)
     }
 
     /// Reports that the new address is recorded for another host, whose member and lease are known by it.
     pub(crate) fn conflict(&self, layout: &Layout) -> Option<Finding> {
-        let Target { host: Host { name, address, .. }, machine, .. } = &self.target;
+        let Target { host: host @ Host { name, .. }, machine, .. } = &self.target;
+        let address = host.reached_at();
         let hosts = layout.survey.current_roster().list();
         let is_other = |other: &&Host| other.name != *name && other.name != machine.facts.name;
-        let other = &hosts.iter().filter(is_other).find(|other| other.reached_at() == *address)?.name;
+        let other = &hosts.iter().filter(is_other).find(|other| other.reached_at() == address)?.name;
         let text = format!(
             "its new address {address} belongs to {other} in the list of hosts. Give it its old address {}, or \
              one that is not in that list. If {other} is lost, run `cli cluster remove {other} --ignore address` first",
-            self.old
+            self.old.reached_at()
         );
         Some(Finding::fatal("address", name, text))
     }
@@ -97,7 +126,7 @@ pub(crate) fn moved_hosts(layout: &Layout) -> Vec<Move> {
     let all = roster.list();
     let moves = layout.targets.iter().filter(|target| target.credentials.is_trusted()).filter_map(|target| {
         let machine = layout.survey.machines.iter().find(|it| it.inspected.ssh == target.machine.ssh)?;
-        Some(Move::new(roster.entry(target.id)?, machine, &all))
+        Some(Move::new(roster.entry(target.id)?, machine, &all, &layout.survey.listed))
     });
     moves.filter(Move::has_new_address).collect()
 }
@@ -118,7 +147,7 @@ pub(crate) fn members(layout: &Layout) -> Vec<Move> {
             ssh: inspected.ssh.clone(),
         });
         entry.id = credentials.id().unwrap_or(entry.id);
-        Some(Move::new(&entry, machine, &all))
+        Some(Move::new(&entry, machine, &all, &layout.survey.listed))
     };
     let mut found: Vec<Move> = layout.survey.machines.iter().filter_map(member).collect();
     // A clone must never vote beside its original, which is the one that has kept its address.

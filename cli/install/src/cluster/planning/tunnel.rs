@@ -66,12 +66,21 @@ pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)
     [(IFACE, host.address.to_string())].into_iter().chain(public).collect()
 }
 
-/// Replaces the host's old address with its new one in overlayd's settings.
-pub(crate) fn with_address(settings: &str, old: Ipv4Addr, new: Ipv4Addr) -> String {
-    let names = [IFACE, PUBLIC_IP, files::HEALTH_IP]
+/// Replaces the host's old addresses with its new ones in overlayd's settings.
+pub(crate) fn with_address(settings: &str, old: &Host, new: &Host) -> String {
+    let changes = [
+        (IFACE, old.address, new.address),
+        (files::HEALTH_IP, old.address, new.address),
+        (PUBLIC_IP, old.reached_at(), new.reached_at()),
+    ];
+    let changes = changes
         .into_iter()
-        .filter(|name| files::variable(settings, name) == Some(&old.to_string()));
-    files::with_variables(settings, "", &names.map(|name| (name, new.to_string())).collect::<Vec<_>>())
+        .filter(|(name, old, _)| files::variable(settings, name) == Some(&old.to_string()));
+    files::with_variables(
+        settings,
+        "",
+        &changes.map(|(name, _, new)| (name, new.to_string())).collect::<Vec<_>>(),
+    )
 }
 
 /// Returns the address that the tunnel uses, if it differs from the host's recorded address.

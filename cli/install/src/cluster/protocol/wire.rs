@@ -55,6 +55,8 @@ pub enum Request {
     /// Enables and restarts a service. If the timeout `limit_s` is given, waits until the service is ready
     /// (nothing).
     Restart { service: Service, limit_s: Option<u64> },
+    /// Stops overlayd until the next restart or boot (nothing).
+    StopOverlayd,
     /// Keeps the member and its backups from starting at the next boot (nothing).
     DisableMember,
     /// Enables the daily backups, and saves one if it is due (`OptionalLine`: the reason if that backup

@@ -50,6 +50,7 @@ impl Executor<'_> {
             Operation::Restart(service) => {
                 connection.request(Request::Restart { service, limit_s: Some(STEP_TIMEOUT.as_secs()) }).await
             }
+            Operation::StopOverlayd => connection.request(Request::StopOverlayd).await,
             Operation::VerifyTunnel => {
                 probes::verify_tunnel(connection, self.host, &self.machine.facts).await
             }
