@@ -5,7 +5,7 @@ use std::ffi::OsString;
 
 /// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
 /// that command's help.
-const PAGES: [(&str, &str); 19] = [
+const PAGES: [(&str, &str); 20] = [
     ("application", include_str!("../../docs/start/application.md")),
     ("authentication", include_str!("../../docs/guides/authentication.md")),
     ("compose", include_str!("../../docs/guides/compose.md")),
@@ -24,6 +24,7 @@ const PAGES: [(&str, &str); 19] = [
     ("recovery", include_str!("../../docs/guides/recovery.md")),
     ("security", include_str!("../../docs/concepts/security.md")),
     ("services", include_str!("../../docs/guides/services.md")),
+    ("sites", include_str!("../../docs/guides/sites.md")),
     ("troubleshooting", include_str!("../../docs/troubleshooting/network.md")),
 ];
 

@@ -132,6 +132,7 @@ pub(super) async fn facts() -> Result<Facts> {
         default_address: choose(&EndpointFlags::default(), &state)
             .ok()
             .and_then(|found| ipv4(found.public_ip)),
+        gateway_mac: gateway_mac(&read_trimmed("/proc/net/route"), &read_trimmed("/proc/net/arp")),
         ipv6_interfaces: with_ipv6.map(|interface| interface.name.clone()).collect(),
         tunnel: tunnel(&netlink).await,
         dns,
@@ -163,6 +164,19 @@ fn ipv4(address: IpAddr) -> Option<Ipv4Addr> {
 async fn has_ipv6(netlink: &Netlink) -> bool {
     let host = netlink.for_family(Family::V6).host_state(None, None).await.unwrap_or_default();
     choose(&EndpointFlags { family: Family::V6, ..EndpointFlags::default() }, &host).is_ok()
+}
+
+/// Finds the MAC address of the default gateway in the kernel's tables of routes and of neighbours.
+fn gateway_mac(routes: &str, neighbours: &str) -> Option<String> {
+    let gateway = routes.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, "00000000", gateway, ..] => u32::from_str_radix(gateway, 16).ok(),
+        _ => None,
+    })?;
+    let gateway = Ipv4Addr::from(gateway.to_ne_bytes()).to_string();
+    neighbours.lines().find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [address, _, flags, mac, ..] if address == gateway && flags != "0x0" => Some(mac.to_owned()),
+        _ => None,
+    })
 }
 
 fn system_name(os_release: &str) -> &str {
@@ -301,6 +315,7 @@ pub(super) async fn installed() -> Installed {
         supports_dns: read_trimmed(&prefix::path(files::DOCKER_CONF)).contains(settings::FILE),
         supports_discovery: has_all_binaries
             && try_stdout(&[overlayd, "-discovery=", "-version"]).await.is_some(),
+        supports_sites: has_all_binaries && try_stdout(&[overlayd, "-site=", "-version"]).await.is_some(),
         supports_extra_peer_urls: has_all_binaries
             && try_stdout(&[store, "--extra-peer-urls=", "--version"]).await.is_some(),
     }

@@ -5,6 +5,7 @@
 use std::net::Ipv4Addr;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use overlay_types::site::{ID_RANGE, id_address, is_id_address};
 use serde::{Deserialize, Serialize};
 
 /// The number of members, if the cluster has enough hosts.
@@ -17,9 +18,12 @@ pub struct Host {
     pub name: String,
     /// The address of the interface that connects this host to the others.
     pub address: Ipv4Addr,
-    /// The host's public address, if it is behind 1:1 NAT.
+    /// The host's public address, if it is behind 1:1 NAT. With `site`, this is its [ID address](overlay_types::site).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public: Option<Ipv4Addr>,
+    /// The name of the host's LAN, if hosts outside of it cannot connect to the host.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site: Option<String>,
     /// Whether the host runs a store member.
     pub is_store: bool,
     /// The SSH destination.
@@ -28,9 +32,34 @@ pub struct Host {
 
 impl Host {
     /// Returns the address at which the other hosts reach this one. Unlike `address`, it is unique in the
-    /// cluster.
+    /// cluster. For a host with a `site`, it is only an identifier.
     pub fn reached_at(&self) -> Ipv4Addr {
         self.public.unwrap_or(self.address)
+    }
+
+    /// Returns this host's address as `other` sees it, or `None` if a NAT router hides it.
+    pub fn address_for(&self, other: &Self) -> Option<Ipv4Addr> {
+        match self.site {
+            None => Some(self.reached_at()),
+            Some(_) if self.site == other.site => Some(self.address),
+            Some(_) => None,
+        }
+    }
+
+    /// Checks the fields of a host behind NAT.
+    pub(super) fn check_site(&self) -> Result<()> {
+        let Some(site) = &self.site else { return Ok(()) };
+        let name = &self.name;
+        ensure!(is_name(site), "{site:?} is not a valid name for a site");
+        ensure!(
+            !self.is_store,
+            "{name} is behind NAT, so it cannot run a store member: remove `store` or `site=`"
+        );
+        ensure!(
+            is_id_address(self.reached_at()),
+            "{name} has a site, so it needs an ID in {ID_RANGE}: remove `public=` or `id=`"
+        );
+        Ok(())
     }
 
     /// Returns whether `name` on a command line refers to this host.
@@ -88,20 +117,34 @@ fn host(line: &str) -> Result<Host> {
         anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
     ensure!(is_name(name), "{name:?} is not a valid host name");
-    let mut host =
-        Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() };
+    let mut host = Host {
+        name: name.to_owned(),
+        address,
+        public: None,
+        site: None,
+        is_store: false,
+        ssh: address.to_string(),
+    };
     for field in fields {
         match field.split_once('=') {
             None if field == "store" => host.is_store = true,
             Some(("ssh", destination)) if is_destination(destination) => {
                 destination.clone_into(&mut host.ssh);
             }
-            Some(("public", public)) => {
+            Some(("site", site)) => host.site = Some(site.to_owned()),
+            Some(("public" | "id", public)) => {
                 host.public = Some(public.parse().map_err(|_| anyhow!("{public:?} is not an IPv4 address"))?);
             }
-            _ => bail!("{field:?} is neither `store` nor `public=ADDRESS` nor `ssh=DESTINATION`"),
+            _ => bail!(
+                "{field:?} is neither `store` nor `public=ADDRESS` nor `site=NAME` nor `ssh=DESTINATION`"
+            ),
         }
     }
+
+    if host.site.is_some() {
+        host.public.get_or_insert(id_address(name, &[]));
+    }
+    host.check_site()?;
     Ok(host)
 }
 
@@ -129,10 +172,15 @@ pub fn print(hosts: &[Host]) -> String {
 }
 
 /// Formats one host as an inventory line.
-pub fn line(Host { name, address, public, is_store, ssh }: &Host) -> String {
+pub fn line(Host { name, address, public, site, is_store, ssh }: &Host) -> String {
     let store = if *is_store { " store" } else { "" };
-    let public = public.map_or(String::new(), |public| format!(" public={public}"));
-    format!("{name} {address}{public}{store} ssh={ssh}\n")
+    let nat = match (public, site) {
+        (None, _) => String::new(),
+        (Some(public), None) => format!(" public={public}"),
+        (Some(id), Some(site)) if *id == id_address(name, &[]) => format!(" site={site}"),
+        (Some(id), Some(site)) => format!(" site={site} id={id}"),
+    };
+    format!("{name} {address}{nat}{store} ssh={ssh}\n")
 }
 
 /// Chooses the hosts that run a store member: three if there are that many hosts, otherwise one. Existing
@@ -142,13 +190,13 @@ pub fn choose_stores(hosts: &mut [Host], is_eligible: impl Fn(&Host) -> bool) {
 }
 
 pub fn default_store_count(hosts: &[Host]) -> usize {
-    if hosts.len() < STORES { 1 } else { STORES }
+    if hosts.iter().filter(|host| host.site.is_none()).count() < STORES { 1 } else { STORES }
 }
 
 /// Gives hosts that satisfy `is_eligible` a member, until there are `wanted` members.
 pub fn add_stores(hosts: &mut [Host], wanted: usize, is_eligible: impl Fn(&Host) -> bool) {
     let mut missing = wanted.saturating_sub(hosts.iter().filter(|host| host.is_store).count());
-    for host in hosts.iter_mut().filter(|host| !host.is_store && is_eligible(host)) {
+    for host in hosts.iter_mut().filter(|host| !host.is_store && host.site.is_none() && is_eligible(host)) {
         if missing == 0 {
             break;
         }
@@ -184,6 +232,20 @@ mod tests {
     }
 
     #[test]
+    fn hosts_behind_nat_may_share_an_address_and_get_no_member() {
+        let mut hosts =
+            parse("a 192.168.1.11 site=x\nb 192.168.1.11 site=y\nc 192.0.2.1\nd 192.0.2.2").unwrap();
+        choose_stores(&mut hosts, |_| true);
+        assert_eq!(hosts.iter().map(|host| host.is_store).collect::<Vec<_>>(), [false, false, true, false]);
+
+        "renamed".clone_into(&mut hosts[0].name);
+        assert_eq!(parse(&print(&hosts)).unwrap(), hosts);
+        for fields in ["site=x store", "site=x public=192.0.2.1", "site=$(x)", "site="] {
+            assert!(parse(&format!("a 10.0.0.1 {fields}")).is_err(), "{fields}");
+        }
+    }
+
+    #[test]
     fn lenient_parsing_keeps_the_valid_lines() {
         let text = "# a 10.0.0.9\nweb5 10.0.0.5 store\n/home 10.0.0.7\nweb6 10.0.0.6\ndb1 10.0.0.5\n";
         assert_eq!(parse_lenient(text), parse("web5 10.0.0.5 store\nweb6 10.0.0.6").unwrap());
@@ -198,6 +260,7 @@ mod tests {
                     name: format!("web{number}"),
                     address: Ipv4Addr::new(10, 0, 0, number),
                     public: None,
+                    site: None,
                     is_store,
                     ssh: String::new(),
                 })

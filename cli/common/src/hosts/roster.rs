@@ -13,6 +13,8 @@ use super::list::{Host, is_destination, is_name};
 
 /// The version of the roster format. A release must not write a roster whose version it does not know.
 const FORMAT: u32 = 1;
+/// The version of a roster with hosts behind NAT. Releases up to 0.4.0 would drop their sites, and give them members.
+const FORMAT_WITH_SITES: u32 = 2;
 
 /// The hosts of a cluster. A command updates it by compare-and-swap before it changes any host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,7 +102,7 @@ impl Roster {
         }
         let Format { format } = serde_json::from_str(json)?;
         ensure!(
-            format == FORMAT,
+            [FORMAT, FORMAT_WITH_SITES].contains(&format),
             "it has the format {format} of a later release: run the `cli` of that release"
         );
         let Stored::<Self> { roster, .. } = serde_json::from_str(json)?;
@@ -108,7 +110,8 @@ impl Roster {
     }
 
     pub fn to_json(&self) -> String {
-        serde_json::to_string(&Stored { format: FORMAT, roster: self }).unwrap_or_default()
+        let format = if self.has_sites() { FORMAT_WITH_SITES } else { FORMAT };
+        serde_json::to_string(&Stored { format, roster: self }).unwrap_or_default()
     }
 
     /// Checks that the roster can be read back, both from the store and as a list in a file.
@@ -117,12 +120,13 @@ impl Roster {
     /// A host has an invalid name or SSH destination, or duplicates another host.
     pub fn check(&self) -> Result<()> {
         let all = self.hosts.iter().chain(self.leaving.iter().map(|leaving| &leaving.entry));
-        for Host { name, ssh, .. } in all.map(|entry| &entry.host) {
+        for host @ Host { name, ssh, .. } in all.map(|entry| &entry.host) {
             ensure!(is_name(name), "{name:?} is not a valid host name");
             ensure!(
                 is_destination(ssh),
                 "{ssh:?} is not allowed in a list of hosts: give it a simple alias in ~/.ssh/config"
             );
+            host.check_site()?;
         }
         if let Some(name) = self.unrevoked.iter().find(|name| !is_name(name)) {
             bail!("{name:?} is not a valid host name");
@@ -141,6 +145,11 @@ impl Roster {
     /// Returns the hosts without their identities, as the inventory files list them.
     pub fn list(&self) -> Vec<Host> {
         self.hosts.iter().map(|entry| entry.host.clone()).collect()
+    }
+
+    /// Returns whether any host is behind NAT.
+    pub fn has_sites(&self) -> bool {
+        self.hosts.iter().any(|entry| entry.host.site.is_some())
     }
 
     pub fn entry(&self, id: HostId) -> Option<&Entry> {
@@ -175,6 +184,15 @@ mod tests {
     use crate::hosts::parse;
 
     #[test]
+    fn a_roster_with_sites_has_a_format_that_earlier_releases_refuse() {
+        let hosts = parse("a 192.0.2.1 store\nb 10.0.0.2 site=b ssh=b\nc 10.0.0.2 site=c ssh=c").unwrap();
+        let roster = Roster { hosts: hosts.into_iter().map(Entry::founding).collect(), ..Roster::default() };
+        let json = roster.to_json();
+        assert!(json.contains("\"format\":2"), "{json}");
+        assert_eq!(Roster::parse(&json).unwrap(), roster);
+    }
+
+    #[test]
     fn roster_round_trips_and_invalid_rosters_are_rejected() {
         let hosts = parse("web1 10.0.0.1 store\nweb2 10.0.0.2 public=192.0.2.2").unwrap();
         let mut roster =
@@ -183,7 +201,7 @@ mod tests {
         let json = roster.to_json();
         assert_eq!(Roster::parse(&json).unwrap(), roster);
         for (from, to, why) in [
-            ("\"format\":1", "\"format\":2", "of a later release"),
+            ("\"format\":1", "\"format\":3", "of a later release"),
             ("\"web2\"", "\"../x\"", "is not a valid host name"),
             ("\"web2\"", "\"web1\"", "has the name or the address of web1 (10.0.0.1)"),
             ("\"ssh\":\"10.0.0.2\"", "\"ssh\":\"-oProxyCommand=x\"", "is not allowed in a list"),

@@ -55,5 +55,5 @@ pub(crate) fn report(from: u8, probes: Vec<Probe>) -> (Subnet, Result<ProbeRepor
 pub(crate) fn host(number: u8) -> Host {
     let name = format!("host{number}");
     let address = [192, 168, 31, number].into();
-    Host { name, address, public: None, is_store: true, ssh: String::new() }
+    Host { name, address, public: None, site: None, is_store: true, ssh: String::new() }
 }

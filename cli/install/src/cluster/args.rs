@@ -34,6 +34,7 @@ pub(crate) enum ClusterCommand {
 Examples:
   cli cluster up root@192.168.31.63 root@192.168.31.65 root@192.168.31.66
   cli cluster up root@192.168.31.67      add a host, or update a host's address
+  cli cluster up root@203.0.113.7 home1 home2      a server, and machines behind NAT
   cli cluster up --store web4 --no-store web3      move a store member
   cli cluster up --encrypt               also works on a running cluster. Omitted flags change nothing
   cli cluster up --metrics               enable metrics and print the Prometheus config
@@ -370,6 +371,7 @@ impl NetworkArgs {
             subnet_len: self.subnet_len,
             ipv6: self.ipv6_network,
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
+            needs_keepalives: false,
             mtu: self.mtu,
             datapath: self.datapath.clone(),
             isolate: (self.isolate || self.no_isolate).then_some(self.isolate),
@@ -424,7 +426,14 @@ pub(crate) fn host(text: &str) -> Result<Host> {
     let (name, address) = text.split_once('=').context("write it as web1=192.168.31.63")?;
     ensure!(hosts::is_name(name), "{name:?} is not a valid host name");
     let address: Ipv4Addr = address.parse().map_err(|_| anyhow!("{address:?} is not an IPv4 address"))?;
-    Ok(Host { name: name.to_owned(), address, public: None, is_store: false, ssh: address.to_string() })
+    Ok(Host {
+        name: name.to_owned(),
+        address,
+        public: None,
+        site: None,
+        is_store: false,
+        ssh: address.to_string(),
+    })
 }
 
 #[cfg(test)]

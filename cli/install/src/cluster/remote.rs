@@ -99,8 +99,8 @@ pub(crate) trait Remote {
     /// Logs in to these hosts if necessary, and inspects them. An error is a message for the operator.
     async fn inspect(&self, destinations: &[String]) -> Vec<Result<InspectedHost>>;
 
-    /// Finds out which of these machines are behind NAT.
-    async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()>;
+    /// Finds out which of these machines are behind NAT. Each comes with its host, unless it is new.
+    async fn find_nat(&self, machines: Vec<(&mut InspectedHost, Option<&Host>)>) -> Result<()>;
 
     /// Tests whether these hosts can reach each other's cluster ports.
     async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>>;

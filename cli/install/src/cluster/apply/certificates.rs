@@ -44,7 +44,7 @@ pub(crate) fn identity(
         .chain(host_addresses.map(|address| address.ip))
     {
         let belongs_to_other_host =
-            all_hosts.iter().any(|other| other != host && other.reached_at() == address);
+            address != host.reached_at() && all_hosts.iter().any(|other| other.reached_at() == address);
         if is_node && !belongs_to_other_host && !addresses.contains(&address.into()) {
             addresses.push(address.into());
         }

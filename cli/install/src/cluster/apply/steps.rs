@@ -31,6 +31,10 @@ use crate::cluster::{
 /// How long requests to the store are retried while it may be electing a leader, in seconds.
 const RETRY_TIMEOUT_S: u64 = 15;
 
+/// How long a host behind NAT may take to connect, in seconds. Only it can start a handshake. WireGuard does that after
+/// 15 s without a response, and repeats a lost one after 5 s.
+const NAT_RECONNECT_S: u64 = 20;
+
 /// The state that the steps share.
 pub(crate) struct Cluster<'a, R> {
     pub(crate) remote: &'a R,
@@ -403,7 +407,17 @@ impl<'a, R: Remote> Cluster<'a, R> {
             return Ok(());
         }
         let is_json = self.screen.is_json();
-        let output = self.ping_mesh(is_json).await?;
+        let deadline = self.remote.elapsed_s() + NAT_RECONNECT_S;
+        let mut output = self.ping_mesh(is_json).await?;
+        while output.code != Some(0)
+            && self.roster.has_sites()
+            && !self.has_failed
+            && self.remote.elapsed_s() < deadline
+        {
+            self.remote.pause().await;
+            output = self.ping_mesh(is_json).await?;
+        }
+
         self.has_failed |= output.code != Some(0);
         match output.stdout.lines().last() {
             _ if is_json => self.screen.print_diagnostic("mesh", &output.stdout),

@@ -164,7 +164,17 @@ async fn may_be_clone(remote: &impl Remote, layout: &Layout, host: &Move) -> Res
         return Ok(false);
     }
     let machines = layout.survey.machines.iter().filter(|it| it.belongs_to_cluster).map(|it| &it.inspected);
-    for other in machines.filter(|it| it.ssh != target.machine.ssh).take(PROBING_HOSTS) {
+    // At another site, the address belongs to another machine.
+    let is_elsewhere = |ssh: &String| {
+        layout
+            .targets
+            .iter()
+            .any(|other| other.machine.ssh == *ssh && host.old.address_for(&other.host).is_none())
+    };
+    for other in machines
+        .filter(|other| other.ssh != target.machine.ssh && !is_elsewhere(&other.ssh))
+        .take(PROBING_HOSTS)
+    {
         if remote.reaches(other, old).await.with_context(|| other.facts.name.clone())? {
             return Ok(true);
         }

@@ -34,7 +34,7 @@ pub(crate) async fn named_hosts<R: Remote>(session: &Session<'_, R>, consent: &C
             )));
         }
         hosts.push((
-            Host { name, address: Ipv4Addr::UNSPECIFIED, public: None, is_store: false, ssh },
+            Host { name, address: Ipv4Addr::UNSPECIFIED, public: None, site: None, is_store: false, ssh },
             machine,
         ));
     }

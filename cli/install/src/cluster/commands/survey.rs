@@ -22,6 +22,7 @@ use crate::cluster::{
         layout::{DesiredChange, Layout},
         network, ports,
         recognize::{Machine, Survey, has_host_address, leads_to},
+        sites,
         target::Target,
     },
     protocol::{files, store_wire::StoreState},
@@ -53,6 +54,7 @@ pub(crate) async fn inspect<R: Remote>(
     let findings = cluster_checks::identities(&layout);
     layout.findings.extend(findings);
     layout.findings.extend(cluster_checks::other_cluster(&layout.survey));
+    layout.findings.extend(sites::check(&layout, desired.network));
     if !desired.stops_store && Journal::find(&layout.survey).is_some() {
         let text = "a restore is not finished: run `cli cluster restore FILE` again";
         layout.findings.push(Finding::problem("store", "all hosts", text));
@@ -60,7 +62,8 @@ pub(crate) async fn inspect<R: Remote>(
     if session.has_problems(&mut layout.findings) {
         return Ok(Some(layout));
     }
-    network::plan(&mut layout, desired.network);
+    let options = desired.network.map(|requested| sites::implied_options(&layout, requested));
+    network::plan(&mut layout, options.as_ref());
     let may_open = desired.may_add && desired.open_ports.unwrap_or(layout.roster.choices.opens_ports);
     let mut probes = session.remote.test_ports(&layout.machines()).await?;
     for Target { host, machine, .. } in &mut layout.targets {
@@ -120,15 +123,29 @@ pub(crate) async fn survey<R: Remote>(
                 return Ok(None);
             }
             if survey.machines.iter().any(|machine| machine.is_named) {
-                session
-                    .remote
-                    .find_nat(survey.machines.iter_mut().map(|machine| &mut machine.inspected).collect())
-                    .await?;
+                find_nat(session.remote, &mut survey).await?;
             }
             return Ok(Some(survey));
         }
         log_in(session.remote, &mut survey, destinations).await;
     }
+}
+
+/// Probes how the new machines and the cluster's hosts reach each other.
+async fn find_nat(remote: &impl Remote, survey: &mut Survey) -> Result<()> {
+    let roster = survey.current_roster();
+    let matches = survey.recognize(&roster);
+    let mut machines = Vec::new();
+    for (machine, matched) in survey.machines.iter_mut().zip(matches) {
+        let inspected = &mut machine.inspected;
+        let line =
+            survey.listed.iter().find(|line| line.ssh == inspected.ssh && has_host_address(inspected, line));
+        let recorded = matched.host.and_then(|id| roster.entry(id)).map(|entry| &entry.host);
+        if machine.is_named || recorded.is_some() {
+            machines.push((inspected, recorded.or(line)));
+        }
+    }
+    remote.find_nat(machines).await
 }
 
 fn refuse_other_cluster<R>(session: &Session<'_, R>, survey: &Survey) {

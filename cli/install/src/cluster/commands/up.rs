@@ -31,6 +31,7 @@ use crate::cluster::{
         maintenance, network,
         plan::{self, OptionalFeatures, VERSION},
         recognize::has_host_address,
+        sites,
         target::Target,
     },
     protocol::{files, store_wire::StoreChange},
@@ -365,7 +366,7 @@ async fn apply<R: Remote>(
     cluster.write_settings().await?;
     cluster.start_and_add_members().await?;
     if layout.store.network.is_none() {
-        let config = requested.new_config(*network, layout.path_mtu)?;
+        let config = sites::implied_options(layout, requested).new_config(*network, layout.path_mtu)?;
         cluster.change_store(StoreChange::Network { config }).await?;
     }
     if let Some(change) = &layout.change {

@@ -213,7 +213,7 @@ impl Remote for SimulatedRemote {
         destinations.iter().map(inspect).collect()
     }
 
-    async fn find_nat(&self, _: Vec<&mut InspectedHost>) -> Result<()> {
+    async fn find_nat(&self, _: Vec<(&mut InspectedHost, Option<&Host>)>) -> Result<()> {
         Ok(())
     }
 

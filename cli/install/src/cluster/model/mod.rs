@@ -198,6 +198,7 @@ impl Simulation {
             name: computer.name.clone(),
             address: computer.address,
             public: None,
+            site: None,
             is_store: false,
             ssh: computer.destination(),
         };

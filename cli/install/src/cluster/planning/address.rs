@@ -3,6 +3,7 @@
 //! | If the host | Its address is |
 //! |---|---|
 //! | is already in the list of hosts | the address that it has there |
+//! | can only open connections ([`super::nat`]) | the address of its default route's interface, with an ID as its public address |
 //! | is in the network that the existing hosts share | its address in that network |
 //! | has one of its own addresses as its SSH destination | that address |
 //! | has an SSH address that is not its own, and is unreachable at its own addresses (1:1 NAT) | the address of its default route's interface, with the SSH address as its public address |
@@ -14,7 +15,7 @@
 use std::net::Ipv4Addr;
 
 use cli_common::hosts::Host;
-use overlay_types::{Subnet, non_host_address_kind};
+use overlay_types::{Subnet, non_host_address_kind, site};
 
 use super::{checks, finding::Finding, inspected::InspectedHost};
 use crate::cluster::protocol::wire::{Address, Facts};
@@ -82,7 +83,7 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
         return Err(problem);
     }
     let listed_networks = inspected.iter().filter_map(|inspected| {
-        let host = listed_as(inspected)?;
+        let host = listed_as(inspected).filter(|host| host.site.is_none())?;
         Some(
             find_address(&inspected.facts, host.address)
                 .filter(|_| host.public.is_none())
@@ -130,6 +131,22 @@ pub(crate) fn choose(listed: &[Host], inspected: &[InspectedHost]) -> Result<Vec
     Ok(chosen)
 }
 
+/// Returns the host for a new machine that has a site, with an ID that none of the `others` has.
+pub(crate) fn behind_nat(
+    InspectedHost { ssh, facts, site, .. }: &InspectedHost,
+    others: &[Host],
+) -> Option<Host> {
+    let taken: Vec<Ipv4Addr> = others.iter().map(Host::reached_at).collect();
+    Some(Host {
+        name: facts.name.clone(),
+        address: facts.default_address?,
+        public: Some(site::id_address(&facts.name, &taken)),
+        site: Some(site.clone()?),
+        is_store: false,
+        ssh: ssh.clone(),
+    })
+}
+
 /// Returns the new address of a host that no longer has its recorded one, if the choice is unambiguous. `all`
 /// lists the cluster's hosts.
 pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) -> Option<Ipv4Addr> {
@@ -154,7 +171,7 @@ pub(crate) fn replacement(host: &Host, inspected: &InspectedHost, all: &[Host]) 
 pub(crate) fn new_public(host: &Host, inspected: &InspectedHost, listed: &[Host]) -> Option<Ipv4Addr> {
     let public = ssh_address(inspected).filter(|ip| find_address(&inspected.facts, *ip).is_none())?;
     let is_listed = listed.iter().any(|line| line.name == host.name && line.public == Some(public));
-    if host.public.is_some() || is_listed { Some(public) } else { None }
+    if host.site.is_none() && (host.public.is_some() || is_listed) { Some(public) } else { None }
 }
 
 fn in_network(addresses: &[&Address], network: Subnet) -> Option<Ipv4Addr> {

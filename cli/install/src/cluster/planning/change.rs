@@ -9,7 +9,7 @@ use overlay_api::{
     config::network::NetworkConfig,
     protection::{Protection, Protections},
 };
-use overlay_types::{Encapsulation, Subnet};
+use overlay_types::{Encapsulation, Subnet, site};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -24,6 +24,8 @@ pub(crate) struct NetworkOptions {
     pub(crate) subnet_len: Option<u8>,
     pub(crate) ipv6: Option<Subnet>,
     pub(crate) encrypt: Option<bool>,
+    /// Whether to enable WireGuard's keepalives.
+    pub(crate) needs_keepalives: bool,
     /// The underlay MTU. 0 selects the MTU of each host's interface.
     pub(crate) mtu: Option<u16>,
     pub(crate) datapath: Option<String>,
@@ -110,6 +112,9 @@ impl NetworkOptions {
             if !matches!(current.encapsulations()[..], [Encapsulation::Udp(_), ..]) {
                 set("Backend.ListenPort", DEFAULT_TUNNEL_PORT.into());
             }
+        }
+        if self.needs_keepalives {
+            set("Backend.PersistentKeepaliveInterval", site::KEEPALIVE_S.into());
         }
         if let Some(added) = self.ipv6.filter(|_| ipv6.is_none()) {
             set("EnableIPv6", true.into());

@@ -417,6 +417,7 @@ mod tests {
             name: name.to_owned(),
             address: Ipv4Addr::new(10, 0, 0, last_octet),
             public: None,
+            site: None,
             is_store: true,
             ssh: name.to_owned(),
         }

@@ -65,7 +65,7 @@ fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: 
     let Target { host, machine, work, .. } = target;
     let opened = &machine.facts.opened;
     let mut rules = Vec::new();
-    if machine.firewall_to_open.is_some() {
+    if machine.firewall_to_open.is_some() || host.site.is_some() && layout.roster.choices.opens_ports {
         rules.extend(networks.iter().copied().map(AllowRule::Network));
     } else {
         rules.extend(layout.change.as_ref().and_then(|change| change.added_ipv6).map(AllowRule::Network));
@@ -74,7 +74,9 @@ fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: 
         let ports = maintenance::metrics_ports(host, machine);
         rules.extend(ports.into_iter().map(|port| AllowRule::Port(Port::Tcp(port))));
     }
-    if machine.firewall_to_open.is_none() && !opened.iter().copied().any(is_maintained) {
+    // No probe finds the closed port of a site's first host, and its tunnel holds that port when a second one joins.
+    let is_untested = host.site.is_some() && layout.roster.choices.opens_ports;
+    if machine.firewall_to_open.is_none() && !is_untested && !opened.iter().copied().any(is_maintained) {
         return rules;
     }
 
@@ -84,7 +86,7 @@ fn wanted_rules(layout: &Layout, target: &Target, networks: &[Subnet], metrics: 
             continue;
         }
         let senders = senders(layout, target, port);
-        rules.extend(ports::rules_for(port, senders.iter()).into_iter().collect::<BTreeSet<_>>());
+        rules.extend(ports::rules_for(host, port, senders.iter()).into_iter().collect::<BTreeSet<_>>());
 
         // VXLAN carries IPv6 between IPv6 addresses, which change with the network's prefix.
         if is_udp && networks.len() > 1 && !machine.tunnel_ports.is_encrypted {

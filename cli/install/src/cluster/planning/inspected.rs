@@ -31,6 +31,8 @@ pub struct InspectedHost {
     /// The public address from the SSH destination, if the host is behind NAT: the other hosts reach none of
     /// its own addresses.
     pub nat: Option<Ipv4Addr>,
+    /// The site of a new host that can only open connections.
+    pub site: Option<String>,
 }
 
 impl InspectedHost {
@@ -82,8 +84,16 @@ impl InspectedHost {
         self.has_stale_files = true;
         self.facts.ports_in_use.clear();
         self.facts.dns.services.clear();
-        let Installed { version, sums, package, supports_dns, supports_discovery, backup_timer, .. } =
-            std::mem::take(&mut self.facts.weft);
+        let Installed {
+            version,
+            sums,
+            package,
+            supports_dns,
+            supports_discovery,
+            supports_sites,
+            backup_timer,
+            ..
+        } = std::mem::take(&mut self.facts.weft);
         // Moving the files aside will disable the backup timer.
         let backup_timer =
             backup_timer.map(|state| if state == "enabled" { "disabled".to_owned() } else { state });
@@ -93,6 +103,7 @@ impl InspectedHost {
             package,
             supports_dns,
             supports_discovery,
+            supports_sites,
             backup_timer,
             ..Installed::default()
         };

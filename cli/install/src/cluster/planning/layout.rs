@@ -284,8 +284,14 @@ impl Layout {
             && may_be_member
             && let Some(address) = machine.member_address()
         {
-            let host =
-                Host { name: facts.name.clone(), address, public: None, is_store: true, ssh: ssh.clone() };
+            let host = Host {
+                name: facts.name.clone(),
+                address,
+                public: None,
+                site: None,
+                is_store: true,
+                ssh: ssh.clone(),
+            };
             self.other_members.push(target(&Entry::new(host, b"other"), machine.clone()));
         }
     }
@@ -403,6 +409,9 @@ impl Layout {
                 .iter()
                 .find(|line| line.ssh == inspected.ssh && has_host_address(inspected, line));
             listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
+            if line.is_none() {
+                listed.extend(address::behind_nat(inspected, &listed));
+            }
             machines.push(inspected.clone());
         }
         let addresses = match address::choose(&listed, &machines) {
@@ -412,7 +421,9 @@ impl Layout {
         let addresses = addresses.into_iter().skip(self.targets.len());
         for (newcomer, (address, public)) in newcomers.into_iter().zip(addresses) {
             let InspectedHost { ssh, facts, .. } = &newcomer.machine.inspected;
-            let host = Host { name: facts.name.clone(), address, public, is_store: false, ssh: ssh.clone() };
+            let site = listed.iter().find(|line| line.name == facts.name).and_then(|line| line.site.clone());
+            let host =
+                Host { name: facts.name.clone(), address, public, site, is_store: false, ssh: ssh.clone() };
             self.admit(host, newcomer, seed);
         }
     }

@@ -204,7 +204,7 @@ pub(crate) fn prometheus_settings(hosts: &[(&Host, Option<&InspectedHost>)]) -> 
             let _ = write!(
                 text,
                 "\n      - {{targets: ['{}:{port}'], labels: {{host: '{}'}}}}",
-                host.reached_at(),
+                if host.site.is_some() { host.address } else { host.reached_at() },
                 host.name
             );
         }

@@ -8,7 +8,7 @@
 //! | Task | Modules |
 //! |---|---|
 //! | Matching machines to hosts | [`inspected`], [`recognize`], [`credentials`] |
-//! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
+//! | Computing the desired state of the cluster | [`layout`], [`stores`], [`address`], [`nat`], [`sites`], [`moves`], [`change`], [`network`], [`journal`], [`restored_network`] |
 //! | Preflight checks | [`checks`], [`cluster_checks`], [`logins`], [`ports`], [`dockerd`], [`finding`] |
 //! | Computing the remaining work on each host | [`plan`], [`target`], [`firewall`], [`docker`], [`dns`], [`discovery`], [`tunnel`], [`maintenance`] |
 
@@ -30,11 +30,13 @@ pub(super) mod layout;
 mod logins;
 pub(super) mod maintenance;
 pub(super) mod moves;
+pub(super) mod nat;
 pub(super) mod network;
 pub(super) mod plan;
 pub mod ports;
 pub(super) mod recognize;
 pub(super) mod restored_network;
+pub(super) mod sites;
 mod stores;
 pub(super) mod target;
 pub(super) mod tunnel;

@@ -142,6 +142,7 @@ pub(crate) fn members(layout: &Layout) -> Vec<Move> {
         let mut entry = Entry::founding(Host {
             name: inspected.facts.name.clone(),
             address,
+            site: None,
             public: (advertised != address).then_some(advertised),
             is_store: true,
             ssh: inspected.ssh.clone(),

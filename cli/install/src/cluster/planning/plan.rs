@@ -386,6 +386,7 @@ pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     for Target { host, machine, .. } in &layout.targets {
         text += &tunnel::describe(host, &machine.facts);
     }
+    text += &super::sites::describe(layout);
     text.extend(layout.targets.iter().map(firewall::describe));
     text.extend(layout.change.as_ref().map(super::change::Change::describe));
     for Target { host, work, .. } in &layout.targets {

@@ -10,7 +10,11 @@ use cli_common::hosts::Host;
 use overlay_api::{vpn, wire::mesh};
 use overlay_types::Subnet;
 
-use super::{finding::Finding, inspected::InspectedHost, tunnel::OVERLAY};
+use super::{
+    finding::Finding,
+    inspected::InspectedHost,
+    tunnel::{OVERLAY, is_public},
+};
 use crate::cluster::protocol::wire::{AllowRule, Firewall, Port, Reachability};
 
 /// An MTU that nearly every network carries.
@@ -34,12 +38,14 @@ pub(crate) fn required(host: &Host, machine: &InspectedHost) -> Vec<Port> {
 #[derive(Debug)]
 pub(crate) struct ProbeResult {
     pub(crate) from: String,
+    /// The receiver's [`Host::reached_at`], which is unique, unlike the probed address.
+    pub(crate) to: Ipv4Addr,
     pub(crate) reached: Reachability,
 }
 
 impl ProbeResult {
     pub(crate) fn is_blocked_at(&self, host: &Host) -> bool {
-        !self.reached.arrives && self.reached.target.address == host.reached_at()
+        !self.reached.arrives && self.to == host.reached_at()
     }
 }
 
@@ -52,8 +58,8 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
     }
 
     let mut blocked: BTreeMap<(Ipv4Addr, Port), Vec<&str>> = BTreeMap::new();
-    for ProbeResult { from, reached } in probes.iter().filter(|probes| !probes.reached.arrives) {
-        blocked.entry((reached.target.address, reached.target.port)).or_default().push(from);
+    for ProbeResult { from, to, reached } in probes.iter().filter(|probes| !probes.reached.arrives) {
+        blocked.entry((*to, reached.target.port)).or_default().push(from);
     }
     // Ports of one host that are blocked for the same senders share a finding.
     let mut grouped: BTreeMap<(Ipv4Addr, Vec<&str>), Vec<Port>> = BTreeMap::new();
@@ -82,7 +88,12 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
                 format!("Open {them} in the firewall of {name}, and in whatever is between the hosts")
             }
         };
-        let text = format!("{} of {address} cannot be reached from {}. {fix}", list(&ports), from.join(", "));
+        let senders =
+            hosts.iter().map(|(other, _)| *other).filter(|other| from.contains(&other.name.as_str()));
+        let hint = nat_hint(host, senders);
+        let address = host.address_for(host)?;
+        let text =
+            format!("{} of {address} cannot be reached from {}. {fix}{hint}", list(&ports), from.join(", "));
         Some(Finding::problem("ports", name, text))
     });
     let small_mtu = path_mtu(probes).map(|mtu| {
@@ -94,10 +105,20 @@ pub(crate) fn findings(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]
     found.chain(mtu_black_holes(hosts, probes)).chain(small_mtu).collect()
 }
 
+/// Returns further advice if hosts on the internet fail to reach a private address.
+fn nat_hint<'a>(host: &Host, mut senders: impl Iterator<Item = &'a Host>) -> &'static str {
+    let is_private = host.site.is_none() && !is_public(host.reached_at());
+    if is_private && senders.any(|sender| sender.site.is_some() || is_public(sender.reached_at())) {
+        ". If it is behind NAT, see `cli help sites`"
+    } else {
+        ""
+    }
+}
+
 /// Reports the hosts whose probes were lost in a VPN.
 fn captured_routes(probes: &[ProbeResult]) -> Vec<Finding> {
     let mut by_sender = BTreeMap::new();
-    for ProbeResult { from, reached } in probes {
+    for ProbeResult { from, reached, .. } in probes {
         if let Some(vpn) = reached.captured_by {
             by_sender
                 .entry(from)
@@ -120,8 +141,8 @@ fn captured_routes(probes: &[ProbeResult]) -> Vec<Finding> {
 /// Reports hosts behind an MTU black hole. Lowering the overlay's MTU does not help the store's own TCP connections.
 fn mtu_black_holes(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) -> Vec<Finding> {
     let mut pairs: Vec<[&str; 2]> = Vec::new();
-    for ProbeResult { from, reached } in probes.iter().filter(|probes| probes.reached.hangs) {
-        let to = hosts.iter().find(|(host, _)| host.reached_at() == reached.target.address);
+    for ProbeResult { from, to, .. } in probes.iter().filter(|probes| probes.reached.hangs) {
+        let to = hosts.iter().find(|(host, _)| host.reached_at() == *to);
         pairs.extend(to.map(|(to, _)| [from.as_str(), to.name.as_str()]));
     }
     let mtu = path_mtu(probes).unwrap_or(SAFE_MTU);
@@ -159,15 +180,24 @@ fn advised_rules(ports: &[Port], host: &Host, hosts: &[(&Host, &InspectedHost)])
     for &port in ports {
         match port {
             Port::Tcp(_) => rules.push(AllowRule::Port(port)),
-            Port::Udp(_) => rules.extend(rules_for(port, others.clone())),
+            Port::Udp(_) => rules.extend(rules_for(host, port, others.clone())),
         }
     }
     rules
 }
 
-/// Returns the rules that let these `senders` reach a port.
-pub(crate) fn rules_for<'a>(port: Port, senders: impl Iterator<Item = &'a Host>) -> Vec<AllowRule> {
-    senders.map(|sender| AllowRule::PortFrom(port, Subnet::host(sender.reached_at()))).collect()
+/// Returns the rules that let these `senders` reach a port of `host`.
+pub(crate) fn rules_for<'a>(
+    host: &Host,
+    port: Port,
+    senders: impl Iterator<Item = &'a Host>,
+) -> Vec<AllowRule> {
+    let senders = senders.filter(|sender| host.address_for(sender).is_some());
+    let rules: Option<_> = senders
+        .map(|sender| Some(AllowRule::PortFrom(port, Subnet::host(sender.address_for(host)?))))
+        .collect();
+    // The address of a NAT router can change at any time.
+    rules.unwrap_or_else(|| vec![AllowRule::Port(port)])
 }
 
 /// Returns the commands that permanently add a firewall rule, or remove it if `is_open` is false. An argument
@@ -235,7 +265,7 @@ mod tests {
     fn blocked_ports_are_reported_once_with_all_senders() {
         let name = "web1".to_owned();
         let address = Ipv4Addr::new(10, 0, 0, 1);
-        let host = Host { ssh: name.clone(), name, address, public: None, is_store: true };
+        let host = Host { ssh: name.clone(), name, address, public: None, site: None, is_store: true };
         let mut inspected = InspectedHost::default();
         inspected.facts.firewall = Some(Firewall::Ufw);
         // Each case is the sender, the port, whether the probe arrives, and the path MTU if it is reduced.
@@ -249,6 +279,7 @@ mod tests {
         ]
         .map(|(from, port, arrives, longest)| ProbeResult {
             from: from.to_owned(),
+            to: address,
             reached: Reachability {
                 target: ProbeTarget { address, port },
                 arrives,
@@ -281,6 +312,7 @@ mod tests {
                 name,
                 address: Ipv4Addr::new(10, 0, 0, last),
                 public: None,
+                site: None,
                 is_store: true,
             }
         });
@@ -288,6 +320,7 @@ mod tests {
             let target = ProbeTarget { address: hosts[to].address, port: Port::Tcp(2380) };
             ProbeResult {
                 from: hosts[from].name.clone(),
+                to: target.address,
                 reached: Reachability {
                     target,
                     arrives: true,
@@ -316,7 +349,7 @@ mod tests {
             let target = ProbeTarget { address: Ipv4Addr::new(10, 0, 0, 1), port };
             let captured_by = Some(vpn::Vpn::Tailscale);
             let reached = Reachability { target, arrives: false, longest: None, hangs: false, captured_by };
-            ProbeResult { from: "web2".to_owned(), reached }
+            ProbeResult { from: "web2".to_owned(), to: target.address, reached }
         });
         let text = "an exit node or an accepted route of Tailscale captures the packets to other hosts. Run this on \
             web2 now and at each boot: ip rule add to 10.0.0.1/32 lookup main priority 99";

@@ -77,10 +77,12 @@ pub(crate) fn leads_to(destination: &str, host: &Host) -> bool {
     host.is_called(destination) || name == without_user(&host.ssh) || name == host.reached_at().to_string()
 }
 
-/// Whether a machine has this host's address. Behind NAT several hosts may share it, so the destination must match too.
+/// Whether a machine has this host's address. Behind NAT several hosts may share it, so the destination or the ID must match too.
 pub(crate) fn has_host_address(machine: &InspectedHost, host: &Host) -> bool {
+    let advertised = files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), super::tunnel::PUBLIC_IP);
+    let has_id = host.site.is_some() && advertised == Some(&host.reached_at().to_string());
     machine.facts.addresses.iter().any(|address| address.ip == host.address)
-        && (host.public.is_none() || leads_to(&machine.ssh, host))
+        && (host.public.is_none() || has_id || leads_to(&machine.ssh, host))
 }
 
 /// Returns the store member that a machine runs, or would run if it were started.
@@ -124,6 +126,7 @@ impl Machine {
                 name: name.to_owned(),
                 address,
                 public: None,
+                site: None,
                 is_store: true,
                 ssh: address.to_string(),
             })

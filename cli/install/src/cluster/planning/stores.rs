@@ -68,6 +68,10 @@ impl StoreRequest<'_> {
         for name in self.stores {
             let entry = roster.hosts.iter_mut().find(|entry| entry.host.is_called(name));
             let entry = entry.with_context(|| format!("--store {name}: no host has that name"))?;
+            ensure!(
+                entry.host.site.is_none(),
+                "--store {name}: it is behind NAT, where the other hosts cannot reach a member"
+            );
             entry.host.is_store = true;
             roster.choices.without_member.remove(&entry.id);
         }

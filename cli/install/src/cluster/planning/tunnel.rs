@@ -34,7 +34,8 @@ impl Default for TunnelPorts {
 }
 
 const IFACE: &str = "FLANNELD_IFACE";
-const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
+pub(super) const PUBLIC_IP: &str = "FLANNELD_PUBLIC_IP";
+const SITE: &str = "FLANNELD_SITE";
 
 /// Whether the operator controls overlayd's address: the settings choose another one, or the network has IPv6 and the host's interface does
 /// not.
@@ -59,11 +60,16 @@ pub(crate) fn lacks_ipv6(host: &Host, facts: &Facts) -> bool {
 
 /// Returns the overlayd variables that select the host's address, unless the operator manages that address.
 pub(crate) fn settings(host: &Host, facts: &Facts) -> Vec<(&'static str, String)> {
-    if is_operator_managed(host, facts) {
-        return Vec::new();
+    let mut settings = Vec::new();
+    let is_managed = !is_operator_managed(host, facts);
+    if is_managed {
+        settings.push((IFACE, host.address.to_string()));
     }
-    let public = host.public.map(|public| (PUBLIC_IP, public.to_string()));
-    [(IFACE, host.address.to_string())].into_iter().chain(public).collect()
+    if is_managed || host.site.is_some() {
+        settings.extend(host.public.map(|public| (PUBLIC_IP, public.to_string())));
+    }
+    settings.extend(host.site.clone().map(|site| (SITE, site)));
+    settings
 }
 
 /// Replaces the host's old addresses with its new ones in overlayd's settings.
@@ -108,7 +114,11 @@ pub(crate) fn describe(host: &Host, facts: &Facts) -> String {
         return String::new();
     }
     let on = interface(host, facts).map_or(String::new(), |name| format!(" on {name}"));
-    let nat = host.public.map_or(String::new(), |public| format!(", behind NAT as {public}"));
+    let nat = match (&host.site, host.public) {
+        (Some(site), _) => format!(", behind NAT at the site {site}"),
+        (None, Some(public)) => format!(", behind NAT as {public}"),
+        (None, None) => String::new(),
+    };
     let name = &host.name;
     let address = format!("{}{on}{nat}", host.address);
     match mismatched_address(host, facts.tunnel).filter(|_| is_overlayd_running(facts)) {
@@ -138,7 +148,11 @@ pub(crate) fn warning(host: &Host, facts: &Facts, is_encrypted: bool) -> Option<
             "containers' packets use its address {other}, not {address} of the list of hosts. {fix}"
         ));
     }
-    (is_public(address) && !is_encrypted && facts.weft.file(files::OVERLAYD_ENV).is_empty()).then(|| {
+    (host.site.is_none()
+        && is_public(address)
+        && !is_encrypted
+        && facts.weft.file(files::OVERLAYD_ENV).is_empty())
+    .then(|| {
         format!(
             "the others reach it at the public address {address}. Unless the cluster is created with \
              --encrypt, container traffic can be read in transit. To use a private network, write the \

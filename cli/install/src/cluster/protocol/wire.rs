@@ -262,6 +262,9 @@ pub struct Facts {
     pub addresses: Vec<Address>,
     /// The address of the default route's interface.
     pub default_address: Option<Ipv4Addr>,
+    /// The MAC address of the default route's gateway, which tells two LANs with the same addresses apart.
+    #[serde(default, deserialize_with = "checked::optional_line")]
+    pub gateway_mac: Option<String>,
     /// The interfaces that have an IPv6 address other than the link-local one.
     #[serde(default, deserialize_with = "checked::words")]
     pub ipv6_interfaces: Vec<String>,
@@ -483,6 +486,9 @@ pub struct Installed {
     /// Whether the installed overlayd has the flag `-discovery`.
     #[serde(default)]
     pub supports_discovery: bool,
+    /// Whether the installed overlayd has the flag `-site`.
+    #[serde(default)]
+    pub supports_sites: bool,
     /// Whether the store has ever started here.
     pub has_data: bool,
     /// Weft's running services.

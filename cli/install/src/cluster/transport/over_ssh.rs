@@ -189,15 +189,16 @@ impl Remote for OverSsh<'_> {
         all.into_iter().map(|inspected| Ok(inspected?)).collect()
     }
 
-    async fn find_nat(&self, machines: Vec<&mut InspectedHost>) -> Result<()> {
+    async fn find_nat(&self, machines: Vec<(&mut InspectedHost, Option<&Host>)>) -> Result<()> {
         let mut logins = Vec::new();
-        for machine in &machines {
+        for (machine, _) in &machines {
             logins.push(self.login(&machine.ssh).await?);
         }
-        probes::find_nat(
-            machines.into_iter().zip(logins.iter_mut().map(|login| &mut login.connection)).collect(),
-        )
-        .await
+        let (machines, recorded): (Vec<_>, Vec<_>) = machines.into_iter().unzip();
+        let mut hosts: Vec<_> =
+            machines.into_iter().zip(logins.iter_mut().map(|login| &mut login.connection)).collect();
+        probes::find_nat(&mut hosts).await?;
+        probes::find_sites(&mut hosts, &recorded).await
     }
 
     async fn test_ports(&self, hosts: &[(&Host, &InspectedHost)]) -> Result<Vec<ProbeResult>> {
@@ -213,6 +214,9 @@ impl Remote for OverSsh<'_> {
     }
 
     async fn reaches(&self, from: &InspectedHost, address: Ipv4Addr) -> Result<bool> {
+        if overlay_types::site::is_id_address(address) {
+            return Ok(false);
+        }
         let targets = [22, 2379, 2380].map(|port| ProbeTarget { address, port: Port::Tcp(port) }).to_vec();
         let reached: Vec<Reachability> =
             self.login(&from.ssh).await?.connection.request(Request::Reach { targets }).await?;

@@ -11,6 +11,7 @@ use crate::cluster::{
     planning::{
         address::{external_addresses, find_address, ssh_address},
         inspected::InspectedHost,
+        nat::{self, Arrivals, Participant},
         ports::{self, ProbeResult},
         tunnel::{self, OVERLAY},
     },
@@ -46,22 +47,28 @@ pub(crate) async fn test_ports(
         // address.
         let count = all.len() + usize::from(host.is_store && host.public.is_some());
         let others = (1..count).map(|step| &all[(from + step) % all.len()]);
-        let is_member = host.is_store;
-        let targets = others.enumerate().flat_map(|(nth, (other, ports))| {
-            let is_udp_peer = nth < UDP_PROBE_PEERS.min(all.len() - 1);
-            let needed = move |port: &&Port| match port {
-                // Only members connect to the store's peer port.
-                Port::Tcp(2380) => is_member,
-                Port::Tcp(_) => true,
-                Port::Udp(_) => is_udp_peer,
-            };
-            ports.iter().filter(needed).map(|&port| ProbeTarget { address: other.reached_at(), port })
-        });
-        let reached = reach(connection, targets.collect()).await?;
+        let mut targets = Vec::new();
+        let mut receivers = Vec::new();
+        let reachable = others.filter_map(|(other, ports)| Some((other, other.address_for(host)?, ports)));
+        for (nth, (other, address, ports)) in reachable.enumerate() {
+            for &port in ports {
+                let is_needed = match port {
+                    Port::Tcp(_) => host.is_store || port != ports::PEER,
+                    Port::Udp(_) => nth < UDP_PROBE_PEERS && other.name != host.name,
+                };
+                if is_needed {
+                    targets.push(ProbeTarget { address, port });
+                    receivers.push(other.reached_at());
+                }
+            }
+        }
+
+        let reached = reach(connection, targets).await?;
         anyhow::Ok(
             reached
                 .into_iter()
-                .map(|reached| ProbeResult { from: host.name.clone(), reached })
+                .zip(receivers)
+                .map(|(reached, to)| ProbeResult { from: host.name.clone(), to, reached })
                 .collect::<Vec<_>>(),
         )
     }));
@@ -84,9 +91,9 @@ async fn reach(from: &mut Connection, targets: Vec<ProbeTarget>) -> Result<Vec<R
     Ok(reached)
 }
 
-/// Finds the new hosts that are behind NAT. It is not enough that a host lacks the address that the operator typed: in a cloud the operator
+/// Finds the new hosts that are behind 1:1 NAT. It is not enough that a host lacks the address that the operator typed: in a cloud the operator
 /// uses public addresses, while the hosts usually reach each other at private ones.
-pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection)>) -> Result<()> {
+pub(crate) async fn find_nat(hosts: &mut [(&mut InspectedHost, &mut Connection)]) -> Result<()> {
     for index in 0..hosts.len() {
         let inspected = &*hosts[index].0;
         let others = || {
@@ -122,6 +129,71 @@ pub(crate) async fn find_nat(mut hosts: Vec<(&mut InspectedHost, &mut Connection
         hosts[index].0.nat = Some(public).filter(|_| !addresses.iter().any(is_reached));
     }
     Ok(())
+}
+
+/// Finds the new hosts that can only open connections, and their sites. `recorded` has the host of each machine that is
+/// not new.
+pub(crate) async fn find_sites(
+    hosts: &mut [(&mut InspectedHost, &mut Connection)],
+    recorded: &[Option<&Host>],
+) -> Result<()> {
+    let (machines, mut connections): (Vec<_>, Vec<_>) =
+        hosts.iter_mut().map(|(machine, connection)| (&**machine, &mut **connection)).unzip();
+    let all: Vec<_> = machines
+        .into_iter()
+        .zip(recorded)
+        .map(|(machine, &recorded)| Participant { machine, recorded })
+        .collect();
+
+    // The other direction matters only if a suspect was not reached.
+    let mut arrivals = Arrivals::default();
+    let (suspects, others): (Vec<_>, Vec<_>) = (0..all.len()).partition(|index| all[*index].is_suspect(&all));
+    for &index in &suspects {
+        probe_from_all(&all, &mut connections, index, &mut arrivals).await?;
+    }
+    if arrivals.confirmed.len() < suspects.len() * all.len().saturating_sub(1) {
+        for index in others.into_iter().take(UDP_PROBE_PEERS) {
+            probe_from_all(&all, &mut connections, index, &mut arrivals).await?;
+        }
+    }
+
+    let sites = nat::sites(&all, &arrivals);
+    for (((machine, _), site), recorded) in hosts.iter_mut().zip(sites).zip(recorded) {
+        if recorded.is_none() {
+            machine.site = site;
+        }
+    }
+    Ok(())
+}
+
+/// Makes all other hosts probe the one with the index `to`. Only that host listens, so a reply by UDP is its own.
+async fn probe_from_all(
+    all: &[Participant<'_>],
+    connections: &mut [&mut Connection],
+    to: usize,
+    arrivals: &mut Arrivals,
+) -> Result<()> {
+    let mut ports: Vec<Port> = connections[to].request(Request::Answer { ports: vec![OVERLAY] }).await?;
+    ports.push(Port::Tcp(if all[to].machine.runs("store") { 2379 } else { 22 }));
+
+    let probes =
+        connections.iter_mut().enumerate().filter(|(from, _)| *from != to).map(async |(from, connection)| {
+            let mut addresses = all[to].addresses();
+            addresses.retain(|address| find_address(&all[from].machine.facts, *address).is_none());
+            let targets = addresses
+                .into_iter()
+                .flat_map(|address| ports.iter().map(move |&port| ProbeTarget { address, port }));
+            anyhow::Ok((from, reach(connection, targets.collect()).await?))
+        });
+    for (from, results) in try_join_all(probes).await? {
+        for reached in results.iter().filter(|reached| reached.arrives) {
+            arrivals.any.insert((from, to));
+            if reached.target.port == OVERLAY {
+                arrivals.confirmed.insert((from, to));
+            }
+        }
+    }
+    connections[to].request::<Vec<Port>>(Request::Answer { ports: Vec::new() }).await.map(drop)
 }
 
 /// Verifies that a newly started overlayd uses the host's address. `facts` are from before the start.
