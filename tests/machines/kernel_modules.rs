@@ -221,6 +221,60 @@ with_interval 3
 when_idle 15 'complete: 2 hosts, 2 of 2 paths$'
 "#;
 
+/// The hosts `a` and `b` are reachable. `c` and `d` are at two sites, where they have the same address.
+const SITES: &str = r#"
+export FLANNELD_MONITOR_PATHS=true FLANNELD_DNS=true FLANNELD_CONTAINERS_FILE=/run/flannel/list
+service=$service,+net_bind_service
+ip link add internet up type bridge
+address() { ip -n $1 -4 addr flush dev wan; ip -n $1 addr add 10.99.0.$2/24 dev wan; ip -n $1 route add default via 10.99.0.1; }
+plug() { ip link add to-$1 up master internet type veth peer name wan netns $1; ip -n $1 link set wan up; address $1 $2; }
+home() { # HOST NUMBER
+    mkdir /run/$1; for name in $1 c$1 r$1; do ip netns add $name; done
+    plug r$1 $2
+    ip netns exec r$1 sh -ec "ip link add lan up type veth peer name eth0 netns $1; ip addr add 192.168.1.1/24 dev lan
+        busybox sysctl -qw net.ipv4.ip_forward=1
+        iptables -t nat -A POSTROUTING -o wan -j MASQUERADE --random; iptables -P INPUT DROP"
+    ip netns exec $1 sh -ec 'ip link set lo up; ip link set eth0 up; ip addr add 192.168.1.11/24 dev eth0
+        ip route add default via 192.168.1.1; busybox sysctl -qw net.ipv4.ip_forward=1'
+    start $1 "-site=$1 -public-ip=253.77.0.$2"
+    wait_for "the subnet of $1" $TIMEOUT test -e /run/$1/subnet.env
+}
+for host in a b; do ip -n $host addr flush dev eth0; list $host ''; done
+plug a 2; plug b 3
+start_both '"Backend":{"Type":"wireguard","PersistentKeepaliveInterval":25}'; leased
+home c 21; home d 22
+ip -n c link show type wireguard | grep flannel-wg
+container c; container d
+list c ''
+list d '{"id":"1","name":"web","runtime":"docker","compose":{"project":"shop","service":"web","replica":1},
+    "networks":[{"name":"weft","addresses":["'${ipv4}2'"]}]}'
+echo hello >/run/index.html; ip netns exec cd busybox httpd -p 8080 -h /run
+eventually ip netns exec a cli service add web.shop
+web=$(ip netns exec a cli service list | grep -o '172\.17\.0\.[0-9]*' | head -n 1)
+fetch() { ip netns exec cc timeout $1 busybox wget -q -O /dev/null http://$web:8080/; }
+answers() { ip netns exec cc busybox ping -q -c 1 -W 1 ${ipv4}2 >/dev/null; }
+eventually fetch $ONE_TRY; reach
+
+# The link of d gets a round-trip time of 100 ms, and loses 2% in each direction. No request may fail.
+for device in lan wan; do tc -n rd qdisc add dev $device root netem delay 50ms loss 2%; done
+for request in $(seq 40); do fetch $SOON; sleep 1; done
+ip netns exec a cli health --strict --total-timeout 30s
+reach
+for device in lan wan; do tc -n rd qdisc del dev $device root; done
+
+# The router gets a new address, which also breaks the connections to the store. The replica's record would expire in 24 s.
+address rd 32
+wait_for 'the new address' 10 answers; wait_for 'the replica' 10 fetch 2
+for request in $(seq 30); do fetch $SOON; sleep 1; done
+
+# The second failure certainly hits the relay, and takes the store with it.
+for relay in b a; do
+    ip link set to-$relay nomaster
+    wait_for "a path without $relay" 20 answers
+    ip link set to-$relay master internet; sleep 5
+done
+"#;
+
 const IPIP: &str = r#"
 export FLANNELD_MONITOR_PATHS=true
 network ipip '"Backend":{"Type":"ipip"}'
@@ -383,6 +437,11 @@ fn wireguard_recovers_after_the_clock_is_set_back() -> Result<()> {
 #[test]
 fn short_nat_timeout_is_reported_and_the_suggested_keepalive_fixes_it() -> Result<()> {
     run_script(NAT, &["PersistentKeepaliveInterval=3"])
+}
+
+#[test]
+fn sites_survive_loss_a_new_address_and_a_failed_relay() -> Result<()> {
+    run_script(SITES, &["mesh is complete: 4 hosts", "which can read this traffic"])
 }
 
 #[test]
