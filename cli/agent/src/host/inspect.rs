@@ -315,6 +315,8 @@ pub(super) async fn installed() -> Installed {
         supports_dns: read_trimmed(&prefix::path(files::DOCKER_CONF)).contains(settings::FILE),
         supports_discovery: has_all_binaries
             && try_stdout(&[overlayd, "-discovery=", "-version"]).await.is_some(),
+        supports_reservation: has_all_binaries
+            && try_stdout(&[overlayd, "-reserve-subnet", "-version"]).await.is_some(),
         supports_sites: has_all_binaries && try_stdout(&[overlayd, "-site=", "-version"]).await.is_some(),
         supports_extra_peer_urls: has_all_binaries
             && try_stdout(&[store, "--extra-peer-urls=", "--version"]).await.is_some(),

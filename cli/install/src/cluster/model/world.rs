@@ -400,6 +400,7 @@ impl World {
                 .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
             supports_dns: disk.binaries == Some(Release::Current),
             supports_discovery: disk.binaries == Some(Release::Current),
+            supports_reservation: disk.binaries == Some(Release::Current),
             supports_extra_peer_urls: disk.binaries == Some(Release::Current),
             ..Installed::default()
         };

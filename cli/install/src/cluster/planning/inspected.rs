@@ -90,6 +90,7 @@ impl InspectedHost {
             package,
             supports_dns,
             supports_discovery,
+            supports_reservation,
             supports_sites,
             backup_timer,
             ..
@@ -103,6 +104,7 @@ impl InspectedHost {
             package,
             supports_dns,
             supports_discovery,
+            supports_reservation,
             supports_sites,
             backup_timer,
             ..Installed::default()

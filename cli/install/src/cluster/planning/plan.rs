@@ -219,7 +219,7 @@ fn completion_work(
         start_store: host.is_store && is_member && !is_running,
         settings: lacks_endpoints(target, &all)
             || lacks_cni(machine)
-            || files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), files::RESERVE_SUBNET).is_none()
+            || lacks_reservation(machine)
             || dns.serve
             || discovery.is_some()
             || !maintenance.overlayd.is_empty()
@@ -242,6 +242,12 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
         || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
         // The settings may have been written by a command that was interrupted before the restart.
         || machine.facts.weft.in_force.get(files::ENDPOINTS).is_some_and(|used| *used != endpoints)
+}
+
+fn lacks_reservation(machine: &InspectedHost) -> bool {
+    let weft = &machine.facts.weft;
+    weft.supports_reservation
+        && files::variable(weft.file(files::OVERLAYD_ENV), files::RESERVE_SUBNET).is_none()
 }
 
 /// Returns whether a host without Docker still lacks the CNI config for containerd or podman. It does not if

@@ -486,6 +486,9 @@ pub struct Installed {
     /// Whether the installed overlayd has the flag `-discovery`.
     #[serde(default)]
     pub supports_discovery: bool,
+    /// Whether the installed overlayd has the flag `-reserve-subnet`.
+    #[serde(default)]
+    pub supports_reservation: bool,
     /// Whether the installed overlayd has the flag `-site`.
     #[serde(default)]
     pub supports_sites: bool,
