@@ -340,13 +340,15 @@ fn label_cannot_be_bypassed_and_survives_failures() -> Result<()> {
     host.nft("flush ruleset")?;
     fixture.check_only_shop_reaches_db()?;
 
-    // The other host loses its container list, then the store goes down, and then both daemons restart.
+    // The other host loses its container list while this host's daemon is down. Then the store goes down, and both
+    // daemons restart.
     let flow = StampedFlow::start(path(fixture.clients(B)[0], fixture.db()))?;
     let before = Instant::now();
+    fixture.nodes[A].kill9()?;
     fixture.lists[B] = None;
     fixture.wait_cli_prints("containers", 0, "weft-containers")?;
     fixture.overlay.store.members[0].kill9()?;
-    fixture.nodes.iter_mut().try_for_each(Node::kill9)?;
+    fixture.nodes[B].kill9()?;
     fixture.check_only_shop_reaches_db()?;
     // While the daemons are down, another container takes the address of `web.shop`.
     let old = fixture.clients(A)[0].port();

@@ -1,5 +1,5 @@
 //! The source of the label-based isolation rules. It builds the container inventory from the lists that
-//! [`crate::catalog`] watches, and saves to a file the entries that could not be rebuilt after a restart.
+//! [`crate::catalog`] watches, and saves it to a file, because any list may be gone after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use tracing::debug;
 use super::egress;
 use super::inventory::{Entry, Inventory, Moment};
 use super::labels;
-use super::peers::{Boots, PeerLists};
+use super::peers::{Boots, PeerLists, known_boots};
 use super::rules::Rules;
 use crate::catalog::table::Table;
 use crate::catalog::{Catalog, LivenessChecks, LocalList, checker};
@@ -63,6 +63,7 @@ impl Containers {
         let saved: Inventory =
             file::read(&file, true).ok().and_then(|it| serde_json::from_str(&it).ok()).unwrap_or_default();
         let inventory = saved.clone();
+        let boots = known_boots(&table.borrow());
         let faults = [Code::LabelUnreadable, Code::LabelUnmatched, Code::Isolation].map(Problems::new);
         Self {
             list,
@@ -70,7 +71,7 @@ impl Containers {
             table,
             checks: catalog.liveness_checks(),
             inventory,
-            boots: Boots::new(),
+            boots,
             hosts: BTreeMap::new(),
             file,
             saved,
@@ -185,7 +186,7 @@ impl Containers {
             .iter_mut()
             .zip([unreadable, unmatched, unenforced])
             .for_each(|(problems, texts)| problems.set(texts));
-        self.save(self.inventory.worth_saving(own[0]));
+        self.save();
     }
 
     pub(super) fn compile(&self, rules: Rules, networks: &[Subnet]) -> Rules {
@@ -217,15 +218,15 @@ impl Containers {
         self.checks.set(checker::Scope::Services(BTreeSet::new()));
         self.inventory = Inventory::default();
         self.faults.iter_mut().for_each(|problems| problems.set(None));
-        self.save(Inventory::default());
+        self.save();
     }
 
-    fn save(&mut self, inventory: Inventory) {
-        if inventory != self.saved {
+    fn save(&mut self) {
+        if self.inventory != self.saved {
             let written =
-                file::write_secret(&self.file, &serde_json::to_string(&inventory).unwrap_or_default());
+                file::write_secret(&self.file, &serde_json::to_string(&self.inventory).unwrap_or_default());
             written.unwrap_or_else(|error| debug!("{} cannot be written: {error}", self.file.display()));
-            self.saved = inventory;
+            self.saved = self.inventory.clone();
         }
     }
 

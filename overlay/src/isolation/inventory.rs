@@ -173,14 +173,6 @@ impl Inventory {
     pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.0.values().flat_map(BTreeMap::values)
     }
-
-    /// Returns the entries that could not be rebuilt from the lists after a restart.
-    pub(super) fn worth_saving(&self, own: Subnet) -> Self {
-        let hosts = self.0.iter().filter(|(host, entries)| {
-            **host == own || entries.values().any(|entry| !entry.is_listed && entry.missing.is_none())
-        });
-        Self(hosts.map(|(host, entries)| (*host, entries.clone())).collect())
-    }
 }
 
 #[cfg(test)]

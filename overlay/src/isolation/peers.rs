@@ -12,6 +12,10 @@ use crate::catalog::table::{ListState, Table};
 /// The boot to which the inventory's containers of each host belong.
 pub(super) type Boots = BTreeMap<Subnet, BootId>;
 
+pub(super) fn known_boots(table: &Table) -> Boots {
+    table.peers().iter().filter_map(|host| Some((*host, table.boot_of(*host)?))).collect()
+}
+
 /// A copy of what the catalog knows, which can be parsed without holding the catalog's lock.
 pub(super) struct PeerLists {
     records: Records,
@@ -32,7 +36,7 @@ impl PeerLists {
             records: table.records().clone(),
             confirmed: stale.filter_map(|host| table.confirmed_list(host)).collect(),
             states,
-            boots: peers().filter_map(|host| Some((host, table.boot_of(host)?))).collect(),
+            boots: known_boots(table),
             is_complete: table.is_complete(),
         }
     }

@@ -238,9 +238,8 @@ fn client_stays_allowed_without_a_list_until_it_is_removed_or_replaced() {
     ] {
         inventory.update_host(&published, now_ms);
         // Save and reload the inventory, as a restart does.
-        let saved: Inventory =
-            serde_json::from_str(&json!(inventory.worth_saving(subnet(1))).to_string()).unwrap();
-        assert!(saved.0.contains_key(&subnet(2)) || ![60_000, 120_000].contains(&now_ms));
+        let saved: Inventory = serde_json::from_str(&json!(inventory).to_string()).unwrap();
+        assert_eq!(passes(&rules_from_labels(&saved, false), "2.2", "1.2", "80"), is_admitted, "at {now_ms}");
         assert_eq!(
             passes(&rules_from_labels(&inventory, false), "2.2", "1.2", "80"),
             is_admitted,
