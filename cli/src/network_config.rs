@@ -18,8 +18,10 @@ use cli_common::{
 use overlay_api::{
     config::network::NetworkConfig,
     keys::Condition,
+    leases::events::listing_or_empty,
     protection::{Protection, Protections},
     services,
+    wire::lease::leases_dir,
 };
 use serde_json::json;
 use store_client::Printable;
@@ -89,6 +91,9 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         !edited.ends_encryption || args.end_encryption,
         "nothing is changed: the containers' packets would no longer be encrypted. If you want that, add --end-encryption"
     );
+    if edited.ends_encryption {
+        check_no_host_is_behind_nat(&network).await.context("nothing is changed")?;
+    }
     check_services(&network, &text, &edited.text).await.context("nothing is changed")?;
     let is_written = !args.dry_run && !edited.changes.is_empty();
     if is_written {
@@ -134,6 +139,25 @@ pub(crate) async fn run(args: &ConfigArgs, out: &mut (dyn Write + Send)) -> Resu
         writeln!(out, "  restart overlayd{then}")?;
     }
     Ok(Exit::Success)
+}
+
+/// Refuses to leave WireGuard while a host depends on it.
+async fn check_no_host_is_behind_nat(network: &Network) -> Result<()> {
+    let response = network.with_timeout(network.keys.list(&leases_dir(&network.prefix), false)).await?;
+    let listing = match listing_or_empty(response) {
+        // This user may have access only to the config.
+        Err(error) if error.is_permission_denied() => return Ok(()),
+        listing => listing.context("cannot read the leases")?,
+    };
+
+    if let Some(lease) = listing.leases.iter().find(|lease| lease.value.nat().is_some()) {
+        bail!(
+            "the host with the subnet {} is behind NAT, where only the wireguard backend reaches it. Remove all \
+             such hosts from the cluster first",
+            lease.subnet
+        );
+    }
+    Ok(())
 }
 
 /// Refuses a change that would take an address or a published port away from a service.

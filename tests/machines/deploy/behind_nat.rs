@@ -105,6 +105,7 @@ fn a_server_and_two_homes_run_one_application() -> Result<()> {
     site.expect(&format!("{up} --yes"), 0, "through server, which can read it")?;
     site.expect(&ping_mesh, 0, file("docs/guides/sites.md#creating-the-cluster", "text")?.trim())?;
     site.expect("cli cluster up", 0, "nothing to do")?;
+    site.expect("cli overlay config Backend.Type=vxlan --end-encryption", 1, "is behind NAT")?;
 
     let section = "docs/guides/sites.md#serving-an-application-from-home";
     site.write("photos/compose.yaml", &file(section, "yaml")?)?;
