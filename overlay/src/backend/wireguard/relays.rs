@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use overlay_types::site::Site;
 use overlay_types::{Subnet, WireGuardKey};
+use tracing::info;
 
 use super::peers::{Hosts, LeaseHolder};
 use crate::host::kernel::wireguard::DeviceState;
@@ -35,6 +36,8 @@ struct RelayedPath {
     relay: WireGuardKey,
     /// The number of silent rounds until the next relay is tried.
     rounds_left: usize,
+    /// The relay through which the last heartbeat arrived.
+    confirmed: Option<WireGuardKey>,
 }
 
 /// Returns the overlay address of the host with these subnets. IPv4 sorts first.
@@ -66,7 +69,8 @@ impl Relays {
             };
             if let Some(&relay) = self.candidates.iter().find(is_in_use).or(self.candidates.first()) {
                 let rounds_left = known.get(&key).map_or(SILENT_ROUNDS, |path| path.rounds_left);
-                self.paths.insert(key, RelayedPath { subnets: host.subnets, relay, rounds_left });
+                let confirmed = known.get(&key).and_then(|path| path.confirmed);
+                self.paths.insert(key, RelayedPath { subnets: host.subnets, relay, rounds_left, confirmed });
             }
         }
     }
@@ -102,6 +106,10 @@ impl Relays {
         let mut has_changed = false;
         for (key, path) in &mut self.paths {
             if count < 2 || address(&path.subnets).is_some_and(|address| heard.contains(&address)) {
+                if path.confirmed.replace(path.relay) != Some(path.relay) {
+                    let relay = self.direct[&path.relay].endpoint;
+                    info!(subnets = ?path.subnets, %relay, "reaching a host of another site through this relay");
+                }
                 path.rounds_left = SILENT_ROUNDS;
                 continue;
             }
