@@ -55,7 +55,7 @@ impl<'f> Host<'f> {
         ];
         flags.extend(more_flags.iter().map(ToString::to_string));
 
-        let node = overlay.node(index, &Vec::from_iter(flags.iter().map(String::as_str)))?;
+        let node = overlay.node(index, &flags.iter().map(String::as_str).collect::<Vec<_>>())?;
         node.host.ns.ip("link set docker0 address 02:00:00:00:00:01")?;
         Ok(Self {
             node,

@@ -32,6 +32,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of this host's container list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[allow(clippy::large_enum_variant, reason = "there is one value, and it is almost always present")]
 pub(crate) enum LocalList {
     /// There is no list yet. overlayd has only just started, and the list's writer may be starting too.
     #[default]

@@ -32,7 +32,7 @@ const REKEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The protocol's `Rekey-Attempt-Time`: how long packets wait for a handshake.
 const REKEY_ATTEMPT_TIME: Duration = Duration::from_secs(90);
 /// The protocol's `Rekey-After-Time`: the age at which the initiator of a session renews it.
-const REKEY_AFTER_TIME: Duration = Duration::from_secs(120);
+const REKEY_AFTER_TIME: Duration = Duration::from_mins(2);
 /// An address that sends more handshake messages per second must prove with a cookie that it is not spoofed.
 const HANDSHAKES_PER_S: u64 = 100;
 /// If the wall clock gains this much on the monotonic clock, it has been set.

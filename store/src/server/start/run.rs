@@ -96,11 +96,17 @@ pub fn run(
     Box::pin(run_until_stopped(config, clients))
 }
 
-async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<ShutdownReason> {
-    log_notes(&config);
+/// Checks the config, claims the data directory, and adapts the config to its contents.
+fn prepare_config(config: &mut Config) -> anyhow::Result<()> {
+    log_notes(config);
     config.check_peer_verification()?;
-    data_dir::claim(&config)?;
-    strict_access::adapt_to_data_dir(&mut config);
+    data_dir::claim(config)?;
+    strict_access::adapt_to_data_dir(config);
+    Ok(())
+}
+
+async fn run_until_stopped(mut config: Config, clients: runtime::Handle) -> anyhow::Result<ShutdownReason> {
+    prepare_config(&mut config)?;
     let _certificate_locks = generate_certificates(&config)?;
     let mut signals = Signals::new()?;
     if let Some(reason) = run_unless_member(&mut config, &mut signals).await? {

@@ -456,7 +456,7 @@ impl World {
         match operation {
             Operation::OpenPorts(_, rules) => self.machines[index].disk.opened.extend(rules),
             Operation::RemoveRules(rules) => {
-                self.machines[index].disk.opened.retain(|rule| !rules.contains(rule))
+                self.machines[index].disk.opened.retain(|rule| !rules.contains(rule));
             }
             Operation::ClosePorts => self.machines[index].disk.opened.clear(),
             Operation::VerifyTunnel | Operation::DrainDns => {}
