@@ -89,10 +89,12 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
     start_traffic(&machines.iter().collect::<Vec<_>>())?;
     nothing_is_lost(machines, "before")?;
 
-    // `up` adds what a new cluster would have. A cluster of release 0.3.0 lacks nothing.
-    for (command, expected) in
-        [("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths"), ("up", "nothing to do")]
-    {
+    // `up` adds what a new cluster would have. For release 0.4.0, those are the reserved subnets.
+    for (command, expected) in [
+        ("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths"),
+        ("up", "12 of 12 paths"),
+        ("up", "nothing to do"),
+    ] {
         let done = run(&format!("{WRITER}\n$new/cli cluster {command} --yes"))?;
         println!("{done}");
         expect_success_with(&done, expected)?;
