@@ -268,7 +268,7 @@ fn unconfirmed_handshakes_never_replace_the_working_session() {
         b.send(byte);
         exchange(&mut a, &mut b);
     }
-    assert_eq!(a.delivered, Vec::from_iter(0..20));
+    assert_eq!(a.delivered, (0..20).collect::<Vec<_>>());
     assert_eq!(b.delivered, a.delivered);
 }
 
@@ -294,7 +294,7 @@ fn a_keepalive_in_either_direction_renews_an_old_session() {
         let host = if sender == 1 { &mut a } else { &mut b };
         host.set(&format!("{}\npersistent_keepalive_interval=25", peer(3 - sender)));
         exchange(&mut a, &mut b);
-        assert_eq!(a.peer_status().handshake, first + Duration::from_secs(120));
+        assert_eq!(a.peer_status().handshake, first + Duration::from_mins(2));
         b.receive(a.address, &delayed);
         assert_eq!(b.delivered, [9]);
     }
