@@ -37,7 +37,7 @@ impl ModelDiscovery {
             .update(&observe(table, &LocalList::Present(local.clone()), &Text::lossy("host")).unwrap(), now);
 
         let entries = tracker.candidates(|_, _| true);
-        entries.iter().map(|(entry, _)| (entry.listing.id.clone(), entry.ipv4.unwrap().into())).collect()
+        entries.iter().map(|(entry, _)| (entry.listing.id.clone(), entry.ipv4.unwrap())).collect()
     }
 }
 

@@ -124,8 +124,8 @@ mod tests {
         assert_eq!(snapshot.own_lease(), Some(lease(1, None)));
 
         snapshot.remove_expired(1059);
-        assert_eq!(Vec::from_iter(snapshot.peers()), [lease(2, None), lease(3, None)]);
+        assert_eq!(snapshot.peers().collect::<Vec<_>>(), [lease(2, None), lease(3, None)]);
         snapshot.remove_expired(1060);
-        assert_eq!(Vec::from_iter(snapshot.peers()), [lease(2, None)]);
+        assert_eq!(snapshot.peers().collect::<Vec<_>>(), [lease(2, None)]);
     }
 }
