@@ -10,6 +10,7 @@ use overlay_api::config::Config;
 use overlay_api::config::WireGuardImplementation::BuiltIn;
 use overlay_api::config::network::NetworkConfig;
 use overlay_api::wire::env::Previous;
+use overlay_api::wire::problem::Code;
 use overlay_datapath::status::Source;
 use overlay_types::{Family, HostId, Vni, WireGuardKey};
 use store_client::v3::Client;
@@ -18,7 +19,7 @@ use tokio::task::JoinSet;
 use tracing::warn;
 
 use super::key_clock::{self, Timestamps};
-use super::store_wait::StoreWait;
+use super::store_wait::{Connecting, StoreWait};
 use super::{DaemonError, leftovers, missing_address};
 use crate::backend::vxlan::fd_store::FdStore;
 use crate::backend::vxlan::userspace::{HostOptions, UserspaceVxlan};
@@ -35,8 +36,9 @@ use crate::host::underlay::iface::External;
 use crate::host::watch::HostWatch;
 use crate::host::{HostError, saved_subnet};
 use crate::isolation::{self, Isolation};
-use crate::leases::source::{self, Connected, Leases, OnNode, ProtectionMonitor};
+use crate::leases::source::{self, Connected, Leases, OnNode, ProtectionMonitor, SourceError};
 use crate::netfilter::{TunnelFilter, source_check};
+use crate::problem::Problems;
 use crate::services::Services;
 
 /// The data path options of one family, and the previous run's data path if it was resumed.
@@ -63,7 +65,7 @@ impl Underlay {
 }
 
 /// The state of the previous run, which is kept until the new run has replaced it.
-pub(super) struct PreviousRun {
+struct PreviousRun {
     vni: Option<Vni>,
     protection: Option<ProtectionMonitor>,
     /// The task that keeps the previous source check from expiring.
@@ -79,7 +81,7 @@ impl PreviousRun {
         previous
     }
 
-    pub(super) fn keep_source_check(&mut self) {
+    fn keep_source_check(&mut self) {
         self.renewal = JoinSet::new();
         if let Some(vni) = self.vni {
             self.renewal.spawn(source_check::renew_previous(vni));
@@ -190,15 +192,47 @@ pub(super) async fn start(
     let mut connected = wait.first_network(&underlay.host_watch, &mut connecting).await?;
     if !connected.0.is_current() {
         connected =
-            Box::pin(wait.run_from_snapshot(startup(connected), underlay, &mut previous, connecting)).await?;
+            Box::pin(startup(connected).run_from_snapshot(&wait, underlay, &mut previous, connecting))
+                .await?;
         underlay = Underlay::open(config, &netlink, fd_stores, tasks).await?;
     }
     Box::pin(startup(connected).run(underlay, &mut previous, mac, tasks, pending())).await
 }
 
 impl Startup<'_> {
+    /// Runs the saved network until the store answers, and returns the network in the store.
+    async fn run_from_snapshot(
+        self,
+        wait: &StoreWait<'_>,
+        underlay: Underlay,
+        previous: &mut PreviousRun,
+        mut connecting: Connecting<'_>,
+    ) -> Result<Connected, SourceError> {
+        let uplink = underlay.endpoint.external.name.clone();
+        let mut tasks = JoinSet::new();
+        let outcome = self.run(underlay, previous, &mut rand::random(), &mut tasks, &mut connecting).await;
+
+        // The next run needs the ports and devices that these refer to.
+        tasks.shutdown().await;
+        self.reporter_tx.send_replace(None);
+        self.status_tx.send_replace(None);
+        self.isolation.set_datapath(None).await;
+        previous.keep_source_check();
+
+        match outcome {
+            Ok(connected) => connected,
+            // The config in the store may not have this fault, so it is not fatal.
+            Err(error) => {
+                let mut problem = Problems::new(Code::StoreAway);
+                problem
+                    .warn(&format!("waiting for the store, because the saved state cannot be used: {error}"));
+                wait.wait_without_tunnel(&uplink, &mut connecting).await
+            }
+        }
+    }
+
     /// Sets the network up, and runs the main loop until it fails or `end` completes.
-    pub(super) async fn run<T>(
+    async fn run<T>(
         &self,
         underlay: Underlay,
         previous: &mut PreviousRun,

@@ -8,19 +8,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use overlay_api::config::Config;
-use overlay_api::wire::problem::Code;
 use overlay_api::wire::saved_subnet::SavedSubnet;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::start::{PreviousRun, Startup, Underlay};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::watch::HostWatch;
 use crate::host::{cni, saved_subnet};
 use crate::leases::load_snapshot;
 use crate::leases::source::{self, Connected, SourceError};
 use crate::netfilter::after_reboot;
-use crate::problem::Problems;
 
 /// The store's head start. Docker keeps the subnet and the MTU with which it starts, so they should be current.
 const STORE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,7 +25,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 /// routes has to time out first.
 const STORE_TIMEOUT_WITHOUT_ROUTES: Duration = Duration::from_secs(15);
 
-type Connecting<'a> = BoxFuture<'a, Result<Connected, SourceError>>;
+pub(super) type Connecting<'a> = BoxFuture<'a, Result<Connected, SourceError>>;
 
 pub(super) struct StoreWait<'a> {
     pub(super) config: &'a Config,
@@ -84,38 +81,7 @@ impl StoreWait<'_> {
         source::from_snapshot(snapshot, self.config)
     }
 
-    /// Runs the saved network until the store answers, and returns the network in the store.
-    pub(super) async fn run_from_snapshot(
-        &self,
-        startup: Startup<'_>,
-        underlay: Underlay,
-        previous: &mut PreviousRun,
-        mut connecting: Connecting<'_>,
-    ) -> Result<Connected, SourceError> {
-        let uplink = underlay.endpoint.external.name.clone();
-        let mut tasks = JoinSet::new();
-        let outcome = startup.run(underlay, previous, &mut rand::random(), &mut tasks, &mut connecting).await;
-
-        // The next run needs the ports and devices that these refer to.
-        tasks.shutdown().await;
-        startup.reporter_tx.send_replace(None);
-        startup.status_tx.send_replace(None);
-        startup.isolation.set_datapath(None).await;
-        previous.keep_source_check();
-
-        match outcome {
-            Ok(connected) => connected,
-            // The config in the store may not have this fault, so it is not fatal.
-            Err(error) => {
-                let mut problem = Problems::new(Code::StoreAway);
-                problem
-                    .warn(&format!("waiting for the store, because the saved state cannot be used: {error}"));
-                self.wait_without_tunnel(&uplink, &mut connecting).await
-            }
-        }
-    }
-
-    async fn wait_without_tunnel(
+    pub(super) async fn wait_without_tunnel(
         &self,
         uplink: &str,
         connecting: &mut Connecting<'_>,
