@@ -19,7 +19,7 @@ use weft_tests::{prepared, programs};
 /// The address of a worker host, which has no store member.
 const FOURTH: Ipv4Addr = Ipv4Addr::new(192, 168, 31, 67);
 const UP: &str = "cluster up --yes root@192.168.31.63 root@192.168.31.65 root@192.168.31.66";
-/// The commands that must be refused while the hosts run the previous release.
+/// The commands that must be refused while the hosts run release 0.3.0.
 const NEW_FEATURES: [&str; 2] = ["cli service add shop", "cli cluster up --yes --discovery traefik."];
 /// A capture filter for overlay packets on the underlay, with or without a VXLAN header. WireGuard uses the same port.
 const UNENCRYPTED: &str = "ip and ((udp port 8472 and udp[8] = 8) or net 172.17.0.0/16)";
@@ -163,9 +163,11 @@ fn upgrade_under_the_application(options: &str) -> Result<()> {
     start_traffic(&[app.machine(0)?, app.machine(1)?, app.machine(2)?])?;
     let targets = start_intruders(app, options.contains("--isolate"))?;
     let unencrypted = PacketCapture::start(&fabric.outside, "br0", UNENCRYPTED, 10)?;
-    for command in NEW_FEATURES {
-        let refusal = app.run(command)?;
-        ensure!(refusal.code != Some(0) && refusal.to_string().contains("upgrade"), "{refusal}");
+    if run(app, "$old/cli --version")?.ok()?.contains("0.3.0") {
+        for command in NEW_FEATURES {
+            let refusal = app.run(command)?;
+            ensure!(refusal.code != Some(0) && refusal.to_string().contains("upgrade"), "{refusal}");
+        }
     }
 
     for command in block("docs/guides/upgrading.md#upgrading", 0)?.commands::<2>()? {
