@@ -11,10 +11,10 @@ use overlay_api::containers::file::Writer;
 use overlay_api::containers::{List, Runtime, Text};
 use overlay_types::{Family, Subnet};
 use serde_json::{Value, json};
-use weft_tests::fabric::{Container, Fabric, HOSTS, ROUTER};
+use weft_tests::fabric::{Container, Fabric, HOSTS, NIC_LIKE_OFFLOADS, ROUTER};
 use weft_tests::fast_path::{sent_by, through};
 use weft_tests::flows::connection::Connection;
-use weft_tests::flows::{Path, Ports};
+use weft_tests::flows::{Path, Ports, check_no_checksum_errors};
 use weft_tests::nodes::{Node, Overlay};
 use weft_tests::ns::Namespace;
 use weft_tests::process::Process;
@@ -590,6 +590,49 @@ fn reach_says_when_nothing_listens() -> Result<()> {
         let report: Value =
             serde_json::from_str(fabric.cli(&format!("reach app.shop web.shop:{port} -o json"))?.ok()?)?;
         ensure!([0, 1].iter().all(|family| report["connections"][family]["listening"] == true), "{report}");
+    }
+    Ok(())
+}
+
+#[test]
+fn published_port_of_a_remote_replica_uses_the_fast_path_with_vxlan() -> Result<()> {
+    check_transit_on_the_fast_path(VXLAN)
+}
+
+#[test]
+fn published_port_of_a_remote_replica_uses_the_fast_path_with_host_gw() -> Result<()> {
+    check_transit_on_the_fast_path(HOST_GW)
+}
+
+#[test]
+fn published_port_of_a_remote_replica_uses_the_fast_path_with_wireguard() -> Result<()> {
+    check_transit_on_the_fast_path(WIREGUARD)
+}
+
+fn check_transit_on_the_fast_path(backend: &str) -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    fabric.set_offloads(NIC_LIKE_OFFLOADS)?;
+    let backend = backend.replace('}', r#", "ExternalFastPath": true}"#);
+    let fixture = Fixture::new(&fabric, &backend, "--publish 80:9000")?;
+    fixture.wait_for_rules(&[FAR])?;
+
+    // These packets pass no container of the first host, so its status does not count them.
+    let host = &fabric.hosts[A].ns;
+    host.nft("table inet slow { chain c { type filter hook forward priority 0; counter accept; }; }")?;
+
+    for (target, _) in published()? {
+        let path = Path { from: &fabric.outside, to: fixture.ns(FAR), address: fixture.address(FAR, target) };
+        let connection = Connection::at(path, Ports { listening: 9000, dialled: Some(target), source: 0 })?;
+        wait_for("the fast path in both directions", SOON, || {
+            let before = host.nft_packet_count("inet slow")?;
+            [1, 64, 1301, 100_000].repeat(25).into_iter().try_for_each(|bytes| connection.exchange(bytes))?;
+            let forwarded = host.nft_packet_count("inet slow")? - before;
+            ensure!(forwarded < 20, "the firewall saw {forwarded} packets of 100 exchanges with {target}");
+            Ok(())
+        })?;
+
+        connection.close()?;
+        [path.from, path.to].into_iter().try_for_each(check_no_checksum_errors)?;
     }
     Ok(())
 }

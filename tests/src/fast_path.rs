@@ -99,6 +99,18 @@ pub fn wait_listed(node: &Node<'_>, list: &str, port: &str) -> Result<()> {
     })
 }
 
+/// Waits until overlayd considers the host's rules safe for the external fast path.
+///
+/// # Errors
+/// Fails if the wait times out.
+pub fn wait_external_enabled(node: &Node<'_>) -> Result<()> {
+    wait_for("the external fast path", SOON, || {
+        let status = status(node)?;
+        ensure!(status["external"]["tcp"] == true, "{status}");
+        Ok(())
+    })
+}
+
 /// Waits until the status names `what`, a device or a rule's action, as something that the fast path must not
 /// bypass.
 ///

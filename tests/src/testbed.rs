@@ -40,6 +40,8 @@ pub const DATA_PATH_COMBINATIONS: [[&[&str]; 3]; 3] =
 
 /// The `Backend` object of a network config for VXLAN.
 pub const VXLAN: &str = r#"{"Type": "vxlan"}"#;
+/// The `Backend` object for VXLAN, with the external fast path wherever it is safe.
+pub const VXLAN_EXTERNAL: &str = r#"{"Type": "vxlan", "ExternalFastPath": true}"#;
 /// The `Backend` object for `host-gw`.
 pub const HOST_GW: &str = r#"{"Type": "host-gw"}"#;
 /// The `Backend` object for `wireguard`.

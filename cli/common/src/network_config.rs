@@ -15,11 +15,12 @@ type Object = Map<String, Value>;
 const BACKEND: &str = "Backend";
 const HIDDEN: &str = "***";
 /// The keys whose change leaves the containers' addresses and MTU as they are.
-const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 12] = [
+const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 13] = [
     "EnableNFTables",
     "Isolate",
     "Backend.Datapath",
     "Backend.DirectRouting",
+    "Backend.ExternalFastPath",
     "Backend.GBP",
     "Backend.Learning",
     "Backend.ListenPort",

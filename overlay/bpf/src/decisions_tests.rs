@@ -10,7 +10,7 @@ use proptest::prelude::*;
 
 use crate::endpoint::Endpoint;
 use crate::external::ExternalDestination;
-use crate::fast_path::{HelperPorts, Prefix, Prefixes, Settings};
+use crate::fast_path::{ExternalFlows, HelperPorts, Prefix, Prefixes, Settings};
 use crate::flow_entry::{Action, Egress, FlowEntry, SampleResult};
 use crate::packet::{ETHER_IPV4, ETHER_IPV6, Flow, HEAD_BYTES, Packet, Size, TcpEvent, address};
 use crate::rewrite::Rewrite;
@@ -172,9 +172,12 @@ fn only_overlay_traffic_is_eligible_unless_external_traffic_is_enabled() {
         let bytes = ip_packet(from, to, None, HEAD_BYTES);
         let flow = parse(&bytes).flow;
         assert!(!inbound || !settings().ignores_inbound(&read_at(&bytes, 0)));
-        assert!(!Settings { allow_external: 1, ..settings() }.ignores_inbound(&read_at(&bytes, 0)));
+        assert!(
+            !Settings { external_flows: ExternalFlows::ALL, ..settings() }
+                .ignores_inbound(&read_at(&bytes, 0))
+        );
         let allowed = |settings: Settings| [settings.allows_outbound(&flow), settings.allows_inbound(&flow)];
-        assert_eq!(allowed(Settings { allow_external: 1, ..settings() }), [true, true]);
+        assert_eq!(allowed(Settings { external_flows: ExternalFlows::ALL, ..settings() }), [true, true]);
         assert_eq!(allowed(settings()), [outbound, inbound], "from {from} to {to}");
         assert_eq!(
             allowed(Settings::default()),
@@ -423,7 +426,10 @@ fn only_untranslated_destinations_outside_the_overlay_count_as_external() {
         let sampled = sample(&ip_packet(from, to, None, 0), NOW);
         let packet = parse(&ip_packet(from, translated, None, 0));
         assert_eq!(sampled.has_left_overlay(&packet, &settings()), expected, "{to}");
-        assert!(!sampled.has_left_overlay(&packet, &Settings { allow_external: 1, ..settings() }));
+        assert!(
+            !sampled
+                .has_left_overlay(&packet, &Settings { external_flows: ExternalFlows::ALL, ..settings() })
+        );
     }
 }
 
@@ -468,7 +474,11 @@ fn sample_with_other_header_changes_is_not_cached() {
         let is_cached = |bytes: &[u8]| {
             let is_accepted = |packet| {
                 sample.matches(&packet, HASH)
-                    && sample.is_cacheable(&packet, false, &Settings { allow_external: 1, ..settings() })
+                    && sample.is_cacheable(
+                        &packet,
+                        false,
+                        &Settings { external_flows: ExternalFlows::ALL, ..settings() },
+                    )
             };
             parse_with(bytes, 0, 0).is_some_and(is_accepted)
         };
@@ -619,5 +629,29 @@ proptest! {
         }
         let [one, other] = [0, 0xff].map(|stale| parse_with(&bytes[..length], segment, stale).filter(|packet| packet.is_eligible));
         prop_assert_eq!(one, other);
+    }
+}
+
+#[test]
+fn transit_is_allowed_only_between_an_external_client_and_a_remote_replica() {
+    let [client, host, base, replica, other] =
+        ["192.0.2.9", "192.0.2.1", "172.21.1.128", "172.22.2.2", "172.22.3.2"];
+    for (before, after, expected) in [
+        ([client, host], [base, replica], true),
+        ([replica, base], [host, client], true),
+        ([client, host], [client, host], false),
+        ([other, replica], [other, replica], false),
+        ([other, base], [base, replica], false),
+    ] {
+        let allows = |external_flows, tcp: Option<TcpHeader>| {
+            let [before, after] =
+                [before, after].map(|[from, to]| parse(&ip_packet(from, to, tcp.clone(), 0)).flow);
+            Settings { external_flows, ..settings() }.allows_transit(&before, &after)
+        };
+
+        assert_eq!(allows(ExternalFlows::TCP, Some(ack_header())), expected, "{before:?} to {after:?}");
+        assert_eq!(allows(ExternalFlows::ALL, None), expected, "{before:?} to {after:?}");
+        assert!(!allows(ExternalFlows::TCP, None));
+        assert!(!allows(ExternalFlows::NONE, Some(ack_header())));
     }
 }

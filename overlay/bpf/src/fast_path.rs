@@ -96,6 +96,23 @@ impl HelperPorts {
     }
 }
 
+/// The flows from and to addresses outside the overlay that may take the fast path.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[repr(transparent)]
+pub struct ExternalFlows(u32);
+
+impl ExternalFlows {
+    // Each value has one bit for each IP protocol number.
+    pub const NONE: Self = Self(0);
+    pub const TCP: Self = Self(1 << TCP);
+    pub const ALL: Self = Self(u32::MAX);
+
+    /// The result is arbitrary for protocols other than TCP and UDP, which are never eligible.
+    fn includes(self, protocol: u8) -> bool {
+        self.0 >> (protocol % 32) & 1 != 0
+    }
+}
+
 /// The configuration of the fast path. overlayd writes it to a map, and the programs only read it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[repr(C)]
@@ -119,8 +136,7 @@ pub struct Settings {
     pub decap_flags: u64,
     /// Non-zero if TCP may take the fast path.
     pub allow_tcp: u64,
-    /// Non-zero if packets from and to addresses outside the overlay may take the fast path.
-    pub allow_external: u32,
+    pub external_flows: ExternalFlows,
     /// Always 0. It is the key of the maps that have a single entry, because a key on the BPF stack would cost
     /// a speculation barrier.
     pub zero: u32,
@@ -174,7 +190,7 @@ impl Settings {
     /// Returns whether the flow's destination keeps it on the slow path, unless NAT changes that destination.
     pub fn is_external(&self, flow: &Flow) -> bool {
         let address = &flow.destination;
-        self.allow_external == 0
+        !self.external_flows.includes(flow.protocol)
             && !if flow.version == 4 {
                 self.ipv4.network.contains::<1>(address)
             } else {
@@ -186,19 +202,34 @@ impl Settings {
     /// This saves parsing the host's own IPv4 traffic.
     pub fn ignores_inbound(&self, head: &[u8; HEAD_BYTES]) -> bool {
         let destination = [u32::from_ne_bytes(read_at(head, 16)), 0, 0, 0];
-        self.allow_external == 0 && head[0] >> 4 == 4 && !self.is_local(&destination, 4)
+        head[0] >> 4 == 4 && !self.external_flows.includes(head[9]) && !self.is_local(&destination, 4)
     }
 
     /// Returns whether a flow that arrives from the network may take the fast path to a container.
     pub fn allows_inbound(&self, flow: &Flow) -> bool {
-        self.allow_external != 0
+        self.external_flows.includes(flow.protocol)
             || self.is_local(&flow.destination, flow.version) && self.is_remote(&flow.source, flow.version)
     }
 
     /// Returns whether a container's flow may take the fast path to the network. `flow` has the addresses
     /// after NAT.
     pub fn allows_outbound(&self, flow: &Flow) -> bool {
-        self.allow_external != 0 || self.is_remote(&flow.destination, flow.version)
+        self.external_flows.includes(flow.protocol) || self.is_remote(&flow.destination, flow.version)
+    }
+
+    /// Returns whether a flow may take the fast path from the network back to the network. That is allowed only
+    /// for a published port whose replica is on another host, which sees an address of this host's subnet.
+    pub fn allows_transit(&self, before: &Flow, after: &Flow) -> bool {
+        if !self.external_flows.includes(before.protocol) {
+            return false;
+        }
+
+        let version = before.version;
+        if self.is_remote(&before.source, version) {
+            self.is_local(&before.destination, version) && !self.is_remote(&after.destination, version)
+        } else {
+            self.is_local(&after.source, version) && self.is_remote(&after.destination, version)
+        }
     }
 
     /// Returns whether the packet is eligible for the fast path, and its protocol is enabled.

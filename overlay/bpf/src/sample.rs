@@ -124,7 +124,12 @@ impl Sample {
         packet.is_eligible
             && before.class == after.class
             && (ttl_decrement == 1 || (ttl_decrement == 0 && from_port && to_port))
-            && (to_port || (from_port && settings.allows_outbound(after)))
+            && (to_port
+                || if from_port {
+                    settings.allows_outbound(after)
+                } else {
+                    settings.allows_transit(before, after)
+                })
             && !settings.helper_ports.matches_either(before, after)
     }
 }

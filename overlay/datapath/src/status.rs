@@ -78,6 +78,18 @@ pub struct FastPathReport {
     pub sent: PathCounts,
     /// All packets to containers, including those at excluded ports.
     pub received: PathCounts,
+    /// Releases up to 0.4.0 do not report this.
+    pub external: Option<ExternalReport>,
+}
+
+/// Whether published ports and connections to external addresses use the fast path while that is on.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ExternalReport {
+    pub tcp: bool,
+    pub udp: bool,
+    /// Why neither protocol uses it.
+    pub reason: String,
 }
 
 /// The number of packets on the wire that took each path through the host.

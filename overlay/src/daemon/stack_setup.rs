@@ -19,7 +19,7 @@ use tracing::info;
 use super::stack::Stack;
 use super::{DaemonError, leftovers, source_check};
 use crate::backend::DataPath;
-use crate::backend::fast_path::{self, FamilyConfig, FastPathSupport};
+use crate::backend::fast_path::{self, ExternalPolicy, FamilyConfig, FastPathSupport};
 use crate::cloud::{self, CloudHost};
 use crate::diagnosis::probe::ProbeContext;
 use crate::host::CloudRoute;
@@ -169,8 +169,12 @@ impl StackSetup<'_> {
         let families = stacks.iter().zip(self.network.networks()).map(family_config).collect();
         let support =
             stacks.first().map_or(FastPathSupport::Device, |stack| stack.datapath.fast_path_support());
-        let (source, task) =
-            fast_path::start(netlink, vni, families, support, options.fast_path_external, source);
+        let external_policy = match options.fast_path_external {
+            Some(true) => ExternalPolicy::Always,
+            None if self.network.external_fast_path => ExternalPolicy::WhenSafe,
+            Some(false) | None => ExternalPolicy::Never,
+        };
+        let (source, task) = fast_path::start(netlink, vni, families, support, external_policy, source);
         tasks.spawn(task.boxed());
         Ok(source)
     }

@@ -14,6 +14,8 @@ use super::{UsageError, invalid_value, number, sibling_file, text};
 /// The highest CPU number that a thread can be pinned to: the kernel's `cpu_set_t` has 1024 bits.
 const MAX_CPU: usize = 1023;
 
+const EXTERNAL_FLAG: &str = "datapath-fast-path-external";
+
 /// Obsolete flags that are still accepted but have no effect.
 const OBSOLETE_FLAGS: [&str; 2] = ["datapath-inject", "datapath-tier"];
 
@@ -34,7 +36,7 @@ pub(super) fn options(parsed: &Parsed) -> Result<DatapathOptions, UsageError> {
         cpus: cpus(parsed.value("datapath-cpus"), queues)?,
         source_check: parsed.bool("datapath-source-check"),
         fast_path: parsed.bool("datapath-fast-path"),
-        fast_path_external: parsed.bool("datapath-fast-path-external"),
+        fast_path_external: parsed.source(EXTERNAL_FLAG).and(Some(parsed.bool(EXTERNAL_FLAG))),
         without_cap_bpf: if parsed.bool("kube-subnet-mgr") {
             DatapathChoice::Kernel
         } else {
@@ -135,8 +137,8 @@ pub struct DatapathOptions {
     /// routing.
     pub fast_path: bool,
     /// `-datapath-fast-path-external`: whether the fast path also handles packets from and to addresses
-    /// outside the overlay.
-    pub fast_path_external: bool,
+    /// outside the overlay. If it is `None`, the network config decides.
+    pub fast_path_external: Option<bool>,
     /// The data path that replaces `rust` if overlayd may not load eBPF programs. `Rust` then runs in user space.
     /// Kubernetes gets `Kernel`, because an upgrade of flannel's chart removes the capability from all Nodes.
     pub without_cap_bpf: DatapathChoice,
@@ -155,7 +157,7 @@ impl Default for DatapathOptions {
             cpus: Vec::new(),
             source_check: true,
             fast_path: true,
-            fast_path_external: false,
+            fast_path_external: None,
             without_cap_bpf: DatapathChoice::Rust,
             obsolete_flags: Vec::new(),
         }

@@ -253,7 +253,7 @@ pub(crate) const FLAGS: &[Flag] = &[
         Kind::Bool,
         "false",
         "rust data path: also use the fast path for published ports and external connections; firewall \
-         rules then see only one of their packets per second",
+         rules then see only one of their packets per second. If given, it overrides Backend.ExternalFastPath",
     ),
     flag(
         "wireguard-implementation",

@@ -6,6 +6,7 @@
 //! | file | purpose |
 //! |---|---|
 //! | `conflicts` | detects device settings and firewall rules that must not be bypassed |
+//! | `external` | decides whether the firewall lets external traffic use the fast path |
 //! | `plan` | decides at which devices the programs belong |
 //! | `reconciler` | attaches and detaches the programs as containers come and go |
 //! | `unattached_ports` | counts the packets at ports without programs |
@@ -13,6 +14,7 @@
 //! | `switch` | turns the fast path on and off, and reports its status |
 
 mod conflicts;
+mod external;
 mod plan;
 mod reconciler;
 mod resets;
@@ -31,6 +33,7 @@ use overlay_datapath::kernel::tunnel::PeerMap;
 use overlay_datapath::status::Source;
 use overlay_types::{Subnet, Vni};
 
+pub(crate) use self::external::ExternalPolicy;
 use self::plan::AttachPlan;
 use self::reconciler::{PolledState, Reconciler};
 use self::switch::Switch;
@@ -66,14 +69,13 @@ pub(crate) struct FamilyConfig {
 }
 
 /// Sets up the fast path. Returns a status source that adds the fast path's status to `source`, and the
-/// future that maintains the fast path as long as it is polled. With `allow_external`, packets from and to
-/// addresses outside the overlay use it too.
+/// future that maintains the fast path as long as it is polled.
 pub(crate) fn start(
     netlink: Netlink,
     vni: Vni,
     families: Vec<FamilyConfig>,
     support: FastPathSupport,
-    allow_external: bool,
+    external_policy: ExternalPolicy,
     source: Arc<dyn Source>,
 ) -> (Arc<dyn Source>, impl Future<Output = ()> + Send + 'static) {
     let switch = Arc::new(Switch::new(source, "overlayd is starting"));
@@ -90,7 +92,7 @@ pub(crate) fn start(
                     slot,
                     families,
                     tunnel,
-                    allow_external,
+                    external_policy,
                     programs,
                     switch,
                     polled,

@@ -8,11 +8,11 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use overlay_bpf::fast_path::{Prefix, Prefixes, Settings};
+use overlay_bpf::fast_path::{ExternalFlows, Prefix, Prefixes, Settings};
 use overlay_bpf::vxlan::{SourcePorts, Vtep};
 use overlay_datapath::kernel::fast_path::{Program, Programs, count_tcx_programs};
 use overlay_datapath::kernel::shared_files::close_later;
-use overlay_datapath::status::{FastPathReport, Source as _};
+use overlay_datapath::status::{ExternalReport, FastPathReport, Source as _};
 use overlay_types::{Family, Subnet};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
@@ -20,6 +20,7 @@ use tracing::info;
 
 use super::FamilyConfig;
 use super::conflicts::ForeignConfig;
+use super::external::{self, ExternalPolicy};
 use super::plan::{AttachMode, AttachPlan, PlanInputs};
 use super::switch::{Findings, Switch};
 use crate::host::kernel::netlink::{Netlink, NetlinkError};
@@ -61,6 +62,10 @@ pub(super) struct PolledState {
     /// The generation of the rules that were read last, and when they may be read again.
     generation: Option<u32>,
     rules_due: Option<Instant>,
+    /// Whether the rules are known to be unchanged since they were read.
+    are_rules_current: bool,
+    /// The nftables rule that keeps external traffic on the slow path, with [`ExternalPolicy::WhenSafe`].
+    unsafe_rule: Option<String>,
 }
 
 /// Keeps the attached programs in line with an [`AttachPlan`]. Dropping it turns the fast path off.
@@ -70,7 +75,7 @@ pub(super) struct Reconciler {
     pub(super) slot: Slot,
     pub(super) families: Vec<FamilyConfig>,
     pub(super) tunnel: Option<Vtep>,
-    pub(super) allow_external: bool,
+    pub(super) external_policy: ExternalPolicy,
     pub(super) polled: PolledState,
     pub(super) programs: Arc<Programs>,
     pub(super) switch: Arc<Switch>,
@@ -134,19 +139,64 @@ impl Reconciler {
             )
         });
         let (tcx_links, generation): (BTreeSet<_>, _) = query.await?;
-        let polled = &mut self.polled;
-        let begin = Instant::now();
-        let mut has_changed = polled.foreign.tcx_links != tcx_links;
-        polled.foreign.tcx_links = tcx_links;
-        if generation != polled.generation && polled.rules_due.is_none_or(|due| due <= begin) {
-            let (rules, cost) = spawn_blocking(|| measure_cpu_time(RuleEffects::read)).await?;
-            let rules = rules?;
-            has_changed |= polled.foreign.rules != rules;
-            polled.foreign.rules = rules;
-            polled.generation = generation;
-            polled.rules_due = Some(begin + cost * RULES_INTERVAL_FACTOR);
+
+        let mut has_changed = self.polled.foreign.tcx_links != tcx_links;
+        self.polled.foreign.tcx_links = tcx_links;
+
+        self.polled.are_rules_current = generation == self.polled.generation;
+        if !self.polled.are_rules_current && self.polled.rules_due.is_none_or(|due| due <= Instant::now()) {
+            has_changed |= self.read_rules(generation).await?;
         }
         Ok(has_changed)
+    }
+
+    /// Reads the firewall rules of this generation. Returns whether their effects on the plan have changed.
+    async fn read_rules(&mut self, generation: Option<u32>) -> io::Result<bool> {
+        let families: Vec<Family> = self.families.iter().map(|config| config.network.family()).collect();
+        let needs_analysis = self.external_policy == ExternalPolicy::WhenSafe;
+        let read = move || {
+            let unsafe_rule = if needs_analysis { external::unsafe_rule(&families) } else { Ok(None) };
+            (RuleEffects::read(), unsafe_rule, rule_effects::generation())
+        };
+        let begin = Instant::now();
+        let ((effects, unsafe_rule, generation_after), cost) =
+            spawn_blocking(|| measure_cpu_time(read)).await?;
+        let effects = effects?;
+
+        let polled = &mut self.polled;
+        polled.generation = generation;
+        polled.rules_due = Some(begin + cost * RULES_INTERVAL_FACTOR);
+        // A listing that overlaps with a change may fail, or lack rules.
+        polled.are_rules_current = generation_after == generation;
+        if polled.are_rules_current {
+            polled.unsafe_rule = unsafe_rule
+                .unwrap_or_else(|error| Some(format!("the firewall rules cannot be read: {error}")));
+        }
+
+        let has_changed = polled.foreign.rules != effects;
+        polled.foreign.rules = effects;
+        Ok(has_changed)
+    }
+
+    /// Returns the external flows that may use the fast path now, or the reason why none may.
+    fn external_flows(&self) -> Result<ExternalFlows, String> {
+        match self.external_policy {
+            ExternalPolicy::Always => return Ok(ExternalFlows::ALL),
+            ExternalPolicy::Never => {
+                return Err("it needs Backend.ExternalFastPath in the network config, and no -datapath-fast-path-external=false".to_owned());
+            }
+            ExternalPolicy::WhenSafe => {}
+        }
+
+        let legacy_table =
+            self.families.iter().find_map(|config| external::legacy_table(config.network.family()));
+        if let Some(reason) = self.polled.unsafe_rule.clone().or(legacy_table) {
+            return Err(reason);
+        }
+        if !self.polled.are_rules_current {
+            return Err("the firewall rules are changing".to_owned());
+        }
+        Ok(ExternalFlows::TCP)
     }
 
     /// Attaches the programs where they belong now. Returns whether nothing is left to do.
@@ -258,7 +308,13 @@ impl Reconciler {
         };
         let ports = names(true);
         let unattached_ports = names(false);
+        let external_flows = self.external_flows();
         let report = FastPathReport {
+            external: Some(ExternalReport {
+                tcp: external_flows.is_ok(),
+                udp: external_flows == Ok(ExternalFlows::ALL),
+                reason: external_flows.clone().err().unwrap_or_default(),
+            }),
             on: self.plan.blocker.is_none(),
             reason: self.plan.blocker.clone().unwrap_or_else(|| limitations.join("; ")),
             ports,
@@ -279,7 +335,7 @@ impl Reconciler {
             tunnel: self.plan.tunnel_device.and(self.tunnel).unwrap_or_default(),
             tunnel_device: self.plan.tunnel_device.unwrap_or(0),
             source_ports: SourcePorts { first, last },
-            allow_external: self.allow_external.into(),
+            external_flows: external_flows.unwrap_or(ExternalFlows::NONE),
             detach_socket: self.plan.queues_by_socket.into(),
             helper_ports: self.plan.helper_ports,
             allow_tcp: tracking.is_ok().into(),

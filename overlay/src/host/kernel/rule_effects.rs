@@ -11,14 +11,13 @@ use netlink_sys::Socket;
 
 use super::bulk::{REQUEST_DUMP, query};
 use super::nftables::{
-    self, GET_RULE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, family_name, list, text,
+    self, GET_CHAIN, GET_RULE, GET_TABLE, INET, NETDEV, PROBE_TABLE_PREFIX, PROTOCOL, TABLE, family_name,
+    list, text, value,
 };
 use super::requests::append;
 use super::responses::{attribute, attributes};
 use super::traffic_control::TcHook;
 
-const GET_TABLE: u16 = (10 << 8) | 1;
-const GET_CHAIN: u16 = (10 << 8) | 4;
 const GET_OBJECT: u16 = (10 << 8) | 0x13;
 /// `NFT_OBJECT_CT_HELPER`.
 const HELPER: u32 = 3;
@@ -75,10 +74,6 @@ impl RuleEffects {
         }
         Ok(found)
     }
-}
-
-fn value(attributes: &[u8], kind: u16) -> Option<u32> {
-    attribute(attributes, 0, kind)?.first_chunk().copied().map(u32::from_be_bytes)
 }
 
 /// Returns the devices to which a chain is attached. Skips the chains that trace our probes.

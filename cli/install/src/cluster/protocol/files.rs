@@ -238,7 +238,7 @@ pub(crate) fn network_config(
         ipv6.map_or(String::new(), |ipv6| format!(", \"EnableIPv6\": true, \"IPv6Network\": \"{ipv6}\""));
     let mtu = mtu.map_or(String::new(), |mtu| format!(", \"MTU\": {mtu}"));
     format!(
-        "{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}, \"Datapath\": \"rust\"{mtu}}}}}"
+        "{{\"Network\": \"{network}\"{ipv6}, \"Backend\": {{\"Type\": {backend}, \"Datapath\": \"rust\", \"ExternalFastPath\": true{mtu}}}}}"
     )
 }
 

@@ -22,6 +22,7 @@ pub(crate) use crate::wire::gojson::JsonError;
 
 /// The checked configuration of the whole overlay network.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "the settings are independent")]
 pub struct NetworkConfig {
     /// The IPv4 network, or the IPv6 network if IPv4 is disabled.
     pub network: Subnet,
@@ -32,6 +33,8 @@ pub struct NetworkConfig {
     pub backend: BackendConfig,
     /// `Backend.Datapath`.
     pub datapath: Option<DatapathChoice>,
+    /// `Backend.ExternalFastPath`: external traffic uses the fast path on the hosts whose firewall rules allow that.
+    pub external_fast_path: bool,
     /// Whether the config has no `Backend`, in which case `backend` is the default, `vxlan`.
     pub is_backend_missing: bool,
     /// `EnableNFTables`: manage the firewall rules with nftables even if `iptables` is installed.
@@ -125,7 +128,21 @@ impl NetworkConfig {
         };
         let is_backend_missing = gojson::field(&map, "Backend").is_none();
         let (backend, datapath) = backend(&map)?;
-        Ok(Self { network, range, ipv6, backend, datapath, is_backend_missing, nftables, is_isolated })
+        let external_fast_path = match gojson::field(&map, "Backend") {
+            Some(Value::Object(options)) => gojson::boolean(options, "ExternalFastPath")?.unwrap_or(false),
+            _ => false,
+        };
+        Ok(Self {
+            network,
+            range,
+            ipv6,
+            backend,
+            datapath,
+            external_fast_path,
+            is_backend_missing,
+            nftables,
+            is_isolated,
+        })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Access to nftables over netlink, without running `nft`. This file has the shared constants and the
 //! queries. [`table`] reads and writes one of overlayd's tables, and [`layout`] reconciles a table with its
-//! desired contents.
+//! desired contents. [`ruleset`] reads the tables of other programs.
 //!
 //! ```text
 //! request   nlmsghdr 16 | nfgenmsg: family u8, version u8, resource u16      NFT_MSG_GETRULE
@@ -9,7 +9,9 @@
 
 pub(super) mod batch;
 pub(crate) mod expression;
+pub(crate) mod instruction;
 pub(crate) mod layout;
+pub(crate) mod ruleset;
 pub(crate) mod table;
 
 use std::io;
@@ -26,6 +28,10 @@ use super::responses::{attribute, read_u32};
 pub(super) const PROTOCOL: isize = 12;
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_GETRULE`.
 pub(super) const GET_RULE: u16 = (10 << 8) | 7;
+pub(super) const GET_TABLE: u16 = (10 << 8) | 1;
+pub(super) const GET_CHAIN: u16 = (10 << 8) | 4;
+const GET_SET: u16 = (10 << 8) | 0xa;
+const GET_ELEMENTS: u16 = (10 << 8) | 0xd;
 const GET_GENERATION: u16 = (10 << 8) | 0x10;
 /// `NFTA_TABLE_NAME`, which is also `NFTA_CHAIN_TABLE` and `NFTA_RULE_TABLE`.
 pub(super) const TABLE: u16 = 1;
@@ -114,6 +120,11 @@ pub(crate) fn family_name(family: u8) -> Option<&'static str> {
 /// Decodes a NUL-terminated string attribute.
 pub(crate) fn text(name: &[u8]) -> String {
     String::from_utf8_lossy(name).trim_end_matches('\0').to_owned()
+}
+
+/// Decodes the 32-bit attribute of the type `kind`.
+pub(super) fn value(attributes: &[u8], kind: u16) -> Option<u32> {
+    attribute(attributes, 0, kind)?.first_chunk().copied().map(u32::from_be_bytes)
 }
 
 /// Returns the ruleset's generation ID, which changes with every nftables transaction.

@@ -16,12 +16,11 @@ use super::batch::{
 };
 use super::expression::{Expression, Field, GOTO, counter, key_type, user_data, verdict};
 use super::{
-    GET_RULE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE, means_no_nftables, query,
+    GET_ELEMENTS, GET_RULE, GET_TABLE, INET, PROBE_TABLE_PREFIX, PROTOCOL, REQUEST_ACK, REQUEST_DUMP, TABLE,
+    means_no_nftables, query,
 };
 use crate::host::kernel::responses::{self, attributes};
 
-const GET_TABLE: u16 = 0xa01;
-const GET_ELEMENTS: u16 = 0xa0d;
 /// The number of set elements per message. The attribute that holds them must be smaller than 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 512;
 /// The requested send buffer size, which limits the size of a transaction. The kernel may grant less.

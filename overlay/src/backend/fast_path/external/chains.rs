@@ -1,0 +1,100 @@
+//! Follows the [packets](super::packet) of established connections through a table's chains, and finds the first rule
+//! that may need to see all of them. This module performs no I/O.
+
+use std::collections::BTreeMap;
+
+use overlay_types::Family;
+
+use super::packet::Packet;
+use super::rule::{self, Hazard};
+use crate::host::kernel::nftables::instruction::Verdict;
+use crate::host::kernel::nftables::ruleset::{BaseChain, Table};
+use crate::host::kernel::nftables::{BRIDGE, INET, family_name, family_number};
+
+const PREROUTING: u32 = 0;
+const FORWARD: u32 = 2;
+const POSTROUTING: u32 = 4;
+const CONNTRACK_PRIORITY: i32 = -200;
+
+/// A rule that the fast path must not bypass.
+#[derive(Debug, thiserror::Error)]
+#[error("rule {position} (handle {handle}) {hazard} on established connections: see `nft -a list chain {}`", .chain.escape_debug())]
+pub(super) struct UnsafeRule {
+    /// The family, the table and the name of the chain.
+    chain: String,
+    position: usize,
+    handle: u64,
+    hazard: Hazard,
+}
+
+/// Checks the rules that the packets between the uplink and a container can reach.
+pub(super) fn check(table: &Table, family: Family) -> Result<(), UnsafeRule> {
+    if ![INET, BRIDGE, family_number(family)].contains(&table.family) {
+        return Ok(());
+    }
+
+    let is_bridged = table.family == BRIDGE;
+    for BaseChain { name, hook, priority } in &table.base_chains {
+        // The host routes these packets, so for a bridge they are input and output.
+        let is_on_path =
+            if is_bridged { *hook != FORWARD } else { [PREROUTING, FORWARD, POSTROUTING].contains(hook) };
+        if !is_on_path {
+            continue;
+        }
+
+        let is_tracked = !is_bridged && (*hook != PREROUTING || *priority > CONNTRACK_PRIORITY);
+        let packet = Packet { family, is_tracked, is_bridged };
+        Traversal { table, packet, visited: BTreeMap::new() }.may_return(name)?;
+    }
+    Ok(())
+}
+
+struct Traversal<'a> {
+    table: &'a Table,
+    packet: Packet,
+    /// The results of [`Self::may_return`].
+    visited: BTreeMap<String, bool>,
+}
+
+impl Traversal<'_> {
+    /// Checks a chain, and returns whether a packet can leave it without a final verdict.
+    fn may_return(&mut self, chain: &str) -> Result<bool, UnsafeRule> {
+        if let Some(may_return) = self.visited.get(chain) {
+            return Ok(*may_return);
+        }
+        // The kernel rejects loops, but a listing that overlaps with a change can contain one.
+        self.visited.insert(chain.to_owned(), true);
+
+        let may_return = self.follow_rules(chain)?;
+        self.visited.insert(chain.to_owned(), may_return);
+        Ok(may_return)
+    }
+
+    fn follow_rules(&mut self, chain: &str) -> Result<bool, UnsafeRule> {
+        let table = self.table;
+        let mut may_return = false;
+        for (position, rule) in (1..).zip(table.rules.get(chain).into_iter().flatten()) {
+            let verdicts =
+                rule::verdicts(&rule.instructions, &table.sets, self.packet).map_err(|hazard| {
+                    let chain =
+                        format!("{} {} {chain}", family_name(table.family).unwrap_or_default(), table.name);
+                    UnsafeRule { chain, position, handle: rule.handle, hazard }
+                })?;
+
+            let mut may_continue = false;
+            for verdict in verdicts {
+                match verdict {
+                    Verdict::Final => {}
+                    Verdict::Continue => may_continue = true,
+                    Verdict::Return => may_return = true,
+                    Verdict::Jump(target) => may_continue |= self.may_return(&target)?,
+                    Verdict::Goto(target) => may_return |= self.may_return(&target)?,
+                }
+            }
+            if !may_continue {
+                return Ok(may_return);
+            }
+        }
+        Ok(true)
+    }
+}

@@ -1,0 +1,116 @@
+//! Tests the analysis on rules that the real `iptables` and `nft` have installed.
+
+use std::process::Command;
+
+use nix::sched::{CloneFlags, unshare};
+
+use super::*;
+
+/// Runs the script in a new network namespace, and returns what prevents the fast path there.
+fn obstacle_after(script: String) -> Option<String> {
+    let in_namespace = move || {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success(), "{script}");
+        unsafe_rule(&Family::ALL).unwrap().or_else(|| legacy_table(Family::V4))
+    };
+    std::thread::spawn(in_namespace).join().unwrap()
+}
+
+/// Checks a table of rules, each with a part of the expected message, or with "safe".
+fn check(cases: &[(&str, &str)], to_script: impl Fn(&str) -> String) {
+    for (rules, expected) in cases {
+        let found = obstacle_after(to_script(rules)).unwrap_or_else(|| "safe".to_owned());
+        assert!(found.contains(expected), "{rules}: expected {expected:?}, but found {found:?}");
+    }
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn iptables_rules_are_unsafe_only_if_established_connections_reach_them() {
+    let cases = [
+        (
+            "-A FORWARD -m limit -j ACCEPT",
+            "uses `limit` on established connections: see `nft -a list chain ip filter FORWARD`",
+        ),
+        (
+            "-A INPUT -m limit -j ACCEPT; -A OUTPUT -j LOG; -t nat -A PREROUTING -j LOG; -N c; -A c -j LOG",
+            "safe",
+        ),
+        ("-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT; -A FORWARD -j LOG", "safe"),
+        ("-A FORWARD -m state --state ESTABLISHED -j ACCEPT; -A FORWARD -j LOG", "safe"),
+        ("-A FORWARD -o docker0 -m conntrack --ctstate ESTABLISHED -j ACCEPT; -A FORWARD -j LOG", "rule 2 "),
+        ("-A FORWARD -m conntrack --ctstate ESTABLISHED --ctdir REPLY -j ACCEPT; -A FORWARD -j LOG", "`LOG`"),
+        ("-A FORWARD -m conntrack --ctstate NEW -m recent --set", "safe"),
+        ("-A FORWARD -m recent --set -m conntrack --ctstate NEW", "`recent`"),
+        ("-A FORWARD -m conntrack ! --ctstate NEW -j NFQUEUE", "`NFQUEUE`"),
+        ("-A FORWARD -m conntrack --ctstate DNAT -m quota --quota 9 -j ACCEPT", "`quota`"),
+        (
+            "-t raw -A PREROUTING -m conntrack --ctstate ESTABLISHED -j ACCEPT; -t raw -A PREROUTING -j LOG",
+            "`LOG`",
+        ),
+        ("-A FORWARD -p tcp --syn -m connlimit --connlimit-above 9 -j REJECT", "safe"),
+        ("-A FORWARD -p tcp ! --syn -m limit -j ACCEPT", "`limit`"),
+        ("-A FORWARD -p tcp --tcp-flags PSH PSH -j DROP", "inspects"),
+        ("-A FORWARD -p tcp --tcp-flags SYN,RST SYN -j TCPMSS --clamp-mss-to-pmtu", "safe"),
+        ("-A FORWARD -p udp -m limit -j ACCEPT; -A FORWARD -p icmp -j LOG; -A FORWARD -f -j LOG", "safe"),
+        ("-A FORWARD ! -p udp -j LOG", "`LOG`"),
+        ("-t mangle -A POSTROUTING -m string --algo bm --string x -j DROP", "inspects"),
+        ("-A FORWARD -d 192.0.2.1", "counts"),
+        ("-A FORWARD -p tcp -m multiport --dports 80,443 -s 192.0.2.0/25 -j REJECT", "safe"),
+        ("-t mangle -A FORWARD -p tcp --dport 443 -j MARK --or-mark 1", "safe"),
+        ("-N c; -A c -j ACCEPT; -A FORWARD -j c; -A FORWARD -j LOG", "safe"),
+        ("-N c; -A c -i eth0 -j RETURN; -A c -j ACCEPT; -A FORWARD -j c; -A FORWARD -j LOG", "`LOG`"),
+        ("-N c; -N d; -A c -g d; -A c -j LOG; -A FORWARD -j c; -A FORWARD -j NFLOG", "filter FORWARD"),
+    ];
+    check(&cases, |rules| format!("iptables-nft {}", rules.replace(';', "; iptables-nft")));
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn nftables_rules_are_unsafe_only_if_established_connections_reach_them() {
+    let cases = [
+        ("ct state established,related counter accept; log", "safe"),
+        ("ct state { established, related } accept; log", "safe"),
+        ("ct state != { established, related } accept; log", "`log`"),
+        ("ct state vmap { established : accept, new : jump limited }; log", "safe"),
+        ("ct state vmap { new : accept, * : jump limited }", "inet t limited"),
+        ("ip saddr vmap { 10.0.0.0/24 : jump limited, 10.0.1.0/24 : accept }", "inet t limited"),
+        ("meta nfproto ipv4 accept; log", "`log`"),
+        ("meta l4proto { udp, icmp } log; tcp flags syn log; rt type 0 log", "safe"),
+        ("ip saddr @banned drop; iifname . tcp dport { eth0 . 80 } accept; ip6 saddr ::2 reject", "safe"),
+        ("ip saddr @counted accept", "a set with counters"),
+        ("ip saddr { 10.0.0.1 counter, 10.0.0.2 counter } accept", "a set with counters"),
+        ("add @banned { ip saddr }", "`dynset`"),
+        ("counter name total accept", "`objref`"),
+        ("tcp dport 80 counter", "counts"),
+        ("meta length 100 drop", "inspects"),
+        ("ip length > 100 drop", "inspects"),
+        ("ip saddr . ip id { 10.0.0.1 . 1 } drop", "inspects"),
+        ("@th,160,8 1 drop", "inspects"),
+        ("meta mark set meta random", "inspects"),
+        ("meta mark set ct mark; fib saddr . iif oif missing drop", "safe"),
+    ];
+    check(&cases, |rules| {
+        format!(
+            "nft 'table inet t {{ counter total {{}}; set banned {{ type ipv4_addr; flags dynamic; }}
+                set counted {{ type ipv4_addr; counter; }}; chain limited {{ limit rate 1/second accept; }}
+                chain c {{ type filter hook forward priority 0; {rules}; }}; }}'"
+        )
+    });
+}
+
+#[test]
+#[ignore = "needs root: tests/run"]
+fn every_kind_of_table_on_the_path_is_considered() {
+    let cases = [
+        ("iptables-legacy -A FORWARD -j ACCEPT", "iptables-legacy -t filter -S"),
+        ("ip6tables-nft -A FORWARD -j LOG", "ip6 filter FORWARD"),
+        ("nft 'table bridge t { chain c { type filter hook output priority 0; counter; }; }'", "bridge t c"),
+        ("nft 'table ip nat { chain c { type filter hook forward priority 0; counter; }; }'", "ip nat c"),
+        (
+            "nft 'table ip t { flags dormant; chain c { type filter hook forward priority 0; counter; }; }'",
+            "safe",
+        ),
+    ];
+    check(&cases, str::to_owned);
+}

@@ -1,0 +1,150 @@
+//! Reads the packet filters of other programs as plain data, including those of `iptables-nft`.
+//!
+//! The attribute numbers are from `linux/netfilter/nf_tables.h`.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use netlink_sys::Socket;
+
+use super::instruction::{Instruction, Verdict, decode_all, decode_bytes, decode_verdict};
+use super::{
+    ARP, GET_CHAIN, GET_ELEMENTS, GET_RULE, GET_SET, GET_TABLE, NETDEV, PROTOCOL, REQUEST_DUMP, TABLE, batch,
+    list, query, text, value,
+};
+use crate::host::kernel::responses::{attribute, attributes};
+
+/// The name prefix of overlayd's own tables.
+const OWN_TABLES: &str = "overlayd-";
+/// The size of `struct nfgenmsg`, which precedes the attributes.
+const HEADER_BYTES: usize = 4;
+const TABLE_DORMANT: u32 = 1;
+const SET_ANONYMOUS: u32 = 1;
+const SET_INTERVAL: u32 = 4;
+const DATA_VERDICT: u32 = 0xffff_ff00;
+
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    /// An `NFPROTO_*` number.
+    pub family: u8,
+    pub name: String,
+    /// The base chains, except those of the type `nat`, which see only the first packet of a connection.
+    pub base_chains: Vec<BaseChain>,
+    /// The rules of each chain that has any.
+    pub rules: BTreeMap<String, Vec<Rule>>,
+    pub sets: BTreeMap<String, Set>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct BaseChain {
+    pub name: String,
+    pub hook: u32,
+    pub priority: i32,
+}
+
+#[derive(Debug)]
+pub(crate) struct Rule {
+    pub handle: u64,
+    pub instructions: Vec<Instruction>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Set {
+    pub key_length: usize,
+    /// Whether a lookup updates a counter, a limit or a quota.
+    pub is_stateful: bool,
+    /// Whether `elements` has every key that a lookup can find.
+    pub is_exact: bool,
+    /// The keys, with their values if those are verdicts. They are read only for anonymous sets and verdict maps,
+    /// because a blocklist can have millions.
+    pub elements: Vec<(Vec<u8>, Option<Verdict>)>,
+}
+
+/// Returns the active tables that filter IP packets in the host's network stack or in its bridges.
+pub(crate) fn foreign_tables() -> io::Result<Vec<Table>> {
+    let base_chains = list(GET_CHAIN, 0, decode_base_chain)?;
+    let mut tables = list(GET_TABLE, 0, decode_table)?;
+    for table in &mut tables {
+        let own =
+            base_chains.iter().filter(|(family, name, _)| *family == table.family && *name == table.name);
+        table.base_chains = own.map(|(.., chain)| chain.clone()).collect();
+    }
+    tables.retain(|table| !table.base_chains.is_empty());
+
+    let socket = Socket::new(PROTOCOL)?;
+    for table in &mut tables {
+        let filter = batch::text(TABLE, &table.name);
+        for (chain, rule) in query(&socket, [GET_RULE, REQUEST_DUMP], table.family, &filter, decode_rule)? {
+            table.rules.entry(chain).or_default().push(rule);
+        }
+
+        let copy = |message: &[u8]| message.get(HEADER_BYTES..).map(<[u8]>::to_vec);
+        for set in query(&socket, [GET_SET, REQUEST_DUMP], table.family, &filter, copy)? {
+            let name = text(attribute(&set, 0, 2).unwrap_or_default());
+            let set = read_set(&socket, table, &name, &set)?;
+            table.sets.insert(name, set);
+        }
+    }
+    Ok(tables)
+}
+
+fn decode_table(message: &[u8]) -> Option<Table> {
+    let family = *message.first()?;
+    let table = message.get(HEADER_BYTES..)?;
+    let name = text(attribute(table, 0, TABLE)?);
+
+    let is_dormant = value(table, 2).is_some_and(|flags| flags & TABLE_DORMANT != 0);
+    if is_dormant || [ARP, NETDEV].contains(&family) || name.starts_with(OWN_TABLES) {
+        return None;
+    }
+    Some(Table { family, name, ..Table::default() })
+}
+
+/// Returns the chain with its table's family and name.
+fn decode_base_chain(message: &[u8]) -> Option<(u8, String, BaseChain)> {
+    let string = |kind| attribute(message, HEADER_BYTES, kind).map(text);
+    let hook = attribute(message, HEADER_BYTES, 4)?;
+    if string(7)? == "nat" {
+        return None;
+    }
+
+    let chain =
+        BaseChain { name: string(3)?, hook: value(hook, 1)?, priority: value(hook, 2)?.cast_signed() };
+    Some((*message.first()?, string(TABLE)?, chain))
+}
+
+/// Returns the rule with the name of its chain.
+fn decode_rule(message: &[u8]) -> Option<(String, Rule)> {
+    let field = |kind| attribute(message, HEADER_BYTES, kind);
+    let handle = u64::from_be_bytes(*field(3)?.first_chunk()?);
+    Some((text(field(2)?), Rule { handle, instructions: decode_all(field(4)?) }))
+}
+
+fn read_set(socket: &Socket, table: &Table, name: &str, description: &[u8]) -> io::Result<Set> {
+    let has_any = |body: &[u8], kinds: [u16; 2]| attributes(body, 0).any(|(kind, _)| kinds.contains(&kind));
+    let flags = value(description, 3).unwrap_or(0);
+    let mut set = Set {
+        key_length: value(description, 5).unwrap_or(0) as usize,
+        // `NFTA_SET_EXPR` and `NFTA_SET_EXPRESSIONS`.
+        is_stateful: has_any(description, [17, 18]),
+        is_exact: flags & (SET_ANONYMOUS | SET_INTERVAL) == SET_ANONYMOUS,
+        elements: Vec::new(),
+    };
+    if flags & SET_ANONYMOUS == 0 && value(description, 6) != Some(DATA_VERDICT) {
+        return Ok(set);
+    }
+
+    let filter = [batch::text(TABLE, &table.name), batch::text(2, name)].concat();
+    let copy = |message: &[u8]| attribute(message, HEADER_BYTES, 3).map(<[u8]>::to_vec);
+    let lists = query(socket, [GET_ELEMENTS, REQUEST_DUMP], table.family, &filter, copy)?;
+    for (_, element) in lists.iter().flat_map(|list| attributes(list, 0)) {
+        // `NFTA_SET_ELEM_EXPR` and `NFTA_SET_ELEM_EXPRESSIONS`.
+        set.is_stateful |= has_any(element, [7, 11]);
+
+        // The catch-all element has no key.
+        let key = attribute(element, 0, 1).and_then(decode_bytes).unwrap_or_default();
+        set.is_exact &= !key.is_empty();
+        set.elements.push((key, attribute(element, 0, 2).and_then(decode_verdict)));
+    }
+    Ok(set)
+}
