@@ -10,6 +10,7 @@ mod datapath;
 mod datapath_life;
 mod datapath_mixed;
 mod datapath_restart;
+mod direct_routing;
 mod discovery;
 mod dns;
 mod dockerd;

@@ -15,7 +15,7 @@ type Object = Map<String, Value>;
 const BACKEND: &str = "Backend";
 const HIDDEN: &str = "***";
 /// The keys whose change leaves the containers' addresses and MTU as they are.
-const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 13] = [
+const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 14] = [
     "EnableNFTables",
     "Isolate",
     "Backend.Datapath",
@@ -29,6 +29,7 @@ const KEYS_WITHOUT_CONTAINER_RESTART: [&str; 13] = [
     "Backend.Port",
     "Backend.PSK",
     "Backend.RouteTableID",
+    "Backend.StrictDirectRouting",
 ];
 
 /// A key such as `Backend.MTU` with its new value; `None` removes it.

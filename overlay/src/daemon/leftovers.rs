@@ -10,7 +10,9 @@ use tracing::warn;
 
 use crate::backend::{DeviceError, remove_devices};
 use crate::host::kernel::netlink::Netlink;
-use crate::netfilter::{Firewall, FirewallConfig, FirewallError, RuleScope, source_check, tunnel_filter};
+use crate::netfilter::{
+    Firewall, FirewallConfig, FirewallError, RuleScope, direct_routes, source_check, tunnel_filter,
+};
 use crate::services::balancer;
 
 /// Removes the devices, routes and firewall rules of one address family. `previous_env` is the text of the
@@ -27,6 +29,7 @@ pub fn remove<'a>(
 ) -> LocalBoxFuture<'a, Result<(), DeviceError>> {
     Box::pin(async move {
         remove_source_check(family, vni);
+        remove_direct_routing_rules(family, vni);
         balancer::remove(family, vni).await;
         let Previous { network, subnet } = Previous::parse_family(family, previous_env);
         let Some((network, subnet)) = network.zip(subnet) else { return Ok(()) };
@@ -59,6 +62,12 @@ pub(super) fn remove_source_check(family: Family, vni: Vni) {
         warn!(
             "cannot remove the source check for {family}, which drops new hosts' packets until it expires: {error}"
         );
+    }
+}
+
+pub(super) fn remove_direct_routing_rules(family: Family, vni: Vni) {
+    if let Err(error) = direct_routes::remove(family, vni) {
+        warn!("cannot remove the rules of direct routing for {family}: {error}");
     }
 }
 

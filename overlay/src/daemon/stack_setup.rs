@@ -9,6 +9,7 @@ use overlay_api::config::network::{BackendConfig, NetworkConfig};
 use overlay_api::leases::peers::ThisHost;
 use overlay_api::runtimes::Runtime;
 use overlay_api::wire::env::Previous;
+use overlay_api::wire::mesh::ProbeTarget;
 use overlay_api::wire::problem::Code;
 use overlay_datapath::status::Source;
 use overlay_types::{DatapathChoice, DeviceName, Routing, Subnet};
@@ -27,7 +28,7 @@ use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::sysctl;
 use crate::host::watch::HostWatch;
-use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice};
+use crate::netfilter::{Firewall, FirewallConfig, RuleScope, ScopeChoice, direct_routes};
 use crate::problem::log_only;
 
 /// The inputs that both families share.
@@ -74,6 +75,7 @@ impl StackSetup<'_> {
             is_divided: false,
         };
         let (targets, targets_rx) = watch::channel(None);
+        self.direct_routing_rules(&wanted, targets_rx.clone(), tasks)?;
         let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
         let previous_network = Previous::parse_family(family, previous_env).network;
         if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
@@ -143,6 +145,31 @@ impl StackSetup<'_> {
                 runtime.new_subnet_advice()
             ),
         );
+    }
+
+    /// Starts the task that maintains the rules of `StrictDirectRouting`, or removes those of a previous run.
+    fn direct_routing_rules(
+        &self,
+        firewall: &FirewallConfig,
+        targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<(), DaemonError> {
+        let FirewallConfig { subnet: own, vni, uplink, .. } = *firewall;
+        let (true, Some(uplink)) = (self.network.backend.has_strict_direct_routing(), uplink) else {
+            leftovers::remove_direct_routing_rules(own.family(), vni);
+            return Ok(());
+        };
+
+        let settings = direct_routes::Settings {
+            netlink: Netlink::open()?.for_family(own.family()),
+            vni,
+            own,
+            uplink: uplink.to_string(),
+            checks_sources: self.config.datapath.source_check,
+            targets,
+        };
+        tasks.spawn(direct_routes::maintain(settings, self.config.iptables_resync).boxed());
+        Ok(())
     }
 
     /// Starts the eBPF fast path if it is enabled; otherwise removes any state that it left in a previous

@@ -8,7 +8,7 @@
 //! | `egress` | denies egress to containers with the label `weft.internal` | yes |
 //! | `objects`, `policies` | parses Kubernetes objects; compiles them into rules | yes |
 //! | `announcements` | tracks the addresses that the CNI plugin has assigned to pods | yes |
-//! | `tables`, `port_table`, `intervals` | translates the rules into nftables tables | yes |
+//! | `tables`, `port_table` | translates the rules into nftables tables | yes |
 //! | `pending` | decides on the packets of containers that are not identified yet | yes |
 //! | `containers` | watches the container lists | |
 //! | `pods`, `watching`, `node_annotation` | watches the API server, and exchanges announcements | |
@@ -23,7 +23,6 @@ mod containers;
 mod egress;
 mod enforcer;
 mod installed;
-mod intervals;
 mod inventory;
 mod labels;
 mod node_annotation;

@@ -12,13 +12,13 @@ use overlay_api::wire::mesh::PORT as PROBE_PORT;
 use overlay_api::wire::mesh::reach::{Protocol, Side};
 use overlay_types::{Encapsulation, Family, Subnet};
 
-use super::intervals;
 use super::rules::{Egress, Kind, Peers, Policy, Rewriting, Rules, id};
 use crate::host::kernel::nftables::expression::Expression::{
     self, Accept, Between, Count, Drop, Goto, GotoBy, Has, In, Is, IsUdp, Jump, Limit, LimitBy, NotIn, Reset,
     RestoreDestination, Return, SourceNat,
 };
 use crate::host::kernel::nftables::expression::{Field, Rate, bytes, has_destination_nat, is_in, is_outside};
+use crate::host::kernel::nftables::intervals;
 use crate::host::kernel::nftables::layout::{Chain, Layout};
 use crate::host::kernel::nftables::table::Hook;
 

@@ -9,9 +9,11 @@
 //! | [`firewall`] | maintains the forwarding and masquerading rules | |
 //! | [`tunnel_filter`] | keeps the filter of an encrypted network up to date, from boot on | |
 //! | [`source_check`] | drops VXLAN datagrams from unknown peers | |
+//! | [`direct_routes`] | checks and preserves the source addresses of directly routed packets | |
 //! | [`after_reboot`] | maintains the rules of `firewall` from a reboot until the store responds | |
 
 pub(crate) mod after_reboot;
+pub(crate) mod direct_routes;
 pub(crate) mod firewall;
 pub(crate) mod reconciler;
 pub(crate) mod rules;

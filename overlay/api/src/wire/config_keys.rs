@@ -28,7 +28,20 @@ const COMMON_BACKEND_KEYS: &[&str] = &["Type", "Datapath", "ExternalFastPath"];
 
 /// The other keys of each backend. `Name`, `MacPrefix` and `DNSServerList` are for flanneld on Windows hosts of the same network.
 const BACKEND_KEYS: [(&str, &[&str]); 8] = [
-    ("vxlan", &["VNI", "Port", "MTU", "GBP", "Learning", "DirectRouting", "Name", "MacPrefix"]),
+    (
+        "vxlan",
+        &[
+            "VNI",
+            "Port",
+            "MTU",
+            "GBP",
+            "Learning",
+            "DirectRouting",
+            "StrictDirectRouting",
+            "Name",
+            "MacPrefix",
+        ],
+    ),
     ("wireguard", &["ListenPort", "ListenPortV6", "PSK", "PersistentKeepaliveInterval", "MTU", "Mode"]),
     ("host-gw", &["Name", "DNSServerList"]),
     ("ipip", &["DirectRouting"]),

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
 //! | [`notifications`], [`ruleset_watch`] | changes that other programs make to devices and to netfilter |
-//! | [`host`], [`arp`] | the host's own networks and addresses |
+//! | [`host`], [`arp`], [`neighbours`] | the host's own networks and addresses |
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`], [`stale_neighbours`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
 //! | [`nftables`], [`probe_table`], [`trace`] | nftables access, and tracing which rule drops a probe |
@@ -27,6 +27,7 @@ pub(crate) mod device_counts;
 mod host;
 pub(crate) mod icmp;
 pub(crate) mod listeners;
+pub(crate) mod neighbours;
 pub(crate) mod netlink;
 pub(crate) mod nftables;
 pub(crate) mod notifications;

@@ -12,6 +12,7 @@
 //! | [`services`] | the rules that let the load balancer's connections pass dockerd's rules |
 //! | [`tunnel_only`] | the filter of an encrypted network, which is independent of the rules above |
 //! | [`sources`] | the source check of VXLAN, which is also independent |
+//! | [`direct`] | the table of `StrictDirectRouting` |
 //!
 //! N is the overlay network, S this host's subnet, D the overlay's device:
 //!
@@ -71,6 +72,7 @@ use overlay_types::{DeviceName, Subnet, Vni};
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 mod basis_tests;
+pub(super) mod direct;
 pub(crate) mod docker_table;
 pub(super) mod iptables;
 pub(crate) mod nftables;

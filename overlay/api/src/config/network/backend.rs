@@ -152,6 +152,11 @@ impl BackendConfig {
         matches!(self, Self::WireGuard(_) | Self::Udp { .. })
     }
 
+    /// Returns whether this is VXLAN with both `DirectRouting` and `StrictDirectRouting`.
+    pub fn has_strict_direct_routing(&self) -> bool {
+        matches!(self, Self::Vxlan(config) if config.direct_routing && config.strict_direct_routing)
+    }
+
     /// Returns the idle time after which two hosts exchange [keepalives](crate::wire::mesh::keepalive), or
     /// `None` if they need none.
     pub fn keepalive_interval(&self) -> Option<Duration> {

@@ -9,6 +9,7 @@ use crate::wire::gojson;
 
 /// Options of the `vxlan` backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a key of the config")]
 pub struct VxlanConfig {
     /// `VNI`: the VXLAN network identifier. The default is 1.
     pub vni: Vni,
@@ -24,6 +25,8 @@ pub struct VxlanConfig {
     pub datapath: Option<DatapathChoice>,
     /// `DirectRouting`: whether to bypass the tunnel for hosts on the same LAN.
     pub direct_routing: bool,
+    /// `StrictDirectRouting`: whether the source addresses of directly routed packets are checked and preserved.
+    pub strict_direct_routing: bool,
 }
 
 impl VxlanConfig {
@@ -36,6 +39,7 @@ impl VxlanConfig {
         mtu: None,
         datapath: None,
         direct_routing: false,
+        strict_direct_routing: false,
     };
 
     /// Returns the effective UDP port.
@@ -78,6 +82,7 @@ impl VxlanConfig {
             mtu,
             datapath,
             direct_routing: boolean("DirectRouting")?,
+            strict_direct_routing: boolean("StrictDirectRouting")?,
         })
     }
 }

@@ -39,6 +39,8 @@ pub(crate) enum Field {
     Protocol,
     /// The name of the input interface (`iifname`). In a `bridge` table, this is the bridge port.
     InputInterface,
+    /// The hardware type of the input interface (`iiftype`).
+    InputType,
     /// The name of the output interface (`oifname`). In a `bridge` table, this is the bridge port.
     OutputInterface,
     /// The conntrack state (`ct state`), as a bit mask.
@@ -125,6 +127,8 @@ pub(crate) enum Expression<'a> {
     PortUnreachable(Family),
     /// Translates the connection's source address to this address (SNAT).
     SourceNat(IpAddr),
+    /// Translates the connection's source address to itself, so that no later rule can masquerade it.
+    KeepSource(Family),
     /// Translates the connection's source address to that of the output interface.
     Masquerade,
     /// Translates the connection's destination to this address and, if given, port (DNAT).
@@ -161,6 +165,7 @@ impl Field {
             Self::Family => (Location::Meta(15), 1, 0),
             Self::Protocol => (Location::Meta(16), 1, 12),
             Self::InputInterface => (Location::Meta(6), 16, 41),
+            Self::InputType => (Location::Meta(8), 2, 0),
             Self::OutputInterface => (Location::Meta(7), 16, 41),
             Self::State => (Location::Conntrack(0), 4, 0),
             Self::Direction => (Location::Conntrack(1), 1, 0),
@@ -292,6 +297,11 @@ impl Expression<'_> {
                 expression("reject", &[number(1, 0), attribute(2, &[code])])
             }
             Self::SourceNat(address) => nat(0, *address, None),
+            Self::KeepSource(family) => {
+                let settings =
+                    [number(1, 0), number(2, super::family_number(*family).into()), number(3, REGISTER)];
+                [load(&[Field::Source(*family)]), expression("nat", &settings)].concat()
+            }
             Self::Masquerade => expression("masq", &[]),
             Self::DestinationNat(address, port) => nat(1, *address, *port),
             Self::RestoreDestination(family) => restore_destination(*family),

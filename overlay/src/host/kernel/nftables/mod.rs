@@ -10,6 +10,7 @@
 pub(super) mod batch;
 pub(crate) mod expression;
 pub(crate) mod instruction;
+pub(crate) mod intervals;
 pub(crate) mod layout;
 pub(crate) mod ruleset;
 pub(crate) mod table;

@@ -1,4 +1,4 @@
-//! Merges the address ranges of `ipBlock`s into the elements of an nftables interval set, which rejects
+//! Merges address ranges into the elements of an nftables interval set, which rejects
 //! overlapping ranges. This module performs no I/O.
 
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use overlay_types::{Family, Subnet, number};
 ///
 /// The boundaries ascend, and alternate between the first address of a range and the first address after it.
 /// A range that includes the family's last address has no end.
-pub(super) fn boundaries(family: Family, mut ranges: Vec<(IpAddr, IpAddr)>) -> Vec<IpAddr> {
+pub(crate) fn boundaries(family: Family, mut ranges: Vec<(IpAddr, IpAddr)>) -> Vec<IpAddr> {
     ranges.sort_unstable();
     let mut boundaries: Vec<IpAddr> = Vec::new();
     for (first, last) in ranges {

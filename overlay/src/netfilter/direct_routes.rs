@@ -1,0 +1,134 @@
+//! Keeps the [table of `StrictDirectRouting`](super::rules::direct) in line with the leases and the kernel's neighbours.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use nix::net::if_::if_nametoindex;
+use overlay_api::wire::mesh::ProbeTarget;
+use overlay_types::{Family, Subnet, Vni};
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+
+use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
+use super::rules::direct::DirectPeers;
+use crate::host::kernel::neighbours::{self, NeighbourChanges};
+use crate::host::kernel::netlink::Netlink;
+use crate::host::kernel::nftables::layout::ManagedTable;
+use crate::host::kernel::nftables::table::NetlinkTable;
+use crate::host::kernel::nftables::{family_number, means_no_nftables};
+
+pub(crate) struct Settings {
+    pub netlink: Netlink,
+    pub vni: Vni,
+    pub own: Subnet,
+    pub uplink: String,
+    /// `-datapath-source-check`.
+    pub checks_sources: bool,
+    /// The other hosts, once the leases are listed.
+    pub targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+}
+
+struct DirectRoutes {
+    settings: Settings,
+    peers: DirectPeers,
+    uplink_index: u32,
+    sockets: Option<(ManagedTable, NeighbourChanges)>,
+    reporter: OutcomeReporter,
+}
+
+fn table_name(vni: Vni) -> String {
+    format!("overlayd-direct-{vni}")
+}
+
+/// Maintains the table until the task is aborted. The table then stays in the kernel.
+pub(crate) async fn maintain(settings: Settings, interval: Duration) {
+    let routes = DirectRoutes {
+        settings,
+        peers: DirectPeers::default(),
+        uplink_index: 0,
+        sockets: None,
+        reporter: OutcomeReporter::default(),
+    };
+    reconciler::run_loop(routes, interval).await;
+}
+
+/// Removes the table, if there is one.
+pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
+    match NetlinkTable::open(family, table_name(vni)) {
+        Err(error) if means_no_nftables(&error) => Ok(()),
+        table => table?.remove(),
+    }
+}
+
+impl DirectRoutes {
+    async fn update(&mut self, targets: Vec<ProbeTarget>) -> anyhow::Result<Outcome> {
+        let Settings { netlink, vni, own, uplink, checks_sources, .. } = &self.settings;
+        let family = own.family();
+        let (table, _) = match &mut self.sockets {
+            Some(sockets) => sockets,
+            empty => empty.insert((
+                ManagedTable::open(family_number(family), table_name(*vni))?,
+                NeighbourChanges::open()?,
+            )),
+        };
+        let device = if_nametoindex(uplink.as_str())?;
+        self.uplink_index = device;
+
+        let mut hosts = BTreeMap::new();
+        let mut checked = Vec::new();
+        for target in targets.into_iter().filter(|target| target.skip.is_none()) {
+            let Some(interface) = netlink.onlink_interface(target.public_ip).await? else { continue };
+            hosts.insert(target.subnet, target.public_ip);
+            if *checks_sources && interface == device {
+                checked.push(target.public_ip);
+            }
+        }
+
+        // A host that is down keeps its MAC address, so that nobody can send in its name meanwhile.
+        self.peers.hosts = hosts;
+        self.peers.macs.retain(|host, _| checked.contains(host));
+        self.peers.macs.extend(spawn_blocking(move || neighbours::resolve(family, device, &checked)).await??);
+
+        let was_intact = table.verify();
+        table.write(self.peers.layout(*own, uplink))?;
+        Ok(if was_intact { Outcome::Written } else { Outcome::Repaired })
+    }
+}
+
+impl Reconcile for DirectRoutes {
+    async fn changed(&mut self) {
+        let DirectPeers { hosts, macs } = &self.peers;
+        let is_new = |ip, mac| macs.get(&ip) != Some(&mac) && hosts.values().any(|host| *host == ip);
+        let new_neighbour = async {
+            match &self.sockets {
+                Some((_, changes)) => changes.wait_for(self.uplink_index, is_new).await,
+                None => std::future::pending().await,
+            }
+        };
+
+        tokio::select! {
+            Ok(()) = self.settings.targets.changed() => {}
+            () = new_neighbour => {}
+        }
+    }
+
+    async fn check(&mut self, _is_notified: bool) {
+        // The previous run's table applies until the leases are listed.
+        let Some(targets) = self.settings.targets.borrow_and_update().clone() else { return };
+
+        let rules = format!("the rules of direct routing for {}", self.settings.own.family());
+        let result = self.update(targets).await.map_err(|error| {
+            anyhow!(
+                "machines in the LAN may be able to use containers' addresses, because {rules} cannot be set: {error}; \
+                 run `modprobe -a nf_tables nft_nat`, or `cli cluster up --no-direct-routing`"
+            )
+        });
+        self.reporter.report(
+            result,
+            &format!("{rules} were removed or changed: restored them"),
+            &format!("{rules} are set"),
+        );
+    }
+}
