@@ -22,7 +22,7 @@ const NEW_BINARIES: &str = "mkdir new; cp $PROGRAMS/{store,overlayd,cli} new; ec
 
 /// An operator, and the network and disks of the hosts.
 pub(crate) struct Site<'f> {
-    fabric: &'f Fabric,
+    pub(crate) fabric: &'f Fabric,
     operator: Operator<'f>,
     disks: Vec<Root>,
 }

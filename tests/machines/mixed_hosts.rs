@@ -96,3 +96,30 @@ fn change_two_addresses(site: &Site<'_>, machines: &[Machine]) -> Result<()> {
     }
     site.run_expecting("cli cluster up --yes root@192.168.31.73 root@192.168.31.75", &[COMPLETE]).map(drop)
 }
+
+#[test]
+fn direct_routing_ends_when_a_host_joins_whose_switch_port_drops_it() -> Result<()> {
+    on_disks(&["debian-docker", "debian-podman", "debian-docker"], |site, machines| {
+        let is_direct = || anyhow::Ok(machines[0].run("ip route")?.ok()?.contains("via 192.168.31.65"));
+        site.run("cli cluster up --yes --network 10.77.0.0/16 root@192.168.31.63 root@192.168.31.65")?
+            .ok()?;
+        site.run_expecting("cli cluster up --yes --direct-routing", &["mesh is complete"])?;
+        ensure!(is_direct()?);
+        expect_stdout(&machines[0].run("cli overlay datapath")?, "external fast path on for TCP")?;
+
+        site.fabric.outside.nft(
+            "table bridge cloud { chain c { type filter hook forward priority 0; iifname host66 ip saddr 10.77.0.0/16 drop; }; }",
+        )?;
+        site.run_expecting(
+            "cli cluster up --yes root@192.168.31.66",
+            &["direct routing is disabled", COMPLETE],
+        )?;
+        ensure!(!is_direct()?);
+
+        let refused = site.run("cli cluster up --yes --direct-routing 2>&1")?;
+        ensure!(refused.code == Some(1), "{refused}");
+        expect_stdout(&refused, "connectivity between the hosts is restored")?;
+        ensure!(!is_direct()?);
+        Ok(())
+    })
+}

@@ -254,6 +254,11 @@ fn every_client_reaches_an_isolated_service_with_wireguard() -> Result<()> {
     check_every_client(WIREGUARD)
 }
 
+#[test]
+fn every_client_reaches_an_isolated_service_with_direct_routing() -> Result<()> {
+    check_every_client(crate::direct_routing::DIRECT)
+}
+
 fn check_every_client(backend: &str) -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut fixture = Fixture::new(&fabric, backend, "--publish 80:8080 --publish 80:8080/udp")?;

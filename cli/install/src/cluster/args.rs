@@ -349,6 +349,13 @@ pub(crate) struct NetworkArgs {
     /// Stop encrypting container traffic
     #[arg(long, conflicts_with = "encrypt")]
     no_encrypt: bool,
+    /// Route container traffic between hosts of the same LAN without the tunnel. This is undone if the network drops
+    /// such packets
+    #[arg(long, conflicts_with = "encrypt")]
+    direct_routing: bool,
+    /// Send all container traffic through the tunnel again
+    #[arg(long, conflicts_with = "direct_routing")]
+    no_direct_routing: bool,
     /// MTU of the network between the hosts; 0 uses the MTU of each host's interface
     #[arg(long, value_name = "BYTES")]
     mtu: Option<u16>,
@@ -371,6 +378,7 @@ impl NetworkArgs {
             subnet_len: self.subnet_len,
             ipv6: self.ipv6_network,
             encrypt: (self.encrypt || self.no_encrypt).then_some(self.encrypt),
+            direct_routing: (self.direct_routing || self.no_direct_routing).then_some(self.direct_routing),
             needs_keepalives: false,
             mtu: self.mtu,
             datapath: self.datapath.clone(),

@@ -1,6 +1,7 @@
 //! The steps that change a cluster. Each is idempotent, and ends by verifying its effect.
 
 pub(super) mod certificates;
+mod direct_routing;
 pub(super) mod members;
 mod network;
 pub(super) mod removal;

@@ -1,7 +1,7 @@
 //! Changes the network config of a running cluster for `cli cluster up`: saves a rollback point in the store,
 //! writes the new config, restarts overlayd, and rolls back if hosts lose connectivity.
 
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use cli_common::output::{last_line, to_line, with_causes};
@@ -20,13 +20,14 @@ use crate::cluster::{
 };
 
 /// The maximum number of connectivity tests. Hosts need a moment to learn of each other's new leases.
-const MAX_ATTEMPTS: usize = 3;
+pub(super) const MAX_ATTEMPTS: usize = 3;
 /// The maximum number of faulty paths in the rollback point, which must fit into one store key.
 const MAX_FAULTY_PATHS: usize = 10_000;
 /// The maximum number of `cli ping-mesh` lines that are shown as reasons for a rollback.
 const MAX_REASONS: usize = 6;
 
-const UNFINISHED: &str = "the network change is not finished. Run `cli cluster up` when this is fixed";
+pub(super) const UNFINISHED: &str =
+    "the network change is not finished. Run `cli cluster up` when this is fixed";
 
 impl<R: Remote> Cluster<'_, R> {
     /// Applies the network change, and configures the container runtimes.
@@ -37,7 +38,7 @@ impl<R: Remote> Cluster<'_, R> {
         let before = if let Some(before) = &change.before {
             before.clone()
         } else {
-            let faulty = self.mesh().await?.faulty().take(MAX_FAULTY_PATHS).collect();
+            let faulty = self.faulty_paths().await?;
             let before =
                 RollbackPoint { config: change.working.clone(), faulty, enables: change.enables.clone() };
             self.change_store(StoreChange::NetworkBefore { json: Some(serde_json::to_string(&before)?) })
@@ -137,7 +138,7 @@ impl<R: Remote> Cluster<'_, R> {
         vec![format!("cannot determine which open connections isolation would block: {why}")]
     }
 
-    async fn replace_config(&self, from: &str, to: &str, ends: Protections) -> Result<()> {
+    pub(super) async fn replace_config(&self, from: &str, to: &str, ends: Protections) -> Result<()> {
         let is_done = self
             .change_store(StoreChange::ReplaceNetwork { from: from.to_owned(), to: to.to_owned(), ends })
             .await?;
@@ -150,7 +151,7 @@ impl<R: Remote> Cluster<'_, R> {
 
     /// Restarts overlayd on these hosts concurrently, and returns a line for each failure. Failed hosts
     /// remain targets, because the rollback must include them.
-    async fn restart_overlayd(&self, hosts: &[Target]) -> Vec<String> {
+    pub(super) async fn restart_overlayd(&self, hosts: &[Target]) -> Vec<String> {
         self.screen.progress("restarting overlayd");
         let restart = async |target: &Target| {
             let error = target.restart_overlayd(self.remote).await.err()?;
@@ -159,7 +160,11 @@ impl<R: Remote> Cluster<'_, R> {
         join_all(hosts.iter().map(restart)).await.into_iter().flatten().collect()
     }
 
-    async fn mesh(&self) -> Result<MeshReport> {
+    pub(crate) async fn faulty_paths(&self) -> Result<BTreeSet<Path>> {
+        Ok(self.mesh().await?.faulty().take(MAX_FAULTY_PATHS).collect())
+    }
+
+    pub(super) async fn mesh(&self) -> Result<MeshReport> {
         let output = self.ping_mesh(true).await?;
         serde_json::from_str(&output.stdout)
             .map_err(|_| anyhow!("cannot test connectivity: {}", last_line(&output.stderr)))

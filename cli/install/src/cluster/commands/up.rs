@@ -1,6 +1,8 @@
 //! `cli cluster up`, which brings the cluster to its desired state, and `replace` and `remove`, which also
 //! remove a host. All three run the same phases: inspect, plan, confirm, apply and verify.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result};
 use cli_common::{
     exit::Exit,
@@ -365,22 +367,56 @@ async fn apply<R: Remote>(
     session.add_fingerprints(&cluster.targets);
     cluster.write_settings().await?;
     cluster.start_and_add_members().await?;
-    if layout.store.network.is_none() {
-        let config = sites::implied_options(layout, requested).new_config(*network, layout.path_mtu)?;
-        cluster.change_store(StoreChange::Network { config }).await?;
+    Box::pin(start_network(cluster, layout, *network, requested)).await?;
+    cluster.restart_members().await?;
+    cluster.start_backups().await?;
+    cluster.remove_stale_rules().await?;
+    Ok(Some(removed))
+}
+
+/// Writes or changes the network config, and connects the hosts and their container runtimes to that network.
+async fn start_network<R: Remote>(
+    cluster: &mut Cluster<'_, R>,
+    layout: &Layout,
+    network: Subnet,
+    requested: &NetworkOptions,
+) -> Result<()> {
+    let config = if let Some(config) = network::planned_config(layout) {
+        config.clone()
+    } else {
+        let config = sites::implied_options(layout, requested).new_config(network, layout.path_mtu)?;
+        cluster.change_store(StoreChange::Network { config: config.clone() }).await?;
+        config
+    };
+
+    let joining = network::untested_direct_hosts(layout, &config);
+    let mut faulty = BTreeSet::new();
+    if (1..layout.targets.len()).contains(&joining.len()) {
+        faulty = cluster.faulty_paths().await?;
     }
+    // The store has room for one rollback point, so the change must end before the test begins.
     if let Some(change) = &layout.change {
         Box::pin(cluster.change_network(change)).await?;
+    }
+    let mut tunnel = None;
+    if !joining.is_empty() {
+        tunnel = Some(cluster.begin_direct_routing_test(&config, faulty).await?);
+    }
+
+    if layout.change.is_some() {
         cluster.retire_members().await?;
     } else {
         cluster.start_overlay().await?;
         cluster.retire_members().await?;
         cluster.configure_runtimes().await;
     }
-    cluster.restart_members().await?;
-    cluster.start_backups().await?;
-    cluster.remove_stale_rules().await?;
-    Ok(Some(removed))
+
+    if let Some(tunnel) = tunnel {
+        cluster
+            .finish_direct_routing_test(&config, &tunnel, &joining, requested.direct_routing == Some(true))
+            .await?;
+    }
+    Ok(())
 }
 
 /// Verifies the result, and prints what remains to be done.

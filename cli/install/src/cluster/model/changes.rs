@@ -189,3 +189,57 @@ fn subnet_length_is_chosen_once() {
     sim.expect(0, "up @2", Success, "");
     sim.expect(0, "up --subnet-len 24", Unchanged, "the cluster's hosts have /22 subnets already");
 }
+
+fn count_directly_routing_hosts(sim: &Simulation) -> usize {
+    sim.world()
+        .machines
+        .iter()
+        .filter(|machine| machine.file(files::CONFIG_IN_USE).contains("DirectRouting"))
+        .count()
+}
+
+#[test]
+fn direct_routing_lasts_only_while_every_host_supports_it() {
+    let mut sim = cluster("@1 @2");
+    sim.expect(0, "up --direct-routing", Success, "on all hosts at once");
+    sim.expect(0, "up @3", Success, "test direct routing with the new hosts");
+    assert_eq!(count_directly_routing_hosts(&sim), 3);
+
+    sim.world().machines[3].drops_direct = true;
+    sim.expect(0, "up @4", Success, "direct routing is disabled");
+    assert_eq!(count_directly_routing_hosts(&sim), 0);
+
+    sim.expect(0, "up --direct-routing", Failure, "the previous network config is back");
+    assert_eq!(count_directly_routing_hosts(&sim), 0);
+    sim.assert_works();
+}
+
+#[test]
+fn interrupted_join_still_tests_direct_routing() {
+    for steps in (0..).step_by(2) {
+        let mut sim = cluster("--direct-routing @1 @2 @3");
+        sim.world().machines[3].drops_direct = true;
+
+        let mut command = sim.start(0, "up @4");
+        let has_ended = (0..steps).any(|_| sim.step(0, &mut command).is_some());
+        drop(command);
+        sim.run(0, "up @4");
+
+        assert_eq!(count_directly_routing_hosts(&sim), 0, "interrupted after {steps} steps");
+        if has_ended {
+            break;
+        }
+    }
+}
+
+#[test]
+fn direct_routing_and_encryption_exclude_each_other() {
+    let mut sim = cluster("--direct-routing @1 @2");
+    sim.expect(0, "up --encrypt", Success, "has the new config");
+    assert_eq!(count_directly_routing_hosts(&sim), 0);
+
+    sim.expect(0, "up --direct-routing", Unchanged, "cannot be encrypted");
+    sim.expect(0, "up --no-direct-routing", Success, "nothing to do");
+    sim.expect(0, "up --no-encrypt --direct-routing", Success, "has the new config");
+    assert_eq!(count_directly_routing_hosts(&sim), 2);
+}

@@ -90,6 +90,8 @@ pub(super) struct SimulatedMachine {
     pub(super) has_ssh: bool,
     /// Whether the network drops encrypted packets to this machine.
     pub(super) drops_encrypted: bool,
+    /// Whether the switch drops directly routed packets to this machine.
+    pub(super) drops_direct: bool,
     /// The id of the command that is logged in and holds the machine's lock.
     pub(super) login: Option<usize>,
 }
@@ -243,6 +245,7 @@ impl World {
             is_on: true,
             has_ssh: true,
             drops_encrypted: false,
+            drops_direct: false,
             login: None,
         };
         Self {
@@ -398,6 +401,7 @@ impl World {
                 .collect(),
             backup_timer: (disk.binaries == Some(Release::Current))
                 .then(|| if disk.backup.is_some() { "enabled" } else { "disabled" }.to_owned()),
+            supports_sites: disk.binaries == Some(Release::Current),
             supports_dns: disk.binaries == Some(Release::Current),
             supports_discovery: disk.binaries == Some(Release::Current),
             supports_reservation: disk.binaries == Some(Release::Current),
@@ -724,6 +728,7 @@ impl World {
                 "not tested"
             } else if from.is_encrypting() != to.is_encrypting()
                 || to.is_encrypting() && to.drops_encrypted
+                || to.drops_direct && from.file(files::CONFIG_IN_USE).contains("DirectRouting")
                 || [from, to].iter().any(|it| it.has_docker && it.disk.docker.is_none())
             {
                 "unreachable"

@@ -24,6 +24,7 @@ pub(crate) struct NetworkOptions {
     pub(crate) subnet_len: Option<u8>,
     pub(crate) ipv6: Option<Subnet>,
     pub(crate) encrypt: Option<bool>,
+    pub(crate) direct_routing: Option<bool>,
     /// Whether to enable WireGuard's keepalives.
     pub(crate) needs_keepalives: bool,
     /// The underlay MTU. 0 selects the MTU of each host's interface.
@@ -132,6 +133,13 @@ impl NetworkOptions {
         let isolate = self.isolate.filter(|isolate| *isolate != current.is_isolated);
         settings.extend(isolate.map(|isolate| Setting("Isolate".to_owned(), isolate.then(|| true.into()))));
         settings.extend(self.mtu.map(|mtu| Setting("Backend.MTU".to_owned(), (mtu > 0).then(|| mtu.into()))));
+        if let Some(is_direct) = self.direct_routing {
+            ensure!(
+                !is_direct || !is_encrypted,
+                "directly routed packets cannot be encrypted: leave out --direct-routing, or add --no-encrypt if no host is behind NAT"
+            );
+            settings.extend(direct_routing_settings(text, is_direct));
+        }
         network_config::edit(text, &settings)
     }
 
@@ -147,6 +155,18 @@ impl NetworkOptions {
         let edited = self.applied_to(&defaults)?;
         Ok(if edited.changes.is_empty() { defaults } else { edited.text })
     }
+}
+
+fn direct_routing_settings(text: &str, is_direct: bool) -> Vec<Setting> {
+    let mut settings = Vec::new();
+    for key in ["Backend.DirectRouting", "Backend.StrictDirectRouting"] {
+        if is_direct {
+            settings.push(Setting(key.to_owned(), Some(true.into())));
+        } else if network_config::value(text, key).is_some() {
+            settings.push(Setting(key.to_owned(), None));
+        }
+    }
+    settings
 }
 
 impl Change {

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use anyhow::{Context as _, Result, bail};
 use cli_common::{network_config, output::with_causes};
 use overlay_api::{
-    config::network::NetworkConfig,
+    config::network::{BackendConfig, NetworkConfig},
     protection::{Protection, Protections},
 };
 use overlay_types::{Encapsulation, Family};
@@ -60,8 +60,7 @@ pub(crate) fn plan(layout: &mut Layout, options: Option<&NetworkOptions>) {
                 .collect::<BTreeSet<_>>(),
         )
     };
-    let text =
-        layout.change.as_ref().map(|change| &change.wanted).or(stored.as_ref()).or(first_config.as_ref());
+    let text = planned_config(layout).or(first_config.as_ref());
     let is_encrypted = text.is_some_and(|text| Protection::in_text(text).contains(&Protection::Encryption));
     let Some(ports) = text.and_then(|text| ports_of(text)) else { return };
     for target in &mut layout.targets {
@@ -110,7 +109,14 @@ fn change(layout: &mut Layout, options: &NetworkOptions, stored: &str) -> Result
         );
     }
     let tunnel = |config: &NetworkConfig| {
-        (config.backend.lease_type(), config.encapsulations().first().copied(), config.backend.vni())
+        // Docker and reverse path filters drop direct packets on a host that still expects the tunnel.
+        let is_direct = matches!(&config.backend, BackendConfig::Vxlan(vxlan) if vxlan.direct_routing);
+        (
+            config.backend.lease_type(),
+            config.encapsulations().first().copied(),
+            config.backend.vni(),
+            is_direct,
+        )
     };
     let differences = network_config::between(working, text)?;
     let change = Change {
@@ -172,6 +178,14 @@ fn blockers(layout: &Layout, change: &Change, options: &NetworkOptions) -> Vec<F
             let text = "its binaries cannot roll back a network change: run `cli cluster upgrade` first";
             findings.push(Finding::problem("version", &host.name, text));
         }
+        // Sites and `StrictDirectRouting` belong to the same release.
+        if options.direct_routing == Some(true)
+            && !machine.facts.weft.supports_sites
+            && !machine.needs_binaries()
+        {
+            let text = "its release cannot check directly routed packets: run `cli cluster upgrade` first";
+            findings.push(Finding::problem("version", &host.name, text));
+        }
         let host_datapath =
             files::variable(machine.facts.weft.file(files::OVERLAYD_ENV), "FLANNELD_DATAPATH");
         if options.datapath.is_some() && host_datapath.is_some_and(|host_datapath| !host_datapath.is_empty())
@@ -213,6 +227,33 @@ pub(crate) fn warnings(layout: &Layout) -> Vec<Finding> {
     hosts.map(|(host, _)| Finding::warning("network", &host.name, text)).collect()
 }
 
+/// Returns the config that an existing network will have after this command.
+pub(crate) fn planned_config(layout: &Layout) -> Option<&String> {
+    layout.change.as_ref().map(|change| &change.wanted).or(layout.store.network.as_ref())
+}
+
+/// Returns the joining hosts, if `config` is the result of `cli cluster up --direct-routing` and can be rolled back.
+pub(crate) fn untested_direct_hosts(layout: &Layout, config: &str) -> Vec<IpAddr> {
+    let is_direct =
+        NetworkConfig::parse(config).is_ok_and(|config| config.backend.has_strict_direct_routing());
+    // The command that finishes that change tests all paths.
+    let leaves_change_unfinished = layout.store.network_before.is_some() && layout.change.is_none();
+    if !is_direct || leaves_change_unfinished || layout.targets.len() < 2 {
+        return Vec::new();
+    }
+
+    let joining = layout.targets.iter().filter(|target| target.is_outside_overlay());
+    joining.map(|target| target.host.reached_at().into()).collect()
+}
+
+/// Returns the line of the plan that announces the test of direct routing, if there is one.
+pub(super) fn describe_direct_routing_test(layout: &Layout) -> &'static str {
+    if planned_config(layout).is_some_and(|config| !untested_direct_hosts(layout, config).is_empty()) {
+        return "  test direct routing with the new hosts, and switch all hosts to the tunnel if only that works\n";
+    }
+    ""
+}
+
 /// The output of `cli ping-mesh -o json`.
 #[derive(Debug, Default, Deserialize)]
 pub(crate) struct MeshReport {
@@ -239,6 +280,11 @@ pub(crate) enum Verdict {
 impl MeshReport {
     pub(crate) fn faulty(&self) -> impl Iterator<Item = Path> {
         self.paths.iter().filter(|path| path.status != "reached").map(|path| (path.from, path.to))
+    }
+
+    /// Returns the paths that have this status.
+    pub(crate) fn with_status(&self, status: &str) -> BTreeSet<Path> {
+        self.paths.iter().filter(|path| path.status == status).map(|path| (path.from, path.to)).collect()
     }
 
     /// Marks the paths on which only IPv6 fails as working.
