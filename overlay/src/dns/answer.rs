@@ -136,6 +136,7 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
 pub(crate) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
     let addresses = |name| match strip_domain(name, Digest::NAME) {
         None if name == BootId::NAME => table.own_boot().map(|boot| vec![Ipv6Addr::from_bits(boot.0).into()]),
+        None if name == Digest::SUMMARY_NAME => table.own_digest(None).map(|digest| vec![digest.summary()]),
         None if name != Digest::NAME => table.own_addresses(name),
         id => table.own_digest(id).map(|digest| digest.to_addresses()),
     };

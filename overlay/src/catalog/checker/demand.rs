@@ -14,6 +14,8 @@ use crate::catalog::table::{Claim, Table};
 
 /// How long a host is checked after the last query for one of its containers.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The average time between two checks of an idle host, however many hosts it checks in turn.
+const IDLE_SPACING: Duration = Duration::from_secs(2);
 /// The maximum number of queried containers per host that take priority in individual checks.
 const MAX_QUERIED: usize = 256;
 
@@ -46,6 +48,8 @@ struct Host {
     queried: BTreeMap<Arc<Claim>, Instant>,
     /// Whether the latest check has had no result. Queries then do not wait for the next one.
     has_failed: bool,
+    /// Whether rounds have been skipped since the latest check. Queries then wait for the next one.
+    is_paused: bool,
     /// Starts the next round early.
     trigger: Arc<Notify>,
 }
@@ -60,7 +64,7 @@ impl Demand {
             if host.queried.len() > MAX_QUERIED {
                 host.queried.pop_last();
             }
-            if !host.has_failed && table.verdict(claim).is_none() {
+            if host.is_paused || !host.has_failed && table.verdict(claim).is_none() {
                 host.trigger.notify_one();
                 is_ready = false;
             }
@@ -72,7 +76,10 @@ impl Demand {
     pub(super) fn set_scope(&mut self, handle: u64, scope: Option<Scope>) -> bool {
         let has_changed = self.scopes.remove(&handle) != scope;
         self.scopes.extend(scope.map(|scope| (handle, scope)));
-        self.version.take_if(|_| has_changed);
+        if has_changed {
+            self.version = None;
+            self.hosts.values().filter(|host| host.is_paused).for_each(|host| host.trigger.notify_one());
+        }
         has_changed
     }
 
@@ -106,6 +113,23 @@ impl Demand {
             self.host(*host);
         }
         self.in_scope = in_scope;
+    }
+
+    /// Pauses the checks of a host while this host is idle, and returns for how long on average. Returns `None` if
+    /// a client connects to the host's containers directly, because only a service address can redirect a pending connection.
+    pub(super) fn pause(&mut self, host: Subnet) -> Option<Duration> {
+        if !self.host(host).queried.is_empty() || self.scopes.values().any(|scope| *scope == Scope::All) {
+            return None;
+        }
+        self.host(host).is_paused = true;
+        Some(IDLE_SPACING * u32::try_from(self.hosts.len()).ok()?)
+    }
+
+    /// Records the end of a round. Returns whether a query has waited for it because of a pause.
+    pub(super) fn resume(&mut self, host: Subnet) -> bool {
+        let host = self.host(host);
+        let was_paused = std::mem::take(&mut host.is_paused);
+        was_paused && !host.queried.is_empty()
     }
 
     pub(super) fn set_failed(&mut self, host: Subnet, has_failed: bool) {

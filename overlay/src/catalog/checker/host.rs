@@ -72,6 +72,8 @@ pub(crate) struct HostChecks {
     in_doubt: Vec<Arc<Claim>>,
     /// Whether the host has answered every round since it told its boot ID.
     is_boot_known: bool,
+    /// Whether the host runs a release without summaries.
+    lacks_summary: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -91,7 +93,30 @@ impl HostChecks {
             claims: BTreeMap::new(),
             in_doubt: Vec::new(),
             is_boot_known: false,
+            lacks_summary: false,
         }
+    }
+
+    /// Returns a question that can replace [`digest_question`], and has a much shorter response.
+    pub(crate) fn summary_question(&self) -> Option<Question> {
+        if self.digest.is_none() || self.lacks_summary {
+            return None;
+        }
+        Some((format!("{}.{ZONE}", Digest::SUMMARY_NAME), Family::V6))
+    }
+
+    /// Returns the response to [`digest_question`] that follows from the one to [`Self::summary_question`], if any does.
+    pub(crate) fn expand_summary(&mut self, response: Response) -> Option<Response> {
+        let Response::Addresses(summary) = &response else { return Some(response) };
+        self.lacks_summary = summary.is_empty();
+
+        let unchanged = self.digest.as_ref().filter(|digest| *summary == [digest.summary()])?;
+        Some(Response::Addresses(unchanged.to_addresses()))
+    }
+
+    /// Returns whether the last round has confirmed all of the host's records, and the store would report a change.
+    pub(crate) fn is_settled(&self, table: &Table) -> bool {
+        self.confirmed_version == Some(table.version()) && !table.depends_on_checks(self.host)
     }
 
     /// Starts a round with the response to [`digest_question`].
@@ -103,6 +128,8 @@ impl HostChecks {
         if digest == self.digest && self.confirmed_version == Some(table.version()) {
             return false;
         }
+        // The host may have been upgraded.
+        self.lacks_summary &= digest == self.digest;
         self.digest = digest;
         self.in_doubt.clear();
         // An inconclusive response preserves what is known. After a gap, the host may have rebooted, so only its

@@ -3,7 +3,8 @@
 //!
 //! A check is a DNS query, sent through the overlay. It therefore tests the path that the containers' clients
 //! take, and a host of any release responds in some way. Each round asks a host for the digest of its
-//! containers, and then for the IDs of those that the digest does not confirm.
+//! containers, and then for the IDs of those that the digest does not confirm. While this host has no traffic, it
+//! relies on the store, and checks the other hosts in turn.
 
 mod demand;
 mod host;
@@ -28,6 +29,7 @@ pub(crate) use self::demand::Scope;
 use self::host::{HostChecks, Response, address_questions, digest_question, record_addresses};
 use self::probe::{Prober, RETRY_INTERVAL};
 use super::table::{Claim, Table};
+use crate::host::kernel::activity::Activity;
 use crate::host::system::mutex::lock;
 use crate::problem::{log_info, log_warn, retract};
 
@@ -50,6 +52,8 @@ pub(crate) struct LivenessChecker {
     demand: Mutex<Demand>,
     demand_changed: Notify,
     next_handle: AtomicU64,
+    /// Whether this host has no traffic.
+    is_idle: watch::Sender<bool>,
 }
 
 /// A handle that keeps liveness checks running without queries, until it is dropped.
@@ -118,7 +122,42 @@ impl LivenessChecker {
                 }
             }
         };
-        tokio::join!(follow_table, check);
+        tokio::join!(follow_table, check, self.follow_activity());
+    }
+
+    async fn follow_activity(&self) {
+        let mut activity = Activity::new();
+        loop {
+            let is_idle = activity.is_idle();
+            if is_idle != *self.is_idle.borrow() {
+                self.is_idle.send_replace(is_idle);
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Delays a host's next round while nothing depends on it. Traffic, a query or a changed record ends the delay.
+    async fn pause_while_idle(
+        &self,
+        host: Subnet,
+        checks: &HostChecks,
+        trigger: &Notify,
+        table: &watch::Sender<Table>,
+    ) {
+        if !*self.is_idle.borrow() || !checks.is_settled(&table.borrow()) {
+            return;
+        }
+        let Some(average) = lock(&self.demand).pause(host) else { return };
+
+        let mut is_idle = self.is_idle.subscribe();
+        let mut changes = table.subscribe();
+        tokio::select! {
+            // All pauses begin together, and the random length spreads their ends.
+            () = sleep(average.mul_f64(2.0 * rand::random::<f64>())) => {}
+            () = trigger.notified() => {}
+            _ = is_idle.wait_for(|is_idle| !is_idle) => {}
+            _ = changes.wait_for(|table| !checks.is_settled(table)) => {}
+        }
     }
 
     fn new_hosts(&self, table: &Table) -> Vec<(Subnet, Arc<Notify>)> {
@@ -140,7 +179,7 @@ impl LivenessChecker {
             let started_at = Instant::now();
             let was_answering = table.borrow().is_answering(host);
             prober.set_source(table.borrow().server_address());
-            let response = prober.ask(&[digest_question()], time_limit).await.remove(0);
+            let response = ask_for_digest(&mut checks, &mut prober, time_limit).await;
             time_limit = RESPONSE_TIMEOUT;
             lock(&self.demand).set_failed(host, !response.is_answer());
             table.send_if_modified(|table| checks.record_digest(&response, table));
@@ -158,7 +197,9 @@ impl LivenessChecker {
                 last_answered_at = started_at;
             }
             log_host_status(host, was_answering, last_answered_at.elapsed(), &table.borrow());
-            let _ = timeout_at(started_at + CHECK_INTERVAL, trigger.notified()).await;
+            table.send_if_modified(|_| lock(&self.demand).resume(host));
+
+            let is_triggered = timeout_at(started_at + CHECK_INTERVAL, trigger.notified()).await.is_ok();
             let has_ended = table.send_if_modified(|table| {
                 let is_unused = lock(&self.demand).remove_if_unused(host, Instant::now());
                 if is_unused {
@@ -169,8 +210,21 @@ impl LivenessChecker {
             if has_ended {
                 return;
             }
+            if !is_triggered {
+                self.pause_while_idle(host, &checks, &trigger, table).await;
+            }
         }
     }
+}
+
+async fn ask_for_digest(checks: &mut HostChecks, prober: &mut Prober, time_limit: Duration) -> Response {
+    if let Some(question) = checks.summary_question() {
+        let summary = prober.ask(&[question], time_limit).await.remove(0);
+        if let Some(response) = checks.expand_summary(summary) {
+            return response;
+        }
+    }
+    prober.ask(&[digest_question()], time_limit).await.remove(0)
 }
 
 fn expects_response(host: Subnet, table: &Table) -> bool {

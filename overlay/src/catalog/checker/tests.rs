@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::FutureExt as _;
 use overlay_api::containers::{Container, Health, List};
 use overlay_api::dns::client::{addresses_in, build_query};
 use overlay_api::dns::message::{Query, Transport};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::LivenessChecker;
 use super::demand::{Demand, IDLE_TIMEOUT, Scope};
 pub(crate) use super::host::HostChecks;
 use super::host::{Question, Response, address_questions, digest_question, record_addresses};
@@ -34,7 +36,8 @@ pub(crate) fn run_round(
         let reply = answer_liveness_check(&Query::parse(&message, Transport::Udp).unwrap(), other);
         addresses_in(&reply, id).map_or(Response::Inconclusive, |it| Response::Addresses(it.unwrap()))
     };
-    let mut has_changed = checks.record_digest(&ask(digest_question()), table);
+    let unchanged = checks.summary_question().and_then(|question| checks.expand_summary(ask(question)));
+    let mut has_changed = checks.record_digest(&unchanged.unwrap_or_else(|| ask(digest_question())), table);
     if let Some(question) = checks.boot_question(table) {
         has_changed |= checks.record_boot(&ask(question), table);
     }
@@ -234,4 +237,56 @@ fn saved_records_survive_a_reboot_without_the_store_and_avoid_a_dead_host() {
     expect(&[2], "10.1.2.2");
     // Restored records need no confirmation.
     expect(&[], "10.1.2.2 10.1.3.2");
+}
+
+/// Returns a table in which a round has confirmed the only container of host 2.
+fn settled() -> (Table, HostChecks) {
+    let mut table = table(&[], vec![(2, replicas(2, 1))]);
+    let mut checks = HostChecks::new(lease(2).subnet);
+    run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))), true);
+    (table, checks)
+}
+
+#[test]
+fn host_without_summaries_is_asked_for_its_digest() {
+    let (_, mut checks) = settled();
+    assert!(checks.summary_question().is_some());
+
+    assert_eq!(checks.expand_summary(Response::Addresses(Vec::new())), None);
+    assert_eq!(checks.summary_question(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn pause_of_an_idle_host_ends_as_soon_as_anything_depends_on_the_checks() {
+    let host = lease(2).subnet;
+    for event in ["traffic", "query", "proxy", "store outage", "expired records"] {
+        let (table, checks) = settled();
+        let table = watch::Sender::new(table);
+        let checker = LivenessChecker::default();
+        checker.is_idle.send_replace(true);
+        checker.set_scope(0, Some(Scope::Services(["web.shop".parse().unwrap()].into())));
+        let (_, trigger) = checker.new_hosts(&table.borrow()).remove(0);
+
+        let mut pause = Box::pin(checker.pause_while_idle(host, &checks, &trigger, &table));
+        assert_eq!((&mut pause).now_or_never(), None);
+
+        match event {
+            "traffic" => checker.is_idle.send_modify(|is_idle| *is_idle = false),
+            "query" => {
+                let table = table.borrow();
+                assert!(!checker.mark_in_use(table.claims_of(host).collect(), &table), "the query must wait");
+            }
+            "proxy" => checker.set_scope(1, Some(Scope::All)),
+            "store outage" => assert!(table.send_if_modified(|table| table.set_store_lost(true))),
+            _ => table.send_modify(|table| {
+                table.apply_all(table.records().keys().map(|key| (key.clone(), None)).collect())
+            }),
+        }
+        assert_eq!(pause.now_or_never(), Some(()), "{event}");
+        assert_eq!(
+            checker.pause_while_idle(host, &checks, &trigger, &table).now_or_never(),
+            Some(()),
+            "{event}"
+        );
+    }
 }

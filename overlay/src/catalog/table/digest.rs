@@ -73,6 +73,14 @@ impl Digest {
     /// The name in the zone under which a host serves its digest. `ID.+digest` has the digest of only
     /// that container. No ID contains a `+`.
     pub(crate) const NAME: &str = "+digest";
+    /// The name under which a host serves its [summary](Self::summary). Release 0.4.0 responds without an address.
+    pub(crate) const SUMMARY_NAME: &str = "+summary";
+
+    /// Returns a hash of all buckets, which shows with one record whether the digest has changed.
+    pub(crate) fn summary(&self) -> IpAddr {
+        let hash = digest(&SHA256, self.0.map(u64::to_be_bytes).as_flattened());
+        IpAddr::from(*hash.as_ref().first_chunk::<16>().expect("a SHA-256 hash has 32 bytes"))
+    }
 
     /// Returns the sum of the bucket to which this fingerprint belongs.
     pub(crate) fn bucket_of(&self, fingerprint: Fingerprint) -> u64 {

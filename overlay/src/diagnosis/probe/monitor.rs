@@ -20,8 +20,9 @@ use tokio::time::{sleep, timeout_at};
 use tracing::{debug, info};
 
 use super::{Prober, echoes};
-use crate::diagnosis::rounds::monitor::{INTERVAL, LARGE_PINGS, MonitoredPath, Replies, SMALL_PINGS};
+use crate::diagnosis::rounds::monitor::{INTERVAL, MonitoredPath, Pings, Replies, SMALL_PINGS};
 use crate::diagnosis::rounds::round::ProbeRound;
+use crate::host::kernel::activity::Activity;
 use crate::host::kernel::bridge::Bridge;
 use crate::host::kernel::icmp;
 use crate::host::system::mutex::lock;
@@ -48,7 +49,9 @@ const MAX_READS: usize = 1024;
 pub(crate) async fn monitor_paths(prober: Arc<Prober>) {
     let mut targets = prober.context.targets.clone();
     let mut has_changed = true;
+    let mut activity = Activity::new();
     loop {
+        lock(&prober.monitor).is_idle = activity.is_idle();
         if has_changed {
             sleep(BATCH_DELAY).await;
             let first_round = Instant::now() + first_round_delay(prober.me.is_encrypted);
@@ -141,9 +144,9 @@ impl Prober {
 
         let socket = icmp::open(self.me.subnet.base())?;
         SockRef::from(&socket).set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+        let Pings { small, large } = path.pings;
         // Maps the sequence number of each unanswered ping to whether the ping is large.
-        let mut waiting: BTreeMap<u16, bool> =
-            (0..).zip((0..LARGE_PINGS + SMALL_PINGS).map(|n| n < LARGE_PINGS)).collect();
+        let mut waiting: BTreeMap<u16, bool> = (0..).zip((0..large + small).map(|n| n < large)).collect();
         for (&seq, &is_large) in &waiting {
             let payload = if is_large { &padded[..] } else { &token };
             let packet = icmp::request(family, IcmpEchoHeader { id: PING_ID, seq }, payload);

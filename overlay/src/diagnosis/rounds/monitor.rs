@@ -6,6 +6,8 @@
 //! if UDP echoes pass, and is only a warning if the path has never done better.
 //!
 //! Evidence is counted in rounds and not in seconds, so that a stall of this host spoils only one round.
+//!
+//! While the host is idle, a flawless path gets short rounds. They are no evidence: a loss only brings the full rounds back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -24,7 +26,10 @@ pub(crate) const INTERVAL: Duration = Duration::from_secs(5);
 /// The number of small pings in a round.
 pub(crate) const SMALL_PINGS: u32 = 10;
 /// The number of pings in a round that are as large as the containers' MTU.
-pub(crate) const LARGE_PINGS: u32 = 2;
+const LARGE_PINGS: u32 = 2;
+const FULL_ROUND: Pings = Pings { small: SMALL_PINGS, large: LARGE_PINGS };
+/// One in this many short rounds has a large ping.
+const LARGE_PING_ROUNDS: u32 = 12;
 /// The number of rounds that must fail before a path is reported.
 const REQUIRED_ROUNDS: u32 = 5;
 /// The number of rounds that must fail if the rounds accompany keepalives, which are less frequent.
@@ -36,6 +41,13 @@ const CLEAN_ROUND_WEIGHT: u32 = 2;
 const INTERNET_LOSSES: u32 = 2;
 /// A peer that has never answered gets echoes only once in this many rounds.
 const ECHO_RETRY_ROUNDS: u32 = 12;
+
+/// The number of pings in one round on one path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Pings {
+    pub small: u32,
+    pub large: u32,
+}
 
 /// The replies to one round on one path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -58,12 +70,18 @@ enum RoundResult {
 pub(crate) struct PathMonitor {
     required_rounds: u32,
     is_behind_nat: bool,
+    /// Whether this host has no traffic.
+    pub is_idle: bool,
     paths: BTreeMap<Subnet, MonitoredPath>,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct MonitoredPath {
     pub peer: ProbeTarget,
+    /// The pings of the next round.
+    pub pings: Pings,
+    /// The number of rounds since the last lost ping.
+    flawless_rounds: u32,
     /// Whether the next round includes UDP echoes.
     pub needs_echoes: bool,
     /// Whether the next pings should go to the peer's bridge. Without a tunnel, that is the only overlay address
@@ -81,6 +99,8 @@ impl MonitoredPath {
     fn new(peer: ProbeTarget, due: Instant) -> Self {
         Self {
             peer,
+            pings: FULL_ROUND,
+            flawless_rounds: 0,
             needs_echoes: false,
             tries_bridge: false,
             due,
@@ -127,6 +147,17 @@ impl MonitoredPath {
         }
     }
 
+    fn plan_next_round(&mut self, replies: Replies, is_idle: bool) {
+        let is_flawless = replies.small >= self.pings.small && replies.large >= self.pings.large;
+        self.flawless_rounds = if is_flawless { self.flawless_rounds.wrapping_add(1) } else { 0 };
+
+        self.pings = FULL_ROUND;
+        if is_idle && self.flawless_rounds >= REQUIRED_ROUNDS {
+            self.pings =
+                Pings { small: 1, large: self.flawless_rounds.is_multiple_of(LARGE_PING_ROUNDS).into() };
+        }
+    }
+
     fn problem(&self, required_rounds: u32) -> Option<Code> {
         // If the path has never done better, a firewall may drop or throttle the probes and forward all else.
         let if_once = |result, code| if self.best_round >= result { code } else { Code::PathUnmonitored };
@@ -142,7 +173,7 @@ impl MonitoredPath {
 impl PathMonitor {
     pub(crate) fn new(has_keepalives: bool, is_behind_nat: bool) -> Self {
         let required_rounds = if has_keepalives { REQUIRED_KEEPALIVE_ROUNDS } else { REQUIRED_ROUNDS };
-        Self { required_rounds, is_behind_nat, paths: BTreeMap::new() }
+        Self { required_rounds, is_behind_nat, is_idle: false, paths: BTreeMap::new() }
     }
 
     /// Chooses the peers of the host with the subnet `own`. New paths are first due at `first_round`.
@@ -181,7 +212,10 @@ impl PathMonitor {
         let Some(path) = self.paths.get_mut(&peer) else { return [None; 2] };
         let before = path.problem(self.required_rounds);
         let crosses_internet = self.is_behind_nat || is_id_address(path.peer.public_ip);
-        path.record(replies, self.required_rounds, if crosses_internet { INTERNET_LOSSES } else { 0 });
+        if path.pings == FULL_ROUND {
+            path.record(replies, self.required_rounds, if crosses_internet { INTERNET_LOSSES } else { 0 });
+        }
+        path.plan_next_round(replies, self.is_idle);
         [before, path.problem(self.required_rounds)]
     }
 

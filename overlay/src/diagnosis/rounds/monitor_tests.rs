@@ -42,8 +42,8 @@ impl Simulation {
                 |sent: u32, loss| (0..sent).map(|_| u32::from(!self.random.random_ratio(loss, 100))).sum();
             let echoes_sent = if path.needs_echoes { SMALL_PINGS } else { 0 };
             let replies = Replies {
-                small: answered(SMALL_PINGS, small),
-                large: answered(LARGE_PINGS, large),
+                small: answered(path.pings.small, small),
+                large: answered(path.pings.large, large),
                 echoes_sent,
                 echoes_answered: answered(echoes_sent, echoes),
             };
@@ -145,4 +145,25 @@ fn a_relayed_path_tolerates_the_usual_loss_of_the_internet() {
     simulation.monitor.set_peers(host(0).subnet, &[host(1)], simulation.now);
     assert_eq!(simulation.run([8; 3], 6 * 60 * ROUNDS_PER_MINUTE), [].into());
     assert_eq!(simulation.run([50; 3], ROUNDS_PER_MINUTE), [Code::PathSustainedLoss].into());
+}
+
+#[test]
+fn idle_host_sends_short_rounds_and_still_reports_every_fault() {
+    let faults = [
+        (CUT_OFF, Code::PathTunnel, 1),
+        ([0, 100, 0], Code::PathLength, 2),
+        ([30; 3], Code::PathSustainedLoss, 3),
+    ];
+    for seed in 0..20 {
+        for (loss, code, minutes) in faults {
+            let mut simulation = Simulation::new(seed);
+            simulation.monitor.is_idle = true;
+            assert_eq!(simulation.run(HEALTHY, ROUNDS_PER_MINUTE + seed), [].into());
+            assert_eq!(simulation.monitor.paths_to(&[host(1)])[0].pings.small, 1);
+
+            assert_eq!(simulation.run(loss, minutes * ROUNDS_PER_MINUTE), [code].into(), "seed {seed}");
+            simulation.run(HEALTHY, ROUNDS_PER_MINUTE);
+            assert_eq!(simulation.monitor.problems(), []);
+        }
+    }
 }

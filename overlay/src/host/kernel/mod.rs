@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`apply`], [`requests`], [`bulk`], [`own_routes`] | changes to the overlay's device, routes and neighbours |
 //! | [`notifications`], [`ruleset_watch`] | changes that other programs make to devices and to netfilter |
+//! | [`activity`] | whether the host has any traffic |
 //! | [`host`], [`arp`], [`neighbours`] | the host's own networks and addresses |
 //! | [`bridge`], [`cni_bridge`], [`topology`], [`device_counts`], [`stale_neighbours`] | the containers' bridges and ports |
 //! | [`traffic_control`], [`conntrack`], [`offloads`], [`rule_effects`] | support for the eBPF fast path |
@@ -12,6 +13,7 @@
 //! | [`bridge_endpoints`], [`packet_queue`], [`container_sockets`] | support for network isolation |
 //! | [`service_routes`], [`listeners`], [`challenge`] | support for service addresses and published ports |
 
+pub(crate) mod activity;
 mod advertisements;
 mod apply;
 pub(crate) mod arp;
