@@ -103,9 +103,14 @@ impl Relays {
     /// Records the hosts that were `heard` in one round. Returns whether a path has another relay now.
     pub(super) fn finish_round(&mut self, heard: &BTreeSet<IpAddr>) -> bool {
         let count = self.candidates.len();
+        // With one relay, no heartbeats are sent.
+        if count < 2 {
+            return false;
+        }
+
         let mut has_changed = false;
         for (key, path) in &mut self.paths {
-            if count < 2 || address(&path.subnets).is_some_and(|address| heard.contains(&address)) {
+            if address(&path.subnets).is_some_and(|address| heard.contains(&address)) {
                 if path.confirmed.replace(path.relay) != Some(path.relay) {
                     let relay = self.direct[&path.relay].endpoint;
                     info!(subnets = ?path.subnets, %relay, "reaching a host of another site through this relay");
