@@ -22,6 +22,25 @@ struct Page {
     groups: BTreeMap<String, String>,
 }
 
+fn is_option_group(section: &str) -> bool {
+    section.lines().next().is_some_and(|heading| heading.ends_with(" options:"))
+}
+
+/// Splits a help text at its blank lines, except for those between the options of a group.
+fn sections(help: &str) -> Vec<String> {
+    let mut sections = Vec::<String>::new();
+    for paragraph in help.trim_end().split("\n\n") {
+        match sections.last_mut() {
+            Some(last) if is_option_group(last) && paragraph.starts_with(' ') => {
+                last.push_str("\n\n");
+                last.push_str(paragraph);
+            }
+            _ => sections.push(paragraph.to_owned()),
+        }
+    }
+    sections
+}
+
 impl Page {
     /// Adds the help of a command, and recursively that of its subcommands.
     fn add(&mut self, line: &str) -> Result<()> {
@@ -30,23 +49,33 @@ impl Page {
         let ask_for_help = if line == "cli" { &["help", "all"][..] } else { &["--help"] };
         let output = command::run(program.args(&words[1..]).args(ask_for_help).env("COLUMNS", "100"))?;
         let help = format!("{}{}", output.ok()?, output.stderr);
+        let sections = sections(&help);
+
         let mut own = Vec::new();
         let mut links = String::new();
         let mut subcommands = Vec::new();
-        for group in help.trim_end().split("\n\n") {
-            let heading = group.lines().next().unwrap_or_default();
+        for section in &sections {
+            let heading = section.lines().next().unwrap_or_default();
             if heading.starts_with("Commands") {
-                let names = group.lines().filter_map(|it| it.strip_prefix("  ")?.split(' ').next());
+                let names = section.lines().filter_map(|it| it.strip_prefix("  ")?.split(' ').next());
                 subcommands.extend(names.filter(|name| !["", "help"].contains(name)));
             }
-            let is_shared = heading.ends_with(" options:") && group.lines().count() >= SHARED_LINES;
-            let first = self.groups.entry(group.to_owned()).or_insert_with(|| line.to_owned());
-            if is_shared && first != line {
+
+            // A command may list its own options at the end of a shared group.
+            let mut unseen = section.as_str();
+            let shared = self.groups.iter().find(|(group, _)| section.starts_with(group.as_str()));
+            if let Some((group, first)) = shared {
                 writeln!(links, "\n{heading} as for [`{first}`](#{}).", first.replace(' ', "-"))?;
-            } else {
-                own.extend(group.lines().map(str::trim_end).chain([""]));
+                unseen = section[group.len()..].trim_start_matches('\n');
+            } else if is_option_group(section) && section.lines().count() >= SHARED_LINES {
+                self.groups.insert(section.clone(), line.to_owned());
+            }
+
+            if !unseen.is_empty() {
+                own.extend(unseen.lines().map(str::trim_end).chain([""]));
             }
         }
+
         let level = "#".repeat(words.len());
         write!(self.text, "\n{level} {line}\n\n```text\n{}```\n{links}", own.join("\n"))?;
         subcommands.into_iter().try_for_each(|name| self.add(&format!("{line} {name}")))
