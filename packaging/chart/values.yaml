@@ -8,7 +8,7 @@ imagePullSecrets: []
 network:
 ipv6Network:
 
-# Keys of Backend in net-conf.json; "" removes a key. See docs/guides/overlay.md. A new network has
+# Keys of Backend in net-conf.json; "" removes a key. See docs/reference/network.md. A new network has
 # {Type: vxlan, Datapath: rust}.
 backend: {}
 

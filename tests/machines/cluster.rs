@@ -51,7 +51,7 @@ fn up() -> Result<String> {
 
 /// Returns the command that replaces web3, and checks that both pages that show it agree.
 fn replace(user: &str) -> Result<String> {
-    let page = block("docs/install/README.md#replacing-a-failed-store-host", 0)?;
+    let page = block("docs/install/operations.md#replacing-a-failed-store-host", 0)?;
     let guide = block("docs/start/application.md#recovering-from-a-host-failure", 0)?;
     ensure!(guide.command()? == page.command()?, "{guide}is not {page}");
     page.with("root@192.168.31.70", &format!("{user}@{SPARE}"))?.command()
@@ -393,11 +393,11 @@ fn preflight_checks_report_blockers(
 /// Installs an encrypted single-host cluster on web2 without ssh. Then checks that taking it down removes its
 /// firewall rules, and that uninstalling leaves nothing behind.
 fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>) -> Result<()> {
-    let pack = block("docs/install/README.md#installing-without-ssh", 0)?
+    let pack = block("docs/reference/cluster.md#installing-without-ssh", 0)?
         .with(" web1=192.168.31.63", "")?
         .with("web3=192.168.31.66", "--encrypt")?
         .command()?;
-    let unpack = block("docs/install/README.md#installing-without-ssh", 1)?.with("web1", "web2")?;
+    let unpack = block("docs/reference/cluster.md#installing-without-ssh", 1)?.with("web1", "web2")?;
     let packed = site.run(&format!("{pack}; {pack}; ls ~/.config/weft"))?;
     ensure!(!packed.ok()?.contains("web2-2"), "the second run created another cluster: {packed}");
     std::fs::copy(site.operator.directory().join("web2.weft"), disk.file("/root/web2.weft"))?;
@@ -423,8 +423,9 @@ fn becomes_a_cluster_of_its_own((web2, disk): (&Machine, &Root), site: &Site<'_>
         web2.run("systemctl is-active overlayd-filter || true; systemctl is-enabled overlayd || true")?;
     expect_stdout(&units, "inactive\ndisabled")?;
     has_nothing_left(web2)?;
-    let purge =
-        block("docs/install/README.md#uninstalling", 1)?.with("192.168.31.67", "192.168.31.65")?.command()?;
+    let purge = block("docs/reference/cluster.md#removed-hosts", 0)?
+        .with("192.168.31.67", "192.168.31.65")?
+        .command()?;
     site.run(&format!("{purge} --yes"))?.ok()?;
     let left = web2.run("find /etc /usr /var -xdev -name '*weft*' -o -name 'overlayd*'; grep weft /etc/passwd /etc/group || true")?;
     ensure!(left.ok()?.is_empty(), "{left}");

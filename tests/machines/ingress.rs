@@ -85,7 +85,7 @@ fn a_second_project_joins(ingress: &Ingress<'_>) -> Result<()> {
 }
 
 fn a_project_joins_through_the_proxy_network(ingress: &Ingress<'_>) -> Result<()> {
-    let compose = manual::file("docs/guides/ingress.md#projects-with-an-external-proxy-network", "yaml")?;
+    let compose = manual::file("docs/guides/proxies.md#projects-with-an-external-proxy-network", "yaml")?;
     ingress.import_application(WEB3, "wiki")?;
     ingress.write("wiki/compose.yaml", &compose)?;
     ingress.deploy("cli deploy wiki --host web3")?;
@@ -96,13 +96,13 @@ fn prometheus_scrapes_every_replica(ingress: &Ingress<'_>) -> Result<()> {
     // The official image runs as nobody too.
     let command = r#"CMD ["/usr/bin/prometheus", "--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/tmp/data"]"#;
     ingress.import(0, "prometheus.tar", "prom/prometheus", &["USER nobody", command])?;
-    let compose = manual::file("docs/guides/ingress.md#scraping-the-replicas-with-prometheus", "yaml")?;
+    let compose = manual::file("docs/guides/proxies.md#scraping-the-replicas-with-prometheus", "yaml")?;
     ingress.write("monitoring/compose.yaml", &compose)?;
     ingress.write(
         "monitoring/prometheus.yml",
-        &manual::file("docs/guides/ingress.md#the-scrape-configuration", "yaml")?,
+        &manual::file("docs/guides/proxies.md#the-scrape-configuration", "yaml")?,
     )?;
-    ingress.deploy(&block("docs/guides/ingress.md#the-scrape-configuration", 0)?.command()?)?;
+    ingress.deploy(&block("docs/guides/proxies.md#the-scrape-configuration", 0)?.command()?)?;
     wait_for("a scrape of every replica", TIMEOUT, || {
         let query = "docker logs --tail 5 monitoring-prometheus-1 >&2; busybox wget -qO- http://127.0.0.1:9090/api/v1/query?query=project_info";
         let output = ingress.hosts.machine(0)?.run(query)?;

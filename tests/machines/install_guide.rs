@@ -182,9 +182,9 @@ fn unrelated_changes_keep_the_network(site: &Site<'_>) -> Result<()> {
     let cli = format!(r#"cli() {{ ssh -n root@{first} ". /etc/profile.d/weft-cli.sh; cli $*"; }}"#);
     site.run(format!("{cli}\ncli kv put old 1\n{compact}"))?;
 
-    let config = block("docs/guides/overlay.md#multiple-networks-on-a-host", 0)?;
+    let config = block("docs/reference/network.md#multiple-networks-on-a-host", 0)?;
     site.on_first(config)?;
-    let units = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
+    let units = block("docs/reference/network.md#multiple-networks-on-a-host", 1)?;
     site.on_container_hosts(units.with("/etc/cni/net.d/20-blue.conflist", "")?)?;
     wait_for("the second network", TIMEOUT, || {
         let mesh = site.on_first("cli ping-mesh --prefix /blue/network")?;
@@ -203,10 +203,10 @@ fn adds_ipv6_and_dns(site: &Site<'_>, fabric: &Fabric) -> Result<()> {
     site.reaches_address("GlobalIPv6Address")?;
 
     // Both enabling and disabling the network `weft` change the length of docker0's prefixes.
-    site.on_container_hosts(block("docs/guides/compose.md#on-manually-installed-hosts", 0)?)?;
+    site.on_container_hosts(block("docs/reference/compose.md#on-manually-installed-hosts", 0)?)?;
     site.reaches("hello")?;
     wait_for("the network weft", TIMEOUT, || site.on_container_hosts("docker network inspect weft"))?;
-    site.on_container_hosts(block("docs/guides/compose.md#on-manually-installed-hosts", 1)?)?;
+    site.on_container_hosts(block("docs/reference/compose.md#on-manually-installed-hosts", 1)?)?;
     site.on_container_hosts("! docker network inspect weft")?;
     site.reaches_address("GlobalIPv6Address")
 }
@@ -221,9 +221,9 @@ fn replaces_lost_keys(site: &Site<'_>) -> Result<()> {
         site.run(get).is_err()
     };
     ensure!(!is_refused(), "the key was rejected before it was revoked");
-    site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 0)?)?;
+    site.run(block("docs/reference/access-control.md#replacing-a-compromised-key-manually", 0)?)?;
     ensure!(is_refused(), "the revoked key is still accepted");
-    site.run(block("docs/concepts/security.md#replacing-a-compromised-key", 1)?)?;
+    site.run(block("docs/reference/access-control.md#replacing-a-compromised-key-manually", 1)?)?;
     site.wait_healthy()?;
     ensure!(!is_refused(), "the new key does not work");
     Ok(())
@@ -236,7 +236,7 @@ fn restores_a_backup(site: &Site<'_>) -> Result<()> {
         "scp root@{a}:store.db .; for host in {a} {b} {c}; do scp store.db root@$host:; ssh -n root@$host systemctl stop store; done"
     ))?;
     for (number, (machine, address)) in (1..).zip(site.machines.iter().zip(HOSTS)) {
-        let restore = block("docs/guides/recovery.md#restoring-manually", 0)?
+        let restore = block("docs/reference/backups.md#restoring-manually", 0)?
             .with("--name=etcd01", &format!("--name=etcd0{number}"))?
             .with("urls=https://192.168.31.63", &format!("urls=https://{address}"))?;
         machine.run(&format!("cd /root\n{restore}"))?.ok()?;

@@ -639,7 +639,7 @@ pub(super) fn start_pod(machine: &Machine, subnet: &str, number: u8) -> Result<S
 }
 
 fn a_second_network_shares_the_port(machine: &Machine) -> Result<()> {
-    let commands = block("docs/guides/overlay.md#multiple-networks-on-a-host", 1)?;
+    let commands = block("docs/reference/network.md#multiple-networks-on-a-host", 1)?;
     let config = "{\"Network\": \"172.21.0.0/16\", \"Backend\": {\"Type\": \"vxlan\", \"VNI\": 2}}";
     machine.run(&format!(". /etc/profile.d/weft-cli.sh; cli set /blue/network/config '{config}'"))?.ok()?;
     machine.run(&commands.to_string())?.ok()?;

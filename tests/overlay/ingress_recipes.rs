@@ -1,4 +1,4 @@
-//! Runs Debian's `caddy`, `haproxy`, `nginx` and `keepalived` as `docs/guides/ingress.md` configures them. The
+//! Runs Debian's `caddy`, `haproxy`, `nginx` and `keepalived` as `docs/guides/proxies.md` configures them. The
 //! tests write overlayd's container lists themselves.
 
 use std::collections::BTreeSet;
@@ -144,7 +144,7 @@ fn follows_the_replicas(command_line: &str, config: &str) -> Result<()> {
 
 #[test]
 fn caddy_follows_the_replicas() -> Result<()> {
-    let config = manual::file("docs/guides/ingress.md#caddy", "caddyfile")?;
+    let config = manual::file("docs/guides/proxies.md#caddy", "caddyfile")?;
     follows_the_replicas("caddy run --adapter caddyfile --config /config", &config)
 }
 
@@ -152,13 +152,13 @@ fn caddy_follows_the_replicas() -> Result<()> {
 fn haproxy_follows_the_replicas() -> Result<()> {
     follows_the_replicas(
         "haproxy -n 100 -f /config",
-        &manual::file("docs/guides/ingress.md#haproxy", "haproxy")?,
+        &manual::file("docs/guides/proxies.md#haproxy", "haproxy")?,
     )
 }
 
 #[test]
 fn nginx_follows_the_replicas() -> Result<()> {
-    let config = manual::file("docs/guides/ingress.md#nginx", "nginx")?;
+    let config = manual::file("docs/guides/proxies.md#nginx", "nginx")?;
     follows_the_replicas("nginx -c /config", &format!("daemon off;\n{config}"))
 }
 
@@ -169,7 +169,7 @@ fn the_floating_address_follows_the_working_proxy_and_the_tunnel_stays() -> Resu
     let mut nodes = [overlay.node(0, &[])?, overlay.node(1, &[])?];
     let containers = [nodes[0].container("one")?, nodes[1].container("two")?];
     let [web1, web2] = [0, 1].map(|index| &fabric.hosts[index].ns);
-    let config = manual::file("docs/guides/ingress.md#a-floating-ip-address-with-keepalived", "keepalived")?;
+    let config = manual::file("docs/guides/proxies.md#a-floating-ip-address-with-keepalived", "keepalived")?;
     let start = |ns| {
         Program::start(
             ns,

@@ -375,7 +375,7 @@ fn addresses_stay_unique_while_the_range_fills_grows_and_gains_ipv6() -> Result<
     wait_for_failure(&fabric, "cli health --strict", "[service-address] there is no address")?;
     wait_for_failure(&fabric, "cli overlay config SubnetMin=172.17.0.0", "hosts could lease")?;
 
-    cli(&fabric, &manual::block("docs/guides/services.md#reserving-more-addresses", 0)?.command()?)?;
+    cli(&fabric, &manual::block("docs/reference/services.md#reserving-more-addresses", 0)?.command()?)?;
     let all = wait_for_addresses(&fabric, 1000)?;
     ensure!(all.is_superset(&first) && !all.iter().any(|it| it.to_string().starts_with("172.17.252.")));
     wait_for_servers(&a.client.ns, (*all.last().context("no address")?, PORT).into(), &[&a])?;

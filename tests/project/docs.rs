@@ -18,8 +18,9 @@ const CHINESE: &str = ".zh.md";
 
 /// Returns the top-level pages and every page below `docs`, relative to the repository root.
 fn pages() -> Result<Vec<PathBuf>> {
-    let mut pages =
-        ["README.md", "README.zh.md", "CONTRIBUTING.md", "SECURITY.md"].map(PathBuf::from).to_vec();
+    let mut pages = ["README.md", "README.zh.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]
+        .map(PathBuf::from)
+        .to_vec();
     pages.extend(files("docs", "md")?);
     pages.sort();
     Ok(pages)
@@ -187,7 +188,7 @@ fn both_languages_have_the_same_commands() -> Result<()> {
 /// Shell blocks that need no test because they change no cluster: they only read, or write local files. Each
 /// is identified by its heading and index.
 const READ_ONLY: &[(&str, usize)] = &[
-    ("docs/guides/kubernetes.md#migrating-an-api-server-from-etcd", 0),
+    ("docs/guides/kubernetes-store.md#migrating-an-api-server-from-etcd", 0),
     ("docs/reference/cli.md#connecting-to-the-store", 0),
     ("docs/reference/cli.md#checking-cluster-health", 0),
     ("docs/reference/pki.md#generating-all-certificates", 0),
@@ -200,16 +201,16 @@ const READ_ONLY: &[(&str, usize)] = &[
 /// Shell blocks that the script `tests/by-hand/kubernetes` extracts from the page. That script is run
 /// manually.
 const RUN_MANUALLY: &[(&str, usize)] = &[
-    ("docs/guides/kubernetes.md#migrating-from-flannel-and-rolling-back", 0),
-    ("docs/guides/kubernetes.md#replacing-a-stacked-etcd", 0),
-    ("docs/guides/kubernetes.md#setting-up-a-cluster-manually", 0),
-    ("docs/guides/kubernetes.md#containers", 0),
-    ("docs/guides/kubernetes.md#binaries", 0),
-    ("docs/guides/kubernetes.md#certificates", 0),
-    ("docs/guides/kubernetes.md#control-plane", 0),
-    ("docs/guides/kubernetes.md#nodes", 0),
-    ("docs/guides/kubernetes.md#pods", 0),
-    ("docs/guides/kubernetes.md#pods", 1),
+    ("docs/reference/kubernetes.md#replacing-flannel", 0),
+    ("docs/guides/kubernetes-store.md#replacing-a-stacked-etcd", 0),
+    ("docs/guides/kubernetes-manual.md#setting-up-a-cluster-manually", 0),
+    ("docs/guides/kubernetes-manual.md#containers", 0),
+    ("docs/guides/kubernetes-manual.md#binaries", 0),
+    ("docs/guides/kubernetes-manual.md#certificates", 0),
+    ("docs/guides/kubernetes-manual.md#control-plane", 0),
+    ("docs/guides/kubernetes-manual.md#nodes", 0),
+    ("docs/guides/kubernetes-manual.md#pods", 0),
+    ("docs/guides/kubernetes-manual.md#pods", 1),
 ];
 
 /// Shell blocks that build the binaries or an image, and change no cluster. `demo.rs` runs the demo, and

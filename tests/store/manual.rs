@@ -161,7 +161,7 @@ fn documented_migration_from_etcd_and_back_works() -> Result<()> {
     network.overlay.store.members[0].kill9()?;
     let mut new = Cluster::single(&env.fabric.outside, Server::Debian, OTHER)?;
     let [save, restore, migrate] =
-        without_tls(block("docs/guides/recovery.md#moving-data-to-and-from-etcd", 0)?)?
+        without_tls(block("docs/reference/backups.md#moving-data-to-and-from-etcd", 0)?)?
             .with("etcd01", &new.members[0].name)?
             .with("/var/lib/etcd/default", &new.members[0].data_dir.display().to_string())?
             .commands()?;

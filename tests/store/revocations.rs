@@ -111,7 +111,7 @@ impl TlsFixture {
     }
 
     /// Returns the revocation ID of a certificate's key, computed with the command in
-    /// `docs/concepts/security.md`.
+    /// `docs/reference/access-control.md`.
     fn key_of(&self, name: &str) -> Result<String> {
         let hash = format!(
             "openssl x509 -in {name}.pem -noout -pubkey | openssl pkey -pubin -outform DER | sha256sum"

@@ -22,7 +22,7 @@ const ORDER: [(AccessLevel, &str); 9] = [
     (AccessLevel::RootOfBoth, "A client that is root in every API with authentication"),
 ];
 
-/// Renders the access table of `docs/concepts/security.md`.
+/// Renders the access table of `docs/reference/access-control.md`.
 fn expected_table() -> String {
     let mut table = "| Allowed clients | HTTP paths | v3 RPCs |\n|---|---|---|\n".to_owned();
     for (level, description) in ORDER {
@@ -61,10 +61,10 @@ fn expected_table() -> String {
 
 #[test]
 fn the_manual_has_the_same_table() {
-    let manual = include_str!("../../../docs/concepts/security.md");
+    let manual = include_str!("../../../docs/reference/access-control.md");
     assert!(
         manual.contains(&expected_table()),
-        "docs/concepts/security.md must have this table:\n{}",
+        "docs/reference/access-control.md must have this table:\n{}",
         expected_table()
     );
 }
@@ -78,8 +78,8 @@ fn manual_lists_every_request_that_a_worker_host_may_make() {
     let calls = calls.collect::<Vec<_>>().join(", ");
     let row = format!("| Endpoints | Reading {paths}; the RPCs {calls} |");
     assert!(
-        include_str!("../../../docs/concepts/security.md").contains(&row),
-        "docs/concepts/security.md must have this row:\n{row}"
+        include_str!("../../../docs/reference/access-control.md").contains(&row),
+        "docs/reference/access-control.md must have this row:\n{row}"
     );
 }
 

@@ -180,7 +180,7 @@ fn containers_survive_the_cluster(site: &mut Site<'_>) -> Result<()> {
     site.ok("cli cluster remove web2 --yes --restart-docker")?;
     site.on(1, "docker restart shop-web-1 shop-worker-1")?;
 
-    let purge = block("docs/install/README.md#uninstalling", 0)?.command()?;
+    let purge = block("docs/install/operations.md#uninstalling", 0)?.command()?;
     site.expect(&format!("{purge} --yes --restart-docker"), 2, "needs its cluster to be named")?;
     site.expect(&format!("cd infra; {purge} --yes --restart-docker"), 0, "web1: Weft is uninstalled")?;
     site.expect("cli cluster list", 0, "No cluster is remembered")?;

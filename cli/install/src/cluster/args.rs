@@ -461,8 +461,8 @@ mod tests {
         let mut findings = ["version", "clock"].map(|check| Finding::problem(check, "web1", "")).to_vec();
         args("version").unwrap().drop_ignored(&mut findings);
         assert_eq!(findings.iter().map(|finding| finding.check).collect::<Vec<_>>(), ["clock"]);
-        for page in ["README.md", "README.zh.md"] {
-            let page = std::fs::read_to_string(format!("../../docs/install/{page}")).unwrap();
+        for page in ["cluster.md", "cluster.zh.md"] {
+            let page = std::fs::read_to_string(format!("../../docs/reference/{page}")).unwrap();
             assert!(finding::NAMES.iter().all(|name| page.contains(&format!("\n| `{name}` |"))));
         }
     }
