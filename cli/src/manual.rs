@@ -3,29 +3,53 @@
 
 use std::ffi::OsString;
 
+/// Joins pages, whose paths are relative to `docs`. A guide is followed by its reference, because a reader cannot
+/// follow links in a terminal.
+macro_rules! pages {
+    ($first:literal $(, $other:literal)*) => {
+        concat!(
+            include_str!(concat!("../../docs/", $first))
+            $(, "\n", include_str!(concat!("../../docs/", $other)))*
+        )
+    };
+}
+
 /// The topics and their pages. A topic must not have the name of a command, because `cli help COMMAND` prints
 /// that command's help.
-const PAGES: [(&str, &str); 20] = [
-    ("application", include_str!("../../docs/start/application.md")),
-    ("authentication", include_str!("../../docs/guides/authentication.md")),
-    ("compose", include_str!("../../docs/guides/compose.md")),
-    ("consistency", include_str!("../../docs/troubleshooting/consistency.md")),
-    ("deployment", include_str!("../../docs/guides/deployment.md")),
-    ("disk", include_str!("../../docs/troubleshooting/disk.md")),
-    ("dns", include_str!("../../docs/concepts/service-discovery.md")),
-    ("install", include_str!("../../docs/install/README.md")),
-    ("isolation", include_str!("../../docs/guides/isolation.md")),
-    ("kubernetes", include_str!("../../docs/guides/kubernetes.md")),
-    ("manual-install", include_str!("../../docs/install/manual.md")),
-    ("migration", include_str!("../../docs/install/migration.md")),
-    ("monitoring", include_str!("../../docs/guides/monitoring.md")),
-    ("overlayd", include_str!("../../docs/guides/overlay.md")),
-    ("problems", include_str!("../../docs/troubleshooting/problems.md")),
-    ("recovery", include_str!("../../docs/guides/recovery.md")),
-    ("security", include_str!("../../docs/concepts/security.md")),
-    ("services", include_str!("../../docs/guides/services.md")),
-    ("sites", include_str!("../../docs/guides/sites.md")),
-    ("troubleshooting", include_str!("../../docs/troubleshooting/network.md")),
+const PAGES: [(&str, &str); 25] = [
+    ("application", pages!("start/application.md")),
+    ("authentication", pages!("guides/authentication.md", "reference/access-control.md")),
+    ("changelog", pages!("../CHANGELOG.md")),
+    ("compose", pages!("guides/compose.md", "reference/compose.md")),
+    ("consistency", pages!("troubleshooting/consistency.md")),
+    ("deployment", pages!("guides/deployment.md", "reference/deployment.md")),
+    ("disk", pages!("troubleshooting/disk.md")),
+    ("dns", pages!("concepts/service-discovery.md", "reference/dns.md")),
+    ("ingress", pages!("guides/ingress.md", "guides/proxies.md")),
+    ("install", pages!("install/README.md", "install/operations.md", "reference/cluster.md")),
+    ("isolation", pages!("guides/isolation.md", "reference/isolation.md")),
+    (
+        "kubernetes",
+        pages!(
+            "guides/kubernetes.md",
+            "reference/kubernetes.md",
+            "guides/kubernetes-store.md",
+            "guides/kubernetes-manual.md"
+        ),
+    ),
+    ("manual-install", pages!("install/manual.md")),
+    ("migration", pages!("install/migration.md")),
+    ("monitoring", pages!("guides/monitoring.md", "reference/alerts.md")),
+    ("outages", pages!("guides/outages.md")),
+    ("overlayd", pages!("guides/overlay.md", "reference/network.md")),
+    ("problems", pages!("troubleshooting/problems.md")),
+    ("recovery", pages!("guides/recovery.md", "reference/backups.md")),
+    ("requirements", pages!("install/requirements.md")),
+    ("security", pages!("concepts/security.md", "reference/access-control.md")),
+    ("services", pages!("guides/services.md", "reference/services.md")),
+    ("sites", pages!("guides/sites.md")),
+    ("troubleshooting", pages!("troubleshooting/network.md")),
+    ("upgrading", pages!("guides/upgrading.md")),
 ];
 
 /// The names of topics in releases up to 0.3.0, each with its current name.
@@ -45,11 +69,11 @@ pub(crate) fn page(argv: &[OsString]) -> Option<&'static str> {
     PAGES.into_iter().find(|(name, _)| help == "help" && topic == *name).map(|(_, page)| page)
 }
 
-/// Returns the topic names on three lines, for `cli help all`.
+/// Returns the topic names on four lines, for `cli help all`.
 pub(crate) fn topics() -> String {
     PAGES
         .map(|(name, _)| name)
-        .chunks(PAGES.len().div_ceil(3))
+        .chunks(PAGES.len().div_ceil(4))
         .map(|line| line.join(", "))
         .collect::<Vec<_>>()
         .join(",\n  ")

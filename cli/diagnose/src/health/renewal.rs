@@ -65,7 +65,7 @@ impl Renewal {
             return format!(
                 "replace the CA and all certificates that it signed: `cli pki init --hosts {hosts} --out \
                  DIR --force`, then copy the files to the hosts as described in `cli help security` under \
-                 \"Replacing a compromised key\""
+                 \"Replacing a compromised key manually\""
             );
         }
         let command = if is_ours {
