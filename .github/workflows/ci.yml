@@ -70,7 +70,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with:
           name: release
-      - run: gh release create "$GITHUB_REF_NAME" weft-*/* --draft --verify-tag --notes "Before you upgrade, read docs/guides/upgrading.md."
+      - run: gh release create "$GITHUB_REF_NAME" weft-*/* --draft --verify-tag --notes "Before you upgrade, read CHANGELOG.md."
         env:
           GH_REPO: ${{ github.repository }}
           GH_TOKEN: ${{ github.token }}
