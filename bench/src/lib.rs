@@ -3,6 +3,8 @@
 //!
 //! | Command | Comparison |
 //! |---|---|
+//! | `requests` | The throughput and latency of a three-tier application: Weft versus Docker Swarm, flannel's set-up and bare hosts |
+//! | `idle` | The traffic and CPU time of hosts without any load: Weft versus etcd with flanneld |
 //! | `store` | Three Weft store members versus three members of Debian's etcd, under the same load |
 //! | `failover` | The pause and the failed writes when a member fails: Weft versus etcd |
 //! | `overlay` | TCP between containers over Weft's overlay, over a manually configured kernel VXLAN device, and over the underlay |
@@ -33,6 +35,7 @@ mod entries;
 mod failover;
 mod grpc;
 mod hosts;
+mod idle;
 mod ingress;
 mod leases;
 mod load;
@@ -41,6 +44,7 @@ mod nodes;
 mod overlay;
 mod policies;
 mod report;
+mod requests;
 mod services;
 mod store;
 mod traffic;
@@ -70,6 +74,12 @@ struct Args {
 
 #[derive(Debug, Subcommand)]
 enum Benchmark {
+    /// Compare a three-tier application with Swarm, flannel and bare hosts (needs root and wrk).
+    ///
+    /// Also needs the tools that tests/run installs.
+    Requests(requests::RequestsArgs),
+    /// Compare the traffic and CPU time of idle hosts with etcd and flanneld (needs root).
+    Idle(idle::IdleArgs),
     /// Compare throughput, latency and memory with etcd, on three members each.
     Store(store::StoreBenchArgs),
     /// Compare the pause and the failed writes with etcd when a member fails (needs root).
@@ -134,6 +144,8 @@ pub fn main() -> anyhow::Result<()> {
     }
     unwind_on_signals()?;
     let report = match args.what {
+        Benchmark::Requests(args) => requests::run(&args)?,
+        Benchmark::Idle(args) => idle::run(&args)?,
         Benchmark::Store(args) => store::run(&args)?,
         Benchmark::Failover(args) => failover::run(&args)?,
         Benchmark::Overlay(args) => overlay::run(&args)?,

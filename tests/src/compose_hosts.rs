@@ -25,13 +25,13 @@ pub struct ComposeHosts<'f> {
 }
 
 impl<'f> ComposeHosts<'f> {
-    /// Boots the fabric's three hosts.
+    /// Boots the fabric's hosts.
     ///
     /// # Errors
     /// Fails if a machine does not come up.
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
         let operator = Operator::new(fabric)?;
-        let disks = host_disks(&operator, &["debian-docker"; 3])?;
+        let disks = host_disks(&operator, &vec!["debian-docker"; fabric.hosts.len()])?;
         let compose = prepared::directory("compose")?.join("bin/docker-compose");
         for disk in &disks {
             let plugins = disk.file("/usr/libexec/docker/cli-plugins");

@@ -90,10 +90,10 @@ pub(super) enum Route {
     Published,
     /// From a container to the other host's own address, masqueraded.
     Outside,
-    /// `Published` with `-datapath-fast-path-external`.
-    PublishedOn,
-    /// `Outside` with `-datapath-fast-path-external`.
-    OutsideOn,
+    /// `Published` with `-datapath-fast-path-external=false`.
+    PublishedOff,
+    /// `Outside` with `-datapath-fast-path-external=false`.
+    OutsideOff,
 }
 
 /// A row of the table, written `METRIC` or `METRIC@ROUTE`.
@@ -134,8 +134,8 @@ impl Row {
     /// Returns the testbed settings that this row needs: the underlay MTU and an optional extra flag for
     /// overlayd.
     pub(super) fn testbed_settings(self) -> (u32, Option<&'static str>) {
-        let is_on = matches!(self.route, Route::PublishedOn | Route::OutsideOn);
-        (self.metric.mtu(), is_on.then_some("-datapath-shortcut-outside"))
+        let is_off = matches!(self.route, Route::PublishedOff | Route::OutsideOff);
+        (self.metric.mtu(), is_off.then_some("-datapath-fast-path-external=false"))
     }
 }
 

@@ -43,15 +43,15 @@ pub(crate) struct DatapathBenchArgs {
     /// Measure only these rows, separated by commas: METRIC or METRIC@ROUTE.
     ///
     /// Metrics besides the default: tcp16, udp1400, nginx, ping, jumbo1, jumbo4. Routes: direct, service, local, local-service, published,
-    /// outside; and with -datapath-fast-path-external: published-on, outside-on.
+    /// outside; and with -datapath-fast-path-external=false: published-off, outside-off.
     #[arg(long, value_parser = Row::parse, value_delimiter = ',')]
     #[arg(default_value = "redis1,redis50,tcp1,tcp4,pingpong,udp64,bulk,connect,flows")]
     only: Vec<Row>,
     /// Measure pingpong, bulk and connect on every route, Redis through a Service, and nginx.
     #[arg(long, conflicts_with = "only")]
     routes: bool,
-    /// The backend of both set-ups.
-    #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "host-gw"])]
+    /// The backend of both set-ups. direct is VXLAN with direct routing, which for flannel equals host-gw.
+    #[arg(long, default_value = "vxlan", value_parser = ["vxlan", "host-gw", "direct"])]
     backend: String,
     /// Segment packets to the MTU on the hosts' uplinks, as most NICs do (default).
     #[arg(long, conflicts_with = "whole")]
@@ -98,7 +98,7 @@ pub(crate) fn run(args: &DatapathBenchArgs) -> Result<BenchReport> {
     // Consecutive rows that need the same MTU and overlayd flag share a testbed.
     for group in rows.chunk_by(|a, b| a.testbed_settings() == b.testbed_settings()) {
         let (mtu, flag) = group[0].testbed_settings();
-        method.extend(flag.map(|flag| format!("routes that end in -on: with {flag}")));
+        method.extend(flag.map(|flag| format!("routes that end in -off: with {flag}")));
         let hosts = [testbed::hosts(mtu, args.whole)?, testbed::hosts(mtu, args.whole)?];
         let testbed = Testbed::new(args, mtu, flag, &hosts)?;
         for round in 1..=args.rounds {
