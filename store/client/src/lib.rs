@@ -159,6 +159,7 @@ impl Client {
             .map(|user| basic_auth_header(&user, &password.unwrap_or_default()))
             .transpose()
             .map_err(|e| ClientError::Config { field: "username", why: e.to_string() })?;
+
         let without_endpoints = Self {
             endpoints: Arc::new([]),
             pinned: Arc::default(),
@@ -194,6 +195,7 @@ impl Client {
         if endpoints.is_empty() {
             return Err(ClientError::Config { field: "endpoints", why: "no endpoint given".to_owned() });
         }
+
         let endpoints = endpoints.iter().map(|url| self.endpoint(url)).collect::<Result<Vec<_>, _>>()?;
         Ok(Self { endpoints: endpoints.into(), pinned: Arc::default(), ..self.clone() })
     }
@@ -275,6 +277,7 @@ impl Client {
         if options.recursive {
             query.push(("recursive", "true".to_owned()));
         }
+
         let path = url::with_query(&url::key_path(key), &query);
         let call = HttpCall { method: Method::DELETE, path, body: None };
         decode_keys_response(self.send_at_most_once(&call, self.exchange_timeout()).await?)
@@ -298,6 +301,7 @@ impl Client {
         let mut query = vec![("recursive", recursive.to_string()), ("wait", "true".to_owned())];
         query.extend(wait_index.map(|index| ("waitIndex", index.to_string())));
         let call = HttpCall::get(url::with_query(&url::key_path(key), &query));
+
         let (endpoint, response) = self.send_with_failover(&call, ExchangeTimeout::LongPoll).await?;
         if response.status == 200 && response.body.is_empty() {
             return Ok(None);
@@ -365,6 +369,7 @@ impl Client {
         let response = self.send_to(&endpoint, &HttpCall::get("/v2/stats/self".to_owned())).await?;
         // An etcd without the v2 API reports its member ID only through the v3 API.
         let mut stats: types::SelfStats = serde_json::from_slice(&response.body).unwrap_or_default();
+
         if stats.id.is_empty() {
             let status = HttpCall {
                 method: Method::POST,
@@ -374,6 +379,7 @@ impl Client {
             let response = self.send_to(&endpoint, &status).await;
             stats.id = response.ok().and_then(|response| member_id(&response.body)).unwrap_or_default();
         }
+
         let save_time = response.headers.get("x-save-time-ms");
         let date = response.headers.get(header::DATE).and_then(|date| date.to_str().ok());
         let peer_certificate = base64::engine::general_purpose::STANDARD.decode(stats.peer_certificate).ok();
@@ -441,9 +447,11 @@ impl Client {
                 Ok(response) => server_error(&response),
                 Err(failure) => failure.why,
             };
+
             tracing::debug!(endpoint = endpoint.url, why, "endpoint failed");
             attempts.push((endpoint.url.clone(), why));
         }
+
         Err(ClientError::Unavailable { attempts })
     }
 
@@ -480,6 +488,7 @@ impl Client {
                 Err(failure) => attempts.push((endpoint.url.clone(), failure.why)),
             }
         }
+
         rejection.ok_or(ClientError::Unavailable { attempts })
     }
 
@@ -499,16 +508,18 @@ impl Client {
             Some(key) => [&*self.keys_prefix, key].concat(),
             None => call.path.clone(),
         };
+
         // A proxy needs the absolute URL (RFC 9112 section 3.2.2). With TLS the request is tunnelled, so only
         // the server reads it.
         let is_for_proxy = self.pool.dialer.has_proxy() && !endpoint.https && endpoint.socket.is_none();
         let path = if is_for_proxy { format!("{}{path}", endpoint.url) } else { path };
+
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(path)
             .header(header::HOST, &endpoint.authority)
             .header(header::USER_AGENT, concat!("weft/", env!("CARGO_PKG_VERSION")));
-        if let Some(login) = self.pool.dialer.proxy_authorization().filter(|_| is_for_proxy) {
+        if is_for_proxy && let Some(login) = self.pool.dialer.proxy_authorization() {
             request = request.header(header::PROXY_AUTHORIZATION, login);
         }
         if let Some(value) = &self.authorization {
@@ -517,6 +528,7 @@ impl Client {
         if let Some(body) = &call.body {
             request = request.header(header::CONTENT_TYPE, body.content_type);
         }
+
         tracing::debug!("cURL Command: {}", call.as_curl(endpoint));
         let body = call.body.as_ref().map_or_else(String::new, |body| body.text.clone());
         request

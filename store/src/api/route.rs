@@ -30,12 +30,14 @@ pub(super) async fn route(
     parts: &Parts,
     body: RequestBody,
 ) -> Response<ResponseBody> {
-    // Browsers use HTTP/2 only over TLS.
     let is_http2 = parts.version >= Version::HTTP_2;
     if is_http2 && grpc::is_call(parts) && !api.is_metrics_only {
         return grpc::serve(api, from, parts, body).await;
     }
-    let rejection = match api.browser_policy.disallowed_host(&parts.headers).filter(|_| !is_http2) {
+
+    // Browsers use HTTP/2 only over TLS.
+    let disallowed_host = if is_http2 { None } else { api.browser_policy.disallowed_host(&parts.headers) };
+    let rejection = match disallowed_host {
         Some(name) => Some(format!(
             "{name:?} is not a name of this member: use its address, or add the name to --host-whitelist"
         )),
@@ -43,10 +45,12 @@ pub(super) async fn route(
             format!("web pages from {site:?} may not make changes: to allow them, add the origin to --cors")
         }),
     };
+
     let mut response = match rejection {
         None => dispatch(api, from, parts, body).await,
         Some(why) => message(StatusCode::FORBIDDEN, &why),
     };
+
     api.browser_policy.add_cors_headers(&parts.headers, response.headers_mut());
     if parts.method == Method::HEAD { without_body(response) } else { response }
 }
@@ -71,42 +75,49 @@ async fn dispatch(
     if has_bad_escape(path) {
         return text(StatusCode::BAD_REQUEST, "400 Bad Request");
     }
+
     // From here on each path has one spelling, so access control, handlers and the tree all see the same one.
     let path = percent_decode_str(path).decode_utf8_lossy();
-    let matched_route =
-        find_route(&path).filter(|matched_route| matched_route.is_for_metrics || !api.is_metrics_only);
-    if api.is_metrics_only && matched_route.is_none() {
+    let matched_route = find_route(&path);
+    let is_for_metrics = matched_route.is_some_and(|route| route.is_for_metrics);
+    if api.is_metrics_only && !is_for_metrics {
         return not_found();
     }
+
     if parts.method == Method::OPTIONS {
         return Response::new(ResponseBody::Full(None));
     }
     if let Some(clean) = redirect_target(&path) {
         return redirect_response(&clean, parts.uri.query());
     }
-    if let Some(call) = gateway::strip_version_prefix(&path).filter(|_| api.v3.serves_json) {
+    if api.v3.serves_json
+        && let Some(call) = gateway::strip_version_prefix(&path)
+    {
         return Box::pin(gateway::serve(api, from, call, parts, body)).await;
     }
-    let Some(matched_route) =
-        matched_route.filter(|matched_route| api.serves_v2 || !matched_route.path.starts_with("/v2/"))
-    else {
+
+    let Some(matched_route) = matched_route else { return not_found() };
+    if !api.serves_v2 && matched_route.path.starts_with("/v2/") {
         return not_found();
-    };
+    }
     if !matched_route.methods.split(',').any(|method| method == parts.method.as_str()) {
         return not_allowed(matched_route.methods);
     }
+
     let subpath = &path[matched_route.path.len()..];
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
     if let Err(refusal) = authorize::check_worker_route(matched_route, is_read, subpath, parts) {
         discard(body).await;
         return message(StatusCode::FORBIDDEN, &authorize::worker_refusal(api, from, refusal).message);
     }
+
     let level = matched_route.level(is_read);
     let Some(scope) = authorize::check_route(api, from, (level, subpath), parts).await else {
         // A client that is still sending its body would not see the response.
         discard(body).await;
         return no_credentials(api, from, matched_route, level);
     };
+
     match matched_route.path {
         KEYS => keys::serve(api, from, (subpath, scope), parts, body).await,
         "/health" | "/livez" | "/readyz" => health::serve(api, parts).await,
@@ -153,6 +164,7 @@ fn redirect_target(path: &str) -> Option<String> {
     if !dirty {
         return None;
     }
+
     let mut clean = path::clean(path).into_owned();
     if path.ends_with('/') && !clean.ends_with('/') {
         clean.push('/');
@@ -165,6 +177,7 @@ fn redirect_response(path: &str, query: Option<&str>) -> Response<ResponseBody> 
     let target = query.map_or_else(|| path.clone(), |query| format!("{path}?{query}"));
     let escaped =
         target.replace('&', "&amp;").replace('"', "&#34;").replace('<', "&lt;").replace('>', "&gt;");
+
     let mut response =
         Response::new(ResponseBody::full(format!("<a href=\"{escaped}\">Moved Permanently</a>.\n\n")));
     *response.status_mut() = StatusCode::MOVED_PERMANENTLY;

@@ -92,6 +92,7 @@ impl<'a> WorkerKey<'a> {
         if segments.contains(&"") {
             return None;
         }
+
         match segments[..] {
             ["subnets", _] => Some(WorkerKey::Subnet),
             // With a suffix after `&`, readers would attribute the report to a different subnet from the one
@@ -119,8 +120,9 @@ pub fn check_read(key: &[u8], range_end: &[u8]) -> Result<(), WorkerRefusal> {
         let is_end = range_end.strip_prefix(dir.as_bytes()).is_some_and(|rest| rest == b"0");
         starts(key) && (range_end.is_empty() || starts(range_end) || is_end)
     };
-    let is_allowed = READABLE.into_iter().any(is_below) || key == HEALTH && range_end.is_empty();
-    is_allowed.then_some(()).ok_or(WorkerRefusal::Read)
+
+    let is_health_check = key == HEALTH && range_end.is_empty();
+    if is_health_check || READABLE.into_iter().any(is_below) { Ok(()) } else { Err(WorkerRefusal::Read) }
 }
 
 /// Checks a read or a watch of a v2 key, with all that is below it.
@@ -131,7 +133,7 @@ pub fn check_v2_read(key: &str) -> Result<(), WorkerRefusal> {
     let key = path::clean(key);
     let is_in =
         |dir: &str| key.strip_prefix(dir).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'));
-    READABLE.into_iter().any(is_in).then_some(()).ok_or(WorkerRefusal::Read)
+    if READABLE.into_iter().any(is_in) { Ok(()) } else { Err(WorkerRefusal::Read) }
 }
 
 impl WorkerHost<'_> {
@@ -152,7 +154,7 @@ impl WorkerHost<'_> {
     /// # Errors
     /// Returns [`WorkerRefusal::Lease`].
     pub fn check_lease(self, id: i64) -> Result<(), WorkerRefusal> {
-        (id >> 32 == self.lease_prefix()).then_some(()).ok_or(WorkerRefusal::Lease)
+        if id >> 32 == self.lease_prefix() { Ok(()) } else { Err(WorkerRefusal::Lease) }
     }
 
     /// Checks a transaction against a keyspace that contains every write acknowledged before it.
@@ -165,10 +167,12 @@ impl WorkerHost<'_> {
     pub fn restrict_txn(self, txn: &mut TxnRequest, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
         let TxnRequest { compare, success, failure } = txn;
         compare.iter().try_for_each(|compare| check_read(&compare.key, &compare.range_end))?;
+
         for op in failure.iter() {
             let Some(TxnOp::RequestRange(range)) = &op.request else { return Err(WorkerRefusal::Write) };
             check_read(&range.key, &range.range_end)?;
         }
+
         success.iter().try_for_each(|op| match &op.request {
             Some(TxnOp::RequestRange(range)) => check_read(&range.key, &range.range_end),
             Some(TxnOp::RequestPut(put)) => self.check_put(put, compare, keyspace),
@@ -183,16 +187,22 @@ impl WorkerHost<'_> {
         compares: &mut [Compare],
         keyspace: &Keyspace,
     ) -> Result<(), WorkerRefusal> {
-        let key = WorkerKey::parse(&put.key).filter(|_| !put.ignore_value && !put.ignore_lease);
-        match key.ok_or(WorkerRefusal::Write)? {
+        // These options keep the stored value or lease, which the checks below would not see.
+        if put.ignore_value || put.ignore_lease {
+            return Err(WorkerRefusal::Write);
+        }
+
+        match WorkerKey::parse(&put.key).ok_or(WorkerRefusal::Write)? {
             WorkerKey::Subnet => {
                 self.check_subnet(&put.key, compares, keyspace)?;
+
                 let address = advertised_address(&put.value).ok_or(WorkerRefusal::Address)?;
                 // A host that has lost its address advertises none.
                 if !address.is_unspecified() {
                     self.check_address(address)?;
                 }
                 self.check_ipv6(&put.value, keyspace)?;
+
                 // A subnet key without a v3 lease is a reservation, which never expires.
                 if put.lease == 0 {
                     return Ok(());
@@ -217,6 +227,7 @@ impl WorkerHost<'_> {
             WorkerKey::Request => {}
             WorkerKey::Results => return Err(WorkerRefusal::Write),
         }
+
         self.check_lease(put.lease)
     }
 
@@ -230,6 +241,7 @@ impl WorkerHost<'_> {
         // Either one key, or all keys below a directory.
         let dir = key.strip_suffix(b"/").filter(|dir| range_end.strip_suffix(b"0") == Some(*dir));
         let target = if range_end.is_empty() { Some(&key[..]) } else { dir };
+
         match target.and_then(WorkerKey::parse) {
             Some(WorkerKey::Subnet) if range_end.is_empty() => self.check_subnet(key, compares, keyspace),
             Some(WorkerKey::DnsRecords(subnet)) if range_end.is_empty() => {
@@ -244,12 +256,17 @@ impl WorkerHost<'_> {
     /// addresses the host may publish.
     fn check_dns_records(self, name: &str, keyspace: &Keyspace) -> Result<(), WorkerRefusal> {
         let key = format!("{NETWORK}/subnets/{name}");
+        let named = read(keyspace, key.into(), Bytes::new())?;
+        if !named.first().is_some_and(|subnet| self.owns(subnet)) {
+            return Err(WorkerRefusal::Write);
+        }
+
         // All hosts without IPv4 have the same IPv4 part, so the whole name identifies their subnet.
         let subnet = name.split('&').next().filter(|ipv4| *ipv4 != "0.0.0.0-0").unwrap_or(name);
-        let is_own = |found: Option<&KeyValue>| found.is_some_and(|found| self.owns(found));
-        let is_allowed = is_own(read(keyspace, key.into(), Bytes::new())?.first())
-            && is_own(holder(subnet, keyspace)?.as_ref());
-        is_allowed.then_some(()).ok_or(WorkerRefusal::Write)
+        match holder(subnet, keyspace)? {
+            Some(holder) if self.owns(&holder) => Ok(()),
+            _ => Err(WorkerRefusal::Write),
+        }
     }
 
     /// Checks that the comparisons can only succeed if the subnet's key belongs to this host or does not
@@ -262,12 +279,18 @@ impl WorkerHost<'_> {
     ) -> Result<(), WorkerRefusal> {
         let found = compares.iter_mut().find_map(|compare| Some((expected_revision(compare, key)?, compare)));
         let (expected, compare) = found.ok_or(WorkerRefusal::Write)?;
+        // The transaction requires that the key does not exist, so it cannot replace another host's subnet.
         if expected == 0 {
             return Ok(());
         }
+
         match read(keyspace, key.clone(), Bytes::new())?.first() {
             Some(current) if current.mod_revision == expected => {
-                self.owns(current).then_some(()).ok_or(WorkerRefusal::Write)
+                if self.owns(current) {
+                    Ok(())
+                } else {
+                    Err(WorkerRefusal::Write)
+                }
             }
             _ => {
                 // No key has revision -1, so the comparison always fails.
@@ -280,10 +303,13 @@ impl WorkerHost<'_> {
     /// Returns whether this host owns a subnet. The source address is no proof, because other hosts on the
     /// LAN can take that address.
     fn owns(self, subnet: &KeyValue) -> bool {
-        let address = || advertised_address(&subnet.value).filter(|address| !address.is_unspecified());
-        let is_certified = |address| self.host.addresses.contains(&address);
-        self.check_lease(subnet.lease).is_ok()
-            || address().or_else(|| lost_address(&subnet.value)).is_some_and(is_certified)
+        if self.check_lease(subnet.lease).is_ok() {
+            return true;
+        }
+
+        let advertised = advertised_address(&subnet.value).filter(|address| !address.is_unspecified());
+        let address = advertised.or_else(|| lost_address(&subnet.value));
+        address.is_some_and(|address| self.host.addresses.contains(&address))
     }
 
     /// Checks the `PublicIPv6` of a subnet's value. A dual-stack host connects over IPv4, and its certificate
@@ -298,29 +324,29 @@ impl WorkerHost<'_> {
                 other.as_str().and_then(|text| text.parse::<IpAddr>().ok()).ok_or(WorkerRefusal::Address)?
             }
         };
+
         if address.is_unspecified() || self.check_address(address).is_ok() {
             return Ok(());
         }
         if address.to_canonical().is_ipv4() || self.host.addresses.iter().any(IpAddr::is_ipv6) {
             return Err(WorkerRefusal::Address);
         }
+
         let subnets =
             read(keyspace, format!("{NETWORK}/subnets/").into(), format!("{NETWORK}/subnets0").into())?;
-        let advertises_address = |subnet: &&KeyValue| {
-            field(&subnet.value, "PublicIPv6").and_then(|it| it.as_str()?.parse().ok()) == Some(address)
-        };
-        subnets
-            .iter()
-            .filter(advertises_address)
-            .all(|subnet| self.owns(subnet))
-            .then_some(())
-            .ok_or(WorkerRefusal::TakenAddress)
+        for subnet in &subnets {
+            let advertised =
+                field(&subnet.value, "PublicIPv6").and_then(|value| value.as_str()?.parse().ok());
+            if advertised == Some(address) && !self.owns(subnet) {
+                return Err(WorkerRefusal::TakenAddress);
+            }
+        }
+        Ok(())
     }
 
     fn check_address(self, address: IpAddr) -> Result<(), WorkerRefusal> {
-        (address == self.from || self.host.addresses.contains(&address))
-            .then_some(())
-            .ok_or(WorkerRefusal::Address)
+        let is_own = address == self.from || self.host.addresses.contains(&address);
+        if is_own { Ok(()) } else { Err(WorkerRefusal::Address) }
     }
 }
 
@@ -330,6 +356,7 @@ fn expected_revision(compare: &Compare, key: &Bytes) -> Option<i64> {
     if compare.key != *key || !compare.range_end.is_empty() || compare.result() != CompareResult::Equal {
         return None;
     }
+
     match (compare.target(), compare.target_union.as_ref()?) {
         (CompareTarget::Version, TargetUnion::Version(0)) => Some(0),
         (CompareTarget::Mod, TargetUnion::ModRevision(revision)) => Some(*revision),
@@ -363,8 +390,13 @@ fn advertised_address(value: &[u8]) -> Option<IpAddr> {
 fn field(value: &[u8], wanted: &str) -> Option<Value> {
     let fields: Map<String, Value> = serde_json::from_slice(value).ok()?;
     let mut named = fields.into_iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
-    let first = named.next().map(|(_, value)| value);
-    named.next().is_none().then(|| first.unwrap_or_default())
+    let first = named.next();
+    let second = named.next();
+    match (first, second) {
+        (None, _) => Some(Value::Null),
+        (Some((_, value)), None) => Some(value),
+        (Some(_), Some(_)) => None,
+    }
 }
 
 /// Returns the last address of a host that currently advertises none.

@@ -77,6 +77,7 @@ impl AccessLevel {
             (false, true) => AuthRequirement::Root(Api::V3),
             (true, true) => if_both_enabled,
         };
+
         match self {
             AccessLevel::User | AccessLevel::KeyUser | AccessLevel::SelfOrRoot if is_enabled => {
                 AuthRequirement::User
@@ -164,8 +165,8 @@ impl RouteAccess {
     }
 
     fn covers(&self, path: &str) -> bool {
-        let below = path.strip_prefix(self.path);
-        below.is_some_and(|below| below.is_empty() || self.includes_subpaths && below.starts_with('/'))
+        let Some(below) = path.strip_prefix(self.path) else { return false };
+        below.is_empty() || (self.includes_subpaths && below.starts_with('/'))
     }
 }
 

@@ -176,11 +176,14 @@ pub fn is_recursive(query: &str) -> bool {
 /// The first check that fails, with etcd's code and cause.
 pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Result<V2Request, ApiError> {
     let takes_form = matches!(method, Method::Put | Method::Post);
-    let form = RequestParameters::new(query, form.filter(|_| takes_form))?;
+    let body = if takes_form { form } else { None };
+    let form = RequestParameters::new(query, body)?;
+
     let prev_index = form.index("prevIndex")?;
     let since = form.index("waitIndex")?;
     let quoted = |name: &str| form.flag(name, format_args!("\"{name}\""));
     let recursive = quoted("recursive")?.unwrap_or(false);
+    // The value is only validated.
     quoted("sorted")?;
     let wait = quoted("wait")?.unwrap_or(false);
     let dir = quoted("dir")?.unwrap_or(false);
@@ -189,15 +192,18 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
     if wait && method != Method::Get {
         return Err(ApiError::new(209, "\"wait\" can only be used with GET requests"));
     }
+
     let prev_value = form.get("prevValue");
     if prev_value == Some("") {
         return Err(ApiError::new(201, "\"prevValue\" cannot be empty"));
     }
+
     let no_value = quoted("noValueOnSuccess")?.unwrap_or(false);
     let ttl_s = match form.text("ttl") {
         "" => None,
         text => Some(parse_uint(text).ok_or_else(|| ApiError::new(202, "invalid value for \"ttl\""))?),
     };
+
     let prev_exist = form.flag("prevExist", "prevExist")?;
     let refresh = form.flag("refresh", "refresh")?.unwrap_or(false);
     if refresh && !form.text("value").is_empty() {
@@ -211,13 +217,16 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
     if path_is_too_long(&path) {
         return Err(ApiError::new(209, too_long_cause()));
     }
+
     let value = form.text("value").to_owned();
     let prev_value = prev_value.map(str::to_owned);
-    let prev_index = Some(prev_index).filter(|&index| index != 0);
+    let prev_index = if prev_index == 0 { None } else { Some(prev_index) };
     let is_conditional = prev_value.is_some() || prev_index.is_some();
+    // `V2Write::into_op` sets the expiry time.
     let expires_ns = None;
+
     let op = match (method, prev_exist) {
-        (Method::Get | Method::Head, _) if quorum && method == Method::Get => {
+        (Method::Get, _) if quorum => {
             return Ok(V2Request::QuorumGet(Get { path, recursive }));
         }
         (Method::Get, _) if wait => return Ok(V2Request::Watch { path, recursive, since, stream }),
@@ -232,6 +241,7 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
         (Method::Delete, _) if is_conditional => TreeOp::CompareAndDelete { path, prev_value, prev_index },
         (Method::Delete, _) => TreeOp::Delete { path, dir, recursive },
     };
+
     let no_value = no_value && takes_form;
     Ok(V2Request::Write { write: V2Write { op, ttl_s }, no_value })
 }

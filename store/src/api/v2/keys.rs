@@ -55,14 +55,17 @@ pub(in crate::api) async fn serve(
         // The table of routes allows no other methods.
         _ => Method::Get,
     };
+
     let started_at = now();
     let mut label = None;
     let response = match try_serve(api, from, (method, key, scope), parts, body, &mut label).await {
         Ok(response) => response,
         Err(error) => api_error(api, from, &error),
     };
+
     // A watch is not finished yet.
-    if let Some(name) = label.filter(|_| !matches!(response.body(), ResponseBody::Watch(_))) {
+    let is_watch = matches!(response.body(), ResponseBody::Watch(_));
+    if !is_watch && let Some(name) = label {
         let took = now().duration_since(started_at);
         api.handle.shared().metrics.http.answered(name, response.status().as_u16(), took);
     }
@@ -96,7 +99,11 @@ async fn try_serve(
         let query = parts.uri.query().unwrap_or_default();
         (v2_request::parse(method, key, query, form.as_deref())?, reservation.unwrap_or_default())
     };
-    api.handle.shared().metrics.http.received(label.insert(metric_label(method, &request)));
+
+    let name = metric_label(method, &request);
+    *label = Some(name);
+    api.handle.shared().metrics.http.received(name);
+
     match request {
         V2Request::Get(get) => serve_get(api, (from, connection.id), &get).await,
         V2Request::QuorumGet(get) => {
@@ -119,6 +126,7 @@ async fn try_serve(
             let ttl_ns = write.ttl_ns();
             let op = write.into_op(now_ns());
             let memory = api.reserve_write(from, encoded_len(&op)).await?;
+
             if scope == AccessScope::Content {
                 // The form may have taken long to arrive, or this member may be behind.
                 api.handle.linearize(None).await?;
@@ -126,12 +134,14 @@ async fn try_serve(
                     return Err(ApiError::no_credentials());
                 }
             }
+
             let kind = OperationKind::from(&op);
             let result = api.handle.propose(Command::V2(op), ttl_ns, memory).await;
             // Successes are counted on every member, where they are applied.
             if result.is_err() {
                 api.handle.shared().stats.count(kind, false);
             }
+
             let event = result?.ok_or_else(|| ApiError::raft("etcdserver: no event"))?;
             let body = if no_value {
                 v2::action_body(&event).into()
@@ -162,23 +172,24 @@ async fn event_body(
     let size = v2::event_size(event);
     let now_ns = || api.handle.shared().leader_now_ns();
     let encode = || v2::event_body(event, now_ns());
-    if let Ok(body) = within(
-        || time_until(deadline).max(MIN_RESPONSE_WAIT),
-        build_within_reservation(&memory, size, encode),
-    )
-    .await
-    {
+
+    let time_left = || time_until(deadline).max(MIN_RESPONSE_WAIT);
+    let built = within(time_left, build_within_reservation(&memory, size, encode)).await;
+    if let Ok(body) = built {
         return body;
     }
+
     let request_memory = api.admission.request_memory(from);
-    match request_memory
-        .grow(&mut reservation, size)
-        .then(encode)
-        .filter(|body| request_memory.grow(&mut reservation, body.len()))
-    {
-        Some(body) => with_reservation(body, reservation),
-        None => v2::short_event_body(event, now_ns()).into(),
+    let estimate_fits = request_memory.grow(&mut reservation, size);
+    if estimate_fits {
+        let body = encode();
+        let body_fits = request_memory.grow(&mut reservation, body.len());
+        if body_fits {
+            return with_reservation(body, reservation);
+        }
     }
+
+    v2::short_event_body(event, now_ns()).into()
 }
 
 async fn serve_get(
@@ -189,6 +200,7 @@ async fn serve_get(
     let result = get::encode_node(api, &api.admission.response_memory(from, connection), get).await;
     api.handle.shared().stats.count_get(get.recursive, result.is_ok());
     let (index, body) = result?;
+
     let mut response = json_response(api, StatusCode::OK, index, ResponseBody::full(body));
     add_raft_headers(api, response.headers_mut());
     Ok(response)
@@ -239,6 +251,7 @@ async fn read_form(
     if !is_form || !matches!(method, Method::Put | Method::Post) {
         return Ok(None);
     }
+
     read_body(api, from, body, MAX_FORM_BYTES).await.map(Some)
 }
 
@@ -282,21 +295,26 @@ where
     let mut started_at = now();
     let mut buffer = BytesMut::new();
     let mut reservation = Reservation::default();
+
     let announced = usize::try_from(body.size_hint().lower()).unwrap_or(usize::MAX);
     // Reject the body by its announced length, before the client sends it.
     if announced > max_bytes {
         return Err(ApiError::too_large());
     }
+
     loop {
         // A body without an announced length may grow to the maximum size, so reserve that much.
         let needed = if buffer.len() > announced.max(UNCOUNTED_BYTES) { max_bytes } else { announced };
-        // Boxed, so that the futures of small requests stay small.
-        if needed > UNCOUNTED_BYTES
-            && Box::pin(admission.reserve_request(from, connection, &mut reservation, needed)).await?
-        {
-            // The wait is not the client's fault.
-            started_at = now();
+        if needed > UNCOUNTED_BYTES {
+            // Boxed, so that the futures of small requests stay small.
+            let has_waited =
+                Box::pin(admission.reserve_request(from, connection, &mut reservation, needed)).await?;
+            if has_waited {
+                // The wait is not the client's fault.
+                started_at = now();
+            }
         }
+
         let time_left = || time_until(started_at + body_timeout(buffer.len()));
         let Ok(frame) = within(time_left, body.frame()).await else {
             return Err(ApiError::body_timeout(format!(
@@ -305,22 +323,27 @@ where
                 body_timeout(buffer.len()).as_secs()
             )));
         };
+
         let Some(frame) = frame else {
             if !reservation.is_empty() {
                 admission.request_memory(from).shrink(&mut reservation, buffer.len());
             }
             return Ok((buffer.freeze(), reservation));
         };
+
         // Error code 210 is etcd's "Invalid POST form".
         let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
+
         let bytes = buffer.len() + data.len();
         if bytes > max_bytes {
             return Err(ApiError::too_large());
         }
+        // A body that arrives in one frame needs no copy.
         if bytes == announced && buffer.is_empty() && body.is_end_stream() {
             return Ok((data, reservation));
         }
+
         buffer.extend_from_slice(&data);
     }
 }

@@ -24,6 +24,7 @@ pub(super) async fn range(caller: &Caller, request: RangeRequest) -> Result<Unar
     if !request.serializable {
         caller.linearize().await?;
     }
+
     let started_at = now();
     let response = read_range(caller, request).await;
     caller.shared().metrics.keyspace.time_range(response.is_ok(), now() - started_at);
@@ -35,16 +36,16 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryRespo
         let machine = caller.shared().machine.read();
         let users = machine.keyspace.users();
         users.check(&caller.user, KeyAccess::Read, &request.key, &request.range_end)?;
+
         let is_grpc = caller.json.is_none();
-        let large =
-            if is_grpc { machine.keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)? } else { None };
-        if let Some(large) = large {
+        if is_grpc && let Some(large) = machine.keyspace.open_if_large(&request, MAX_UNCHUNKED_RANGE_BYTES)? {
             drop(machine);
             caller.shared().metrics.keyspace.count_range();
             return range_stream::chunked_response(caller, large);
         }
         machine.keyspace.select(&request)?
     };
+
     caller.shared().metrics.keyspace.count_range();
     caller
         .encode_loaded(selection.load_cost(), move |caller| {
@@ -59,6 +60,7 @@ async fn read_range(caller: &Caller, request: RangeRequest) -> Result<UnaryRespo
 pub(super) async fn put(caller: &Caller, request: PutRequest) -> Result<PutResponse, GrpcStatus> {
     check::put(&request)?;
     caller.check_quota().await?;
+
     let V3Response::Put(mut response) = caller.propose(V3Op::Put(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };
@@ -92,20 +94,24 @@ async fn run_txn(caller: &Caller, mut request: TxnRequest) -> Result<Bytes, Grpc
         // Boxed, so that the futures of other transactions stay small.
         Box::pin(restrict_for_worker(caller, &mut request)).await?;
     }
+
     let Some(reads) = check::as_read_only(&request) else {
         let response = write_txn(caller, request).await?;
         return caller.encode_write_response(&response).await;
     };
+
     check::txn(&request, caller.api.v3.max_txn_ops)?;
     if !reads.are_serializable {
         caller.linearize().await?;
     }
+
     let selection = {
         let machine = caller.shared().machine.read();
         let keyspace = &machine.keyspace;
         keyspace.users().check_txn(&caller.user, &request, keyspace.leases())?;
         keyspace.select_txn(&request)?
     };
+
     caller.shared().metrics.keyspace.count_read_txn(selection.ranges());
     caller
         .encode_loaded(selection.load_cost(), move |caller| {
@@ -130,6 +136,7 @@ pub(super) async fn write_txn(caller: &Caller, request: TxnRequest) -> Result<Tx
     if check::has_puts(&request) {
         caller.check_quota().await?;
     }
+
     let V3Response::Txn(mut response) = caller.propose(V3Op::Txn(request)).await? else {
         return Err(GrpcStatus::unexpected_result());
     };

@@ -24,10 +24,12 @@ pub(super) fn stream(
     requests: CallRequests,
 ) -> Result<EncodedResponses, GrpcStatus> {
     let mut messages = open(caller, rpc.path, requests)?;
+
     // Downloads may finish while the member stops. Lease renewals end after the received ones are answered.
     if ![range_stream::PATH, snapshot::PATH, lease::KEEP_ALIVE].contains(&rpc.path) {
         messages = caller.fail_when_draining(messages);
     }
+
     Ok(caller.fail_without_leader(messages, rpc.path == lease::KEEP_ALIVE))
 }
 
@@ -38,6 +40,7 @@ fn open(caller: &Caller, path: &str, requests: CallRequests) -> Result<EncodedRe
     if path.starts_with("/grpc.reflection.") {
         return reflection::info(caller, requests);
     }
+
     caller.check_capable()?;
     match path {
         range_stream::PATH => Ok(range_stream::range_stream(caller, requests)),
@@ -61,16 +64,23 @@ pub(super) async fn unary(
     reservation: Reservation,
 ) -> Result<UnaryResponse, GrpcStatus> {
     let path = rpc.path;
-    let _memory = caller.reserve_for_decoding(parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?).await;
+    let decoded_bytes = parsed_bytes(path, &request, caller.api.v3.max_txn_ops)?;
+    let _memory = caller.reserve_for_decoding(decoded_bytes).await;
+
     if !path.starts_with("/etcdserverpb.KV/") {
+        // A call that waits for a lock must not hold request memory meanwhile.
         let may_block_forever = matches!(path, "/v3lockpb.Lock/Lock" | "/v3electionpb.Election/Campaign");
-        let _reservation = (!may_block_forever).then_some(reservation);
+        if may_block_forever {
+            drop(reservation);
+        }
         return Box::pin(other_unary(caller, path, request)).await.map(UnaryResponse::Whole);
     }
+
     // Keys and values are slices of the request, so a write holds its reservation while it is queued, and no
     // longer.
     let request = with_reservation(request, reservation);
     caller.check_capable()?;
+
     let whole = match path {
         "/etcdserverpb.KV/Range" => return kv::range(caller, decode(request)?).await,
         "/etcdserverpb.KV/Put" => {
@@ -100,6 +110,7 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
             caller.encode(&answer).await
         }};
     }
+
     match path {
         "/grpc.health.v1.Health/Check" => return serve!(health::check),
         "/etcdserverpb.Maintenance/Downgrade" => {
@@ -110,6 +121,7 @@ async fn other_unary(caller: &Caller, path: &str, request: Bytes) -> Result<Byte
         "/etcdserverpb.Maintenance/Alarm" => return serve!(maintenance::alarm),
         _ => {}
     }
+
     caller.check_capable()?;
     match path {
         "/etcdserverpb.Auth/AuthEnable" => serve!(auth::enable),
