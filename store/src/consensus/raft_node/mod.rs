@@ -177,6 +177,7 @@ impl<L: LogStore> RaftNode<L> {
             LogAlignment::Continues => {}
             LogAlignment::NeedsReset => log.reset(applied, None)?,
         }
+
         let fixed = config.fixed_election_ticks;
         let raft_config = Config {
             id: config.id,
@@ -195,11 +196,13 @@ impl<L: LogStore> RaftNode<L> {
             max_committed_size_per_ready: MAX_COMMITTED_BYTES,
             ..Config::default()
         };
+
         let storage = RaftStorage::new(log, change::to_conf_state(&voters.into()), applied);
         let warnings = Arc::new(WarningLimiter::default());
         let raw = RawNode::new(&raft_config, storage, &logger::to_tracing(config.id, &warnings))?;
+
         let log = &raw.raft.raft_log;
-        let pending_change = Some(log.last_index()).filter(|last| *last > log.committed);
+        let pending_change = if log.last_index() > log.committed { Some(log.last_index()) } else { None };
         Ok(RaftNode {
             raw,
             warnings,
@@ -222,6 +225,7 @@ impl<L: LogStore> RaftNode<L> {
         if self.can_campaign() || self.leadership().is_leader {
             self.raw.tick();
         }
+
         let in_use =
             self.raw.raft.prs().iter().any(|(_, progress)| progress.state == ProgressState::Snapshot);
         self.raw.mut_store().tick(in_use);
@@ -237,18 +241,23 @@ impl<L: LogStore> RaftNode<L> {
         if message.get_msg_type() == MessageType::MsgTimeoutNow && !self.can_campaign() {
             return Ok(());
         }
+
         if message.get_msg_type() == MessageType::MsgReadIndex
             && let Some(request) = message.entries.first_mut()
         {
             request.data = self.unique_context(request.data.to_vec()).into();
         }
+
         let raft = &self.raw.raft;
         if message.from == raft.leader_id || raft.prs().conf().voters().contains(message.from) {
             self.peer_commit = self.peer_commit.max(message.commit);
         }
-        if self.observe_message(&message)
-            && let Err(error) = self.raw.step(message)
-        {
+
+        let should_step = self.observe_message(&message);
+        if !should_step {
+            return Ok(());
+        }
+        if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft message ignored");
         }
         Ok(())
@@ -277,7 +286,11 @@ impl<L: LogStore> RaftNode<L> {
             last_index: raft.raft_log.last_index(),
             term_of: &|index| raft.raft_log.term(index).unwrap_or(0),
         };
-        validate::refusal_reason(message, &status).map_or(Ok(()), |why| Err(InvalidMessage(why)))
+
+        match validate::refusal_reason(message, &status) {
+            Some(why) => Err(InvalidMessage(why)),
+            None => Ok(()),
+        }
     }
 
     /// Proposes entries in one message. A follower forwards it to the leader.
@@ -288,6 +301,7 @@ impl<L: LogStore> RaftNode<L> {
         if self.leadership().leader == 0 {
             return Err(ProposalDropped);
         }
+
         let mut message = Message::default();
         message.set_msg_type(MessageType::MsgPropose);
         message.from = self.raw.raft.id;
@@ -312,6 +326,7 @@ impl<L: LogStore> RaftNode<L> {
         if self.has_pending_change() {
             return Err(ChangeRefused::Pending);
         }
+
         let change = change.to_raft();
         change::check(self.raw.raft.prs(), &change)?;
         let proposed = self.raw.propose_conf_change(Vec::new(), change);
@@ -338,13 +353,20 @@ impl<L: LogStore> RaftNode<L> {
     pub fn has_quorum_without(&self, id: u64, is_connected: impl Fn(u64) -> bool) -> bool {
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
-        let others =
-            members.iter().filter(|(other, _)| **other != id && members.conf().voters().contains(**other));
-        let (active, all) = others.fold((0, 0), |(active, all), (other, progress)| {
-            let is_active = *other == me || progress.recent_active && is_connected(*other);
-            (active + usize::from(is_active), all + 1)
-        });
-        active > all / 2
+
+        let mut remaining = 0;
+        let mut active = 0;
+        for (&other, progress) in members.iter() {
+            if other == id || !members.conf().voters().contains(other) {
+                continue;
+            }
+            remaining += 1;
+            if other == me || (progress.recent_active && is_connected(other)) {
+                active += 1;
+            }
+        }
+
+        active > remaining / 2
     }
 
     /// Returns the current raft configuration.
@@ -375,9 +397,10 @@ impl<L: LogStore> RaftNode<L> {
 
     /// Starts an election now, unless this member is waiting for a disk write.
     pub fn campaign(&mut self) {
-        if self.can_campaign()
-            && let Err(error) = self.raw.campaign()
-        {
+        if !self.can_campaign() {
+            return;
+        }
+        if let Err(error) = self.raw.campaign() {
             tracing::debug!(%error, "cannot start an election");
         }
     }
@@ -388,6 +411,7 @@ impl<L: LogStore> RaftNode<L> {
         if !self.leadership().is_leader {
             return None;
         }
+
         let me = self.raw.raft.id;
         let members = self.raw.raft.prs();
         let is_candidate = |id: &u64| {
@@ -397,6 +421,7 @@ impl<L: LogStore> RaftNode<L> {
         };
         let candidates = members.iter().filter(|(id, _)| is_candidate(id));
         let (&to, _) = candidates.max_by_key(|(_, progress)| (progress.recent_active, progress.matched))?;
+
         self.raw.transfer_leader(to);
         Some(to)
     }
@@ -455,13 +480,17 @@ impl<L: LogStore> RaftNode<L> {
     /// counting only those that are active or are being sent a snapshot. Returns `None` if there is no such
     /// follower, or if this member is not the leader.
     pub fn needed_after(&self) -> Option<u64> {
+        if !self.leadership().is_leader {
+            return None;
+        }
+
         let me = self.raw.raft.id;
-        let followers =
-            self.raw.raft.prs().iter().filter(|(id, _)| self.leadership().is_leader && **id != me);
+        let followers = self.raw.raft.prs().iter().filter(|(id, _)| **id != me);
         let needed = followers.filter_map(|(_, progress)| match progress.state {
             ProgressState::Snapshot => Some(progress.pending_snapshot),
             ProgressState::Replicate => Some(progress.matched),
-            ProgressState::Probe => progress.recent_active.then_some(progress.matched),
+            ProgressState::Probe if progress.recent_active => Some(progress.matched),
+            ProgressState::Probe => None,
         });
         needed.min()
     }
@@ -514,13 +543,18 @@ impl<L: LogStore> RaftNode<L> {
         let mut effects = Effects::default();
         let mut made_progress = self.advance_persisted(&mut effects.messages)?;
         self.advance_failover();
+
         if self.raw.has_ready() {
             made_progress = true;
             self.write(&mut effects)?;
             self.advance_persisted(&mut effects.messages)?;
         }
+
         self.add_committed(&mut effects.committed)?;
-        Ok((made_progress || !effects.committed.is_empty()).then_some(effects))
+        if !made_progress && effects.committed.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(effects))
     }
 
     /// Returns the messages whose entries have become durable, and whether there is more to process.
@@ -531,7 +565,9 @@ impl<L: LogStore> RaftNode<L> {
         let mut messages = Vec::new();
         self.advance_persisted(&mut messages)?;
         self.advance_failover();
-        Ok((messages, self.committed() > self.last_returned || !self.raw.raft.msgs.is_empty()))
+
+        let has_more = self.committed() > self.last_returned || !self.raw.raft.msgs.is_empty();
+        Ok((messages, has_more))
     }
 
     /// Passes raft's `Ready` to the log. Adds to `effects` the messages that need not wait for the write, the confirmed reads, and the
@@ -540,17 +576,24 @@ impl<L: LogStore> RaftNode<L> {
         let mut ready = self.raw.ready();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
+
+        // No message may carry a new term before that term is durable.
         if hard_state.as_ref().is_some_and(|new| new.term > self.log().hard_state().term) {
             self.messages_wait_for = ready.number();
         }
-        let change = entries.iter().rfind(|entry| is_change(entry));
-        self.pending_change = change.map(|entry| entry.index).or(self.pending_change);
+
+        if let Some(change) = entries.iter().rfind(|entry| is_change(entry)) {
+            self.pending_change = Some(change.index);
+        }
         let must_sync_commit = self.must_persist_commit();
         if must_sync_commit {
             self.messages_wait_for = ready.number();
             self.entries_wait_for = ready.number();
         }
-        self.pending_change = self.pending_change.filter(|index| *index > self.committed());
+        if self.pending_change.is_some_and(|index| index <= self.committed()) {
+            self.pending_change = None;
+        }
+
         if *ready.snapshot() != Snapshot::default() {
             let snapshot = ready.snapshot().clone();
             let meta = snapshot.get_metadata();
@@ -560,6 +603,7 @@ impl<L: LogStore> RaftNode<L> {
             self.raw.mut_store().install(position, meta.get_conf_state().clone(), hard_state.as_ref())?;
             effects.snapshot = Some(snapshot);
         }
+
         let log = &mut self.raw.mut_store().log;
         if !entries.is_empty() || hard_state.is_some() {
             log.append(entries, hard_state.as_ref(), ready.must_sync() || must_sync_commit)?;
@@ -570,6 +614,7 @@ impl<L: LogStore> RaftNode<L> {
             appends: log.appends_started(),
             messages: Vec::new(),
         });
+
         for message in ready.take_messages() {
             self.send_after(self.messages_wait_for, message, &mut effects.messages);
         }
@@ -583,6 +628,7 @@ impl<L: LogStore> RaftNode<L> {
             };
             self.send_after(after, message, &mut effects.messages);
         }
+
         effects.reads = ready.take_read_states();
         effects.committed = ready.take_committed_entries();
         self.raw.advance_append_async(ready);
@@ -631,6 +677,7 @@ impl<L: LogStore> RaftNode<L> {
             self.raw.on_persist_ready(pending.ready);
             messages.extend(pending.messages);
         }
+
         if has_advanced {
             self.advance_applied();
         }
@@ -647,12 +694,14 @@ impl<L: LogStore> RaftNode<L> {
             entries.clear();
             return Ok(());
         }
+
         entries.retain(|entry| entry.index > self.last_returned);
         let next = self.last_returned + 1;
         let committed = self.committed();
         if next <= committed && entries.first().is_none_or(|first| first.index != next) {
             *entries = self.log().entries(next, committed + 1, MAX_COMMITTED_BYTES)?;
         }
+
         // A change is proposed only after the previous one is applied, so only the commit of the last change
         // can be unknown to the other voter.
         let last_change = entries.iter().rposition(is_change);
@@ -663,7 +712,10 @@ impl<L: LogStore> RaftNode<L> {
             }
             self.reconfigure(entry)?;
         }
-        self.last_returned = entries.last().map_or(self.last_returned, |last| last.index);
+
+        if let Some(last) = entries.last() {
+            self.last_returned = last.index;
+        }
         Ok(())
     }
 
@@ -673,6 +725,7 @@ impl<L: LogStore> RaftNode<L> {
         if !is_change(entry) {
             return Ok(());
         }
+
         let change = change::decode(&entry.data).ok_or(RaftNodeError::UndecodableChange(entry.index))?;
         match self.raw.apply_conf_change(&change) {
             Ok(conf_state) => {
@@ -685,6 +738,7 @@ impl<L: LogStore> RaftNode<L> {
             // configuration.
             Err(error) => tracing::warn!(index = entry.index, %error, "a membership change has no effect"),
         }
+
         if self.leadership().is_leader && !self.raw.raft.promotable() {
             // A leader that is no longer a voter must step down; the raft crate leaves that to its user. The
             // remaining voters elect a new leader.

@@ -107,13 +107,15 @@ impl MaintenanceScheduler {
         if self.expiry.as_ref().is_some_and(|expiry| expiry.index > applied) {
             return None;
         }
+
         let previous_ns = self.expiry.take().map(|expiry| expiry.now_ns);
         let next_expiry = next_expiry?;
-        let now_ns = match previous_ns.filter(|previous_ns| next_expiry <= *previous_ns) {
-            Some(previous_ns) => previous_ns,
-            None if now.monotonic - self.last_expire >= EXPIRE_PERIOD => now.wall_ns,
-            None => return None,
+        let now_ns = match previous_ns {
+            Some(previous_ns) if next_expiry <= previous_ns => previous_ns,
+            _ if now.monotonic - self.last_expire >= EXPIRE_PERIOD => now.wall_ns,
+            _ => return None,
         };
+
         self.last_expire = now.monotonic;
         Some(Command::Expire { now_ns, most: self.expire_batch_size })
     }
@@ -138,25 +140,30 @@ impl MaintenanceScheduler {
         (next_expiry, lease_checkpoint): (Option<i64>, Option<i64>),
         all_can_apply: impl FnOnce() -> bool,
     ) -> Vec<V3Op> {
+        // The applied state is out of date while entries of an earlier term, or about leases, are unapplied.
         if applied < self.leases.term_start_index.max(self.leases.proposed) {
             return Vec::new();
         }
+
         let Some(ends_ns) = next_expiry else {
+            // There is no lease to restart or renew.
             self.leases.is_restarted = true;
             self.leases.promised.clear();
             return Vec::new();
         };
-        let lease_checkpoint = lease_checkpoint.filter(|_| self.has_lease_checkpoints);
+
         if !self.leases.is_restarted {
             // Renewals of this term may be in flight, with timestamps from this leader's clock. They must not
             // be treated as older than the lease checkpoint.
             let term_ns = i64::try_from((now.monotonic - self.before_term).as_nanos()).unwrap_or(i64::MAX);
             let began_ns = now.steady_ns.saturating_sub(term_ns);
-            return vec![
-                lease_checkpoint
-                    .map_or(V3Op::RestartLeases(()), |at_ns| V3Op::ResumeLeases(at_ns.min(began_ns))),
-            ];
+            let restart = match lease_checkpoint {
+                Some(at_ns) if self.has_lease_checkpoints => V3Op::ResumeLeases(at_ns.min(began_ns)),
+                _ => V3Op::RestartLeases(()),
+            };
+            return vec![restart];
         }
+
         if self.has_lease_checkpoints && now.monotonic - self.last_lease_checkpoint >= LEASE_CHECKPOINT_PERIOD
         {
             self.last_lease_checkpoint = now.monotonic;
@@ -164,8 +171,13 @@ impl MaintenanceScheduler {
                 return vec![V3Op::CheckpointLeases(())];
             }
         }
-        let expire_op = (ends_ns <= now.steady_ns).then_some(V3Op::ExpireLeases(self.expire_batch_size));
-        self.leases.promised.iter().copied().map(V3Op::RenewLease).chain(expire_op).collect()
+
+        // The promised renewals come first, so that those leases do not expire.
+        let mut ops: Vec<V3Op> = self.leases.promised.iter().copied().map(V3Op::RenewLease).collect();
+        if ends_ns <= now.steady_ns {
+            ops.push(V3Op::ExpireLeases(self.expire_batch_size));
+        }
+        ops
     }
 
     /// Records that the operations from [`MaintenanceScheduler::leases`] were proposed, the last one at `index`. `ends_ns`
@@ -182,14 +194,21 @@ impl MaintenanceScheduler {
     /// one, may expire it. Always returns `false` if lease checkpoints are enabled, because the next leader
     /// would not restart the TTLs and so would not make up for a lost renewal.
     pub(super) fn promise(&mut self, lease: i64, ends_ns: i64, applied: u64) -> bool {
-        let ending = self.leases.ending.as_ref().filter(|_| applied < self.leases.proposed);
-        let may_expire = self.has_lease_checkpoints
-            || applied < self.leases.term_start_index
-            || ending.is_some_and(|(now_ns, renewed)| ends_ns <= *now_ns && !renewed.contains(&lease));
-        if !may_expire {
-            self.leases.promised.insert(lease);
+        if self.has_lease_checkpoints || applied < self.leases.term_start_index {
+            return false;
         }
-        !may_expire
+
+        // An expiry that this leader has proposed may still end the lease.
+        if applied < self.leases.proposed
+            && let Some((now_ns, renewed)) = &self.leases.ending
+            && ends_ns <= *now_ns
+            && !renewed.contains(&lease)
+        {
+            return false;
+        }
+
+        self.leases.promised.insert(lease);
+        true
     }
 
     /// Returns whether an entry with a token secret may be in flight, from this leader or the previous one.
@@ -209,9 +228,12 @@ impl MaintenanceScheduler {
         now: Now,
         next: impl FnOnce() -> Result<Option<Command>, StateBusy>,
     ) -> Option<Command> {
-        if now.monotonic - self.last_check < self.check_period? {
+        let period = self.check_period?;
+        if now.monotonic - self.last_check < period {
             return None;
         }
+
+        // If the state is locked, the check remains due.
         let next = next().ok()?;
         self.last_check = now.monotonic;
         next
@@ -226,6 +248,7 @@ impl MaintenanceScheduler {
         if now.monotonic - self.last_alarm < ALARM_PERIOD {
             return None;
         }
+
         let pending_alarm = pending_alarm().ok()?;
         self.last_alarm = now.monotonic;
         pending_alarm
@@ -242,9 +265,11 @@ impl MaintenanceScheduler {
         if self.version == ClusterApi::V3 {
             return None;
         }
+
         if self.version == ClusterApi::Undecided {
             self.version = applied_api();
         }
+
         let version = match (self.version, supported_api()) {
             (ClusterApi::Undecided, ClusterApi::Undecided | ClusterApi::V3)
             | (ClusterApi::V2, ClusterApi::V3) => self.cluster_version,

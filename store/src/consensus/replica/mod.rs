@@ -359,46 +359,44 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     ///
     /// A proposal with an undecodable entry is refused, because every member would stop at that entry once it
     /// is committed. Entries from the leader are dropped while [the apply backlog is full](backlog).
-    pub fn step(&mut self, mut message: Message, now: Now) {
+    pub fn step(&mut self, message: Message, now: Now) {
         let from = message.from;
         let kind = message.get_msg_type();
         if kind == MessageType::MsgPropose {
-            // A follower's responses may be waiting behind its large proposals.
-            self.node.record_contact(from, message.term);
-            let header = ProposalHeader::take(&mut message);
-            return match self.check_proposal(&message) {
-                Ok(()) => {
-                    let deadline = now.monotonic + self.settings.request_timeout;
-                    self.proposals.enqueue_forwarded(message, header, self.node.leadership(), deadline);
-                }
-                Err(InvalidMessage(why)) => self.log_refused(from, why),
-            };
-        }
-        if self.node.leadership().is_leader
-            && self.renewals.intercept_request(&message, self.node.committed())
-        {
+            self.step_proposal(message, now);
             return;
         }
+
+        if self.node.leadership().is_leader {
+            let is_intercepted = self.renewals.intercept_request(&message, self.node.committed());
+            if is_intercepted {
+                return;
+            }
+        }
+
         if kind == MessageType::MsgHeartbeat && message.term == self.leadership.term {
             self.renewals.observe_heartbeat(&message.context);
         }
-        let has_entries = kind == MessageType::MsgAppend && !message.entries.is_empty();
-        if has_entries && !self.backlog.admit(&message.entries, self.unapplied()) {
-            return;
+
+        if kind == MessageType::MsgAppend && !message.entries.is_empty() {
+            let is_admitted = self.backlog.admit(&message.entries, self.unapplied());
+            if !is_admitted {
+                return;
+            }
         }
+
         let clock = raft_message::clock(&message);
         let level = raft_message::level(&message);
         let term = message.term;
-        if kind == MessageType::MsgHeartbeatResponse
-            && self.levels.insert(from, level) != Some(level)
-            && level < raft_message::V3
-        {
-            let member = format!("{from:x}");
-            tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
+        if kind == MessageType::MsgHeartbeatResponse {
+            self.record_level(from, level);
         }
+
         if let Err(InvalidMessage(why)) = self.node.step(message) {
-            return self.log_refused(from, why);
+            self.log_refused(from, why);
+            return;
         }
+
         let leadership = self.node.leadership();
         if kind == MessageType::MsgHeartbeat && leadership.leader == from && leadership.term == term {
             self.is_retry_due |= self.proposals.record_heartbeat(leadership, level);
@@ -407,6 +405,30 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
                 // A leader whose release predates the v3 API sends heartbeats without its clock.
                 None => self.leader_clock = LeaderClock::default(),
             }
+        }
+    }
+
+    /// Queues a proposal that a follower has forwarded, unless it is invalid.
+    fn step_proposal(&mut self, mut message: Message, now: Now) {
+        // A follower's responses may be waiting behind its large proposals.
+        self.node.record_contact(message.from, message.term);
+
+        let header = ProposalHeader::take(&mut message);
+        if let Err(InvalidMessage(why)) = self.check_proposal(&message) {
+            self.log_refused(message.from, why);
+            return;
+        }
+
+        let deadline = now.monotonic + self.settings.request_timeout;
+        self.proposals.enqueue_forwarded(message, header, self.node.leadership(), deadline);
+    }
+
+    /// Records a member's feature level, and warns once if its release predates the v3 API.
+    fn record_level(&mut self, member: u64, level: u64) {
+        let previous = self.levels.insert(member, level);
+        if previous != Some(level) && level < raft_message::V3 {
+            let member = format!("{member:x}");
+            tracing::warn!(%member, "a peer runs an old release without the v3 API; upgrade it so that the cluster can serve the v3 API");
         }
     }
 
@@ -449,9 +471,16 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let is_blocked = self.node.is_holding_messages()
             || self.is_backlog_full()
             || self.backlog.is_refusing(self.unapplied());
+        if !is_blocked {
+            self.blocked = None;
+            return;
+        }
+
+        // A member that still makes progress is slow, but not stalled.
         let completed = self.completed_index();
-        let unchanged = self.blocked.filter(|(before, _)| *before == completed);
-        self.blocked = is_blocked.then_some(unchanged.unwrap_or((completed, self.now)));
+        if self.blocked.is_none_or(|(before, _)| before != completed) {
+            self.blocked = Some((completed, self.now));
+        }
     }
 
     /// Returns the amount of committed entries that are not yet applied or not yet persisted. It includes the
@@ -527,6 +556,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if index <= self.node.log().truncated().index {
             return;
         }
+
         match self.node.compact(index) {
             Ok(()) => {
                 self.log_sizes.drop_until(index);
@@ -574,16 +604,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let mut messages = Vec::new();
         let mut refused = Vec::new();
         let mut promises = Vec::new();
+
         self.now = now.monotonic;
         self.backlog.clear_arrived();
         self.propose_version(context);
         self.proposals.resend(&mut self.node, now, context);
+
         let was_backlog_full = self.is_backlog_full();
         if was_backlog_full {
             self.proposals.defer(&mut self.node, now, context);
         } else {
             refused.extend(self.proposals.propose_fresh(&mut self.node, now, context));
         }
+
         let is_late = self.leadership.is_leader && now.monotonic > self.next_tick + self.settings.tick;
         if now.monotonic >= self.next_tick {
             // After a pause of the whole process, one tick is enough. Missed ticks are not made up for,
@@ -596,9 +629,9 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             }
             self.propose_maintenance(now, context);
             self.step_down_if_stuck();
-            if let Some(request) =
-                self.renewals.request_promises(self.settings.member, now.monotonic, context)
-            {
+
+            let request = self.renewals.request_promises(self.settings.member, now.monotonic, context);
+            if let Some(request) = request {
                 self.step(request, now);
             }
         } else if self.unblocked {
@@ -606,27 +639,37 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         }
         self.unblocked = false;
         self.promise_renewals(now, context);
+
         // Loops until nothing is left to do: when the leader has answered a ReadIndex request, the next one
         // is sent in the same round, and held proposals go out as soon as a leader is known.
         loop {
-            let made_progress = self.reads.send_request(&mut self.node, now.monotonic)
-                | self.process(&mut messages, &mut promises)?;
-            if self.update_leadership() {
+            let has_sent_request = self.reads.send_request(&mut self.node, now.monotonic);
+            let had_effects = self.process(&mut messages, &mut promises)?;
+
+            let has_leadership_changed = self.update_leadership();
+            if has_leadership_changed {
                 self.propose_version(context);
             }
-            if std::mem::take(&mut self.is_retry_due) {
+
+            if self.is_retry_due {
+                self.is_retry_due = false;
                 refused.extend(self.proposals.retry_held(&mut self.node, now, context));
-            } else if !made_progress {
+            } else if !has_sent_request && !had_effects {
                 break;
             }
         }
+
         self.track_stall();
-        // The backlog has cleared in this round, so the next round is due at once.
-        self.unblocked |= was_backlog_full && !self.is_backlog_full();
+        if was_backlog_full && !self.is_backlog_full() {
+            // The backlog has cleared in this round, so the next round is due at once.
+            self.unblocked = true;
+        }
+
         if let Some(wanted) = self.node.take_snapshot_request() {
             tracing::info!(at_least = wanted.index, "a follower is far behind: creating a snapshot");
             self.backlog.tasks.push_back(ApplyTask::MakeSnapshot);
         }
+
         let leadership = self.visible_leader.update(self.leadership, now.monotonic);
         annotate_heartbeats(&mut messages, now.wall_ns);
         Ok(RoundResult { messages, refused, promises, leadership, is_late })
@@ -655,15 +698,21 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
             let was_backlog_full = self.is_backlog_full();
             self.applied = index;
             self.node.record_applied(index);
-            self.unblocked |= (was_backlog_full && !self.is_backlog_full()) || self.maintenance.is_expiring();
+
+            let has_backlog_cleared = was_backlog_full && !self.is_backlog_full();
+            if has_backlog_cleared || self.maintenance.is_expiring() {
+                self.unblocked = true;
+            }
         }
         self.reads.take_ready(index)
     }
 
     /// Whether the snapshot at this index is still to be installed.
     pub fn is_install_pending(&self, index: u64) -> bool {
-        let installs_snapshot = |task: &ApplyTask| matches!(task, ApplyTask::Install(snapshot) if snapshot.get_metadata().index == index);
-        self.backlog.tasks.iter().any(installs_snapshot)
+        self.backlog.tasks.iter().any(|task| match task {
+            ApplyTask::Install(snapshot) => snapshot.get_metadata().index == index,
+            ApplyTask::Apply(_) | ApplyTask::MakeSnapshot => false,
+        })
     }
 
     /// Returns the tasks for the apply thread, in order. The caller removes as many as fit into that thread's
@@ -682,16 +731,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let Some(mut effects) = self.node.process()? else { return Ok(false) };
         messages.append(&mut effects.messages);
         self.is_retry_due |= self.proposals.recover_lost(&effects);
+
         if let Some(snapshot) = effects.snapshot {
             self.log_sizes = LogSizes::empty_after(snapshot.get_metadata().index);
             self.backlog.tasks.push_back(ApplyTask::Install(snapshot));
         }
+
         for read in effects.reads {
             match renewals::promises(&read.request_ctx) {
                 Some(confirmed) => promises.extend(confirmed),
                 None => self.reads.confirm(&read.request_ctx, read.index),
             }
         }
+
         for entry in &effects.committed {
             self.log_sizes.push(entry.index, compaction::entry_bytes(&entry.data));
         }
@@ -705,18 +757,19 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
     /// Updates the known leader and term. Returns whether they have changed.
     fn update_leadership(&mut self) -> bool {
         let new = self.node.leadership();
-        let changed = new != self.leadership;
-        if changed {
-            self.leadership = new;
-            self.is_retry_due = true;
-            self.maintenance.reset(self.node.last_index(), self.now);
-            self.renewals.reset();
-            self.removal = Removal::default();
-            if new.is_leader {
-                self.leader_clock = LeaderClock::default();
-            }
+        if new == self.leadership {
+            return false;
         }
-        changed
+
+        self.leadership = new;
+        self.is_retry_due = true;
+        self.maintenance.reset(self.node.last_index(), self.now);
+        self.renewals.reset();
+        self.removal = Removal::default();
+        if new.is_leader {
+            self.leader_clock = LeaderClock::default();
+        }
+        true
     }
 
     /// Transfers leadership if this leader has stopped applying or persisting entries, because it already
@@ -729,11 +782,13 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         let unapplied = self.unapplied();
         let is_stuck =
             self.backlog.track_progress(has_pending_work, completed, unapplied, self.now, self.settings.tick);
+
         let committed = self.node.committed();
         if committed != self.last_commit.0 || committed == self.node.last_index() {
             self.last_commit = (committed, self.now);
         }
         let is_committing = self.now - self.last_commit.1 < self.settings.tick * COMMIT_TICKS;
+
         if is_stuck && is_committing && self.node.leadership().is_leader {
             let applied = self.applied;
             let saved = self.node.persisted_index();
@@ -758,6 +813,7 @@ impl<L: LogStore, R: ReadWaiter> Replica<L, R> {
         if !self.leadership.is_leader || self.leadership != self.node.leadership() {
             return;
         }
+
         for response in self.renewals.answer(&mut self.maintenance, self.applied, now.steady_ns, context) {
             let from = response.from;
             if let Err(InvalidMessage(why)) = self.node.step(response) {

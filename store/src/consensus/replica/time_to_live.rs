@@ -36,6 +36,7 @@ pub(super) fn set_expiry(entry: &mut Entry, now: Now) {
     let context = std::mem::take(&mut entry.context);
     let Ok(ttl_ns) = <[u8; 8]>::try_from(&*context).map(i64::from_le_bytes) else { return };
     let Ok(CommandWithId { id, mut command }) = CommandWithId::decode(&entry.data) else { return };
+
     match &mut command {
         // If the time overflows, the node never expires, as in etcd.
         Command::V2(op) => op.set_expires_ns(now.wall_ns.checked_add(ttl_ns)),
