@@ -65,14 +65,16 @@ impl DiskStatus {
             },
             _ => false,
         };
-        self.alarm().filter(|_| !is_allowed)
+
+        if is_allowed { None } else { self.alarm() }
     }
 
     /// Raises or clears the alarm for a snapshot that does not fit. Returns whether the alarm is new.
     pub fn set_snapshot_alarm(&self, why: Option<String>) -> bool {
         let mut reasons = self.reasons.lock();
-        let before = std::mem::replace(&mut reasons.snapshot, why.map(Into::into));
-        before.is_none() && reasons.snapshot.is_some()
+        let is_new = reasons.snapshot.is_none() && why.is_some();
+        reasons.snapshot = why.map(Into::into);
+        is_new
     }
 
     /// Raises or clears the alarm for low disk space.
@@ -117,8 +119,12 @@ impl DiskStatus {
     /// The command that raises or clears this member's replicated alarm, if `alarms` is out of date.
     pub fn pending_alarm(&self, me: u64, alarms: &Alarms) -> Option<Command> {
         let kind = AlarmKind::NoSpace;
-        let over_quota = || self.is_over_quota.load(Ordering::Relaxed).then(|| OVER_QUOTA.into());
-        let (raise, text) = match (self.alarm().or_else(over_quota), alarms.get(me, kind)) {
+        let mut local_alarm = self.alarm();
+        if local_alarm.is_none() && self.is_over_quota.load(Ordering::Relaxed) {
+            local_alarm = Some(OVER_QUOTA.into());
+        }
+
+        let (raise, text) = match (local_alarm, alarms.get(me, kind)) {
             (Some(text), None) => (true, text.to_string()),
             // Only a client may clear a client's alarm. A full disk still rejects writes on this member, and
             // is replicated once the client has disarmed its alarm.

@@ -110,7 +110,9 @@ impl MemberHandle {
         if user.is_some() && op.is_blocked_by_corruption() && self.shared.is_corrupt() {
             return Err(ApiError::raft(CORRUPT));
         }
-        let ttl_ns = op.needs_time().then_some(0);
+
+        // The leader writes its clock into a v3 request that is proposed with any time to live.
+        let ttl_ns = if op.needs_time() { Some(0) } else { None };
         let request = v3::request::V3Request { user, ..v3::request::V3Request::internal(0, op) };
         let command = Command::V3(Box::new(request));
         match self.replicate(command, ttl_ns, memory).await? {
@@ -181,6 +183,7 @@ impl MemberHandle {
         if let Some(why) = self.shared.disk.refuses(&command) {
             return Err(ApiError::raft(&*why));
         }
+
         let begun = now();
         let number = self.next_request_number.fetch_add(1, Ordering::Relaxed);
         let (sender, receiver) = oneshot::channel();
@@ -193,6 +196,7 @@ impl MemberHandle {
             is_answered: false,
             _memory: memory.clone(),
         };
+
         let id = RequestId { member: self.shared.member_id, number };
         let renewal = Renewal::from_command(&command);
         let mut data = CommandWithId { id, command }.encode();
@@ -200,6 +204,7 @@ impl MemberHandle {
         if data.capacity() - data.len() > SPARE_BYTES {
             data.shrink_to_fit();
         }
+
         self.send_input(Input::Propose(Proposal {
             number,
             data: data.into(),
@@ -219,6 +224,7 @@ impl MemberHandle {
         let begun = now();
         let metrics = &self.shared.metrics;
         let mut ready = self.join_reads().inspect_err(|_| metrics.failed_reads.inc())?;
+
         let served = async { ready.wait_for(|is_served| *is_served).await.map(drop) };
         match tokio::time::timeout(limit.unwrap_or(self.timeout), served).await {
             Ok(Ok(())) => Ok(()),
@@ -236,6 +242,7 @@ impl MemberHandle {
         if let Some(ready) = newest.upgrade().and_then(|group| group.join()) {
             return Ok(ready);
         }
+
         let (group, ready) = ReadGroup::begin();
         let new_group = Arc::downgrade(&group);
         // Send under the lock, so that no read joins a group that the Raft thread's queue then rejects.
@@ -247,9 +254,11 @@ impl MemberHandle {
     /// Transfers leadership from this member to `to`. Returns whether `to` leads within two election timeouts.
     pub async fn transfer_leadership(&self, to: u64) -> bool {
         let mut leadership = self.shared.leadership.subscribe();
-        if self.send_input(Input::TransferLeadership(Some(vec![to]))).is_err() {
+        let sent = self.send_input(Input::TransferLeadership(Some(vec![to])));
+        if sent.is_err() {
             return false;
         }
+
         let leads = leadership.wait_for(|(current, _)| current.leader == to);
         tokio::time::timeout(2 * self.election, leads).await.is_ok_and(|led| led.is_ok())
     }
@@ -265,7 +274,9 @@ impl MemberHandle {
         let (leadership, since) = *self.shared.leadership.borrow();
         // Assume that the previous leader failed two election timeouts before the current one took over.
         let lost = since.checked_sub(2 * self.election).unwrap_or(since);
-        ApiError::raft(if leadership.leader != 0 && begun > lost && begun < since {
+        let began_during_failover = leadership.leader != 0 && begun > lost && begun < since;
+
+        ApiError::raft(if began_during_failover {
             "etcdserver: request timed out, possibly due to previous leader failure"
         } else {
             "etcdserver: request timed out"

@@ -75,11 +75,13 @@ impl ConsistencyChecks {
                 self.mismatch.get_or_insert(mismatch);
             }
         }
+
         if self.marks.len() == MAX_MARKS {
             self.marks.pop_front();
         }
         self.marks.push_back(own_mark);
-        self.worth_comparing = std::mem::take(&mut self.changed);
+        self.worth_comparing = self.changed;
+        self.changed = false;
         comparison
     }
 
@@ -96,7 +98,10 @@ impl ConsistencyChecks {
     /// Returns the check that the leader should propose when one is due, or `None` if nothing has changed
     /// since the last mark that was compared.
     pub fn next(&self) -> Option<Command> {
-        (self.changed || self.worth_comparing).then(|| Command::Check(self.marks.back().copied()))
+        if !self.changed && !self.worth_comparing {
+            return None;
+        }
+        Some(Command::Check(self.marks.back().copied()))
     }
 
     /// Returns the command that member `me` should propose if `alarms` does not match its findings: raise the alarm if its state differs,

@@ -58,6 +58,7 @@ impl Machine {
         if self.is_removed(id) {
             return Some(MembershipState::Leaving);
         }
+
         let voters = &self.membership.voters;
         Some(if voters.voters.contains(&id) {
             MembershipState::Voter
@@ -76,6 +77,7 @@ impl Machine {
         if current.is_joint() {
             return Vec::new();
         }
+
         let mut steps = Vec::new();
         let mut removals = Vec::new();
         for id in self.membership.ids() {
@@ -88,9 +90,11 @@ impl Machine {
                 _ => {}
             }
         }
+
         // Also remove the members that were dropped from the list while Raft was adding them.
         let known = current.voters.union(&current.learners).copied();
         removals.extend(known.filter(|id| self.membership.member(*id).is_none()).map(RoleChange::Remove));
+
         // Promotions come before removals.
         steps.extend(removals);
         steps
@@ -106,11 +110,13 @@ impl Machine {
             Some(MembershipState::Leaving) => return Err(MemberRefusal::Removed),
             Some(MembershipState::Voter | MembershipState::Joining | MembershipState::Learner) => {}
         }
+
         self.membership.voters = vec![id].into();
         for other in self.membership.ids().into_iter().filter(|other| *other != id) {
             self.write(&set(removed_path(other), String::new()));
         }
         self.drop_removed_members();
+
         if let Some(member) = self.membership.member(id) {
             let value = member.raft_attributes(false);
             self.write(&set(attributes_path(id), value));
@@ -133,6 +139,7 @@ impl Machine {
                     return Err(MemberRefusal::IdExists);
                 }
                 self.check_peer_urls(id, &peer_urls)?;
+
                 let member = Member { id, name: String::new(), peer_urls, client_urls: Vec::new() };
                 let value = member.raft_attributes(stays_learner);
                 self.membership.insert(member);
@@ -145,10 +152,12 @@ impl Machine {
                     Some(MembershipState::Leaving) => return Err(MemberRefusal::Removed),
                     Some(MembershipState::Voter | MembershipState::Joining | MembershipState::Learner) => {}
                 }
+
                 let mut others = self.membership.ids().into_iter().filter(|other| *other != id);
                 if !others.any(|other| self.member_state(other) == Some(MembershipState::Voter)) {
                     return Err(MemberRefusal::LastVoter);
                 }
+
                 let mut outcomes = self.write(&set(removed_path(id), String::new()));
                 outcomes.extend(self.drop_removed_members());
                 Ok(outcomes)
@@ -159,6 +168,7 @@ impl Machine {
                     return Err(MemberRefusal::Removed);
                 }
                 self.check_peer_urls(id, &peer_urls)?;
+
                 let stays_learner = stays_learner(&self.tree, id);
                 let member = self.membership.set_peer_urls(id, peer_urls).ok_or(MemberRefusal::NotFound)?;
                 let value = member.raft_attributes(stays_learner);
@@ -191,10 +201,9 @@ impl Machine {
 
     /// Drops removed members from the list once they have left raft's configuration. Returns what has changed in the tree.
     pub(super) fn drop_removed_members(&mut self) -> Vec<OpOutcome> {
-        let removed: Vec<u64> = self.membership.ids();
-        let removed =
-            removed.into_iter().filter(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
-        let removed: Vec<u64> = removed.collect();
+        let mut removed = self.membership.ids();
+        removed.retain(|id| !self.membership.voters.has(*id) && self.is_removed(*id));
+
         let mut outcomes = Vec::new();
         for id in removed {
             self.membership.remove(id);
@@ -232,6 +241,7 @@ fn stays_learner(tree: &Tree, id: u64) -> bool {
         #[serde(default)]
         is_learner: bool,
     }
+
     let Ok(node) = tree.get(&attributes_path(id), false) else { return false };
     let Some(value) = node.listing().node.value() else { return false };
     serde_json::from_str::<StoredAttributes>(value).is_ok_and(|attributes| attributes.is_learner)

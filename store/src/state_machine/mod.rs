@@ -177,12 +177,14 @@ impl Machine {
             };
             tree.apply(&op).expect("a new tree has no member keys yet");
         }
+
         // The names are known from --initial-cluster, but are shown only once a member has started and
         // published itself.
         let mut membership = membership;
         for id in membership.ids() {
             membership.publish(id, String::new(), Vec::new());
         }
+
         let applied = Position { index: tree.index(), term: 1 };
         Machine::new(tree, membership, Alarms::default(), applied)
     }
@@ -209,6 +211,7 @@ impl Machine {
         if self.keyspace.is_untouched() {
             return digest;
         }
+
         let mut hasher = Hasher::default();
         hasher.write(&digest.bytes());
         hasher.write(&self.keyspace.digest().bytes());
@@ -223,6 +226,7 @@ impl Machine {
     pub fn digest(&self) -> Digest {
         let history = self.tree.history();
         let last = history.iter().next_back().map(|event| event.index());
+
         let mut hasher = Hasher::default();
         let parts = (self.tree.digest(), self.tree.index(), history.first_index(), last);
         for part in [encode(&parts), encode(&self.membership), encode(&self.alarms), encode(&self.applied)] {
@@ -242,6 +246,7 @@ impl Machine {
         if !matches!(decoded, Some(CommandWithId { command: Command::Check(_), .. })) {
             self.checks.record_change();
         }
+
         let Some(CommandWithId { id, command }) = decoded else { return Ok(None) };
         let name = command.name();
         let result = match command {
@@ -273,6 +278,7 @@ impl Machine {
         if index <= self.keyspace_index {
             return Ok(());
         }
+
         if CommandWithId::is_v3(data)
             && let Command::V3(request) = CommandWithId::decode(data)?.command
         {
@@ -287,11 +293,13 @@ impl Machine {
     pub fn reconfigure(&mut self, position: Position, voters: Option<Voters>) -> Applied {
         self.applied = position;
         self.checks.record_change();
+
         let effect = match voters {
             None => CommandEffect::Ignored,
             Some(voters) => {
                 self.membership.voters = voters;
-                CommandEffect::Members { outcomes: self.drop_removed_members(), result: Ok(()) }
+                let outcomes = self.drop_removed_members();
+                CommandEffect::Members { outcomes, result: Ok(()) }
             }
         };
         Applied { id: RequestId { member: 0, number: 0 }, name: None, result: Ok(effect) }
@@ -315,7 +323,8 @@ impl Machine {
             }
             Command::Check(leader) => {
                 let own_mark = StateMark { index: self.applied.index, digest: self.full_digest() };
-                Ok(CommandEffect::Checked(self.checks.check(leader, own_mark)))
+                let comparison = self.checks.check(leader, own_mark);
+                Ok(CommandEffect::Checked(comparison))
             }
             Command::Alarm { member, kind, raise: raised, text } => {
                 // Ignore the command if it was proposed twice because the first one was slow to be applied,
@@ -324,6 +333,7 @@ impl Machine {
                 if !is_change || self.membership.member(member).is_none() {
                     return Ok(CommandEffect::Ignored);
                 }
+
                 if raised {
                     self.alarms.raise(member, kind, text);
                 } else {

@@ -158,6 +158,7 @@ impl Tree {
             let Ok(prev) = self.find(&path).map(|node| node.view(path.as_str())) else {
                 unreachable!("every path in `expiries` is a node of the tree: {path}");
             };
+
             let outcome = self.remove(Action::Expire, prev);
             removed_count += outcome.removed.len();
             outcomes.push(outcome);
@@ -197,6 +198,7 @@ impl Tree {
         if prev.dir && !value.is_empty() {
             return Err(self.error(TreeErrorCode::NotAFile, path));
         }
+
         let value = match (&prev.value, refresh) {
             (None, _) => None,
             (Some(kept), true) => Some(kept.clone()),
@@ -216,6 +218,7 @@ impl Tree {
                 return Err(self.error(TreeErrorCode::DirectoryNotEmpty, path));
             }
         }
+
         let prev = node.view(path);
         Ok(self.remove(Action::Delete, prev))
     }
@@ -229,6 +232,7 @@ impl Tree {
     ) -> Result<NodeView, TreeError> {
         let node = self.find(path)?;
         let Some(stored) = node.value() else { return Err(self.error(TreeErrorCode::NotAFile, path)) };
+
         let value_differs = prev_value.filter(|&wanted| wanted != stored);
         let index_differs = prev_index.filter(|&wanted| wanted != node.modified);
         let cause = match (value_differs, index_differs) {
@@ -253,7 +257,8 @@ impl Tree {
         self.check_writable(path)?;
         let prev = match self.find(path) {
             Ok(node) if !replace => {
-                debug_assert!(path != "/" && node.created <= self.index);
+                debug_assert_ne!(path, "/");
+                debug_assert!(node.created <= self.index);
                 return Err(self.error(TreeErrorCode::AlreadyExists, path));
             }
             Ok(node) if node.is_dir() => return Err(self.error(TreeErrorCode::NotAFile, path)),
@@ -264,21 +269,25 @@ impl Tree {
         if let Some(prev) = &prev {
             self.forget_node(prev);
         }
+
         let next = self.index + 1;
         let node = if dir { Node::dir(next, expires_ns) } else { Node::file(next, value, expires_ns) };
         let view = match &prev {
             Some(prev) => node.view(Arc::clone(&prev.path)),
             None => node.view(path),
         };
+
         self.sum.add(path, &node);
         if let Some(at) = expires_ns {
             self.expiries.insert((at, path.to_owned()));
         }
+
         if prev.is_some() {
             let Some(slot) = self.find_mut(path) else { unreachable!("prev was read from {path}") };
             *slot = node;
             return Ok((view, prev));
         }
+
         self.len += 1;
         let parent_path = path::parent(path);
         let mut parent = &mut self.root;
@@ -314,8 +323,10 @@ impl Tree {
         if let Some(at) = expires_ns {
             self.expiries.insert((at, path.to_owned()));
         }
+
         let view =
             NodeView { value: value.clone(), expires_ns, modified: next, nodes: Vec::new(), ..prev.clone() };
+
         let mut sum = self.sum;
         let Some(node) = self.find_mut(path) else { unreachable!("prev was read from {path}") };
         node.expires_ns = expires_ns;
@@ -325,6 +336,7 @@ impl Tree {
         }
         sum.add(path, node);
         self.sum = sum;
+
         self.commit(action, view, Some(prev), refresh)
     }
 
@@ -339,6 +351,7 @@ impl Tree {
             .and_then(|children| children.remove(name));
         let Some(node) = node else { unreachable!("prev was read from {path}") };
         self.forget_subtree(&node, &path, &mut removed);
+
         let view = NodeView {
             path,
             value: None,
@@ -357,6 +370,7 @@ impl Tree {
         for (name, child) in node.children().into_iter().flatten() {
             self.forget_subtree(child, &path::join(path, name), removed);
         }
+
         if let Some(at) = node.expires_ns {
             self.expiries.remove(&(at, path.to_owned()));
         }
@@ -386,6 +400,7 @@ impl Tree {
         if !self.dirty.contains(&node.path) {
             self.dirty.insert(Arc::clone(&node.path));
         }
+
         let event = Arc::new(Event { action, node, prev, refresh });
         debug_assert_eq!(event.index(), self.index);
         self.history.push(Arc::clone(&event));

@@ -18,6 +18,7 @@ impl Users {
         if !self.is_enabled {
             return Ok(());
         }
+
         match op {
             V3Op::Put(put) => self.check_put(name, put, leases),
             V3Op::DeleteRange(delete) => self.check_delete(name, delete),
@@ -44,6 +45,7 @@ impl Users {
         for compare in &txn.compare {
             self.check(name, KeyAccess::Read, &compare.key, &compare.range_end)?;
         }
+
         for op in txn.success.iter().chain(&txn.failure) {
             match &op.request {
                 Some(TxnOp::RequestRange(range)) => {
@@ -69,9 +71,11 @@ impl Users {
         id: i64,
         leases: &V3Leases,
     ) -> Result<(), UserRefusal> {
-        let Some(lease) = leases.get(id).filter(|_| self.is_enabled && !self.is_root(name)) else {
+        let Some(lease) = leases.get(id) else { return Ok(()) };
+        if !self.is_enabled || self.is_root(name) {
             return Ok(());
-        };
+        }
+
         lease.keys().try_for_each(|key| self.check(name, access, key, &[]))
     }
 

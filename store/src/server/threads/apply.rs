@@ -72,16 +72,19 @@ impl Applier {
         let (sync_due, write_due, is_compacted) = {
             let mut machine = self.shared.machine.write();
             let compacted = machine.keyspace.compacted();
+
             let mut members_changed = false;
             let mut started = now();
             for entry in entries {
                 let Some(applied) = self.entry_applier.apply(&mut machine, &entry)? else { continue };
                 if let Ok(effect) = &applied.result {
-                    members_changed |=
-                        matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_));
+                    if matches!(effect, CommandEffect::Members { .. } | CommandEffect::Cluster(_)) {
+                        members_changed = true;
+                    }
                     // Notify watchers under the lock, before any client can read a later state.
                     publish(&self.shared, effect);
                 }
+
                 if let Some(name) = applied.name {
                     let ended = now();
                     self.times.add(name, applied.is_success(), ended - started);
@@ -91,6 +94,7 @@ impl Applier {
                     responses.push((applied.id.number, applied.into_response()));
                 }
             }
+
             // Publish the members before the applied index, so that a thread which sees an entry as applied
             // also sees its membership change.
             if members_changed {
@@ -100,6 +104,7 @@ impl Applier {
             let is_compacted = machine.keyspace.compacted() != compacted;
             (self.entry_applier.checkpoint_sync_due(&machine), checkpoint_write_due(&machine), is_compacted)
         };
+
         if is_compacted {
             // Write the compaction soon, because a defragmentation waits for it. If the queue is full, the
             // checkpoint thread is awake anyway. This thread does not wait, so it drops the receiver.
@@ -107,6 +112,7 @@ impl Applier {
         }
         self.shared.watches.wake();
         self.wake_raft();
+
         // The waiters are woken outside the lock: waking is slow, and every new request needs the lock.
         let waiting: Vec<_> = {
             let mut waiters = self.shared.waiters.lock();
@@ -118,8 +124,10 @@ impl Applier {
         for (waiter, response) in waiting {
             let _ = waiter.send(Ok(response));
         }
+
         let index = self.shared.applied.load(Ordering::SeqCst);
-        if request_write(&self.jobs, &mut self.sync_done, sync_due, Some(Job::Sync))? {
+        let is_sync_requested = request_write(&self.jobs, &mut self.sync_done, sync_due, Some(Job::Sync))?;
+        if is_sync_requested {
             self.entry_applier.record_checkpoint_sync(index);
         }
         request_write(&self.jobs, &mut self.write_done, write_due, None)?;
@@ -146,9 +154,10 @@ impl Applier {
         let restored = {
             let mut received = self.shared.received_states.lock();
             let at = received.iter().position(|state| state.machine.applied.index == index);
-            received
-                .swap_remove(at.expect("the raft thread stores a snapshot before it requests the install"))
+            let at = at.expect("the raft thread stores a snapshot before it requests the install");
+            received.swap_remove(at)
         };
+
         tracing::info!(index, "installing a snapshot from the leader");
         self.entry_applier.record_checkpoint_sync(index);
         let (sender, receiver) = sync_channel(1);
@@ -156,6 +165,7 @@ impl Applier {
             .send(Job::Install(Box::new(restored), sender))
             .map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
         receiver.recv().map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
+
         {
             let machine = self.shared.machine.read();
             self.shared.revoked.extend(revocations::in_tree(&machine.tree));
@@ -186,14 +196,17 @@ fn request_write(
             true
         }
     };
-    if should_send {
-        let (sender, receiver) = sync_channel(1);
-        for job in job.into_iter().chain([Job::Write(sender)]) {
-            jobs.send(job).map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
-        }
-        *last = Some(receiver);
+    if !should_send {
+        return Ok(false);
     }
-    Ok(should_send)
+
+    if let Some(job) = job {
+        jobs.send(job).map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
+    }
+    let (sender, receiver) = sync_channel(1);
+    jobs.send(Job::Write(sender)).map_err(|_| ApplyThreadError::CheckpointThreadStopped)?;
+    *last = Some(receiver);
+    Ok(true)
 }
 
 /// Sends an applied command's events to the watchers, updates the metrics and the revocation list, and logs
@@ -206,6 +219,7 @@ fn publish(shared: &SharedState, effect: &CommandEffect) {
             hub.notify(outcome);
         }
     }
+
     match effect {
         CommandEffect::V3(outcome) => {
             shared.metrics.count_applied(outcome, shared.leadership.borrow().0.is_leader);

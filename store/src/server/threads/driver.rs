@@ -123,7 +123,11 @@ impl ReplicaContext for DriverContext<'_> {
 
     fn missing_secret(&self) -> Option<MissingSecret> {
         let secret = self.shared.token_secret();
-        (secret != TokenSecret::Valid).then(|| MissingSecret {
+        if secret == TokenSecret::Valid {
+            return None;
+        }
+
+        Some(MissingSecret {
             secret: rand::random::<[u8; SECRET_BYTES]>().to_vec(),
             is_urgent: secret == TokenSecret::Missing,
         })
@@ -144,10 +148,8 @@ impl ReplicaContext for DriverContext<'_> {
     fn pending_alarm(&self) -> Result<Option<Command>, StateBusy> {
         let machine = self.machine()?;
         let me = self.shared.member_id;
-        Ok(machine
-            .checks
-            .pending_alarm(me, &machine.alarms)
-            .or_else(|| self.shared.disk.pending_alarm(me, &machine.alarms)))
+        let corruption = machine.checks.pending_alarm(me, &machine.alarms);
+        Ok(corruption.or_else(|| self.shared.disk.pending_alarm(me, &machine.alarms)))
     }
 }
 
@@ -215,11 +217,9 @@ impl<L: LogStore> Driver<L> {
     pub fn round(&mut self) -> Result<bool, RaftNodeError> {
         self.progress.advance();
 
-        let wait = if std::mem::take(&mut self.is_due) {
-            Duration::ZERO
-        } else {
-            time_until(self.replica.next_tick())
-        };
+        let wait = if self.is_due { Duration::ZERO } else { time_until(self.replica.next_tick()) };
+        self.is_due = false;
+
         match self.inputs.recv_timeout(wait) {
             Ok(input) => {
                 // Entries applied since the last round make room in the backlog for these inputs.
@@ -233,39 +233,51 @@ impl<L: LogStore> Driver<L> {
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         }
+
         self.update_peers();
         let time = time();
         let context = DriverContext { peers: &self.peers, shared: &self.shared };
         let result = self.replica.round(time, &context)?;
+
         // Send the messages first, so that the peers work in parallel with the rest of this round.
         self.send(result.messages);
+
         self.shared.leader_ahead_ns.store(self.replica.leader_ahead_ns(), Ordering::Relaxed);
         self.shared.metrics.committed.store(self.replica.committed(), Ordering::Relaxed);
         self.shared.set_stalled(self.replica.is_stalled());
         if self.replica.is_persisted() {
             self.shared.disk.record_write_succeeded();
         }
+
         let to_install = self
             .received_snapshots
             .drain(..)
             .filter(|state| self.replica.is_install_pending(state.machine.applied.index));
         self.shared.received_states.lock().extend(to_install);
         self.permits.clear();
-        self.shared.metrics.late_heartbeats.inc_by(result.is_late.into());
+
+        if result.is_late {
+            self.shared.metrics.late_heartbeats.inc();
+        }
         for number in result.refused {
             self.respond(number, Err(ProposalQueueFull));
         }
+
         if result.leadership.is_some() {
             self.shared.promised_renewals.lock().clear();
         }
-        self.shared.promised_renewals.lock().merge(self.replica.take_promised_renewals());
+        let promised = self.replica.take_promised_renewals();
+        self.shared.promised_renewals.lock().merge(promised);
+
         // Acknowledge the v3 lease renewals that the leader granted from memory, before they were applied.
         for Promise { number, ttl_s } in result.promises {
             self.respond(number, Ok(CommandResponse::V3(Ok(V3Response::Renewed(ttl_s)))));
         }
+
         if let Some(new) = result.leadership {
             self.publish_leadership(new, time.monotonic);
         }
+
         let Ok(()) = self.send_tasks() else { return Ok(false) };
         self.poll_apply_thread();
         // Try again, because the apply thread may have drained its queue before it saw that this thread is
@@ -295,7 +307,8 @@ impl<L: LogStore> Driver<L> {
 
         self.members.adopted_index = list.index;
         self.members.list.mark_changed();
-        self.peers.set_peers(self.members.table.update(&list.members));
+        let links = self.members.table.update(&list.members);
+        self.peers.set_peers(links);
     }
 
     fn handle_input(&mut self, input: Input) {
@@ -344,10 +357,13 @@ impl<L: LogStore> Driver<L> {
         self.shared.leadership.send_modify(|(old, since)| {
             if old.leader != new.leader {
                 *since = time;
-                self.shared.metrics.leader_changes.inc_by((new.leader != 0).into());
+                if new.leader != 0 {
+                    self.shared.metrics.leader_changes.inc();
+                }
             }
             *old = new;
         });
+
         let leader = format!("{:x}", new.leader);
         match (new.leader, new.is_leader) {
             (0, _) => tracing::warn!(term = new.term, "no leader"),
@@ -364,6 +380,7 @@ impl<L: LogStore> Driver<L> {
             // The snapshot's data is streamed separately, so the Raft message carries none.
             self.replica.provide_snapshot(position, Vec::new());
         }
+
         self.peers.forget_snapshot_except(self.replica.snapshot_index());
         // Set the flag before reading the applied index, so that the apply thread sees it if it publishes a
         // later index.

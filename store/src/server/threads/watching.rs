@@ -33,16 +33,22 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
     let period = inbox.progress_interval().unwrap_or(YEAR);
     let next_deadline = || now() + period;
     let mut next_progress_at = next_deadline();
+
     loop {
         let deadline = if watches.needs_catch_up() { now() } else { next_progress_at };
         let Some(items) = inbox.take(deadline, streams == 0) else { return Ok(()) };
+
         let mut changes = Vec::new();
         for item in items {
             if let InboxItem::Change(change) = item {
                 changes.push(change);
                 continue;
             }
-            dispatch_changes(&mut watches, std::mem::take(&mut changes), machine)?;
+
+            // The changes that were queued before this item must be delivered before it takes effect.
+            dispatch_changes(&mut watches, changes, machine)?;
+            changes = Vec::new();
+
             match item {
                 InboxItem::Request(stream, StreamRequest::Open(outbox)) => {
                     streams += 1;
@@ -62,10 +68,12 @@ pub(in crate::server) fn run(inbox: &WatchInbox, machine: &RwLock<Machine>) -> R
                 InboxItem::Change(_) => {}
             }
         }
+
         dispatch_changes(&mut watches, changes, machine)?;
         if watches.needs_catch_up() {
             watches.catch_up(&machine.read().keyspace, MAX_HISTORY_BATCH)?;
         }
+
         inbox.totals().watches.store(watches.len(), Ordering::Relaxed);
         inbox.totals().unsynced.store(watches.unsynced(), Ordering::Relaxed);
         if now() >= next_progress_at {
