@@ -86,15 +86,18 @@ impl Authority {
         let bad = |why: String| IssueError::BadCertificate { file: file_name(), why };
         let der = first_certificate(file, cert_pem)?;
         let cert = x509::certificate(&der).map_err(|e| bad(e.to_string()))?;
-        let constraints = cert.basic_constraints().map_err(|e| bad(e.to_string()))?.map(|c| c.value);
-        let constraints =
-            constraints.filter(|c| c.ca).ok_or_else(|| IssueError::NotCa { file: file_name() })?;
+
+        let constraints = match cert.basic_constraints().map_err(|e| bad(e.to_string()))? {
+            Some(extension) if extension.value.ca => extension.value,
+            _ => return Err(IssueError::NotCa { file: file_name() }),
+        };
         let usage = cert.key_usage().map_err(|e| bad(e.to_string()))?;
-        if usage.is_some_and(|u| !u.value.key_cert_sign()) {
+        if usage.is_some_and(|usage| !usage.value.key_cert_sign()) {
             return Err(IssueError::MayNotSign { file: file_name() });
         }
         let extended = cert.extended_key_usage().map_err(|e| bad(e.to_string()))?.map(|usage| usage.value);
         name::check(cert.subject()).map_err(|why| IssueError::IssuerName { file: file_name(), why })?;
+
         let key = PrivateKey::from_pem(key_file, key_pem)?;
         if cert.public_key().subject_public_key.data.as_ref() != key.public_key() {
             return Err(IssueError::KeyMismatch {
@@ -104,6 +107,7 @@ impl Authority {
                 key_kind: key.kind().to_string(),
             });
         }
+
         Ok(Self {
             file: file_name(),
             key,
@@ -148,6 +152,7 @@ impl Authority {
         if request.is_for_ca && profile.ca.is_none() {
             return Err(IssueError::CaNotGranted { file: request.file.clone() });
         }
+
         let params = params_from_profile(request.subject.clone(), &request.hosts, profile, serial, now)?;
         let (cert_pem, warnings) = self.certify(params, profile, &request.key)?;
         Ok(Issued { cert_pem, csr_pem: request.pem.clone(), warnings })
@@ -182,6 +187,7 @@ impl Authority {
         if profile.ca.is_some() && self.path_len == Some(0) {
             return Err(IssueError::PathLength { file: self.file.clone() });
         }
+
         params.use_authority_key_identifier_extension = true;
         let issuer = rcgen::Issuer::from_ca_cert_der(&self.cert, self.key.pair())?;
         let cert = params.signed_by(key, &issuer)?;
@@ -235,6 +241,7 @@ pub fn self_signed(
     (params.not_before, params.not_after) = validity(backdate, expiry, now)?;
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.is_ca = is_ca(constraint);
+
     let cert = params.self_signed(key.pair())?;
     check(cert.der(), cert.der(), key.public_key())?;
     let warnings = if request.hosts.is_empty() { vec![] } else { vec![Warning::CaHosts] };
@@ -267,6 +274,7 @@ fn params_from_profile(
     if profile.usages.is_empty() {
         return Err(IssueError::NoUsages);
     }
+
     let mut params = params(subject, serial);
     (params.not_before, params.not_after) = validity(profile.backdate, profile.expiry, now)?;
     params.subject_alt_names = alt_names(hosts)?;
@@ -280,7 +288,7 @@ fn params_from_profile(
 fn no_hosts_warning(params: &CertificateParams, profile: &Profile) -> Option<Warning> {
     // A CA needs no hosts: in a CA certificate, "server auth" only restricts what the CA may sign.
     let is_server = profile.ca.is_none() && profile.usages.extended.contains(&SERVER_AUTH);
-    (params.subject_alt_names.is_empty() && is_server).then_some(Warning::NoHosts)
+    if is_server && params.subject_alt_names.is_empty() { Some(Warning::NoHosts) } else { None }
 }
 
 /// Creates a PEM-encoded signing request. As in cfssl, it contains only the subject, the hosts and, for a CA,
@@ -307,6 +315,7 @@ pub(crate) fn validity(
 ) -> Result<(OffsetDateTime, OffsetDateTime), IssueError> {
     let minute_s = (now.unix_timestamp() + 30).div_euclid(60) * 60;
     let rounded = OffsetDateTime::from_unix_timestamp(minute_s).map_err(|_| IssueError::ExpiryTooLong)?;
+
     // Both durations are below 292 years, so they fit in an `i64`. X.509 times have a resolution of one
     // second.
     let span =
@@ -325,12 +334,14 @@ fn alt_names(hosts: &[Host]) -> Result<Vec<SanType>, IssueError> {
             sorted.push(host);
         }
     }
+
     sorted.sort_by_key(|host| match host {
         Host::Dns(_) => 0,
         Host::Email(_) => 1,
         Host::Ip(_) => 2,
         Host::Uri(_) => 3,
     });
+
     sorted
         .into_iter()
         .map(|host| {
@@ -358,17 +369,17 @@ pub(crate) fn is_ca(constraint: CaConstraint) -> IsCa {
 pub(crate) fn check(cert: &[u8], issuer: &[u8], public_key: &[u8]) -> Result<(), IssueError> {
     let cert = x509::certificate(cert).map_err(|_| IssueError::SelfCheck("it cannot be read"))?;
     let issuer = x509::certificate(issuer).map_err(|_| IssueError::SelfCheck("its issuer cannot be read"))?;
+
     if cert.issuer().as_raw() != issuer.subject().as_raw() {
         return Err(IssueError::SelfCheck("the name of its issuer is not that of the CA"));
     }
     if cert.public_key().subject_public_key.data.as_ref() != public_key {
         return Err(IssueError::SelfCheck("its public key belongs to another private key"));
     }
-    if x509::signed_by(&cert, &issuer) {
-        Ok(())
-    } else {
-        Err(IssueError::SelfCheck("its signature is wrong"))
+    if !x509::signed_by(&cert, &issuer) {
+        return Err(IssueError::SelfCheck("its signature is wrong"));
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -112,10 +112,12 @@ impl Config {
         let signing = root.object("signing", &SIGNING_FIELDS)?.ok_or_else(|| {
             root.error("signing", Problem::Missing { hint: "it holds \"default\" and \"profiles\"" })
         })?;
+
         let default = match signing.object("default", &PROFILE_FIELDS)? {
             Some(object) => profile(&object)?,
             None => Profile::default(),
         };
+
         let mut profiles = BTreeMap::new();
         for (name, object) in signing.named_objects("profiles", &PROFILE_FIELDS)? {
             let profile = profile(&object)?;
@@ -151,18 +153,22 @@ impl Config {
 
 fn profile(object: &InputObject<'_>) -> Result<Profile, InputError> {
     let (expiry, backdate) = validity(object, None)?;
+
     let mut usages = Usages::default();
     for (i, name) in object.strings("usages")?.into_iter().enumerate() {
-        if !usages.add(name) {
+        let is_known = usages.add(name);
+        if !is_known {
             let known = usage::names().collect::<Vec<_>>().join(", ");
             let problem = Problem::UnknownUsage { name: name.to_owned(), known };
             object.note(&format!("usages[{i}]"), problem);
         }
     }
+
     let ca = match object.object("ca_constraint", &CONSTRAINT_FIELDS)? {
         Some(constraint) => ca_constraint(&constraint)?,
         None => None,
     };
+
     let crl_url = object.string("crl_url")?.map(str::to_owned);
     if let Some(url) = &crl_url
         && !matches!(Host::parse(url), Ok(Host::Uri(_)))
@@ -170,6 +176,7 @@ fn profile(object: &InputObject<'_>) -> Result<Profile, InputError> {
         let problem = Problem::Host(HostError { host: url.clone(), why: HostProblem::BadUri });
         return Err(object.error("crl_url", problem));
     }
+
     Ok(Profile { expiry, backdate, usages, ca, crl_url })
 }
 
@@ -184,6 +191,7 @@ pub(crate) fn validity(
     if expiry.is_zero() {
         return Err(object.error("expiry", Problem::ZeroDuration));
     }
+
     // As in cfssl, zero means the default and not "no backdating".
     let backdate = object.duration("backdate")?.filter(|d| !d.is_zero()).unwrap_or(BACKDATE);
     if backdate >= expiry {
@@ -194,7 +202,7 @@ pub(crate) fn validity(
 
 fn ca_constraint(object: &InputObject<'_>) -> Result<Option<CaConstraint>, InputError> {
     let max_path_len = path_length(object, "max_path_len", "max_path_len_zero")?;
-    Ok(object.bool("is_ca")?.then_some(CaConstraint { max_path_len }))
+    if object.bool("is_ca")? { Ok(Some(CaConstraint { max_path_len })) } else { Ok(None) }
 }
 
 /// Reads a path length from two fields. Go decodes an absent number as 0, so cfssl uses a second field to
@@ -207,7 +215,8 @@ pub(crate) fn path_length(
     let value = object.number(length_field)?;
     let is_explicit_zero = object.bool(zero_field)?;
     match u8::try_from(value) {
-        Ok(0) => Ok(is_explicit_zero.then_some(0)),
+        Ok(0) if is_explicit_zero => Ok(Some(0)),
+        Ok(0) => Ok(None),
         Ok(_) if is_explicit_zero => Err(object.error(zero_field, Problem::PathLength)),
         Ok(value) => Ok(Some(value)),
         Err(_) => Err(object.error(length_field, Problem::Range { value, max: u8::MAX.into() })),
