@@ -76,74 +76,89 @@ pub fn decide(query: &Query, client: IpAddr, table: &Table, search: &[String]) -
         is_search: false,
         triggers_llmnr: false,
     };
+
     let name = query.name.as_str();
     let in_zone = strip_domain(name, ZONE);
-    if name == ZONE || name == SEARCH_DOMAIN || in_zone.is_some() && !query.is_internet() {
+    if name == ZONE || name == SEARCH_DOMAIN || (in_zone.is_some() && !query.is_internet()) {
         return Decision::Reply(query.reply_with_code(RCODE::NoError));
     }
     if !query.is_internet() {
         return Decision::Forward(fallback(RCODE::ServerFailure));
     }
+
     if let Some(container) = query.reversed_address().and_then(|address| table.name_of(address)) {
         return Decision::Reply(query.reply_with_name(&format!("{container}.{ZONE}")));
     }
+
+    // A health check that connects to its container's own name must test that container.
     if let Some((usage, own)) = table.own_name(relative_name(query), client) {
-        let others = table.lookup(relative_name(query), client).filter(|_| usage == OwnName::First);
-        return Decision::Reply(
-            query.reply_starting_with(&own, &others.map(|it| it.addresses).unwrap_or_default()),
-        );
+        let others = if usage == OwnName::First { table.lookup(relative_name(query), client) } else { None };
+        let others = others.map(|found| found.addresses).unwrap_or_default();
+        return Decision::Reply(query.reply_starting_with(&own, &others));
     }
+
     let short = |name| table.lookup_short(name, client);
     if let Some(name) = strip_domain(name, SEARCH_DOMAIN) {
         // For names other than services, external DNS takes precedence, so NXDOMAIN lets the client continue
         // its search. Without further search domains, a single label would only come back here, so answer it
         // now.
-        let found =
-            short(name).filter(|found| found.shadows_external() || search.is_empty() && !name.contains('.'));
-        let unknown = || query.reply_with_code(RCODE::NameError);
-        return Decision::Reply(
-            found.map_or_else(unknown, |found| query.reply_with_addresses(&found.addresses)),
-        );
+        let would_come_back = search.is_empty() && !name.contains('.');
+        let reply = match short(name) {
+            Some(found) if found.shadows_external() || would_come_back => {
+                query.reply_with_addresses(&found.addresses)
+            }
+            _ => query.reply_with_code(RCODE::NameError),
+        };
+        return Decision::Reply(reply);
     }
+
     let is_single_label = !name.contains('.');
-    if let Some(found) = in_zone.map_or_else(|| short(name), |name| table.lookup(name, client)) {
+    let found = match in_zone {
+        Some(name) => table.lookup(name, client),
+        None => short(name),
+    };
+    if let Some(found) = found {
         let reply = query.reply_with_addresses(&found.addresses);
         if in_zone.is_some() || is_single_label || found.shadows_external() {
             return Decision::Reply(reply);
         }
         return Decision::Forward(Fallback { if_nxdomain: Some(reply), ..fallback(RCODE::ServerFailure) });
     }
+
+    // An incomplete table cannot prove that a name does not exist.
     let not_found_code = if table.is_complete() { RCODE::NameError } else { RCODE::ServerFailure };
     if let Some(name) = in_zone {
         let code = if table.has_subdomains(name) { RCODE::NoError } else { not_found_code };
         return Decision::Reply(query.reply_with_code(code));
     }
+
     // Clients try `db.corp.example` before `db`, and musl gives up at the first failure.
     if search.iter().filter_map(|domain| strip_domain(name, domain)).any(|name| short(name).is_some()) {
         return Decision::Forward(Fallback { is_search: true, ..fallback(RCODE::NameError) });
     }
+
     // systemd-resolved reports a failure for a single-label name, where other servers would answer NXDOMAIN.
-    let triggers_llmnr = is_single_label && (query.wants(TYPE::A) || query.wants(TYPE::AAAA))
-        || query.reversed_address().is_some_and(|address| table.is_own(address));
-    Decision::Forward(Fallback {
-        triggers_llmnr,
-        ..fallback(if triggers_llmnr { not_found_code } else { RCODE::ServerFailure })
-    })
+    let wants_address = query.wants(TYPE::A) || query.wants(TYPE::AAAA);
+    let is_own_reverse_lookup = query.reversed_address().is_some_and(|address| table.is_own(address));
+    let triggers_llmnr = (is_single_label && wants_address) || is_own_reverse_lookup;
+    let failure_code = if triggers_llmnr { not_found_code } else { RCODE::ServerFailure };
+    Decision::Forward(Fallback { triggers_llmnr, ..fallback(failure_code) })
 }
 
 /// Answers a liveness check, in which another host asks for the boot ID, for the digest of the local containers, or for the
 /// addresses of one of them.
 pub(crate) fn answer_liveness_check(query: &Query, table: &Table) -> Vec<u8> {
-    let addresses = |name| match strip_domain(name, Digest::NAME) {
+    let Some(name) = strip_domain(&query.name, ZONE) else { return query.reply_with_code(RCODE::Refused) };
+
+    let addresses = match strip_domain(name, Digest::NAME) {
         None if name == BootId::NAME => table.own_boot().map(|boot| vec![Ipv6Addr::from_bits(boot.0).into()]),
         None if name == Digest::SUMMARY_NAME => table.own_digest(None).map(|digest| vec![digest.summary()]),
         None if name != Digest::NAME => table.own_addresses(name),
         id => table.own_digest(id).map(|digest| digest.to_addresses()),
     };
-    match strip_domain(&query.name, ZONE).map(addresses) {
-        Some(Some(addresses)) => query.reply_with_addresses(&addresses),
-        Some(None) => query.reply_with_code(RCODE::ServerFailure),
-        None => query.reply_with_code(RCODE::Refused),
+    match addresses {
+        Some(addresses) => query.reply_with_addresses(&addresses),
+        None => query.reply_with_code(RCODE::ServerFailure),
     }
 }
 
@@ -169,12 +184,13 @@ pub(super) fn should_wait_for_address(query: &Query, client: IpAddr, table: &Tab
 pub(crate) fn should_wait_for_list(query: &Query, client: IpAddr, table: &Table) -> bool {
     if let Some(name) = strip_domain(&query.name, SEARCH_DOMAIN) {
         // Any single label may be one of the container's link aliases.
-        return !name.contains('.') && table.is_unknown(client)
-            || table.depends_on_unknown_client(name, client);
+        let may_be_link = !name.contains('.') && table.is_unknown(client);
+        return may_be_link || table.depends_on_unknown_client(name, client);
     }
     if table.is_in_network(&query.name) && table.is_unknown(client) {
         return true;
     }
+
     let in_zone = strip_domain(&query.name, ZONE);
     let name = in_zone.unwrap_or(&query.name);
     let may_depend_on_client = table.is_own(client) || in_zone.is_none();

@@ -52,6 +52,13 @@ impl Unanswered {
         *self = Self { count: self.recent().saturating_add(1), latest: Some(Instant::now()) };
     }
 
+    /// Forgets all failures. Returns whether any of them was recent.
+    fn clear(&mut self) -> bool {
+        let had_recent = self.recent() > 0;
+        *self = Self::default();
+        had_recent
+    }
+
     pub(super) fn recent(&self) -> u32 {
         if self.latest.is_some_and(|latest| latest.elapsed() < RETENTION) { self.count } else { 0 }
     }
@@ -109,7 +116,10 @@ impl Forwarder {
         let key = (query.transport, rest.to_vec());
         let (sender, receiver) = watch::channel(None);
         let mut shared = self.state().pending.entry(key.clone()).or_insert_with(|| receiver.clone()).clone();
-        if shared.same_channel(&receiver) {
+
+        // Only the first of several identical queries is sent upstream. The others wait for its reply.
+        let is_first = shared.same_channel(&receiver);
+        if is_first {
             let _pending = PendingGuard(self, key);
             let outcome = timeout(DEADLINE, self.query_in_order(query, servers)).await;
             if outcome.is_err() {
@@ -126,6 +136,7 @@ impl Forwarder {
         } else {
             let _ = shared.changed().await;
         }
+
         let mut reply = shared.borrow().clone()?;
         reply[..ID_BYTES].copy_from_slice(id);
         Some(reply)
@@ -139,22 +150,27 @@ impl Forwarder {
     /// Returns the first reply that is not a server failure, or else the last failure.
     async fn query_in_order(&self, query: &Query, servers: &[SocketAddr]) -> Option<Vec<u8>> {
         self.state().unresponsive.retain(|server| servers.contains(server));
+
         let mut remaining = servers.iter().copied();
         let mut failure = None;
         let mut in_flight = FuturesUnordered::new();
         loop {
             let next = remaining.next();
-            in_flight.extend(next.map(|server| async move { (server, query_upstream(server, query).await) }));
+            if let Some(server) = next {
+                in_flight.push(async move { (server, query_upstream(server, query).await) });
+            }
             let is_unresponsive = next.is_some_and(|server| self.state().unresponsive.contains(&server));
             let head_start = if is_unresponsive { SHORT_HEAD_START } else { HEAD_START };
+
             tokio::select! {
                 outcome = in_flight.next() => {
                     let Some((server, outcome)) = outcome else { return failure };
                     self.state().unresponsive.remove(&server);
                     if outcome.is_ok() {
                         self.state().timeouts = 0;
-                        self.unanswered.send_if_modified(|it| std::mem::take(it).recent() > 0);
+                        self.unanswered.send_if_modified(Unanswered::clear);
                     }
+
                     match outcome {
                         Ok(reply) if !is_failure(&reply) => return Some(reply),
                         Ok(reply) => {
@@ -183,15 +199,21 @@ fn is_failure(reply: &[u8]) -> bool {
 pub(super) async fn query_upstream(server: SocketAddr, query: &Query) -> io::Result<Vec<u8>> {
     let id: u16 = rand::random();
     let message = [&id.to_be_bytes()[..], &query.bytes()[ID_BYTES..]].concat();
+
     if query.transport == Transport::Tcp {
         let mut stream = TcpStream::connect(server).await?;
         write_message(&mut stream, &message).await?;
-        let reply = Some(read_message(&mut stream).await?).filter(|reply| query.is_answered_by(reply, id));
-        return reply.ok_or_else(|| io::Error::other("the reply does not match the query"));
+        let reply = read_message(&mut stream).await?;
+        if !query.is_answered_by(&reply, id) {
+            return Err(io::Error::other("the reply does not match the query"));
+        }
+        return Ok(reply);
     }
+
     let socket = UdpSocket::bind((Family::of(server.ip()).unspecified(), 0)).await?;
     socket.connect(server).await?;
     socket.send(&message).await?;
+
     let mut reply = vec![0; u16::MAX.into()];
     loop {
         let length = socket.recv(&mut reply).await?;

@@ -102,14 +102,16 @@ impl Server {
         socket.set_nonblocking(false)?;
         socket.set_read_timeout(Some(EXIT_CHECK_INTERVAL))?;
         let socket = Arc::new(UdpSocket::from(socket));
+
         let (sender, mut queries) = mpsc::channel(WAITING_LIMITS.0);
         let server = Arc::clone(&self);
         let receiving = Arc::clone(&socket);
         thread::Builder::new().name("dns".to_owned()).spawn(move || server.receive(&receiving, &sender))?;
+
         Ok(async move {
             let mut tasks = JoinSet::new();
             while let Some((query, from)) = queries.recv().await {
-                while tasks.try_join_next().is_some() {}
+                reap_finished(&mut tasks);
                 let server = Arc::clone(&self);
                 let socket = Arc::clone(&socket);
                 tasks.spawn(async move { server.answer_later(&socket, &query, from).await });
@@ -133,6 +135,7 @@ impl Server {
                     continue;
                 }
             };
+
             match Query::parse(&buffer[..length], Transport::Udp) {
                 Ok(query) => match self.answer_at_once(&query, from.ip()) {
                     Some(reply) => send(socket, &reply, from),
@@ -155,7 +158,7 @@ impl Server {
     pub(super) async fn serve_tcp(self: Arc<Self>, listener: TcpListener) {
         let mut tasks = JoinSet::new();
         loop {
-            while tasks.try_join_next().is_some() {}
+            reap_finished(&mut tasks);
             match listener.accept().await {
                 Ok((stream, from)) => {
                     tasks.spawn(Arc::clone(&self).serve_connection(stream, from.ip()));
@@ -174,13 +177,15 @@ impl Server {
         }
         let Some(_permit) = self.connections.try_acquire(client) else { return };
         let _ = stream.set_nodelay(true);
+
         while let Ok(Ok(message)) = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await {
             let reply = match Query::parse(&message, Transport::Tcp) {
                 Ok(query) => self.answer(&query, client).await,
                 Err(Some(reply)) => reply,
                 Err(None) => return,
             };
-            if !matches!(timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await, Ok(Ok(()))) {
+            let written = timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await;
+            if !matches!(written, Ok(Ok(()))) {
                 return;
             }
         }
@@ -217,16 +222,23 @@ impl Server {
     fn answer_at_once(&self, query: &Query, client: IpAddr) -> Option<Vec<u8>> {
         if !self.is_known(client) {
             let table = self.table.borrow();
-            return table.is_other_host(client).then(|| answer_liveness_check(query, &table));
-        }
-        let table = self.table.borrow();
-        if should_wait_for_list(query, client, &table)
-            || should_wait_for_address(query, client, &table)
-            || !self.request_checks(query, client, &table)
-        {
+            if table.is_other_host(client) {
+                return Some(answer_liveness_check(query, &table));
+            }
             return None;
         }
+
+        let table = self.table.borrow();
+        if should_wait_for_list(query, client, &table) || should_wait_for_address(query, client, &table) {
+            return None;
+        }
+        let has_check_results = self.request_checks(query, client, &table);
+        if !has_check_results {
+            return None;
+        }
+        // `decide` takes the table's read lock itself.
         drop(table);
+
         match self.decide(query, client) {
             Decision::Reply(reply) => Some(reply),
             Decision::Forward(_) => None,
@@ -234,6 +246,7 @@ impl Server {
     }
 
     async fn answer(&self, query: &Query, client: IpAddr) -> Vec<u8> {
+        // Without a permit the query may not wait, but the table can still answer it.
         let permit = self.waiting.try_acquire(client);
         if permit.is_some() {
             self.wait_until(LIST_TIMEOUT, |table| !should_wait_for_list(query, client, table)).await;
@@ -243,6 +256,7 @@ impl Server {
             })
             .await;
         }
+
         let fallback = match self.decide(query, client) {
             Decision::Reply(reply) => return reply,
             Decision::Forward(fallback) => fallback,
@@ -254,6 +268,7 @@ impl Server {
             );
             return query.reply_with_code(RCODE::ServerFailure);
         }
+
         self.wait_until(LIST_TIMEOUT, |table| !table.is_upstream_unknown(client)).await;
         let upstream = self.table.borrow().upstream(client);
         let (forwarder, resolvers) = match upstream {
@@ -282,7 +297,14 @@ async fn forward(query: &Query, fallback: Fallback, forwarder: &Forwarder, resol
     } else {
         Duration::MAX
     };
-    fallback.choose(timeout(time_limit, forwarder.forward(query, &resolvers.servers)).await.ok().flatten())
+
+    let outcome = timeout(time_limit, forwarder.forward(query, &resolvers.servers)).await;
+    fallback.choose(outcome.ok().flatten())
+}
+
+/// Removes the finished tasks, which a `JoinSet` keeps until they are joined.
+fn reap_finished(tasks: &mut JoinSet<()>) {
+    while tasks.try_join_next().is_some() {}
 }
 
 /// Sends a reply without blocking, so that a slow or vanished client cannot delay the others.

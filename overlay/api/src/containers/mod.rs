@@ -295,12 +295,18 @@ impl List {
         containers.iter_mut().for_each(Container::truncate_to_limits);
         containers.sort();
         containers.truncate(MAX_CONTAINERS);
+
         // Leave room for the other fields.
         let mut remaining_bytes = MAX_LIST_BYTES - 1024;
         containers.retain(|container| {
             let size = serde_json::to_vec(container).map_or(usize::MAX, |text| text.len() + 1);
-            remaining_bytes.checked_sub(size).inspect(|left| remaining_bytes = *left).is_some()
+            if size > remaining_bytes {
+                return false;
+            }
+            remaining_bytes -= size;
+            true
         });
+
         Self { left_out: total - containers.len(), containers, unreachable, ..Self::default() }
     }
 
@@ -356,6 +362,7 @@ impl List {
         at_most(json.len(), MAX_FILE_BYTES, "bytes")?;
         let list: Self = serde_json::from_slice(json)
             .map_err(|error| InvalidList::Malformed { line: error.line(), column: error.column() })?;
+
         at_most(list.containers.len(), MAX_CONTAINERS, "containers")?;
         at_most(list.services.len(), MAX_SERVICES, "services")?;
         at_most(list.stopped.len(), MAX_CONTAINERS, "stopped containers")?;
@@ -368,19 +375,30 @@ impl List {
     pub fn guests(&self) -> Vec<(&Container, &Container)> {
         /// The maximum length of a chain of references. A guest may refer to another guest.
         const MAX_DEPTH: usize = 8;
-        let guests: Vec<_> = self.containers.iter().filter(|it| it.network_of.is_some()).collect();
-        let all = self.containers.iter().filter(|_| !guests.is_empty());
-        let by_name: BTreeMap<_, _> = all
-            .flat_map(|it| it.name.iter().chain([&it.id]).map(move |name| ((it.runtime, name), it)))
-            .collect();
-        let owner = |guest| {
-            std::iter::successors(Some::<&Container>(guest), |it| {
-                by_name.get(&(it.runtime, it.network_of.as_ref()?)).copied()
-            })
-            .take(MAX_DEPTH)
-            .find(|it| it.network_of.is_none())
-        };
-        guests.iter().filter_map(|guest| Some((owner(*guest)?, *guest))).collect()
+
+        let guests: Vec<_> =
+            self.containers.iter().filter(|container| container.network_of.is_some()).collect();
+        if guests.is_empty() {
+            return Vec::new();
+        }
+
+        let mut by_name = BTreeMap::new();
+        for container in &self.containers {
+            for name in container.name.iter().chain([&container.id]) {
+                by_name.insert((container.runtime, name), container);
+            }
+        }
+
+        let mut pairs = Vec::new();
+        for guest in guests {
+            let chain = std::iter::successors(Some(guest), |container| {
+                by_name.get(&(container.runtime, container.network_of.as_ref()?)).copied()
+            });
+            if let Some(owner) = chain.take(MAX_DEPTH).find(|container| container.network_of.is_none()) {
+                pairs.push((owner, guest));
+            }
+        }
+        pairs
     }
 
     pub fn to_json(&self) -> String {
@@ -440,7 +458,7 @@ impl Container {
             network.addresses.retain(|address| is_wanted(*address));
             !network.addresses.is_empty()
         });
-        (!filtered.networks.is_empty()).then_some(filtered)
+        if filtered.networks.is_empty() { None } else { Some(filtered) }
     }
 
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
@@ -474,6 +492,8 @@ impl Container {
         let aliases = self.networks.iter().flat_map(|network| network.aliases.iter().cloned());
         let shared = aliases.chain(self.service_name());
         let own = self.own_name().into_iter().chain(self.compose.as_ref().and_then(Compose::replica_name));
+
+        // The own names come last, so that a name of both kinds counts as the container's own.
         shared.map(|name| (name, NameKind::Shared)).chain(own.map(|name| (name, NameKind::Own))).collect()
     }
 
@@ -481,7 +501,9 @@ impl Container {
     /// applications advertise to their peers.
     pub fn names_and_id(&self) -> BTreeMap<Name, NameKind> {
         let mut names = self.names();
-        names.extend(self.id.as_str().parse().ok().map(|id| (id, NameKind::Own)));
+        if let Ok(id) = self.id.as_str().parse() {
+            names.insert(id, NameKind::Own);
+        }
         names
     }
 
@@ -497,7 +519,10 @@ impl Container {
     }
 
     fn truncate_to_limits(&mut self) {
-        self.local.links = std::mem::take(&mut self.local.links).into_iter().take(MAX_LINKS).collect();
+        while self.local.links.len() > MAX_LINKS {
+            self.local.links.pop_last();
+        }
+
         self.networks.sort();
         self.networks.truncate(MAX_NETWORKS);
         for network in &mut self.networks {
@@ -518,6 +543,7 @@ impl Compose {
 
     /// Returns the name that all replicas on all hosts share, such as `db.shop`.
     pub fn service_name(&self) -> Option<Name> {
+        // A `compose run` container has no replica number, and is not part of the service.
         self.replica?;
         format!("{}.{}", self.service, self.project).parse().ok()
     }

@@ -51,8 +51,8 @@ impl Table {
         let is_single = self.is_single(name);
         let (running, others): (Vec<_>, Vec<_>) = self
             .replicas(name)
-            .filter(|it| !is_single || self.is_active_instance(name, it.host, it.container))
-            .partition(|it| self.has_its_address(it));
+            .filter(|replica| !is_single || self.is_active_instance(name, replica.host, replica.container))
+            .partition(|replica| self.has_its_address(replica));
 
         let best = running.iter().filter_map(readiness).min();
         let mut backends = Backends::default();
@@ -71,12 +71,16 @@ impl Table {
         }
 
         // The connections to a single instance have nowhere else to go, so they outlast an interruption.
-        let unreachable = others.iter().filter(|it| is_single && it.liveness != Liveness::Gone);
-        backends.draining.extend(unreachable.flat_map(|it| it.container.addresses()));
+        if is_single {
+            for replica in others.iter().filter(|replica| replica.liveness != Liveness::Gone) {
+                backends.draining.extend(replica.container.addresses());
+            }
+        }
 
         let has_alternative = !backends.replicas.is_empty();
         for replica in self.replicas(name) {
-            if has_alternative && self.has_lost_host(&replica) || self.is_inactive_instance(name, &replica) {
+            let has_failed_over = has_alternative && self.has_lost_host(&replica);
+            if has_failed_over || self.is_inactive_instance(name, &replica) {
                 backends.replaced.extend(replica.container.addresses());
             }
         }
@@ -99,21 +103,24 @@ impl Table {
     /// Returns the Compose services that have a container in the overlay. A service may occur twice.
     pub(crate) fn running_services(&self) -> impl Iterator<Item = &Name> {
         let names = self.local.names.iter().chain(&self.remote.names);
-        names.filter(|(_, targets)| targets.iter().any(|it| it.is_replica)).map(|(name, _)| name)
+        names.filter(|(_, targets)| targets.iter().any(|target| target.is_replica)).map(|(name, _)| name)
     }
 
     /// Returns whether the container runs at its address. A record from before a reboot counts only if the
     /// container's host confirms it, because that host may have rebooted too.
     fn has_its_address(&self, replica: &Instance<'_>) -> bool {
-        let is_confirmed = || {
-            let address = replica.container.addresses().next();
-            let mut targets = address.and_then(|it| self.remote.reverse.get(&it)).into_iter().flatten();
-            targets.any(|(target, _)| {
-                Arc::ptr_eq(&target.container, replica.container)
-                    && self.verdict(&target.claim) == Some(Verdict::Confirmed)
-            })
-        };
-        replica.liveness == Liveness::Alive
-            && (replica.is_local || self.origin() != Origin::EarlierBoot || is_confirmed())
+        if replica.liveness != Liveness::Alive {
+            return false;
+        }
+        if replica.is_local || self.origin() != Origin::EarlierBoot {
+            return true;
+        }
+
+        let Some(address) = replica.container.addresses().next() else { return false };
+        let Some(targets) = self.remote.reverse.get(&address) else { return false };
+        targets.iter().any(|(target, _)| {
+            Arc::ptr_eq(&target.container, replica.container)
+                && self.verdict(&target.claim) == Some(Verdict::Confirmed)
+        })
     }
 }

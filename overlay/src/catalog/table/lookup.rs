@@ -46,7 +46,10 @@ impl Resolution {
     /// Returns a result that takes precedence over external DNS, or `None` if there are no addresses.
     fn shadowing(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Self> {
         let addresses = Vec::from_iter(BTreeSet::from_iter(addresses));
-        (!addresses.is_empty()).then_some(Self { addresses, precedence: Precedence::Service })
+        if addresses.is_empty() {
+            return None;
+        }
+        Some(Self { addresses, precedence: Precedence::Service })
     }
 }
 
@@ -99,19 +102,29 @@ impl Table {
         // dockerd forwards queries from all its networks. For clients outside the overlay, a short name such
         // as `db` must not resolve to an overlay container.
         let is_in_overlay = self.is_in_overlay(client);
-        let found = self.lookup(name, client).filter(|_| is_in_overlay);
+        let found = if is_in_overlay { self.lookup(name, client) } else { None };
+
         // A service that runs only in a private network can have a stable address too.
-        let is_only_private = || {
-            self.private.has(name)
-                && self.candidates(name, client).iter().all(|it| {
-                    self.client(client).and_then(LocalClient::project) != it.project() && !it.is_service
-                })
-        };
-        if found.as_ref().is_some_and(Resolution::is_running_service) && !is_only_private() {
+        if found.as_ref().is_some_and(Resolution::is_running_service) && !self.is_only_private(name, client) {
             return found;
         }
-        let requester = self.client(client).filter(|requester| is_in_overlay || requester.asks_overlayd);
-        requester.and_then(|requester| self.find_private(name, &requester.private, client)).or(found)
+
+        let Some(requester) = self.client(client) else { return found };
+        if !is_in_overlay && !requester.asks_overlayd {
+            return found;
+        }
+        self.find_private(name, &requester.private, client).or(found)
+    }
+
+    /// Returns whether `name` exists in a private network, while in the overlay it names neither a service nor a
+    /// container of the client's project.
+    fn is_only_private(&self, name: &str, client: IpAddr) -> bool {
+        if !self.private.has(name) {
+            return false;
+        }
+
+        let project = self.client(client).and_then(LocalClient::project);
+        self.candidates(name, client).iter().all(|target| target.project() != project && !target.is_service)
     }
 
     /// Resolves a short name for a container that queries overlayd directly, bypassing its runtime's DNS
@@ -129,19 +142,27 @@ impl Table {
                 links.filter_map(|(_, container)| self.lookup_in_client_networks(container.as_str(), client));
             Resolution::shadowing(found.flat_map(|found| found.addresses))
         };
+
         let by_hostname = |name: &str| {
             let all = self.hostnames.get(name).into_iter().flatten().copied();
             let local_addresses = all
-                .filter(|it| neighbour(*it).is_some_and(|other| other.project() == requester.project()))
+                .filter(|address| {
+                    neighbour(*address).is_some_and(|other| other.project() == requester.project())
+                })
                 .flat_map(|address| self.in_place_of_local(name, address, client));
             let remote_targets: Vec<&Target> =
-                self.with_hostname(name, requester).filter(|it| self.is_present(it)).collect();
-            let exists = !remote_targets.is_empty()
-                || !requester.joined.is_empty()
-                    && requester.project().is_some_and(|it| self.known.has_hostname(name, it));
-            Resolution::shadowing(local_addresses.chain(self.addresses_for(&remote_targets, client)))
-                .or(exists.then_some(Resolution::DOWN))
+                self.with_hostname(name, requester).filter(|target| self.is_present(target)).collect();
+            let found =
+                Resolution::shadowing(local_addresses.chain(self.addresses_for(&remote_targets, client)));
+            if found.is_some() {
+                return found;
+            }
+
+            let is_known = !requester.joined.is_empty()
+                && requester.project().is_some_and(|project| self.known.has_hostname(name, project));
+            if is_known || !remote_targets.is_empty() { Some(Resolution::DOWN) } else { None }
         };
+
         let in_network = |network: &NetworkId| {
             let name = strip_domain(name, &network.1.as_str().to_ascii_lowercase())?;
             let found = if requester.joined.contains(network) {
@@ -151,15 +172,18 @@ impl Table {
             };
             linked(name).or(found)
         };
+
         let mut other = self.lookup_in_client_networks(name, client);
         let service = other.take_if(|found| found.is_running_service());
+
         // A project's alias such as `example.com` must not shadow that domain for other projects.
         let shadows = |address: &IpAddr| {
-            neighbour(*address).is_some_and(|it| it.project().is_none() || !name.contains('.'))
+            neighbour(*address).is_some_and(|owner| owner.project().is_none() || !name.contains('.'))
         };
         if let Some(found) = other.as_mut().filter(|found| found.addresses.iter().any(shadows)) {
             found.precedence = Precedence::Neighbour;
         }
+
         linked(name)
             .or(service)
             .or_else(|| by_hostname(name))
@@ -173,12 +197,10 @@ impl Table {
         name: &str,
         requester: &LocalClient,
     ) -> impl Iterator<Item = &Target> + use<'_> {
-        let key =
-            requester.project().filter(|_| !requester.joined.is_empty()).cloned().zip(name.parse().ok());
-        key.and_then(|key| self.remote.hostnames.get(&key))
-            .into_iter()
-            .flatten()
-            .filter(|it| self.is_peer(it))
+        let is_in_overlay = !requester.joined.is_empty();
+        let key = if is_in_overlay { requester.project().cloned().zip(name.parse().ok()) } else { None };
+        let targets = key.and_then(|key| self.remote.hostnames.get(&key));
+        targets.into_iter().flatten().filter(|target| self.is_peer(target))
     }
 
     /// Returns whether the client is neither this host nor a listed local container.
@@ -200,17 +222,18 @@ impl Table {
         if !self.is_unknown(client) {
             return false;
         }
-        if !self.is_own(client) && self.find(name, client).is_some()
-            || self.private.has(name)
-            || self.belongs_to_a_project(name)
-        {
+
+        let needs_overlay_address = !self.is_own(client) && self.find(name, client).is_some();
+        if needs_overlay_address || self.private.has(name) || self.belongs_to_a_project(name) {
             return true;
         }
+
         let name = name.strip_prefix(TASKS).unwrap_or(name);
         // Most names with a dot are external, and must not wait.
         if name.contains('.') && self.is_own(client) {
             return false;
         }
+
         // `/` follows `.` in ASCII, so this range covers all names that start with `name.`.
         let from = format!("{name}.");
         let to = format!("{name}/");
@@ -230,8 +253,10 @@ impl Table {
         self.service_addresses(name).is_some()
             || name.strip_prefix(TASKS).is_some_and(|service| self.is_single(service))
             || self.known.owners(name).next().is_some()
-            || self.targets(name).any(|it| it.service.is_some() && it.kind.is_some() && !it.is_service)
+            || self
+                .targets(name)
+                .any(|target| target.service.is_some() && target.kind.is_some() && !target.is_service)
             || self.hostnames.contains_key(name)
-            || self.remote.hostnames.keys().any(|(_, it)| it.as_str() == name)
+            || self.remote.hostnames.keys().any(|(_, hostname)| hostname.as_str() == name)
     }
 }
