@@ -135,11 +135,14 @@ impl Device {
     /// The address and the peers of an earlier run stay until new ones are set.
     pub(super) async fn open(netlink: Netlink, mut link: LinkSpec) -> Result<Self, DeviceError> {
         let existing = netlink.link(&link.name).await?;
-        let reusable = existing.filter(|e| matches!(e.kind, KindState::Vxlan(_) | KindState::Tap(_)));
-        if let Some(mac) = reusable.and_then(|e| e.mac) {
+        if let Some(existing) = existing
+            && matches!(existing.kind, KindState::Vxlan(_) | KindState::Tap(_))
+            && let Some(mac) = existing.mac
+        {
             debug!(device = link.name, %mac, "keeping the existing device's MAC address");
             link.mac = mac;
         }
+
         let device = Self::new(netlink, link);
         device.reconcile(Change::is_device_change).await?;
         if let Err(error) = sysctl::ignore_router_advertisements(device.name()) {
@@ -187,13 +190,19 @@ impl Device {
         peers: &BTreeMap<Subnet, Peer>,
         new: Option<&BTreeMap<Subnet, Peer>>,
     ) -> (Option<BTreeMap<Subnet, VxlanPeer>>, bool) {
-        let was_synced = std::mem::take(&mut self.is_synced);
+        let was_synced = self.is_synced;
+        self.is_synced = false;
+
         let wanted = &mut self.desired.peers;
-        if let Some(new) = new.filter(|new| was_synced && wanted.len() + new.len() == peers.len()) {
+        if was_synced
+            && let Some(new) = new
+            && wanted.len() + new.len() == peers.len()
+        {
             let new = vxlan_peers(new);
             wanted.extend(&new);
             return (Some(new), true);
         }
+
         let peers = vxlan_peers(peers);
         let has_changed = *wanted != peers;
         if has_changed {
@@ -223,12 +232,15 @@ impl Device {
                 None => plan(&self.desired, &cached),
             };
             was_in_sync = changes.is_empty();
+
             let index = cached.link.as_ref().map_or(0, |link| link.index);
             if !changes.is_empty() && !changes.iter().any(Change::is_device_change) {
                 for change in &changes {
                     self.log_change(change, false);
                 }
-                if self.netlink.apply_entries(self.name(), index, &changes).await.is_ok() {
+                // After a failure, the repair below reads the kernel's state and tries again.
+                let outcome = self.netlink.apply_entries(self.name(), index, &changes).await;
+                if outcome.is_ok() {
                     for change in &changes {
                         cached.record(change);
                     }
@@ -237,6 +249,7 @@ impl Device {
                 }
             }
         }
+
         let (applied, observed) = self.repair(|_| true, was_in_sync).await?;
         self.cached = Some(Box::new(observed));
         Ok(applied)
@@ -265,6 +278,7 @@ impl Device {
         let mut repaired = BTreeSet::new();
         let mut is_repair = was_in_sync;
         let mut entry_error = None;
+
         for _ in 0..MAX_PASSES {
             let observed = self.netlink.observe(self.name()).await?;
             let changes = plan(&self.desired, &observed).into_iter().filter(wanted);
@@ -275,6 +289,7 @@ impl Device {
                 repairs::count_repairs(&repaired);
                 return Ok((applied, observed));
             }
+
             let mut index = observed.link.map_or(0, |link| link.index);
             let is_new = changes.contains(&Change::CreateLink);
             let all = changes.iter().chain(&entries);
@@ -287,10 +302,15 @@ impl Device {
                 repairs::log_repairs(self.name(), &unreported);
                 repaired.extend(unreported);
             } else {
-                all.for_each(|change| self.log_change(change, is_new));
+                for change in all {
+                    self.log_change(change, is_new);
+                }
             }
             // Populating a newly created device is not a repair.
-            is_repair &= !is_new;
+            if is_new {
+                is_repair = false;
+            }
+
             for change in changes {
                 // Fail early, because no later change can succeed without the device.
                 self.apply(index, &change).await?;
@@ -300,28 +320,26 @@ impl Device {
                     index = link.map_or(0, |link| link.index);
                 }
             }
+
             entry_error = self.netlink.apply_entries(self.name(), index, &entries).await.err();
             applied += entries.len();
         }
+
         if let Some(error) = entry_error {
             return Err(error.into());
         }
+
         let observed = self.netlink.observe(self.name()).await?;
         let remaining: Vec<Change> = plan(&self.desired, &observed).into_iter().filter(wanted).collect();
-        match remaining.first() {
-            None => {
+        let left = match remaining.as_slice() {
+            [] => {
                 repairs::count_repairs(&repaired);
-                Ok((applied, observed))
+                return Ok((applied, observed));
             }
-            Some(first) => Err(DeviceError::NotReconciled {
-                device: self.name().to_owned(),
-                left: if remaining.len() == 1 {
-                    first.to_string()
-                } else {
-                    format!("{first} and make other changes")
-                },
-            }),
-        }
+            [only] => only.to_string(),
+            [first, ..] => format!("{first} and make other changes"),
+        };
+        Err(DeviceError::NotReconciled { device: self.name().to_owned(), left })
     }
 
     /// Fails if `changes` would recreate the device too soon after an attempt that did not help.
@@ -332,7 +350,9 @@ impl Device {
             backoff.reset();
             return Ok(());
         };
-        if backoff.try_start(Instant::now()) {
+
+        let may_start = backoff.try_start(Instant::now());
+        if may_start {
             return Ok(());
         }
         Err(DeviceError::NotRecreated { device: self.name().to_owned(), why: why.clone() })
@@ -340,7 +360,7 @@ impl Device {
 
     async fn apply(&self, index: u32, change: &Change) -> Result<(), DeviceError> {
         let link = &self.desired.link;
-        if (change, &link.kind) == (&Change::CreateLink, &KindSpec::Tap) {
+        if *change == Change::CreateLink && link.kind == KindSpec::Tap {
             // The TAP is persistent, so it survives closing the file descriptor.
             let opened = retry_while_taken(|| tap::open(&link.name, 1), TapError::is_in_use).await;
             return Ok(opened.map(drop)?);
@@ -355,6 +375,7 @@ impl Device {
         if change.is_device_change() && !should_log(&format!("{device}: {change}")) {
             return;
         }
+
         match change {
             Change::DeleteLink(why) => {
                 warn!(device, "{device} exists with other settings ({why}): recreating it");
@@ -397,6 +418,7 @@ pub(super) fn inner_mtu(
              {interface_mtu}"
         );
     }
+
     let outer = configured.unwrap_or(*interface_mtu).min(*interface_mtu);
     let inner =
         outer.inside(bytes).map_err(|error| DeviceError::Mtu { name: name.clone(), tunnel, bytes, error })?;

@@ -69,6 +69,7 @@ impl Startup<'_> {
         let backend = &network.backend;
         let family = self.family();
         info!(network = %network.network, "using network config");
+
         if let Some(why) = network.networks().find_map(|network| backend.unsupported_reason(network.family()))
         {
             return Err(DeviceError::Family(why).into());
@@ -76,10 +77,12 @@ impl Startup<'_> {
         if Family::of(endpoint.public_ip) != family {
             (host_watch, endpoint) = HostWatch::new(netlink, config, family).await?;
         }
+
         let networks = host_watch
             .discover_networks(network.network, backend, &leases.endpoints(), leases.subnets_are_assigned())
             .await?
             .clone();
+
         let ipv6 = if let Some(ipv6) = network.ipv6 {
             let mut host =
                 InspectedIpv6::inspect(netlink, config, ipv6, previous_env, &**leases, backend, ipv6_resumed)
@@ -90,6 +93,7 @@ impl Startup<'_> {
             vxlan::stop_userspace(ipv6_resumed.1, &ipv6_resumed.0);
             None
         };
+
         if backend.routes_whole_network() {
             let ipv6_networks = ipv6.as_ref().map(InspectedIpv6::host_networks);
             let shadowed_store = [Some(&networks), ipv6_networks]
@@ -100,6 +104,7 @@ impl Startup<'_> {
                 return Err(DaemonError::StoreHidden { address, backend: backend.name() });
             }
         }
+
         let context = BackendContext {
             netlink: netlink.for_family(family),
             external: endpoint.external.clone(),
@@ -119,7 +124,8 @@ impl Startup<'_> {
         Directory::create_parent(&config.subnet_file)
             .map_err(|error| DaemonError::SubnetFile { path: config.subnet_file.clone(), error })?;
         let status = config.status_socket.as_deref().map(StatusServer::bind).transpose()?;
-        Ok((status, VniClaim::take(self.network.backend.vni(), self.leases.name()).await?))
+        let claim = VniClaim::take(self.network.backend.vni(), self.leases.name()).await?;
+        Ok((status, claim))
     }
 
     /// Removes another backend's devices if they may hold this backend's UDP port or are WireGuard devices.
@@ -130,10 +136,11 @@ impl Startup<'_> {
         let should_keep = |name: &str| match backend {
             BackendConfig::WireGuard(_) => is_wireguard(name),
             BackendConfig::Udp { .. } => {
-                name.strip_prefix("flannel").is_some_and(|it| it.parse::<u8>().is_ok())
+                name.strip_prefix("flannel").is_some_and(|number| number.parse::<u8>().is_ok())
             }
             _ => !is_wireguard(name),
         };
+
         let networks: Vec<_> = self.network.networks().chain(self.previous().network).collect();
         let removed = remove_devices(&self.netlink, backend.vni(), &networks, should_keep).await?;
         if removed.iter().any(|name| is_wireguard(name)) {
@@ -150,14 +157,15 @@ impl Startup<'_> {
     ) -> Result<LeasedHost, DaemonError> {
         self.check_identity(&mut host).await?;
         self.remove_other_tunnels().await?;
+
         let InspectedHost { host_watch, endpoint, networks, setup, ipv6 } = host;
         let backend = &*self.backend;
         let lease_type = self.network.backend.lease_type();
         let (datapath, opened_ipv6) = match ipv6 {
-            Some(host) => host
-                .open_dual_stack(backend, lease_type, setup)
-                .await
-                .map(|(ipv4_datapath, opened_ipv6)| (ipv4_datapath, Some(opened_ipv6)))?,
+            Some(host) => {
+                let (ipv4_datapath, opened_ipv6) = host.open_dual_stack(backend, lease_type, setup).await?;
+                (ipv4_datapath, Some(opened_ipv6))
+            }
             None => (backend.open(setup).await?, None),
         };
         self.status_tx.send_replace(Some(datapath.status_source()));
@@ -172,6 +180,7 @@ impl Startup<'_> {
         if let HostId::Vtep(own) = id {
             *mac = own.octets();
         }
+
         let settings = LeaseSettings {
             value,
             id,
@@ -256,13 +265,18 @@ impl Startup<'_> {
 
         // Run this check last, because the error about a duplicate address is more helpful.
         host.host_watch.check().await?;
+
+        let is_key_rejected = self.rejected_key.is_some_and(|key| id == Some(HostId::WireGuard(key)));
         if is_clone {
             self.regenerate_ids(host).await?;
-        } else if self.rejected_key.is_some_and(|key| id == Some(HostId::WireGuard(key)))
-            && let Err(error) = backend.regenerate_id(&mut host.setup).await
-        {
-            // The old key still works for the handshakes that other hosts initiate.
-            log_warn(&format!("cannot replace this host's WireGuard key, so replace it manually: {error}"));
+        } else if is_key_rejected {
+            let regenerated = backend.regenerate_id(&mut host.setup).await;
+            if let Err(error) = regenerated {
+                // The old key still works for the handshakes that other hosts initiate.
+                log_warn(&format!(
+                    "cannot replace this host's WireGuard key, so replace it manually: {error}"
+                ));
+            }
         }
         Ok(())
     }

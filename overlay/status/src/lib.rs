@@ -138,6 +138,7 @@ impl Client {
         if status == StatusCode::OK {
             return Ok(response);
         }
+
         let body = Limited::new(response.into_body(), 64 << 10).collect().await;
         let body = body.map_err(|error| self.broken(error))?.to_bytes();
         let text = String::from_utf8_lossy(&body).trim_end().to_owned();

@@ -160,8 +160,12 @@ impl Subnet {
     /// The network of prefix length `len` that contains `address`; host bits are masked away. `None` if `len` is longer than an address.
     pub fn containing(address: IpAddr, len: u8) -> Option<Self> {
         let family = Family::of(address);
-        let base = || family.address(number(address) & family.mask(len));
-        (len <= family.bits()).then(|| Self { base: base(), len })
+        if len > family.bits() {
+            return None;
+        }
+
+        let base = family.address(number(address) & family.mask(len));
+        Some(Self { base, len })
     }
 
     /// The network with exactly this base; `None` if `base` has host bits set or `len` is longer than an address.
@@ -232,6 +236,7 @@ impl FromStr for Subnet {
         let bad = || TypeError::Cidr(text.to_owned());
         let (address, len) = text.split_once('/').ok_or_else(bad)?;
         let address: IpAddr = address.parse().map_err(|_| bad())?;
+
         let digits = if address.is_ipv4() { 2 } else { 3 };
         if len.is_empty() || len.len() > digits || !len.bytes().all(|b| b.is_ascii_digit()) {
             return Err(bad());
@@ -276,7 +281,10 @@ impl TryFrom<u64> for Vni {
     type Error = TypeError;
 
     fn try_from(value: u64) -> Result<Self, TypeError> {
-        u32::try_from(value).ok().filter(|v| *v < 1 << 24).map(Vni).ok_or(TypeError::Vni(value))
+        match u32::try_from(value) {
+            Ok(vni) if vni < 1 << 24 => Ok(Self(vni)),
+            _ => Err(TypeError::Vni(value)),
+        }
     }
 }
 
@@ -310,7 +318,8 @@ impl TryFrom<[u8; 6]> for VtepMac {
 
     fn try_from(bytes: [u8; 6]) -> Result<Self, TypeError> {
         let mac = Self(bytes);
-        if bytes[0] & 1 == 1 || bytes == [0; 6] { Err(TypeError::MacNotUnicast(mac)) } else { Ok(mac) }
+        let is_multicast = bytes[0] & 1 == 1;
+        if is_multicast || bytes == [0; 6] { Err(TypeError::MacNotUnicast(mac)) } else { Ok(mac) }
     }
 }
 
@@ -325,10 +334,12 @@ impl FromStr for VtepMac {
             Some(b'-') => ('-', 2),
             _ => ('.', 4),
         };
+
         let groups: Vec<&str> = text.split(separator).collect();
         if groups.len() * digits != 12 || groups.iter().any(|g| g.len() != digits || !g.is_ascii()) {
             return Err(bad());
         }
+
         let mut bytes = [0u8; 6];
         for (i, byte) in bytes.iter_mut().enumerate() {
             let group = groups[i * 2 / digits];
@@ -506,7 +517,9 @@ impl DeviceName {
     /// Truncates `name` to the kernel's limit.
     pub fn new(name: &str) -> Self {
         let mut bytes = [0; 15];
-        bytes.iter_mut().zip(name.bytes()).for_each(|(byte, name_byte)| *byte = name_byte);
+        for (byte, name_byte) in bytes.iter_mut().zip(name.bytes()) {
+            *byte = name_byte;
+        }
         Self(bytes)
     }
 
@@ -562,7 +575,10 @@ impl TryFrom<u64> for Mtu {
     type Error = TypeError;
 
     fn try_from(value: u64) -> Result<Self, TypeError> {
-        u16::try_from(value).ok().filter(|v| *v >= 68).map(Mtu).ok_or(TypeError::Mtu(value))
+        match u16::try_from(value) {
+            Ok(mtu) if mtu >= Self::MIN.0 => Ok(Self(mtu)),
+            _ => Err(TypeError::Mtu(value)),
+        }
     }
 }
 

@@ -66,20 +66,26 @@ impl LeaseTable {
             Some(known) if (&known.value, known.created_index) == (&lease.value, lease.created_index) => {}
             Some(_) => self.is_outdated = true,
         }
+
         self.leases.insert(name, lease);
         true
     }
 
     /// Removes the lease with this name.
     pub fn remove(&mut self, name: &LeaseName) {
-        self.is_outdated |= self.leases.remove(name).is_some();
+        let removed = self.leases.remove(name);
+        if removed.is_some() {
+            self.is_outdated = true;
+        }
     }
 
     /// Removes all leases that are not in `listed`.
     pub fn retain(&mut self, listed: &BTreeSet<LeaseName>) {
         let before = self.leases.len();
         self.leases.retain(|name, _| listed.contains(name));
-        self.is_outdated |= self.leases.len() != before;
+        if self.leases.len() != before {
+            self.is_outdated = true;
+        }
     }
 
     /// Updates the selection of peers, and returns `None` if there was nothing to do. If leases were only
@@ -89,28 +95,37 @@ impl LeaseTable {
         if is_valid && self.new.is_empty() {
             return None;
         }
+
         let skipped_before = self.selection().all_skipped().count();
         let mut added = Vec::new();
         let new = std::mem::take(&mut self.new);
-        let is_incremental = is_valid
-            && new.iter().filter_map(|name| self.leases.get(name)).all(|lease| {
+        let mut is_incremental = is_valid;
+        if is_valid {
+            for lease in new.iter().filter_map(|name| self.leases.get(name)) {
                 let is_added = self.selector.add(lease);
-                added.extend(is_added.then_some(lease.subnet));
-                is_added
-            });
+                if !is_added {
+                    is_incremental = false;
+                    break;
+                }
+                added.push(lease.subnet);
+            }
+        }
+
         if !is_incremental {
             let rebuilt = PeerSelector::new(self.leases.values(), this_host.clone());
             self.is_outdated = false;
             let before = std::mem::replace(&mut self.selector, rebuilt).into_selection();
             return Some(SelectionChange::Other(before.without(&added)));
         }
+
+        // `Added` cannot report that a new lease was skipped.
         if self.selection().all_skipped().count() > skipped_before {
             return Some(SelectionChange::Other(self.selection().clone().without(&added)));
         }
+
         let peers = &self.selection().peers;
-        Some(SelectionChange::Added(
-            added.into_iter().filter_map(|subnet| Some((subnet, *peers.get(&subnet)?))).collect(),
-        ))
+        let new_peers = added.into_iter().filter_map(|subnet| Some((subnet, *peers.get(&subnet)?)));
+        Some(SelectionChange::Added(new_peers.collect()))
     }
 }
 

@@ -117,6 +117,7 @@ fn halves(subnet: Subnet) -> Option<[Subnet; 2]> {
     if subnet.len() > subnet.family().bits() - MIN_HOST_BITS {
         return None;
     }
+
     let half = |address| Subnet::containing(address, subnet.len() + 1);
     Some([half(subnet.base())?, half(subnet.last())?])
 }
@@ -159,6 +160,7 @@ pub fn faults(
     // If `primary` has a different subnet, that is reported elsewhere, and the runtime must be restarted
     // anyway.
     let Some(primary_network) = primary.network_in(subnet) else { return Vec::new() };
+
     let mut found = Vec::new();
     if primary.name.is_none() && primary_network != subnet && named[0].is_none() {
         let text = format!(
@@ -166,6 +168,7 @@ pub fn faults(
         );
         found.push((Code::BridgeAddress, text));
     }
+
     for (name, bridge) in [NAMED_BRIDGE, PODMAN_BRIDGE].into_iter().zip(named) {
         let Some(bridge) = bridge else { continue };
         let runtime = Runtime::from_bridge(name);

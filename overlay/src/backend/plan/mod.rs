@@ -57,15 +57,13 @@ pub(crate) fn incompatibility(spec: &LinkSpec, state: &LinkState) -> Option<Stri
         (KindSpec::Tap, KindState::Tap(tap)) if tap.multi_queue => None,
         (KindSpec::Tap, KindState::Tap(_)) => Some(differs("multi_queue", &true, &false)),
         (KindSpec::Tap, other) => Some(differs("link type", &"tap", &other.name())),
-        (KindSpec::WireGuard, other) => (!matches!(other.name(), "wireguard" | "tun"))
-            .then(|| differs("link type", &"wireguard", &other.name())),
-        (KindSpec::Tun, other) => {
-            (other.name() != "tun").then(|| differs("link type", &"tun", &other.name()))
-        }
-        (KindSpec::IpIp(local), KindState::IpIp(have)) => (have != &Some(*local)).then(|| {
-            let have = have.map_or_else(|| "none".to_owned(), |ip| ip.to_string());
-            differs("local", local, &have)
-        }),
+        (KindSpec::WireGuard, other) if matches!(other.name(), "wireguard" | "tun") => None,
+        (KindSpec::WireGuard, other) => Some(differs("link type", &"wireguard", &other.name())),
+        (KindSpec::Tun, other) if other.name() == "tun" => None,
+        (KindSpec::Tun, other) => Some(differs("link type", &"tun", &other.name())),
+        (KindSpec::IpIp(local), KindState::IpIp(Some(have))) if have == local => None,
+        (KindSpec::IpIp(local), KindState::IpIp(Some(have))) => Some(differs("local", local, have)),
+        (KindSpec::IpIp(local), KindState::IpIp(None)) => Some(differs("local", local, &"none")),
         (KindSpec::IpIp(_), other) => Some(differs("link type", &"ipip", &other.name())),
     }
 }
@@ -120,6 +118,7 @@ pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Change> {
         }
         (None, _) => (None, &empty),
     };
+
     plan_device(desired, link, observed, &mut changes);
     plan_entries(desired, observed, &mut changes);
     changes
@@ -134,14 +133,18 @@ pub(crate) fn additions(
     let neighbours = new.iter().map(|(subnet, peer)| (subnet.base(), peer.mac));
     let outdated = neighbours.filter(|(ip, mac)| observed.neighbours.get(ip) != Some(mac));
     let mut changes: Vec<Change> = outdated.map(|(ip, mac)| Change::SetNeighbour(ip, mac)).collect();
+
     if matches!(link.kind, KindSpec::Vxlan(_)) {
         let fdb: BTreeMap<VtepMac, IpAddr> = new.values().map(|peer| (peer.mac, peer.public_ip)).collect();
         let outdated = fdb.into_iter().filter(|(mac, ip)| observed.fdb.get(mac) != Some(ip));
         changes.extend(outdated.map(|(mac, ip)| Change::SetFdb(mac, ip)));
     }
+
     let is_plain = |route: &&Route| route.is_to_peer() && route.next_hop.is_none();
     let mut plain_count = observed.routes.iter().filter(is_plain).take(PLAIN_ROUTES).count();
-    changes.extend(new.keys().map(|to| missing_route(*to, &mut plain_count, observed)));
+    for to in new.keys() {
+        add_peer_route(*to, &mut plain_count, observed, &mut changes);
+    }
     changes
 }
 
@@ -165,6 +168,7 @@ fn plan_device(desired: &Desired, link: Option<&LinkState>, observed: &Observed,
             }
         }
     }
+
     let Some(address) = desired.address else { return };
     let wanted = (address, Subnet::host(address).len());
     let stale = observed.addresses.iter().filter(|have| **have != wanted);
@@ -172,6 +176,7 @@ fn plan_device(desired: &Desired, link: Option<&LinkState>, observed: &Observed,
     if !observed.addresses.contains(&wanted) {
         changes.push(Change::AddAddress(address));
     }
+
     if !link.is_some_and(|link| link.up) {
         changes.push(Change::SetUp);
     }
@@ -179,29 +184,33 @@ fn plan_device(desired: &Desired, link: Option<&LinkState>, observed: &Observed,
 
 fn plan_entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change>) {
     let peers = &desired.peers;
-    let neighbours: BTreeMap<IpAddr, VtepMac> = peers.iter().map(|(s, p)| (s.base(), p.mac)).collect();
+    let neighbours: BTreeMap<IpAddr, VtepMac> =
+        peers.iter().map(|(subnet, peer)| (subnet.base(), peer.mac)).collect();
     let fdb: BTreeMap<VtepMac, IpAddr> = match desired.link.kind {
-        KindSpec::Vxlan(_) => peers.values().map(|p| (p.mac, p.public_ip)).collect(),
+        KindSpec::Vxlan(_) => peers.values().map(|peer| (peer.mac, peer.public_ip)).collect(),
         _ => BTreeMap::new(),
     };
 
     // Unused nexthop objects remain when flanneld or an operator has replaced or removed the route.
-    let used: BTreeSet<u32> = observed.routes.iter().filter_map(|r| r.next_hop).collect();
+    let used: BTreeSet<u32> = observed.routes.iter().filter_map(|route| route.next_hop).collect();
     changes.extend(observed.next_hops.difference(&used).map(|id| Change::RemoveNextHop(*id)));
 
     // Routes to former peers are removed first, so that no packet is sent to them.
+    let peer_routes = observed.routes.iter().filter(|route| route.is_to_peer());
     let (routes, stale): (Vec<&Route>, Vec<&Route>) =
-        observed.routes.iter().filter(|r| r.is_to_peer()).partition(|r| peers.contains_key(&r.to));
-    changes.extend(stale.into_iter().map(|r| Change::RemoveRoute(*r)));
+        peer_routes.partition(|route| peers.contains_key(&route.to));
+    changes.extend(stale.into_iter().map(|route| Change::RemoveRoute(*route)));
 
     let (outdated, stale_neighbours) = differences(&neighbours, &observed.neighbours);
     changes.extend(outdated.into_iter().map(|(ip, mac)| Change::SetNeighbour(*ip, *mac)));
     let (outdated, stale_fdb) = differences(&fdb, &observed.fdb);
     changes.extend(outdated.into_iter().map(|(mac, ip)| Change::SetFdb(*mac, *ip)));
-    let mut plain_count = routes.iter().filter(|r| r.next_hop.is_none()).count();
-    let routes: BTreeSet<_> = routes.into_iter().map(|r| r.to).collect();
-    let missing = peers.keys().filter(|to| !routes.contains(to));
-    changes.extend(missing.map(|to| missing_route(*to, &mut plain_count, observed)));
+
+    let mut plain_count = routes.iter().filter(|route| route.next_hop.is_none()).count();
+    let routed: BTreeSet<_> = routes.into_iter().map(|route| route.to).collect();
+    for to in peers.keys().filter(|to| !routed.contains(to)) {
+        add_peer_route(*to, &mut plain_count, observed, changes);
+    }
 
     changes.extend(stale_neighbours.into_iter().map(|(ip, _)| Change::RemoveNeighbour(*ip)));
     changes.extend(stale_fdb.into_iter().map(|(mac, ip)| Change::RemoveFdb(*mac, *ip)));
@@ -209,29 +218,33 @@ fn plan_entries(desired: &Desired, observed: &Observed, changes: &mut Vec<Change
     // A device that selects the peer itself gets one route for the whole network. Other devices get a route
     // that only reserves the network.
     let selects_peer = desired.link.kind.selects_peer_itself();
-    let needs_route = |network: &Subnet| selects_peer || Route::can_reserve(*network);
-    let Some(network) = desired.network.filter(needs_route) else { return };
+    let Some(network) = desired.network else { return };
+    if !selects_peer && !Route::can_reserve(network) {
+        return;
+    }
     let network_route = if selects_peer { Route::to_network(network) } else { Route::reserving(network) };
+
     let is_network_route =
-        |route: &&Route| route.is_reserving() || selects_peer && **route == Route::to_network(route.to);
+        |route: &&Route| route.is_reserving() || (selects_peer && **route == Route::to_network(route.to));
     let existing: Vec<&Route> = observed.routes.iter().filter(is_network_route).collect();
     if !existing.contains(&&network_route) {
         changes.push(Change::SetRoute(network_route));
     }
-    changes.extend(
-        existing
-            .into_iter()
-            .filter(|route| **route != network_route)
-            .map(|route| Change::RemoveRoute(*route)),
-    );
+    for route in existing {
+        if *route != network_route {
+            changes.push(Change::RemoveRoute(*route));
+        }
+    }
 }
 
-/// Returns the change that adds the route to a peer. `plain_count` counts the routes without a nexthop
-/// object.
-fn missing_route(to: Subnet, plain_count: &mut usize, observed: &Observed) -> Change {
-    let is_plain = *plain_count < PLAIN_ROUTES || !observed.has_next_hops;
-    *plain_count += usize::from(is_plain);
-    Change::SetRoute(if is_plain { Route::to_peer(to) } else { Route::with_next_hop(to) })
+/// Plans the route to a peer. `plain_count` counts the routes without a nexthop object.
+fn add_peer_route(to: Subnet, plain_count: &mut usize, observed: &Observed, changes: &mut Vec<Change>) {
+    if *plain_count < PLAIN_ROUTES || !observed.has_next_hops {
+        *plain_count += 1;
+        changes.push(Change::SetRoute(Route::to_peer(to)));
+    } else {
+        changes.push(Change::SetRoute(Route::with_next_hop(to)));
+    }
 }
 
 type EntryList<'a, K, V> = Vec<(&'a K, &'a V)>;
@@ -246,14 +259,17 @@ fn differences<'a, K: Ord, V: PartialEq>(
     let mut outdated = Vec::new();
     let mut stale = Vec::new();
     let mut actual = actual.iter().peekable();
+
     for (key, value) in wanted {
         while let Some(other) = actual.next_if(|(other, _)| *other < key) {
             stale.push(other);
         }
-        if actual.next_if(|(other, _)| *other == key).is_none_or(|(_, actual)| actual != value) {
+        let existing = actual.next_if(|(other, _)| *other == key);
+        if existing.is_none_or(|(_, actual)| actual != value) {
             outdated.push((key, value));
         }
     }
+
     stale.extend(actual);
     (outdated, stale)
 }

@@ -38,22 +38,31 @@ impl Participation {
         for prober in probers {
             endpoints.extend(prober.endpoint.get(&prober.me, TICK).await);
         }
+
         let (release, mut released) = oneshot::channel();
         let mut task = JoinSet::new();
-        let mut ticked = Instant::now();
+        let mut last_tick = Instant::now();
         task.spawn(async move {
             let _held = endpoints;
-            let end = ticked + Duration::from_secs(TTL_S);
-            let mut is_steady = true;
-            while ticked < end {
+            let end = last_tick + Duration::from_secs(TTL_S);
+            let mut has_stalled = false;
+            while last_tick < end {
                 let is_released = timeout(TICK, &mut released).await.is_ok();
-                is_steady &= std::mem::replace(&mut ticked, Instant::now()).elapsed() < MAX_STALL;
+
+                // A late tick means that this process was not running, so it may have missed probes.
+                let now = Instant::now();
+                if now - last_tick >= MAX_STALL {
+                    has_stalled = true;
+                }
+                last_tick = now;
+
                 if is_released {
-                    return is_steady;
+                    return !has_stalled;
                 }
             }
             false
         });
+
         let mut sessions = lock(&self.0);
         if sessions.len() == MAX_CONCURRENT_REQUESTS {
             sessions.pop_front();

@@ -35,11 +35,8 @@ impl Netlink {
                 return match &spec.kind {
                     KindSpec::Vxlan(options) => self.create_vxlan(spec, options).await,
                     KindSpec::WireGuard => {
-                        self.create_link(
-                            spec,
-                            LinkWireguard::new(&spec.name).mtu(spec.mtu.get().into()).build(),
-                        )
-                        .await
+                        let link = LinkWireguard::new(&spec.name).mtu(spec.mtu.get().into());
+                        self.create_link(spec, link.build()).await
                     }
                     KindSpec::IpIp(local) => {
                         let link = LinkIpIp::new(&spec.name).local(ipv4(*local)).mtu(spec.mtu.get().into());
@@ -81,6 +78,7 @@ impl Netlink {
                 return self.apply_entries(&spec.name, index, std::slice::from_ref(change)).await;
             }
         };
+
         match outcome.map_err(failed(what)) {
             Err(e) if e.errno().is_some_and(|errno| is_already_removed(change, errno)) => Ok(()),
             // The kernel binds the UDP port only when the device is brought up.
@@ -148,9 +146,11 @@ impl Netlink {
                 _ => {}
             }
         }
+
         // A nexthop ID that is in use may belong to another program, so the affected route specifies its
         // gateway directly.
-        let taken: BTreeSet<u32> = self.bulk.send(next_hops).await?.into_iter().map(|(n, _)| n).collect();
+        let failures = self.bulk.send(next_hops).await?;
+        let taken: BTreeSet<u32> = failures.into_iter().map(|(number, _)| number).collect();
         let mut requests = Requests::default();
         for (number, change) in numbered() {
             match change {
@@ -161,31 +161,35 @@ impl Netlink {
                 change => requests.push(number, index, change),
             }
         }
-        let (shadowed, rejected): (Vec<_>, Vec<_>) =
-            self.bulk.send(requests).await?.into_iter().partition(|(number, errno)| {
-                *errno == Errno::EINVAL && change_for_request(changes, *number).is_some_and(has_ipv6_gateway)
-            });
+        let failures = self.bulk.send(requests).await?;
+        let (shadowed, mut rejected): (Vec<_>, Vec<_>) = failures.into_iter().partition(|(number, errno)| {
+            *errno == Errno::EINVAL && change_for_request(changes, *number).is_some_and(has_ipv6_gateway)
+        });
+
         // For IPv6, the kernel rejects a gateway that is covered by another of the host's routes to a larger
         // network. Add a more specific host route to the gateway, and retry.
         let mut requests = Requests::default();
-        for (number, change) in
-            shadowed.into_iter().filter_map(|(n, _)| Some((n, change_for_request(changes, n)?)))
-        {
-            if let Change::SetRoute(route) = change {
+        for (number, _) in shadowed {
+            if let Some(change @ Change::SetRoute(route)) = change_for_request(changes, number) {
                 requests.push(number, index, &Change::SetRoute(Route::to_gateway(route.to)));
                 requests.push(number, index, change);
             }
         }
-        let rejected =
-            rejected.into_iter().chain(self.bulk.send(requests).await?).filter_map(|(number, errno)| {
-                let change = change_for_request(changes, number)?;
-                (!is_already_removed(change, errno)).then(|| (change.to_string(), errno))
-            });
-        let rejected: Vec<(String, Errno)> = rejected.collect();
-        if rejected.is_empty() {
+        let failures = self.bulk.send(requests).await?;
+        rejected.extend(failures);
+
+        let mut refused = Vec::new();
+        for (number, errno) in rejected {
+            if let Some(change) = change_for_request(changes, number)
+                && !is_already_removed(change, errno)
+            {
+                refused.push((change.to_string(), errno));
+            }
+        }
+        if refused.is_empty() {
             return Ok(());
         }
-        Err(NetlinkError::Entries { device: device.to_owned(), refused: rejected })
+        Err(NetlinkError::Entries { device: device.to_owned(), refused })
     }
 
     async fn create_link(&self, spec: &LinkSpec, link: LinkMessage) -> Result<(), NetlinkError> {
@@ -214,6 +218,7 @@ impl Netlink {
             link = link.gbp();
         }
         let link = link.txqueuelen(0).mtu(spec.mtu.get().into()).address(spec.mac.octets().to_vec());
+
         let port = options.port.unwrap_or(LINUX_PORT);
         let outcome = self.handle.link().add(link.build()).execute().await;
         outcome.map_err(failed(format!("create {}", spec.name))).map_err(|e| match e {
@@ -265,8 +270,9 @@ fn has_ipv6_gateway(change: &Change) -> bool {
 }
 
 fn is_already_removed(change: &Change, errno: Errno) -> bool {
-    matches!(
+    let is_removal = matches!(
         change,
         Change::DeleteLink(_) | Change::RemoveRoute(_) | Change::RemoveNeighbour(_) | Change::RemoveFdb(..)
-    ) && matches!(errno, Errno::ENOENT | Errno::ESRCH | Errno::ENODEV)
+    );
+    is_removal && matches!(errno, Errno::ENOENT | Errno::ESRCH | Errno::ENODEV)
 }

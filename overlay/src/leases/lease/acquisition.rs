@@ -24,6 +24,7 @@ impl LeaseMachine {
     ) -> Result<(), LeaseError> {
         let is_create = matches!(request, LeaseRequest::Create(_));
         let is_new = is_create || matches!(request, LeaseRequest::Rename { .. });
+
         match (request, reply) {
             (_, Reply::Listed { leases, claimed }) => {
                 // Compare the modified index, to detect an old lease that the other host has since taken
@@ -32,6 +33,7 @@ impl LeaseMachine {
                 if let Some(Lease { subnet, value, .. }) = leases.iter().find(is_duplicate) {
                     return Err(LeaseError::Duplicate { subnet: *subnet, public_ip: value.public_ip });
                 }
+
                 let newest = leases.iter().map(|lease| lease.modified_index).max();
                 self.checked_index.get_or_insert(newest.unwrap_or_default());
                 self.pending = Some(self.choose(&leases, &claimed)?);
@@ -48,20 +50,23 @@ impl LeaseMachine {
                 if is_create {
                     info!(%subnet, "Allocated lease ({subnet}) to current node ({})", self.settings.value.public_ip);
                 }
+                // Another host may have chosen the same IPv6 subnet under another key, which only a listing shows.
                 if is_new && self.ipv6.is_some() {
                     self.pending = Some(LeaseRequest::List);
                     return Ok(());
                 }
+
                 self.provisional_until = Some(now + RECLAIM_PERIOD);
                 self.adopt(subnet, modified_index, ttl_s, now);
                 self.sync_address(self.had_address);
             }
             // The key has changed since the list was read: list again.
             (request, Reply::Conflict) => {
-                if request == self.settings.previous.map_or(LeaseRequest::List, LeaseRequest::Create) {
+                if self.settings.previous.is_some_and(|previous| request == LeaseRequest::Create(previous)) {
                     // Another host took the subnet, or its key holds an invalid value: ask for another.
                     self.settings.previous = None;
                 }
+
                 self.rounds += 1;
                 if self.rounds >= MAX_ROUNDS {
                     return Err(LeaseError::MaxRetries);
@@ -70,7 +75,8 @@ impl LeaseMachine {
             }
             (_, Reply::Refused(why)) => return Err(LeaseError::Refused(why)),
             (_, Reply::Unavailable(why)) => {
-                if self.log_throttle.admit(&why, now) {
+                let should_log = self.log_throttle.admit(&why, now);
+                if should_log {
                     warn!("{ACQUISITION_FAILED}, trying again in {} s: {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);
@@ -85,44 +91,61 @@ impl LeaseMachine {
     fn choose(&mut self, leases: &[Lease], claimed: &[Subnet]) -> Result<LeaseRequest, LeaseError> {
         let LeaseSettings { range, previous, .. } = self.settings;
         let public_ip = self.settings.value.public_ip;
+
         // After an address change our lease still has the old address, and is recognized by our VTEP address. That lease is
         // preferred, because another host's lease may still have our new address. After a reboot without any address the
         // VTEP address differs too, and the lease is recognized by the lost address that it records.
-        let is_ours = |l: &&Lease| {
-            let is_known = || match self.settings.id {
-                HostId::Address => self.settings.has_moved && l.value.host_id() == Ok(HostId::Address),
-                _ => self.has_our_id(&l.value) || l.value.lost_address() == Some(public_ip),
-            };
-            l.value.public_ip == public_ip || Some(l.subnet) == previous && is_known()
+        let is_ours = |lease: &&Lease| {
+            if lease.value.public_ip == public_ip {
+                return true;
+            }
+            if Some(lease.subnet) != previous {
+                return false;
+            }
+            match self.settings.id {
+                HostId::Address => self.settings.has_moved && lease.value.host_id() == Ok(HostId::Address),
+                _ => self.has_our_id(&lease.value) || lease.value.lost_address() == Some(public_ip),
+            }
         };
         let mut ours: Vec<&Lease> = leases.iter().filter(is_ours).collect();
         let is_dual_stack = self.settings.ipv6.is_some();
-        ours.sort_by_key(|l| (Some(l.subnet) != previous, l.subnet, is_dual_stack && l.rest.is_empty()));
+        ours.sort_by_key(|lease| {
+            let lacks_ipv6 = is_dual_stack && lease.rest.is_empty();
+            (Some(lease.subnet) != previous, lease.subnet, lacks_ipv6)
+        });
+
         // A host that is adding its IPv6 subnet has two keys for a moment.
-        let is_foreign = |l: &Lease| ours.iter().all(|own| own.name() != l.name());
+        let is_foreign = |lease: &Lease| ours.iter().all(|own| own.name() != lease.name());
         let is_oldest_claim = |own: &Lease| {
-            let older = leases.iter().filter(|l| l.created_index < own.created_index && is_foreign(l));
-            !is_dual_stack || !older.into_iter().any(|l| l.subnet.overlaps(own.subnet))
+            let mut older =
+                leases.iter().filter(|other| other.created_index < own.created_index && is_foreign(other));
+            !is_dual_stack || !older.any(|other| other.subnet.overlaps(own.subnet))
         };
-        if let Some(lease) = ours.iter().find(|l| self.is_usable(l.subnet) && is_oldest_claim(l)) {
+        if let Some(lease) = ours.iter().find(|own| self.is_usable(own.subnet) && is_oldest_claim(own)) {
             let subnet = lease.subnet;
             if lease.value.public_ip == public_ip {
                 info!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}), reusing");
             } else {
                 info!(%subnet, "Found lease ({subnet}) matching previously leased subnet, reusing");
             }
+
             // Remember it, in case a request is carried out only in part and its reply is lost.
             self.settings.previous = Some(subnet);
-            let stale = ours.iter().find(|l| is_dual_stack && l.subnet == subnet && l.name() != lease.name());
-            if let Some(stale) = stale {
+            if is_dual_stack
+                && let Some(stale) =
+                    ours.iter().find(|own| own.subnet == subnet && own.name() != lease.name())
+            {
                 return Ok(LeaseRequest::Delete { name: stale.name(), prev_index: stale.modified_index });
             }
             return self.take_over(lease, leases);
         }
+
+        // None of this host's leases can be reused.
         for lease in ours {
             let subnet = lease.subnet;
-            let shadowed = self.settings.host_networks.shadowed_by_own(subnet).filter(|_| range.fits(subnet));
-            if let Some(host_network) = shadowed {
+            if range.fits(subnet)
+                && let Some(host_network) = self.settings.host_networks.shadowed_by_own(subnet)
+            {
                 let may_delete = lease.ttl_s.is_some() || self.settings.reserves;
                 let what = if may_delete { "deleting" } else { "ignoring this reservation" };
                 warn!(%subnet, "Found lease ({subnet}) for current IP ({public_ip}) but it overlaps {host_network}, {what}");
@@ -140,9 +163,10 @@ impl LeaseMachine {
             }
             return Ok(LeaseRequest::Delete { name: lease.name(), prev_index: lease.modified_index });
         }
-        let subnet = match previous.filter(|subnet| self.is_free(*subnet, leases, claimed)) {
-            Some(previous) => previous,
-            None => self.pick_free(&self.pool(), leases, claimed)?,
+
+        let subnet = match previous {
+            Some(previous) if self.is_free(previous, leases, claimed) => previous,
+            _ => self.pick_free(&self.pool(), leases, claimed)?,
         };
         self.ipv6 = self.choose_ipv6(leases, None)?;
         Ok(LeaseRequest::Create(subnet))
@@ -152,12 +176,15 @@ impl LeaseMachine {
     fn take_over(&mut self, lease: &Lease, leases: &[Lease]) -> Result<LeaseRequest, LeaseError> {
         let subnet = lease.subnet;
         let prev_index = lease.modified_index;
-        let ttl_s = if self.settings.reserves { None } else { lease.ttl_s.map(|_| TTL_S) };
+        let is_reservation = self.settings.reserves || lease.ttl_s.is_none();
+        let ttl_s = if is_reservation { None } else { Some(TTL_S) };
         self.ipv6 = self.choose_ipv6(leases, Some(lease))?;
+
         let is_certainly_ours = self.settings.has_moved && self.has_our_id(&lease.value);
-        if let Some(host) = self.duplicate_host(&lease.value).filter(|_| !is_certainly_ours) {
+        if !is_certainly_ours && let Some(host) = self.duplicate_host(&lease.value) {
             self.displaced.insert(host, prev_index);
         }
+
         Ok(if lease.name() == self.name(subnet) {
             LeaseRequest::Update { subnet, prev_index, ttl_s }
         } else {
@@ -173,6 +200,7 @@ impl LeaseMachine {
         let Ipv6Settings { network, range, host_networks, previous } = settings;
         let is_foreign = |lease: &&Lease| own.is_none_or(|own| own.name() != lease.name());
         let others: Vec<Lease> = leases.iter().filter(is_foreign).filter_map(Lease::ipv6_lease).collect();
+
         // If two hosts chose the same subnet at once, the older lease keeps it.
         let is_free = |subnet: Subnet, since: u64| {
             let is_taken = |other: &Lease| other.created_index < since && other.subnet.overlaps(subnet);
@@ -180,6 +208,7 @@ impl LeaseMachine {
                 && host_networks.shadowed_by_own(subnet).is_none()
                 && !others.iter().any(is_taken)
         };
+
         // Each candidate is a subnet and the index at which this host claimed it. The previous run's subnet
         // has no claim, so it gets `u64::MAX` and loses to every lease.
         let current = own.and_then(|own| Some((own.name().ipv6()?, own.created_index)));
@@ -202,33 +231,35 @@ impl LeaseMachine {
         leases: &[Lease],
         claimed: &[Subnet],
     ) -> Result<Subnet, LeaseError> {
-        let leased = leases.iter().map(|l| l.subnet).chain(claimed.iter().copied());
+        let leased = leases.iter().map(|lease| lease.subnet).chain(claimed.iter().copied());
         let leased: Vec<Subnet> = leased.filter(|subnet| peers::is_leasable(*subnet, *network)).collect();
+
         // Packets between the hosts must not be routed into the overlay.
         let ours = &self.settings.value;
         let ours = [Some(ours.public_ip), ours.ipv6.as_ref().and_then(|ipv6| ipv6.public_ip)];
-        let hosts = leases.iter().map(|l| l.value.public_ip).chain(ours.into_iter().flatten());
+        let hosts = leases.iter().map(|lease| lease.value.public_ip).chain(ours.into_iter().flatten());
         let hosts = hosts.map(Subnet::host);
-        let used_by_host =
-            host_networks.occupied_networks().map(|r| r.network).chain(host_networks.other_overlay_subnets());
+        let occupied = host_networks.occupied_networks().map(|occupied| occupied.network);
+        let used_by_host = occupied.chain(host_networks.other_overlay_subnets());
         let taken: Vec<Subnet> = leased.iter().copied().chain(hosts).chain(used_by_host).collect();
+
         // Derive a different number for each round. The multiplier is 2^64 divided by the golden ratio.
         let random =
             self.settings.seed.wrapping_add(u64::from(self.rounds).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         if let Some(subnet) = alloc::choose_after(self.rounds, range, &taken, random) {
             return Ok(subnet);
         }
-        let free = alloc::choose(range, &leased, random);
-        let reached = free.and_then(|subnet| {
-            host_networks
-                .occupied_networks()
-                .find(|r| r.network.overlaps(subnet))
-                .or_else(|| host_networks.occupied_networks().next())
-        });
-        Err(reached.map_or(LeaseError::OutOfSubnets, |reached| LeaseError::UsedByHost {
-            network: *network,
-            reached: reached.clone(),
-        }))
+
+        // If a subnet is not leased, the error names the host network that is in its way.
+        let Some(unleased) = alloc::choose(range, &leased, random) else {
+            return Err(LeaseError::OutOfSubnets);
+        };
+        let overlapping =
+            host_networks.occupied_networks().find(|occupied| occupied.network.overlaps(unleased));
+        match overlapping.or_else(|| host_networks.occupied_networks().next()) {
+            Some(reached) => Err(LeaseError::UsedByHost { network: *network, reached: reached.clone() }),
+            None => Err(LeaseError::OutOfSubnets),
+        }
     }
 
     /// Whether this subnet fits the current config and shadows none of the host's own networks.
@@ -246,6 +277,7 @@ impl LeaseMachine {
             warn!(subnet = %previous, "Found previously leased subnet ({previous}) that overlaps {host_network}, ignoring");
             return false;
         }
+
         let conflicts = |subnet: Subnet| self.is_possible(subnet) && subnet.overlaps(previous);
         if claimed.iter().copied().any(conflicts) {
             warn!(subnet = %previous, "Previously leased subnet ({previous}) has a key in the store that is not a lease, taking a new one");

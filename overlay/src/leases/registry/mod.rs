@@ -101,6 +101,7 @@ impl Registry {
             Err(error) => return Err(RegistryError::new(&self.keys, key, error)),
         };
         let Some(text) = node.value else { return Err(RegistryError::Directory(key)) };
+
         for unknown in unknown_keys(&text) {
             log_only(Code::ConfigUnknownKey, &unknown.to_string());
         }
@@ -141,6 +142,7 @@ impl Registry {
     fn cache_own_lease(&self, name: LeaseName, value: &LeaseValue, written: &Result<Node, ClientError>) {
         let Ok(node) = written else { return };
         let _ = self.own.set(name.clone());
+
         if let CachedListing::ForWatch(listing) = &mut *self.cached() {
             let ttl_s = node.ttl.and_then(|s| u64::try_from(s).ok());
             let Node { modified_index, created_index, .. } = *node;
@@ -196,6 +198,7 @@ impl Registry {
                 {
                     return error_reply(error);
                 }
+
                 let subnet = old.subnet;
                 let condition = Condition::Absent;
                 let outcome = measured(self.keys.put(&key(subnet), value.to_json(), *ttl_s, condition)).await;
@@ -205,6 +208,7 @@ impl Registry {
                 {
                     return error_reply(error);
                 }
+
                 self.cache_own_lease(name(subnet), value, &outcome);
                 write_reply(outcome)
             }
@@ -233,6 +237,7 @@ impl Registry {
         let mut max_lag = MAX_WATCH_LAG;
         let mut failing = Problems::new(Code::StoreAway);
         let mut cached = Some(std::mem::take(&mut *self.cached()));
+
         loop {
             let update = match &mut changes {
                 None => {
@@ -243,13 +248,16 @@ impl Registry {
                             .await
                             .inspect(|listing| listing.invalid.iter().for_each(warn_of_invalid)),
                     };
-                    listing.map(|listing| {
-                        changes = Some(self.keys.watch(&dir, listing.index));
-                        max_lag = MAX_WATCH_LAG + listing.leases.len() as u64 / LEASES_PER_CHANGE;
-                        checks_per_resync =
-                            IDLE_CHECKS_PER_RESYNC * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
-                        Some(Update::All(listing))
-                    })
+                    match listing {
+                        Ok(listing) => {
+                            changes = Some(self.keys.watch(&dir, listing.index));
+                            max_lag = MAX_WATCH_LAG + listing.leases.len() as u64 / LEASES_PER_CHANGE;
+                            checks_per_resync = IDLE_CHECKS_PER_RESYNC
+                                * listing.leases.len().div_ceil(LEASES_PER_RESYNC).max(1);
+                            Ok(Some(Update::All(listing)))
+                        }
+                        Err(error) => Err(error),
+                    }
                 }
                 Some(watch) => match tokio::time::timeout(self.idle_timeout, watch.next()).await {
                     Ok(Ok(response)) => {
@@ -269,23 +277,26 @@ impl Registry {
                     }
                     Err(_) => {
                         idle_checks += 1;
-                        self.index().await.map(|store_index| {
+                        match self.index().await {
                             // The index is lower than before: the store was restored or replaced. List again.
-                            changes.take_if(|watch| watch.index() > store_index);
-                            None
-                        })
+                            Ok(store_index) if store_index < watch.index() => {
+                                changes = None;
+                                Ok(None)
+                            }
+                            Ok(_) => Ok(None),
+                            Err(error) => Err(error),
+                        }
                     }
                 },
             };
+
             if update.is_ok() {
                 record_contact();
             }
             match update {
                 Ok(None) => {}
                 Ok(Some(update)) => {
-                    if updates.send(update).await.is_err() {
-                        return;
-                    }
+                    let Ok(()) = updates.send(update).await else { return };
                 }
                 Err(error) if is_gap(&error) => {
                     let line =
@@ -302,7 +313,9 @@ impl Registry {
                     continue;
                 }
             }
-            if failing.resolve() {
+
+            let was_failing = failing.resolve();
+            if was_failing {
                 log_info("the lease watch has recovered");
             }
         }

@@ -59,12 +59,14 @@ impl CloudConfig {
     fn read_aws(options: &Map<String, Value>) -> Result<Self, BackendError> {
         let ids = match gojson::field(options, "RouteTableID") {
             Some(Value::Array(several)) => several.iter().collect(),
-            one => Vec::from_iter(one.filter(|one| *one != "")),
+            Some(one) if one != "" => vec![one],
+            _ => Vec::new(),
         };
+
         // Validate the IDs, because an EC2 filter treats `*` as a wildcard that matches all tables.
         let is_id = |id: &&str| {
             id.strip_prefix("rtb-")
-                .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|it| it.is_ascii_alphanumeric()))
+                .is_some_and(|rest| !rest.is_empty() && rest.bytes().all(|byte| byte.is_ascii_alphanumeric()))
         };
         let tables: Option<BTreeSet<&str>> = ids.into_iter().map(|id| id.as_str().filter(is_id)).collect();
         let why = r#"RouteTableID: expected an id such as "rtb-0123abcd", or an array of them"#.to_owned();
@@ -224,7 +226,7 @@ impl BackendConfig {
 fn no_ipv6(family: Family) -> Option<&'static str> {
     let why = "the network's backend does not support IPv6: set Backend.Type to \"vxlan\", \"wireguard\" or \
         \"host-gw\" in the network config";
-    (family == Family::V6).then_some(why)
+    if family == Family::V6 { Some(why) } else { None }
 }
 
 /// The flannel backends that overlayd does not support.
