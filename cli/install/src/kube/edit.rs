@@ -60,10 +60,13 @@ impl State {
     /// Reads the current state. During a rollout, it contains the user's update strategy instead of the
     /// temporary `OnDelete`.
     pub(super) fn from_daemon_set(set: &Value) -> Self {
+        let strategy = match Self::interrupted(set) {
+            Some(before) => before.strategy,
+            None => set["spec"]["updateStrategy"].clone(),
+        };
         Self {
             template: set["spec"]["template"].clone(),
-            strategy: Self::interrupted(set)
-                .map_or_else(|| set["spec"]["updateStrategy"].clone(), |it| it.strategy),
+            strategy,
             record: annotation(set, RECORD_ANNOTATION).unwrap_or_default(),
         }
     }
@@ -80,11 +83,15 @@ impl State {
         set["spec"]["template"] = self.template.clone();
         set["spec"]["updateStrategy"] =
             if before.is_some() { json!({"type": "OnDelete"}) } else { self.strategy.clone() };
-        let record = (self.record != ChangeRecord::default()).then(|| json!(self.record));
+
         let mut annotations = set["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-        for (key, value) in [(RECORD_ANNOTATION, record), (BEFORE_ANNOTATION, before.map(|it| json!(it)))] {
-            annotations.remove(key);
-            annotations.extend(value.map(|value| (key.to_owned(), value.to_string().into())));
+        annotations.remove(RECORD_ANNOTATION);
+        if self.record != ChangeRecord::default() {
+            annotations.insert(RECORD_ANNOTATION.to_owned(), json!(self.record).to_string().into());
+        }
+        annotations.remove(BEFORE_ANNOTATION);
+        if let Some(before) = before {
+            annotations.insert(BEFORE_ANNOTATION.to_owned(), json!(before).to_string().into());
         }
         set["metadata"]["annotations"] = annotations.into();
         set
@@ -115,17 +122,23 @@ impl State {
                 self.record.images.insert(text(&container["name"]).to_owned(), text(&old).to_owned());
             }
         };
-        list_mut(spec, "initContainers")
-            .iter_mut()
-            .filter(|it| is_flannel_installer(it))
-            .for_each(&mut replace);
+
+        for container in list_mut(spec, "initContainers") {
+            if is_flannel_installer(container) {
+                replace(container);
+            }
+        }
+
         let container = &mut spec["containers"][daemon];
         replace(container);
-        if let Some(program) =
-            container.pointer_mut("/command/0").filter(|it| is_switch && **it != DAEMON_PATH)
+        if is_switch
+            && let Some(program) = container.pointer_mut("/command/0")
+            && *program != DAEMON_PATH
         {
-            self.record.program = std::mem::replace(program, DAEMON_PATH.into()).as_str().map(str::to_owned);
+            self.record.program = program.as_str().map(str::to_owned);
+            *program = DAEMON_PATH.into();
         }
+
         if !self.record.images.is_empty() {
             image.clone_into(&mut self.record.image);
         }
@@ -135,10 +148,14 @@ impl State {
     pub(super) fn set_variable(&mut self, daemon: usize, name: &str, value: &str) {
         let variable = json!({"name": name, "value": value});
         let env = list_mut(&mut self.template["spec"]["containers"][daemon], "env");
-        match env.iter_mut().find(|it| it["name"] == name) {
+        match env.iter_mut().find(|existing| existing["name"] == name) {
             Some(old) => {
-                let was_added = self.record.added.iter_mut().filter(|(_, item)| item == old);
-                was_added.for_each(|(_, item)| *item = variable.clone());
+                // `undo` finds an added item by its value, so the record must follow the change.
+                for (_, item) in &mut self.record.added {
+                    if item == old {
+                        item.clone_from(&variable);
+                    }
+                }
                 *old = variable;
             }
             None => self.add(daemon, "env", variable),
@@ -193,6 +210,7 @@ impl State {
         for (list, item) in &added {
             remove(self.list_root(daemon, list), list, item);
         }
+
         for kind in ["initContainers", "containers"] {
             for container in list_mut(&mut self.template["spec"], kind) {
                 if let Some(image) = images.get(text(&container["name"])) {
@@ -200,7 +218,9 @@ impl State {
                 }
             }
         }
-        if let Some((command, program)) = self.list_root(daemon, "").pointer_mut("/command/0").zip(program) {
+        if let Some(command) = self.list_root(daemon, "").pointer_mut("/command/0")
+            && let Some(program) = program
+        {
             *command = program.into();
         }
     }
@@ -214,19 +234,19 @@ impl State {
             {
                 let name = text(&old["name"]);
                 for (what, pointer) in [("image", "/image"), ("command", "/command/0")] {
-                    if let Some((old, new)) =
-                        old.pointer(pointer).zip(new.pointer(pointer)).filter(|(old, new)| old != new)
+                    if let (Some(old), Some(new)) = (old.pointer(pointer), new.pointer(pointer))
+                        && old != new
                     {
                         lines.push(format!("{name}: {what} {} -> {}", text(old), text(new)));
                     }
                 }
                 for (verb, container, other) in [("remove", old, new), ("add", new, old)] {
                     let other_settings = describe_settings(other);
-                    let new: Vec<String> = describe_settings(container)
-                        .into_iter()
-                        .filter(|it| !other_settings.contains(it))
-                        .collect();
-                    lines.extend((!new.is_empty()).then(|| format!("{name}: {verb} {}", new.join(", "))));
+                    let mut settings = describe_settings(container);
+                    settings.retain(|setting| !other_settings.contains(setting));
+                    if !settings.is_empty() {
+                        lines.push(format!("{name}: {verb} {}", settings.join(", ")));
+                    }
                 }
             }
         }
@@ -236,13 +256,15 @@ impl State {
 
 /// Describes a container's environment variables, capabilities and mounts.
 fn describe_settings(container: &Value) -> Vec<String> {
-    let variables =
-        items(&container["env"]).iter().map(|it| format!("{}={}", text(&it["name"]), text(&it["value"])));
+    let variables = items(&container["env"])
+        .iter()
+        .map(|variable| format!("{}={}", text(&variable["name"]), text(&variable["value"])));
     let capabilities = items(&container["securityContext"]["capabilities"]["add"])
         .iter()
-        .map(|it| format!("CAP_{}", text(it)));
-    let mounts =
-        items(&container["volumeMounts"]).iter().map(|it| format!("the mount {}", text(&it["mountPath"])));
+        .map(|capability| format!("CAP_{}", text(capability)));
+    let mounts = items(&container["volumeMounts"])
+        .iter()
+        .map(|mount| format!("the mount {}", text(&mount["mountPath"])));
     variables.chain(capabilities).chain(mounts).collect()
 }
 
@@ -255,9 +277,11 @@ fn remove(object: &mut Value, path: &str, item: &Value) {
     let (key, rest) = path.split_once('/').unwrap_or((path, ""));
     let Some(map) = object.as_object_mut() else { return };
     match map.get_mut(key) {
-        Some(Value::Array(list)) => list.retain(|it| it != item),
+        Some(Value::Array(list)) => list.retain(|existing| existing != item),
         Some(inner) => remove(inner, rest, item),
         None => {}
     }
-    map.retain(|name, value| name != key || *value != json!([]) && *value != json!({}));
+
+    let is_empty = |value: &Value| *value == json!([]) || *value == json!({});
+    map.retain(|name, value| name != key || !is_empty(value));
 }

@@ -84,8 +84,11 @@ impl<'a> Baseline<'a> {
     /// Describes what the probe pods on `nodes` have reached. A Node that has the only echo pod has probed
     /// itself.
     pub(super) fn describe_reached(&self, nodes: &[&str]) -> &'static str {
-        let reached_other_node = |node: &&&str| matches!(self.outcomes.get(**node), Some(Outcome::Ran { reached, .. }) if reached.iter().any(|(at, _)| at != **node));
-        match nodes.iter().filter(reached_other_node).count() {
+        let reached_other_node = |node: &str| match self.outcomes.get(node) {
+            Some(Outcome::Ran { reached, .. }) => reached.iter().any(|(at, _)| at != node),
+            _ => false,
+        };
+        match nodes.iter().filter(|node| reached_other_node(node)).count() {
             0 => "a pod on its own Node",
             count if count == nodes.len() => "others",
             _ => "another pod",
@@ -96,7 +99,7 @@ impl<'a> Baseline<'a> {
     pub(super) fn faults(&self, predicate: impl Fn(&Outcome) -> bool) -> Vec<String> {
         let outcomes = self.outcomes.iter().filter(|(_, outcome)| predicate(outcome));
         let mut lines: Vec<String> =
-            outcomes.filter_map(|(node, it)| Some(format!("{node}: {}", fault(it)?))).collect();
+            outcomes.filter_map(|(node, outcome)| Some(format!("{node}: {}", fault(outcome)?))).collect();
         if lines.len() > MAX_REPORTED_FAULTS {
             let more = format!("and {} more", lines.len() - MAX_REPORTED_FAULTS);
             lines.splice(MAX_REPORTED_FAULTS.., [more]);
@@ -106,10 +109,11 @@ impl<'a> Baseline<'a> {
 
     /// Probes `node` again, and describes what worked in the baseline but fails now.
     async fn regression(&self, node: &str) -> Result<Option<String>> {
-        let Some(Outcome::Ran { reached: before, .. }) = self.outcomes.get(node).filter(|_| self.works(node))
-        else {
+        let Some(Outcome::Ran { reached: before, .. }) = self.outcomes.get(node) else { return Ok(None) };
+        if before.is_empty() {
             return Ok(None);
-        };
+        }
+
         let mut outcome = self.probes.run(node, PROBE_TIMEOUTS[1]).await?;
         if let Outcome::Ran { lost, .. } = &mut outcome {
             lost.retain(|peer| before.contains(peer));
@@ -181,7 +185,10 @@ impl Rollout<'_> {
         let mut others: Vec<Value> = items(&set["metadata"]["managedFields"]).to_vec();
         others.retain(|entry| entry["manager"] != "weft");
         // The API server ignores an empty list, so send one empty entry to clear it.
-        others.extend(others.is_empty().then(|| json!({})));
+        if others.is_empty() {
+            others.push(json!({}));
+        }
+
         let patch = json!({"metadata": {"managedFields": others}});
         if let Err(error) = self.api.send(Method::PATCH, &path(set), Some(&patch)).await {
             self.screen.step(&format!(
@@ -214,11 +221,14 @@ impl Rollout<'_> {
         let labels =
             labels.map(|(key, value)| format!("{key}={}", text(value))).collect::<Vec<_>>().join(",");
         let path = format!("{root}/namespaces/{}/{kind}", text(&set["metadata"]["namespace"]));
-        let is_own = |it: &Value| {
-            items(&it["metadata"]["ownerReferences"]).iter().any(|it| it["uid"] == set["metadata"]["uid"])
+
+        let read_if_owned = |object: &Value| {
+            let owners = items(&object["metadata"]["ownerReferences"]);
+            let is_owned = owners.iter().any(|owner| owner["uid"] == set["metadata"]["uid"]);
+            if is_owned { Some(read(object)) } else { None }
         };
         let query = [("labelSelector", &*labels), ("fieldSelector", fields)];
-        Ok(self.api.list(&path, &query, |it| is_own(it).then(|| read(it))).await?)
+        Ok(self.api.list(&path, &query, read_if_owned).await?)
     }
 
     /// Returns the Nodes that have a pod of the DaemonSet, each with the pod's revision.
@@ -229,12 +239,8 @@ impl Rollout<'_> {
                 text(&pod["metadata"]["labels"][REVISION_LABEL]).to_owned(),
             )
         };
-        Ok(self
-            .list_owned("/api/v1", "pods", "", read)
-            .await?
-            .into_iter()
-            .filter(|(node, _)| !node.is_empty())
-            .collect())
+        let pods = self.list_owned("/api/v1", "pods", "", read).await?;
+        Ok(pods.into_iter().filter(|(node, _)| !node.is_empty()).collect())
     }
 
     /// Waits until the DaemonSet controller has observed the current template, and returns its revision hash.
@@ -243,15 +249,16 @@ impl Rollout<'_> {
         loop {
             let set = self.fetch_unchanged().await?;
             if set["status"]["observedGeneration"] == set["metadata"]["generation"] {
-                let read = |it: &Value| {
-                    (it["revision"].as_u64(), text(&it["metadata"]["labels"][REVISION_LABEL]).to_owned())
+                let read = |revision: &Value| {
+                    let hash = text(&revision["metadata"]["labels"][REVISION_LABEL]);
+                    (revision["revision"].as_u64(), hash.to_owned())
                 };
-                if let Some((_, newest)) =
-                    self.list_owned("/apis/apps/v1", "controllerrevisions", "", read).await?.into_iter().max()
-                {
+                let revisions = self.list_owned("/apis/apps/v1", "controllerrevisions", "", read).await?;
+                if let Some((_, newest)) = revisions.into_iter().max() {
                     return Ok(newest);
                 }
             }
+
             ensure!(
                 Instant::now() < deadline,
                 "kube-controller-manager does not act on the DaemonSet: check that it is running"
@@ -274,10 +281,13 @@ impl Rollout<'_> {
     ) -> Result<bool> {
         let faults = self.roll_forward(nodes, baseline).await.context(UNFINISHED)?;
         if faults.is_empty() {
-            return self.write(wanted, None).await.context(UNFINISHED).map(|()| true);
+            self.write(wanted, None).await.context(UNFINISHED)?;
+            return Ok(true);
         }
+
         self.screen.step(&format!("the switch failed and is being rolled back:\n  {}", faults.join("\n  ")));
-        self.roll_back(before, nodes, baseline).await.context("the rollback failed").map(|()| false)
+        self.roll_back(before, nodes, baseline).await.context("the rollback failed")?;
+        Ok(false)
     }
 
     /// Switches the Nodes batch by batch. Stops at the first batch with failures, and returns a line for each
@@ -285,44 +295,48 @@ impl Rollout<'_> {
     async fn roll_forward(&self, nodes: &[&str], baseline: Option<&Baseline<'_>>) -> Result<Vec<String>> {
         let revision = self.revision().await?;
         let mut rest = nodes;
-        let mut sizes = batch_sizes(nodes.len());
         let mut down = BTreeSet::new();
-        while let Some(size) = sizes.next().filter(|_| !rest.is_empty()) {
+        for size in batch_sizes(nodes.len()) {
+            if rest.is_empty() {
+                break;
+            }
+
             let (batch, later) = rest.split_at(size.min(rest.len()));
             self.fetch_unchanged().await?;
             self.screen.progress(&format!("switching {}", english_list(batch.iter().copied())));
+
             let switch = async |node: &&str| match (self.replace(node, &revision).await?, baseline) {
                 (None, Some(baseline)) => baseline.regression(node).await,
                 (fault, _) => Ok(fault),
             };
+            let outcomes = join_all(batch.iter().map(switch)).await;
+
+            let is_first_batch = rest.len() == nodes.len();
+            let max_down = MAX_CONCURRENCY.min(nodes.len() / 10 + 1);
             let mut faults = Vec::new();
-            for (node, fault) in batch.iter().zip(join_all(batch.iter().map(switch)).await) {
-                match fault? {
-                    // Tolerate a Node that has gone down, unless it is the first or one of many: then the
-                    // switch may be the cause.
-                    Some(_)
-                        if rest.len() < nodes.len()
-                            && down.len() < MAX_CONCURRENCY.min(nodes.len() / 10 + 1)
-                            && !self.is_up(node).await? =>
-                    {
-                        self.screen.step(&format!("{node} has gone down, and switches when it is back"));
-                        down.insert(*node);
-                    }
-                    Some(fault) => faults.push(format!("{node}: {fault}")),
-                    None => {}
+            for (node, outcome) in batch.iter().zip(outcomes) {
+                let Some(fault) = outcome? else { continue };
+                // Tolerate a Node that has gone down, unless it is the first or one of many: then the
+                // switch may be the cause.
+                if !is_first_batch && down.len() < max_down && !self.is_up(node).await? {
+                    self.screen.step(&format!("{node} has gone down, and switches when it is back"));
+                    down.insert(*node);
+                } else {
+                    faults.push(format!("{node}: {fault}"));
                 }
             }
             if !faults.is_empty() {
                 faults.truncate(MAX_REPORTED_FAULTS);
                 return Ok(faults);
             }
+
             rest = later;
             let done: Vec<&str> = batch.iter().copied().filter(|node| !down.contains(node)).collect();
-            let status = match baseline.filter(|it| done.iter().all(|node| it.works(node))) {
-                Some(baseline) => {
+            let status = match baseline {
+                Some(baseline) if done.iter().all(|node| baseline.works(node)) => {
                     format!("the daemon runs, and a new pod reaches {}", baseline.describe_reached(&done))
                 }
-                None => "the daemon runs".to_owned(),
+                _ => "the daemon runs".to_owned(),
             };
             if !done.is_empty() {
                 self.screen.step(&format!(
@@ -341,6 +355,7 @@ impl Rollout<'_> {
         self.write(before, Some(before)).await?;
         let revision = self.revision().await?;
         let revisions = self.nodes().await?;
+
         // Start with the most recently switched Nodes, because they are the ones that fail.
         let switched: Vec<&str> =
             nodes.iter().rev().copied().filter(|node| revisions.get(*node) != Some(&revision)).collect();
@@ -352,11 +367,16 @@ impl Rollout<'_> {
                 faults.join("\n  ")
             );
         }
+
         self.screen
             .step(&format!("the previous daemon is running again on {}", count(switched.len(), "Node")));
-        let probed: Vec<&str> =
-            switched.into_iter().filter(|node| baseline.is_some_and(|it| it.works(node))).collect();
-        let Some(baseline) = baseline.filter(|_| !probed.is_empty()) else { return Ok(()) };
+
+        let Some(baseline) = baseline else { return Ok(()) };
+        let probed: Vec<&str> = switched.into_iter().filter(|node| baseline.works(node)).collect();
+        if probed.is_empty() {
+            return Ok(());
+        }
+
         // Probe only after all Nodes are rolled back, because a probe also fails if its peer's Node is still
         // broken.
         self.screen.progress("testing whether new pods reach each other again");
@@ -367,6 +387,7 @@ impl Rollout<'_> {
             "the DaemonSet is as it was, but pod connectivity is not fully restored. `cli ping-mesh --kube` shows details.\n  {}",
             faults.join("\n  ")
         );
+
         let reached = baseline.describe_reached(&probed);
         self.screen.step(&format!("a new pod reaches {reached} again on {}", count(probed.len(), "Node")));
         Ok(())
@@ -396,7 +417,10 @@ impl Rollout<'_> {
     async fn last_start(&self, node: &str) -> Result<Option<Value>> {
         let node = self.node(node).await?;
         let network = condition(&node, "NetworkUnavailable");
-        Ok(network.get("lastHeartbeatTime").filter(|_| network["reason"] != NO_CLOUD_ROUTE).cloned())
+        if network["reason"] == NO_CLOUD_ROUTE {
+            return Ok(None);
+        }
+        Ok(network.get("lastHeartbeatTime").cloned())
     }
 
     /// Deletes the Node's pod unless it already has `revision`, and waits for the new daemon to start.
@@ -422,16 +446,14 @@ impl Rollout<'_> {
                     }
                 } else {
                     match progress(&pod, &self.container, is_replaced) {
-                        Progress::Ready
-                            if !self.sets_condition
-                                || self
-                                    .last_start(node)
-                                    .await?
-                                    .is_some_and(|start| Some(start) != earlier_start) =>
-                        {
-                            return Ok(None);
+                        Progress::Ready if !self.sets_condition => return Ok(None),
+                        Progress::Ready => {
+                            let start = self.last_start(node).await?;
+                            if start.is_some() && start != earlier_start {
+                                return Ok(None);
+                            }
+                            "the daemon has not set up the network".clone_into(&mut why);
                         }
-                        Progress::Ready => "the daemon has not set up the network".clone_into(&mut why),
                         Progress::Waiting(text) => why = text,
                         Progress::Failed(container, why) => {
                             return Ok(Some(why + &self.log_tail(&path, &container).await));
@@ -442,6 +464,7 @@ impl Rollout<'_> {
                     }
                 }
             }
+
             if Instant::now() > deadline {
                 return Ok(Some(format!("after {} s, {why}", self.pod_timeout.as_secs())));
             }
@@ -481,22 +504,28 @@ pub(super) enum Progress {
 /// `is_new` is set, a single restart is a failure.
 pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
     let status = &pod["status"];
-    let daemon_status = items(&status["containerStatuses"]).iter().find(|it| it["name"] == daemon);
-    if daemon_status.is_some_and(|daemon_status| {
-        daemon_status["ready"] == true && (!is_new || daemon_status["restartCount"] == 0)
-    }) {
+    let daemon_status =
+        items(&status["containerStatuses"]).iter().find(|container| container["name"] == daemon);
+    if let Some(daemon_status) = daemon_status
+        && daemon_status["ready"] == true
+        && (!is_new || daemon_status["restartCount"] == 0)
+    {
         return Progress::Ready;
     }
+
     for container in items(&status["initContainerStatuses"]).iter().chain(daemon_status) {
         let name = text(&container["name"]);
         let terminations = ["state", "lastState"].map(|when| &container[when]["terminated"]);
-        let failure = terminations
-            .into_iter()
-            .find(|it| it["exitCode"].as_u64().is_some_and(|code| code != 0 || name == daemon));
+        let failure = terminations.into_iter().find(|terminated| {
+            terminated["exitCode"].as_u64().is_some_and(|code| code != 0 || name == daemon)
+        });
         if let Some(why) = fatal_wait_reason(container) {
             return Progress::Failed(name.to_owned(), format!("{name} does not start: {why}"));
         }
-        if let Some(terminated) = failure.filter(|_| container["ready"] != true || name == daemon) {
+
+        // An init container may have succeeded after an earlier failure.
+        let has_recovered = name != daemon && container["ready"] == true;
+        if !has_recovered && let Some(terminated) = failure {
             return Progress::Failed(
                 name.to_owned(),
                 format!(
@@ -507,6 +536,7 @@ pub(super) fn progress(pod: &Value, daemon: &str, is_new: bool) -> Progress {
             );
         }
     }
+
     Progress::Waiting(match daemon_status {
         Some(daemon_status) if daemon_status["state"]["running"].is_object() => {
             "the daemon is not ready".to_owned()

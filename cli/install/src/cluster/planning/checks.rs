@@ -30,6 +30,7 @@ pub fn check_address(host: &Host, inspected: &InspectedHost) -> Option<Finding> 
     if inspected.facts.addresses.iter().any(|address| address.ip == host.address) {
         return None;
     }
+
     let present: Vec<String> =
         inspected.facts.addresses.iter().map(|address| address.ip.to_string()).collect();
     let name = &host.name;
@@ -50,6 +51,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
     for (host, inspected) in hosts {
         let InspectedHost { facts, time_to_root, .. } = inspected;
         findings.extend(system(host, inspected));
+
         let mut problem = |check, text: String| findings.push(Finding::problem(check, &host.name, text));
         let is_managed = facts.weft.files.contains_key(files::HOSTS);
         if !is_managed && (facts.weft.has_data || facts.weft.files.contains_key(files::CA)) {
@@ -63,19 +65,17 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
+
         let is_needed = |port| ports::ALL[..2].contains(port) || inspected.tunnel_ports.ports.contains(port);
-        for (port, program) in facts
-            .ports_in_use
-            .iter()
-            .filter(|(port, _)| !is_managed && facts.conflicting_services.is_empty() && is_needed(port))
-        {
-            problem(
-                "taken",
-                format!(
+        if !is_managed && facts.conflicting_services.is_empty() {
+            for (port, program) in facts.ports_in_use.iter().filter(|(port, _)| is_needed(port)) {
+                let text = format!(
                     "{program} uses port {port}, which Weft needs: use another host, or stop that process"
-                ),
-            );
+                );
+                problem("taken", text);
+            }
         }
+
         let free = facts.free >> 20;
         let is_new_member = host.is_store && !facts.weft.has_data;
         if is_new_member && free < MIN_FREE_MIB {
@@ -84,6 +84,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 format!("{free} MiB are free for /var/lib/weft/store, and the store needs {MIN_FREE_MIB}"),
             );
         }
+
         let mut warn = |check, text: String| findings.push(Finding::warning(check, &host.name, text));
         if is_new_member && (MIN_FREE_MIB..LOW_FREE_MIB).contains(&free) {
             let text = format!(
@@ -92,6 +93,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
             warn("space", text);
         }
+
         // Newly installed binaries get the right label. Some policies start a binary with any label, so this
         // is only a warning.
         if !facts.mislabeled.is_empty() && !inspected.needs_binaries() {
@@ -101,6 +103,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
             warn("selinux", text);
         }
+
         if !facts.has_vxlan {
             warn(
                 "kernel",
@@ -116,6 +119,7 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             let text = "its kernel does not limit the memory of containers: add cgroup_enable=memory to its command line";
             warn("cgroup", text.to_owned());
         }
+
         if *time_to_root > SLOW_SUDO {
             let name = &host.name;
             let seconds = time_to_root.as_secs();
@@ -134,16 +138,16 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
                 ),
             );
         }
-        findings.extend(
-            tunnel::warning(host, facts, inspected.tunnel_ports.is_encrypted)
-                .map(|text| Finding::warning("address", &host.name, text)),
-        );
-        findings.extend(runtimes(host, inspected));
 
-        findings.extend(
-            dns::warnings(inspected).into_iter().map(|text| Finding::warning("names", &host.name, text)),
-        );
+        if let Some(text) = tunnel::warning(host, facts, inspected.tunnel_ports.is_encrypted) {
+            findings.push(Finding::warning("address", &host.name, text));
+        }
+        findings.extend(runtimes(host, inspected));
+        for text in dns::warnings(inspected) {
+            findings.push(Finding::warning("names", &host.name, text));
+        }
     }
+
     findings.extend(clocks(hosts));
     findings
 }
@@ -151,7 +155,11 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
 /// Checks that Weft can be installed and run on the host's operating system.
 fn system(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
     let facts = &inspected.facts;
-    let mut findings = Vec::from_iter(read_only(host, inspected).filter(|_| inspected.needs_binaries()));
+    let mut findings = Vec::new();
+    if inspected.needs_binaries() {
+        findings.extend(read_only(host, inspected));
+    }
+
     let mut problem = |text: String| findings.push(Finding::problem("system", &host.name, text));
     if facts.systemd.is_none() {
         problem(format!("{} has no systemd, which starts Weft's services", facts.system));
@@ -169,10 +177,14 @@ fn system(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
 /// Checks that a new member fits beside the data of the one that it replaces.
 pub(crate) fn space_for_replacement(host: &Host, inspected: &InspectedHost) -> Option<Finding> {
     let free = inspected.facts.free >> 20;
+    if free >= MIN_FREE_MIB {
+        return None;
+    }
+
     let text = format!(
         "{free} MiB are free, and a new member needs {MIN_FREE_MIB}: free up space, which may also fix the old member"
     );
-    (free < MIN_FREE_MIB).then(|| Finding::problem("space", &host.name, text))
+    Some(Finding::problem("space", &host.name, text))
 }
 
 /// Compares each clock with the median. This machine's clock is included, because it sets the validity period
@@ -185,33 +197,34 @@ fn clocks(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
         [(_, only)] => only.clock_skew_ms,
         _ => std::cmp::min_by_key(skews[(skews.len() - 1) / 2], skews[skews.len() / 2], |ahead| ahead.abs()),
     };
+
     let describe = |ahead: i64, others: &str| {
         let seconds = ahead.abs() / 1000;
         let span =
             if seconds < 120 { format!("{seconds} s") } else { format!("{} min", (seconds + 30) / 60) };
         format!("its clock is {span} {} {others}", if ahead > 0 { "ahead of" } else { "behind" })
     };
-    let skewed = hosts
-        .iter()
-        .filter(|(_, inspected)| (inspected.clock_skew_ms - median).abs() >= CLOCK_SKEW_WARNING_MS);
-    let host_findings = skewed.map(|(host, inspected)| {
+
+    let mut findings = Vec::new();
+    for (host, inspected) in hosts {
         let ahead = inspected.clock_skew_ms - median;
-        let text = format!("{}: timedatectl set-ntp true", describe(ahead, "the others'"));
-        Finding {
-            is_problem: ahead.abs() >= CLOCK_SKEW_ERROR_MS,
-            ..Finding::problem("clock", &host.name, text)
+        if ahead.abs() >= CLOCK_SKEW_WARNING_MS {
+            let is_problem = ahead.abs() >= CLOCK_SKEW_ERROR_MS;
+            let text = format!("{}: timedatectl set-ntp true", describe(ahead, "the others'"));
+            findings.push(Finding { is_problem, ..Finding::problem("clock", &host.name, text) });
         }
-    });
-    let local_finding = (median.abs() >= CLOCK_SKEW_ERROR_MS).then(|| {
+    }
+
+    if median.abs() >= CLOCK_SKEW_ERROR_MS {
         let is_problem = median < 0;
         let result = if is_problem { ", so they would refuse the certificates that it issues" } else { "" };
         let text = format!(
             "{}{result}. Where the time is wrong, run: timedatectl set-ntp true",
             describe(-median, "the hosts'")
         );
-        Finding { is_problem, ..Finding::problem("clock", "this machine", text) }
-    });
-    host_findings.chain(local_finding).collect()
+        findings.push(Finding { is_problem, ..Finding::problem("clock", "this machine", text) });
+    }
+    findings
 }
 
 /// Checks that the host's container runtimes can use its subnet.
@@ -233,6 +246,7 @@ fn runtimes(host: &Host, inspected: &InspectedHost) -> Vec<Finding> {
         }
         None => return Vec::new(),
     };
+
     let subnet_env = weft.file(files::SUBNET_ENV);
     let has_drop_in = !weft.file(dockerd::DROP_IN).is_empty();
     let blocker = dockerd::blocker(docker, subnet_env, has_drop_in).map(|why| {
@@ -262,14 +276,13 @@ pub(crate) fn placeholder_network() -> Subnet {
 pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>) -> Result<Subnet, Finding> {
     let find_conflict = |network: Subnet| {
         hosts.iter().find_map(|(host, inspected)| {
-            let taken = inspected
-                .facts
-                .networks
-                .iter()
-                .find(|(other, _)| other.len() > 0 && other.overlaps(network))?;
-            Some((&host.name, &taken.1))
+            let networks = &inspected.facts.networks;
+            let (_, description) =
+                networks.iter().find(|(other, _)| other.len() > 0 && other.overlaps(network))?;
+            Some((&host.name, description))
         })
     };
+
     if let Some(wanted) = wanted {
         return match find_conflict(wanted) {
             None => Ok(wanted),
@@ -281,6 +294,7 @@ pub(crate) fn network(hosts: &[(&Host, &InspectedHost)], wanted: Option<Subnet>)
             }
         };
     }
+
     let choices = NETWORKS.iter().filter_map(|[a, b]| Subnet::new([*a, *b, 0, 0].into(), 16));
     let free = choices.into_iter().find(|network| find_conflict(*network).is_none());
     free.ok_or_else(|| {
@@ -337,8 +351,15 @@ pub(crate) fn versions(
 ) -> Vec<Finding> {
     let parse_version =
         |text: &str| -> Vec<u32> { text.split('.').map_while(|part| part.parse().ok()).collect() };
-    let findings = hosts.iter().filter(|(_, inspected)| !inspected.needs_binaries()).filter_map(|(host, inspected)| {
-        let version = inspected.facts.weft.version.as_deref()?.trim_start_matches("cli ");
+
+    let mut findings = Vec::new();
+    for (host, inspected) in hosts {
+        if inspected.needs_binaries() {
+            continue;
+        }
+        let Some(version) = &inspected.facts.weft.version else { continue };
+
+        let version = version.trim_start_matches("cli ");
         let text = match parse_version(version).cmp(&parse_version(own_version)) {
             Ordering::Greater => {
                 format!("it has Weft {version}, and this is {own_version}: run the `cli` of that release")
@@ -348,11 +369,11 @@ pub(crate) fn versions(
                     "it has Weft {version}, and new hosts would get {own_version}: run `cli cluster upgrade` first"
                 )
             }
-            Ordering::Less | Ordering::Equal => return None,
+            Ordering::Less | Ordering::Equal => continue,
         };
-        Some(Finding::problem("version", &host.name, text))
-    });
-    findings.collect()
+        findings.push(Finding::problem("version", &host.name, text));
+    }
+    findings
 }
 
 /// Reports a read-only directory that prevents an installation.

@@ -56,13 +56,15 @@ pub(crate) fn lost_members(layout: &Layout) -> Vec<&Entry> {
 pub(crate) fn split_brain_warning(layout: &Layout) -> Option<String> {
     let names: Vec<&str> = lost_members(layout).into_iter().map(|entry| entry.host.name.as_str()).collect();
     let members = layout.roster.hosts.iter().filter(|entry| entry.host.is_store).count();
-    (2 * names.len() > members).then(|| {
-        format!(
-            "if {} come back, they form a second store, whose writes are lost. Keep them powered off, or \
-             re-add each one immediately with `cli cluster up HOST`",
-            names.join(", ")
-        )
-    })
+    if 2 * names.len() <= members {
+        return None;
+    }
+
+    Some(format!(
+        "if {} come back, they form a second store, whose writes are lost. Keep them powered off, or \
+         re-add each one immediately with `cli cluster up HOST`",
+        names.join(", ")
+    ))
 }
 
 /// Reports a backup that may be another cluster's. Two clusters can have the same names and ids, but not the same keys.
@@ -75,11 +77,13 @@ pub(crate) fn check_backup_origin(layout: &Layout, saved: Option<&Roster>) -> Op
         let text = "the backup has no list of hosts, so it is not known whether it is this cluster's";
         return Some(Finding::warning("backup", "all hosts", text));
     };
+
     let ours = keys(&layout.roster);
     let is_known = |key: &KeyHash| ours.contains(key) || layout.store.has_revoked(&Revocation::Key(*key));
     if layout.targets.is_empty() || keys(saved).iter().any(is_known) {
         return None;
     }
+
     let names: Vec<&str> = saved.hosts.iter().map(|entry| entry.host.name.as_str()).collect();
     let text = format!(
         "the backup seems to be another cluster's: this one knows no key of its hosts ({}). If that is what \
@@ -118,7 +122,8 @@ impl Journal {
     pub(crate) fn roster(survey: &Survey) -> Option<Roster> {
         let (journal, machine) = Self::find_with_machine(survey)?;
         let is_on_loopback = machine.endpoints().contains(&hosts::client_url(Ipv4Addr::LOCALHOST));
-        (is_on_loopback || !survey.has_quorum() || survey.roster.is_none()).then_some(journal.roster)
+        let is_store_current = !is_on_loopback && survey.has_quorum() && survey.roster.is_some();
+        if is_store_current { None } else { Some(journal.roster) }
     }
 
     fn find_with_machine(survey: &Survey) -> Option<(Self, &Machine)> {
@@ -128,9 +133,11 @@ impl Journal {
             };
             credentials.is_trusted() && !credentials.revocations().any(is_revoked)
         };
+
         survey.machines.iter().filter(is_in_cluster).find_map(|machine| {
             let journal: Self = serde_json::from_str(machine.inspected.file(files::JOURNAL)?).ok()?;
-            journal.roster.check().is_ok().then_some((journal, machine))
+            journal.roster.check().ok()?;
+            Some((journal, machine))
         })
     }
 
@@ -144,6 +151,7 @@ impl Journal {
                 .any(|member| matches!(member.enforces, Enforcement::Revocations(_) | Enforcement::TooOld));
         let new = Self { is_complete, roster_revision: layout.store.revision, ..Self::default() };
         let mut journal = Self::find(&layout.survey).unwrap_or(new);
+
         journal.revision = journal.revision.max(layout.store.revision);
         journal.acknowledged.merge(&layout.store.acknowledged);
         for member in members {
@@ -151,6 +159,7 @@ impl Journal {
                 journal.revocations.extend(all);
             }
         }
+
         let mut roster = layout.roster.clone();
         if layout.survey.roster.is_none() {
             // The roster was derived from the hosts' copies of the host list, which contain neither ids nor
@@ -159,15 +168,20 @@ impl Journal {
                 entry.has_unknown_keys = true;
             }
         }
+
         let lost = lost_members(layout);
         let gone = roster.hosts.extract_if(.., |entry| lost.iter().any(|other| other.id == entry.id));
         roster.leaving.extend(gone.map(|entry| LeavingHost { entry, member: None }));
         forget_members(&mut roster);
+
         // Until the journal is applied, a restored store has the backup's config, just as it has its roster.
-        let stored = NetworkSettings::from_store(layout).filter(|_| Self::roster(&layout.survey).is_none());
-        let network = NetworkSettings::running(layout, stored.or(journal.network.take()));
-        let stored = Self::roster(&layout.survey).is_none().then(|| layout.store.services.clone());
-        let copies = saved_services(layout).chain([std::mem::take(&mut journal.services)]).chain(stored);
+        let is_store_current = Self::roster(&layout.survey).is_none();
+        let stored_network = if is_store_current { NetworkSettings::from_store(layout) } else { None };
+        let network = NetworkSettings::running(layout, stored_network.or(journal.network));
+
+        // Among copies of the same version, the last one wins.
+        let stored_services = if is_store_current { Some(layout.store.services.clone()) } else { None };
+        let copies = saved_services(layout).chain([journal.services]).chain(stored_services);
         let services = copies.max_by_key(Registry::version).unwrap_or_default();
         Self { roster, network, services, ..journal }
     }
@@ -185,12 +199,14 @@ impl Journal {
         if !self.is_complete && (1..revision).contains(&self.roster_revision) {
             // The backup is newer: the member that supplied the journal's roster was partitioned from the
             // others before the backup was taken.
-            let is_gone = |entry: &mut Entry| self.roster.leaving.iter().any(|it| it.entry.id == entry.id);
+            let is_gone =
+                |entry: &mut Entry| self.roster.leaving.iter().any(|leaver| leaver.entry.id == entry.id);
             let gone = saved.hosts.extract_if(.., is_gone);
             saved.leaving.extend(gone.map(|entry| LeavingHost { entry, member: None }));
             forget_members(&mut saved);
             return saved;
         }
+
         let mut roster = self.roster.clone();
         if !self.is_complete {
             roster.unrevoked.extend(saved.unrevoked);
@@ -199,9 +215,10 @@ impl Journal {
                 roster.choices = saved.choices;
             }
         }
+
         let staying = saved.hosts.into_iter().map(|entry| (entry, true));
-        for (old, was_staying) in staying.chain(saved.leaving.into_iter().map(|leaver| (leaver.entry, false)))
-        {
+        let leaving = saved.leaving.into_iter().map(|leaver| (leaver.entry, false));
+        for (old, was_staying) in staying.chain(leaving) {
             let is_known = entries(&mut roster).any(|entry| entry.id == old.id);
             let unidentified = entries(&mut roster).find(|entry| {
                 was_staying

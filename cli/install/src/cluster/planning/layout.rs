@@ -110,6 +110,7 @@ impl Layout {
             path_mtu: None,
             change: None,
         };
+
         layout.record_keys(&matches);
         if let Some(departure) = desired.departure {
             layout.depart(departure, &mut matches)?;
@@ -118,6 +119,7 @@ impl Layout {
         if layout.status != Status::Stopped {
             layout.findings.extend(logins::outdated_inventory(&layout.survey, &layout.roster));
         }
+
         let existing_ids: Vec<HostId> = layout.roster.hosts.iter().map(|entry| entry.id).collect();
         let may_add = desired.may_add && layout.status != Status::Stopped;
         let mut newcomers = Vec::new();
@@ -130,6 +132,7 @@ impl Layout {
             }
         }
         layout.add(newcomers, seed);
+
         if may_add {
             let replaces_member = desired.departure.is_some_and(|departure| departure.is_replaced)
                 && layout.departing.as_ref().is_some_and(|entry| entry.host.is_store);
@@ -147,11 +150,15 @@ impl Layout {
             let choices = &mut layout.roster.choices;
             choices.opens_ports = desired.open_ports.unwrap_or(choices.opens_ports);
             if let Some(name) = desired.replace_member {
-                let target = layout.targets.iter_mut().find(|it| it.host.is_store && it.host.is_called(name));
+                let target = layout
+                    .targets
+                    .iter_mut()
+                    .find(|target| target.host.is_store && target.host.is_called(name));
                 let unknown = || format!("--replace-member {name}: no store host of that name was reached");
                 target.with_context(unknown)?.may_replace_member = true;
             }
         }
+
         layout.randomize_sole_member_id(seed);
         layout.finish();
         Ok(layout)
@@ -221,8 +228,9 @@ impl Layout {
             // The new host may have the name already.
             let is_new =
                 machine_of(entry.id).is_some_and(|index| is_replaced && matches[index].machine.is_named);
-            entry.host.is_called(name) || has_hostname(entry) && !is_new
+            entry.host.is_called(name) || (has_hostname(entry) && !is_new)
         };
+
         let mut entry = match self.roster.hosts.iter().filter(is_called).collect::<Vec<_>>()[..] {
             [entry] => entry.clone(),
             [] => {
@@ -244,6 +252,7 @@ impl Layout {
                 bail!("two hosts are or were called {name}: name {first} or {second} instead");
             }
         };
+
         let index = machine_of(entry.id);
         let is_in_place = |matched: &Match| {
             matched.machine.is_named && has_host_address(&matched.machine.inspected, &entry.host)
@@ -251,6 +260,7 @@ impl Layout {
         if is_replaced && index.is_some_and(|index| is_in_place(&matches[index])) {
             return Ok(());
         }
+
         if has_hostname(&entry) && hosts::is_name(name) {
             name.clone_into(&mut entry.host.name);
         }
@@ -259,11 +269,13 @@ impl Layout {
             let is_unfinished =
                 *relation == Relation::Blank && machine.inspected.file(files::HOSTS).is_some();
             if *relation == Relation::Known || is_unfinished {
-                self.departures.push(target(&entry, matches.remove(index).machine));
+                let matched = matches.remove(index);
+                self.departures.push(target(&entry, matched.machine));
             } else {
                 matches[index].host = None;
             }
         }
+
         self.roster.hosts.retain(|other| other.id != entry.id);
         self.retire(entry.clone());
         self.departing = Some(entry);
@@ -302,7 +314,7 @@ impl Layout {
         let entry = self.roster.hosts[at].clone();
         // A member that has lost its certificates is still the member.
         let is_same =
-            relation == Relation::Known || relation == Relation::Blank && machine.inspected.has_data();
+            relation == Relation::Known || (relation == Relation::Blank && machine.inspected.has_data());
         if !is_same && !may_add {
             let name = &entry.host.name;
             self.findings.push(if self.status == Status::Stopped {
@@ -312,32 +324,42 @@ impl Layout {
             });
             return;
         }
+
         let member = self.store.member_at(&files::peer_url(entry.host.reached_at()));
         let member = member
-            .filter(|member| !self.roster.leaving.iter().any(|matched| matched.member == Some(member.id)));
+            .filter(|member| !self.roster.leaving.iter().any(|leaver| leaver.member == Some(member.id)));
         let is_member = member.is_some();
         let has_started = member.is_some_and(|member| !member.name.is_empty());
-        let is_reinstalled = !is_same
-            && self.status == Status::Working
-            && (!entry.keys.is_empty()
-                || entry.has_unknown_keys
-                || has_started
-                || machine.credentials.belong_to(&entry));
+        let was_installed = !entry.keys.is_empty()
+            || entry.has_unknown_keys
+            || has_started
+            || machine.credentials.belong_to(&entry);
+        let is_reinstalled = !is_same && self.status == Status::Working && was_installed;
         if is_reinstalled {
             self.roster.hosts[at] = Entry::new(entry.host.clone(), seed);
-            if self.roster.choices.without_member.remove(&entry.id) {
+            // The host has a new ID, to which the operator's choice carries over.
+            let stays_without_member = self.roster.choices.without_member.remove(&entry.id);
+            if stays_without_member {
                 self.roster.choices.without_member.insert(self.roster.hosts[at].id);
             }
             self.retire(entry);
         }
+
         if !is_same {
             self.forget(&mut machine, relation);
         }
+
         let name = &machine.inspected.facts.name;
         let is_free = hosts::is_name(name) && self.roster.hosts.iter().all(|other| other.host.name != *name);
         let entry = &mut self.roster.hosts[at];
-        let renamed_from = is_free.then(|| std::mem::replace(&mut entry.host.name, name.clone()));
-        entry.host.is_store |= is_member;
+        let mut renamed_from = None;
+        if is_free {
+            renamed_from = Some(entry.host.name.clone());
+            entry.host.name.clone_from(name);
+        }
+        if is_member {
+            entry.host.is_store = true;
+        }
         if machine.is_named {
             entry.host.ssh.clone_from(&machine.inspected.ssh);
         }
@@ -371,7 +393,10 @@ impl Layout {
         let leaver = self.roster.leaving.iter().find(|leaver| machine.credentials.belong_to(&leaver.entry));
         // After a restore of another cluster's backup, its hosts are listed as leaving. They must go on working in their own cluster.
         let is_ours = machine.belongs_to_cluster && self.is_client(&machine);
-        if let Some(leaver) = leaver.filter(|_| relation == Relation::Removed && is_ours) {
+        if relation == Relation::Removed
+            && is_ours
+            && let Some(leaver) = leaver
+        {
             self.departures.push(target(&leaver.entry, machine));
         } else if machine.is_named && !is_up {
             self.findings.push(Finding::problem("login", &machine.inspected.facts.name, NOT_IN_CLUSTER));
@@ -386,6 +411,7 @@ impl Layout {
         for (machine, target) in machines.iter_mut().zip(&self.targets) {
             machine.facts.name.clone_from(&target.host.name);
         }
+
         for Match { machine: Machine { inspected, .. }, .. } in &newcomers {
             let name = &inspected.facts.name;
             if let Some(other) = self.roster.hosts.iter().find(|entry| entry.host.name == *name) {
@@ -398,25 +424,31 @@ impl Layout {
                 // If both were reached, the check for clones reports it.
                 let is_reported =
                     self.target(other.id).is_some_and(|other| other.machine.facts.name == *name);
-                return self
-                    .findings
-                    .extend((!is_reported).then(|| Finding::problem("clones", &inspected.ssh, text)));
+                if !is_reported {
+                    self.findings.push(Finding::problem("clones", &inspected.ssh, text));
+                }
+                return;
             }
+
             // A line in `weft.hosts` lets the operator choose the address.
             let line = self
                 .survey
                 .listed
                 .iter()
                 .find(|line| line.ssh == inspected.ssh && has_host_address(inspected, line));
-            listed.extend(line.map(|line| Host { name: name.clone(), ..line.clone() }));
-            if line.is_none() {
-                listed.extend(address::behind_nat(inspected, &listed));
+            match line {
+                Some(line) => listed.push(Host { name: name.clone(), ..line.clone() }),
+                None => listed.extend(address::behind_nat(inspected, &listed)),
             }
             machines.push(inspected.clone());
         }
+
         let addresses = match address::choose(&listed, &machines) {
             Ok(addresses) => addresses,
-            Err(finding) => return self.findings.push(finding),
+            Err(finding) => {
+                self.findings.push(finding);
+                return;
+            }
         };
         let addresses = addresses.into_iter().skip(self.targets.len());
         for (newcomer, (address, public)) in newcomers.into_iter().zip(addresses) {
@@ -436,6 +468,7 @@ impl Layout {
         let member = member_on(&machine.inspected, Some(&host), &self.store).map(|member| member.id);
         let mut entry =
             if self.status == Status::Missing { Entry::founding(host) } else { Entry::new(host, seed) };
+
         if relation == Relation::Unlisted {
             // Such a host was set up by `pack`, or added after the backup that the store was restored from.
             let is_worker = id.is_some() && self.is_client(&machine) && !machine.inspected.has_data();
@@ -444,12 +477,14 @@ impl Layout {
                 entry.keys = keys;
                 entry.host.is_store = member.is_some();
                 self.targets.push(target(&entry, machine));
-                return self.roster.hosts.push(entry);
+                self.roster.hosts.push(entry);
+                return;
             }
             // If the machine has a host id, it is in another cluster that shares the CA. Otherwise, release
             // 0.1.0 may have removed it.
             relation = if id.is_some() { Relation::Foreign } else { Relation::Removed };
         }
+
         let is_leaving =
             self.roster.leaving.iter().any(|leaver| machine.credentials.belong_to(&leaver.entry));
         let is_revoked =
@@ -458,6 +493,7 @@ impl Layout {
             let earlier = Entry::new(entry.host.clone(), &[seed, b"earlier"].concat());
             self.retire(Entry { id: id.unwrap_or(earlier.id), keys, ..earlier });
         }
+
         self.forget(&mut machine, relation);
         self.targets.push(target(&entry, machine));
         self.roster.hosts.push(entry);
@@ -467,12 +503,15 @@ impl Layout {
     /// members keep the ids derived from their addresses, because an admin must be able to compute those
     /// without reaching all of them.
     fn randomize_sole_member_id(&mut self, seed: &[u8]) {
-        let mut initial_members = self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store);
-        if self.status == Status::Missing
-            && let (Some(entry), None) = (initial_members.next(), initial_members.next())
-            && let Some(target) = self.targets.iter_mut().find(|target| target.id == entry.id)
-            && target.credentials.is_empty()
-        {
+        if self.status != Status::Missing {
+            return;
+        }
+
+        let mut initial_members: Vec<_> =
+            self.roster.hosts.iter_mut().filter(|entry| entry.host.is_store).collect();
+        let [entry] = initial_members.as_mut_slice() else { return };
+        let Some(target) = self.targets.iter_mut().find(|target| target.id == entry.id) else { return };
+        if target.credentials.is_empty() {
             entry.id = Entry::new(entry.host.clone(), seed).id;
             target.id = entry.id;
         }
@@ -498,17 +537,21 @@ fn status(survey: &Survey, roster: &Roster, matches: &[Match]) -> Status {
     if survey.has_quorum() {
         return Status::Working;
     }
+
     let ours = matches.iter().filter(|matched| {
-        matched.machine.belongs_to_cluster || matched.host.is_some() && matched.relation == Relation::Blank
+        let is_blank_host = matched.host.is_some() && matched.relation == Relation::Blank;
+        matched.machine.belongs_to_cluster || is_blank_host
     });
     let has_data = ours
         .map(|matched| &matched.machine.inspected)
         .any(|inspected| inspected.has_data() || inspected.runs("store"));
+
     // An unreachable member may have the only copy of the data.
     let mut members = roster.list().into_iter().chain(survey.host_lists().into_iter().flatten());
     let is_unseen = |host: Host| {
         host.is_store && !survey.machines.iter().any(|machine| has_host_address(&machine.inspected, &host))
     };
+
     // An unreachable host may also belong to a cluster of which the others have no files left.
     let is_unknown = survey.trusted.pem.is_empty()
         && survey.listed.iter().any(|host| survey.failures.contains_key(&host.ssh));

@@ -68,20 +68,23 @@ pub(crate) fn networks(layout: &Layout, ipv4: Subnet, wanted_ipv6: Option<Subnet
 /// from the network's. Containers still work with an old MTU, so an MTU change stops them only with
 /// `may_stop`. Returns warnings for the hosts that are skipped.
 pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_ipv6: bool) -> Vec<Finding> {
+    if layout.status != Status::Working {
+        return Vec::new();
+    }
+
     let is_changing = layout
         .change
         .as_ref()
         .is_some_and(|change| change.affects_containers && change.wanted != change.stored);
     let is_resumed = layout.change.as_ref().is_some_and(|change| change.affects_containers);
     let mut findings = Vec::new();
-    for Target { host, machine, work, .. } in
-        layout.targets.iter_mut().filter(|_| layout.status == Status::Working)
-    {
+    for Target { host, machine, work, .. } in &mut layout.targets {
         let subnet_env = machine.facts.weft.file(files::SUBNET_ENV);
-        let Some(docker) = machine.facts.docker.as_ref().filter(|it| it.is_running && !work.docker.restart)
-        else {
+        let Some(docker) = &machine.facts.docker else { continue };
+        if !docker.is_running || work.docker.restart {
             continue;
-        };
+        }
+
         let lacks_ipv6 = !docker.has_ipv6 && (wants_ipv6 || SubnetFile::parse(subnet_env).has_ipv6());
         let has_old_config = is_resumed && super::network::in_use(machine) != layout.store.network.as_deref();
         let needs_restart =
@@ -89,7 +92,8 @@ pub(crate) fn assign_docker_restarts(layout: &mut Layout, may_stop: bool, wants_
         if !needs_restart || !matches!(Setup::determine(docker, subnet_env), Setup::DropIns(_)) {
             continue;
         }
-        if may_stop || docker.containers.is_empty() || lacks_ipv6 && wants_ipv6 {
+
+        if may_stop || docker.containers.is_empty() || (lacks_ipv6 && wants_ipv6) {
             work.docker.add_restart(docker, subnet_env);
         } else {
             let effect = if lacks_ipv6 { "get IPv6" } else { "work with their old MTU, and get the new one" };
@@ -116,6 +120,7 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
         let machine = layout.survey.machines.iter().find(|machine| machine.inspected.ssh == inspected.ssh);
         machine.map(Machine::initial_members).unwrap_or_default()
     };
+
     // All initial members get their settings before the first one starts, so an interrupted bootstrap can
     // resume if most of them agree.
     let initial_members = initial_members_of(machine);
@@ -126,6 +131,7 @@ fn restart_work(layout: &Layout, target: &Target) -> Work {
     if !machine.has_data() && !may_bootstrap {
         return Work::default();
     }
+
     if layout.roster.entry(*id).is_none() {
         // If this member has been removed, it stops again by itself.
         return Work { start_store: !machine.runs("store"), ..Work::default() };
@@ -160,13 +166,14 @@ fn completion_work(
     let Target { id, host, machine, credentials, .. } = target;
     let all = layout.roster.list();
     let can_revoke = !layout.store.has_old_member();
+
     // A host whose setup is unfinished has an empty host list, and counts as joining.
     let gets_features =
         include_existing_hosts || hosts::parse_lenient(machine.facts.weft.file(files::HOSTS)).is_empty();
     let scope = if gets_features { scope } else { scope.without_new_features(machine) };
-    let restrict = restrict_workers
-        && is_overprivileged(layout, target)
-        && (can_revoke && gets_features || !credentials.has("overlay"));
+
+    let may_get_new_key = (can_revoke && gets_features) || !credentials.has("overlay");
+    let restrict = restrict_workers && is_overprivileged(layout, target) && may_get_new_key;
     let keys = layout.roster.entry(*id).map(|entry| entry.keys.clone()).unwrap_or_default();
     let has_old_keys = if restrict {
         !keys.is_empty()
@@ -181,28 +188,33 @@ fn completion_work(
     // A member without a name has never started, so data on its host may be an earlier member's.
     let is_member = match member {
         Some(member) if target.may_replace_member => member.is_serving,
-        Some(member) => member.is_serving || machine.has_data() && (is_running || !member.name.is_empty()),
+        Some(member) if member.is_serving => true,
+        Some(member) => machine.has_data() && (is_running || !member.name.is_empty()),
         None => false,
     };
+
     let crl = newest_crl(layout.targets.iter().map(|target| &target.machine));
     let dns = dns::Work::new(machine, scope);
-    let discovery = discovery::work(machine, &dns, features.discovery, inherited.filter(|_| gets_features));
-    let is_joining =
-        !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none() || host.is_store && !is_member;
+    let inherited = if gets_features { inherited } else { None };
+    let discovery = discovery::work(machine, &dns, features.discovery, inherited);
+
+    let joins_overlay = !machine.runs("overlayd") && machine.file(files::SUBNET_ENV).is_none();
+    let joins_store = host.is_store && !is_member;
+    let inherits_metrics = (joins_overlay || joins_store)
+        && layout.targets.iter().any(|other| maintenance::has_metrics(&other.machine));
     let options = MaintenanceOptions {
         backups: backups && (gets_features || !is_member),
         // Enabling compaction restarts the member, which could lose quorum unless all members are healthy.
         compaction: include_existing_hosts
             && is_member
             && layout.store.members.iter().all(|member| member.is_serving),
-        metrics: metrics
-            .or((is_joining && layout.targets.iter().any(|it| maintenance::has_metrics(&it.machine)))
-                .then_some(true)),
+        metrics: if metrics.is_none() && inherits_metrics { Some(true) } else { metrics },
     };
     let mut maintenance = maintenance::Work::new(host, machine, options);
     if host.is_store && moves::has_extra_peer_urls(machine) && moves::are_recorded(layout) {
         maintenance.store.push((files::EXTRA_PEER_URLS, String::new()));
     }
+
     Work {
         firewall_rules: Vec::new(),
         stale_rules: Vec::new(),
@@ -211,7 +223,7 @@ fn completion_work(
         certificates: if restrict { vec!["overlay"] } else { missing_certificates(target) },
         restrict,
         revoke_old_keys,
-        new_member: host.is_store && !is_member,
+        new_member: joins_store,
         retire_member: layout.status == Status::Working
             && !host.is_store
             && credentials.has("server")
@@ -239,7 +251,7 @@ fn lacks_endpoints(Target { host, machine, .. }: &Target, all: &[Host]) -> bool 
     let has =
         |path, name| machine.file(path).and_then(|text| files::variable(text, name)) == Some(&endpoints);
     !has(files::OVERLAYD_ENV, files::ENDPOINTS)
-        || host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS")
+        || (host.is_store && !has(files::CLI_ENV, "export WEFT_ENDPOINTS"))
         // The settings may have been written by a command that was interrupted before the restart.
         || machine.facts.weft.in_force.get(files::ENDPOINTS).is_some_and(|used| *used != endpoints)
 }
@@ -308,13 +320,16 @@ fn summary(
         (work.start_overlayd, format!("containers in {network}")),
         (work.dns.is_pending() && !work.install, work.dns.describe().to_owned()),
     ];
+
     let mut parts: Vec<String> =
-        steps.into_iter().filter_map(|(is_due, text)| is_due.then_some(text)).collect();
+        steps.into_iter().filter(|(is_due, _)| *is_due).map(|(_, text)| text).collect();
     if parts.is_empty() && !work.certificates.is_empty() {
         parts.push("new certificates".to_owned());
     }
     parts.extend(work.discovery.as_ref().map(Discovery::describe));
-    if parts.is_empty() && (work.settings && work.maintenance.overlayd.is_empty() || work.docker.configure) {
+    // Changes to the maintenance settings get a line of their own.
+    let has_other_settings = work.settings && work.maintenance.overlayd.is_empty();
+    if parts.is_empty() && (has_other_settings || work.docker.configure) {
         parts.push("new settings".to_owned());
     }
     parts.join("; ")
@@ -338,20 +353,23 @@ pub(crate) fn has_containers(target: &Target) -> bool {
 
 /// Describes the changes to the firewall and container runtimes of a departing host.
 pub(crate) fn describe_teardown(name: &str, target: &Target) -> String {
-    let docker = running_docker(target).map(|docker| docker::describe_teardown(name, docker));
-    let ports = target
-        .machine
-        .facts
-        .firewall
-        .map(|_| format!("  {name}: close the ports that --open-ports has opened\n"));
+    let facts = &target.machine.facts;
+    let mut text = String::new();
+
     // Labels are enforced only on hosts that serve DNS.
-    let isolation = target.machine.facts.dns.is_served.then(|| {
-        format!("  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them afterwards, and internal networks get egress\n")
-    });
-    isolation.unwrap_or_default()
-        + &ports.unwrap_or_default()
-        + &docker.unwrap_or_default()
-        + &dns::describe_teardown(name, &target.machine)
+    if facts.dns.is_served {
+        let _ = writeln!(
+            text,
+            "  {name}: stop isolating its containers. Neither weft.allow nor --isolate protects them afterwards, and internal networks get egress"
+        );
+    }
+    if facts.firewall.is_some() {
+        let _ = writeln!(text, "  {name}: close the ports that --open-ports has opened");
+    }
+    if let Some(docker) = running_docker(target) {
+        text += &docker::describe_teardown(name, docker);
+    }
+    text + &dns::describe_teardown(name, &target.machine)
 }
 
 /// Formats the complete plan. Hosts with identical work share one line.
@@ -365,20 +383,27 @@ pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     } else if layout.status == Status::Working && layout.survey.roster.is_none() {
         text += "  keep the list of hosts in the store from now on\n";
     }
-    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
+
     for Target { host: Host { name, .. }, renamed_from, .. } in &layout.targets {
-        if let Some(old_name) = renamed_from.as_ref().filter(|_| layout.status == Status::Working) {
+        if layout.status == Status::Working
+            && let Some(old_name) = renamed_from
+        {
             let _ = writeln!(text, "  rename {old_name} to {name}");
         }
     }
-    let summaries = layout.targets.iter().map(|it| (it.host.name.as_str(), summary(layout, it, network)));
+
+    let summaries =
+        layout.targets.iter().map(|target| (target.host.name.as_str(), summary(layout, target, network)));
     let maintenance = layout
         .targets
         .iter()
-        .map(|it| (it.host.name.as_str(), it.work.maintenance.describe(!it.work.new_member)));
+        .map(|target| (target.host.name.as_str(), target.work.maintenance.describe(!target.work.new_member)));
+    let mut groups: Vec<(String, Vec<&str>)> = Vec::new();
     for (name, summary) in summaries.chain(maintenance) {
+        if summary.is_empty() {
+            continue;
+        }
         match groups.iter_mut().find(|(other, _)| *other == summary) {
-            _ if summary.is_empty() => {}
             Some((_, names)) => names.push(name),
             None => groups.push((summary, vec![name])),
         }
@@ -386,9 +411,11 @@ pub(crate) fn describe(layout: &Layout, network: &str) -> String {
     for (summary, names) in groups {
         let _ = writeln!(text, "  {}: {summary}", names.join(", "));
     }
+
     if layout.status == Status::Stopped {
         return text + "  when the store works, plan the remaining work\n";
     }
+
     for Target { host, machine, .. } in &layout.targets {
         text += &tunnel::describe(host, &machine.facts);
     }
@@ -411,6 +438,7 @@ fn describe_removal(layout: &Layout, entry: &Entry) -> String {
     let reached = layout.departures.iter().find(|target| target.id == entry.id);
     let is_address_reused =
         layout.roster.hosts.iter().any(|other| other.host.reached_at() == entry.host.reached_at());
+
     let revokes = if layout.roster.hosts.is_empty() {
         ""
     } else if !layout.roster.can_revoke(entry) {
@@ -420,6 +448,7 @@ fn describe_removal(layout: &Layout, entry: &Entry) -> String {
     } else {
         ", and revoke its certificates"
     };
+
     let mut text = match reached {
         Some(_) => format!(
             "  {name}: remove it from the cluster{revokes}. Its services stop, and its files are moved aside\n"

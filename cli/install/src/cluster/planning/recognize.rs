@@ -91,17 +91,18 @@ pub(crate) fn member_on<'a>(
     host: Option<&Host>,
     store: &'a StoreState,
 ) -> Option<&'a Member> {
-    let own = machine.facts.addresses.iter().map(|address| address.ip);
-    let mut addresses = host
-        .map(Host::reached_at)
-        .into_iter()
-        .chain(own.filter(|_| host.is_none_or(|host| host.public.is_none())));
+    let mut addresses = Vec::from_iter(host.map(Host::reached_at));
+    // Behind NAT, other hosts may have the same addresses as this machine.
+    if host.is_none_or(|host| host.public.is_none()) {
+        addresses.extend(machine.facts.addresses.iter().map(|address| address.ip));
+    }
+
     // An operator may have given the member a peer URL with a host name instead of an address.
     let name = machine.file(files::STORE_ENV).and_then(|settings| files::variable(settings, "ETCD_NAME"));
     let is_by_name = |member: &&Member| {
         name == Some(&member.name) && member.peer_urls.iter().all(|url| files::address_of_peer(url).is_none())
     };
-    let by_address = addresses.find_map(|address| store.member_at(&files::peer_url(address)));
+    let by_address = addresses.into_iter().find_map(|address| store.member_at(&files::peer_url(address)));
     by_address.or_else(|| store.members.iter().find(is_by_name))
 }
 
@@ -114,11 +115,12 @@ impl Machine {
     /// Returns the initial members in this machine's `ETCD_INITIAL_CLUSTER`, or an empty list if its member
     /// joined later.
     pub(crate) fn initial_members(&self) -> Vec<Host> {
-        let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.credentials.has("server"));
-        let settings =
-            settings.filter(|text| files::variable(text, "ETCD_INITIAL_CLUSTER_STATE") == Some("new"));
-        let members =
-            settings.and_then(|text| files::variable(text, "ETCD_INITIAL_CLUSTER")).unwrap_or_default();
+        let Some(settings) = self.inspected.file(files::STORE_ENV) else { return Vec::new() };
+        let is_initial = files::variable(settings, "ETCD_INITIAL_CLUSTER_STATE") == Some("new");
+        if !is_initial || !self.credentials.has("server") {
+            return Vec::new();
+        }
+
         let host = |member: &str| {
             let (name, url) = member.split_once('=').filter(|(name, _)| hosts::is_name(name))?;
             let address = files::address_of_peer(url)?;
@@ -131,12 +133,17 @@ impl Machine {
                 ssh: address.to_string(),
             })
         };
+        let members = files::variable(settings, "ETCD_INITIAL_CLUSTER").unwrap_or_default();
         members.split(',').filter_map(host).collect()
     }
 
     /// Returns the peer address of this machine's member, if the machine has a member's data.
     pub(crate) fn member_address(&self) -> Option<Ipv4Addr> {
-        let settings = self.inspected.file(files::STORE_ENV).filter(|_| self.inspected.has_data())?;
+        if !self.inspected.has_data() {
+            return None;
+        }
+
+        let settings = self.inspected.file(files::STORE_ENV)?;
         files::address_of_peer(files::variable(settings, "ETCD_INITIAL_ADVERTISE_PEER_URLS")?)
     }
 
@@ -149,8 +156,11 @@ impl Machine {
         let mut urls: Vec<String> =
             own.into_iter().flat_map(|urls| urls.split(',')).map(str::to_owned).collect();
         urls.retain(|url| url.starts_with("https://"));
-        let list =
-            Some(self.list()).filter(|list| !list.is_empty()).unwrap_or_else(|| self.initial_members());
+
+        let mut list = self.list();
+        if list.is_empty() {
+            list = self.initial_members();
+        }
         urls.extend(files::client_urls(&list));
         urls.sort();
         urls.dedup();
@@ -197,6 +207,7 @@ impl Survey {
                 .as_ref()
                 .is_some_and(|store| store.member_at(&files::peer_url(host.reached_at())).is_some())
         };
+
         let mut candidates: Vec<Host> = if lists.is_empty() {
             // Until an initial member has started, the operator may still choose different ones.
             let bootstrap_machines = self
@@ -214,12 +225,14 @@ impl Survey {
             lists.iter().flatten().filter(|host| is_in_most(host) || is_member(host)).cloned().collect()
         };
         candidates.extend(self.listed.iter().filter(|host| is_member(host)).cloned());
+
         let mut list: Vec<Host> = Vec::new();
         for host in candidates {
             if host.find_duplicate(&list).is_none() {
                 list.push(host);
             }
         }
+
         let ours = || self.machines.iter().filter(|machine| machine.belongs_to_cluster);
         // Only release 0.1.0 generated a certificate revocation list (CRL).
         let is_from_earlier_release = ours().any(|candidate| {
@@ -230,9 +243,10 @@ impl Survey {
                 .filter_map(|candidate| candidate.credentials.id())
                 .all(|id| entries.iter().any(|entry| entry.id == id))
         };
+
         let mut entries: Vec<Entry> = list.into_iter().map(Entry::founding).collect();
         let has_unknown_keys =
-            is_from_earlier_release || !lists.is_empty() && !has_only_initial_hosts(&entries);
+            is_from_earlier_release || (!lists.is_empty() && !has_only_initial_hosts(&entries));
         for entry in &mut entries {
             entry.has_unknown_keys = has_unknown_keys;
             let id = ours()
@@ -240,6 +254,7 @@ impl Survey {
                 .and_then(|candidate| candidate.credentials.id());
             entry.id = id.unwrap_or(entry.id);
         }
+
         // A cloned machine has the id of its original, and needs one of its own.
         for at in 0..entries.len() {
             if entries[..at].iter().any(|other| other.id == entries[at].id) {
@@ -255,6 +270,7 @@ impl Survey {
             self.machines.iter().map(|machine| self.classify(machine, roster)).collect();
         let is_free =
             |matches: &[Match], entry: &Entry| matches.iter().all(|other| other.host != Some(entry.id));
+
         // Match the machines that have a host's certificates, but another address.
         for index in 0..matches.len() {
             if matches[index].relation == Relation::Known && matches[index].host.is_none() {
@@ -267,6 +283,7 @@ impl Survey {
                 matches[index].relation = if host.is_some() { Relation::Known } else { Relation::Copy };
             }
         }
+
         // Match the machines that have a host's address, but not its certificates.
         for index in 0..matches.len() {
             let Match { machine: Machine { inspected, .. }, relation, host: None } = &matches[index] else {
@@ -274,7 +291,7 @@ impl Survey {
             };
             let is_at_address = |host: &Host| {
                 has_host_address(inspected, host)
-                    || *relation == Relation::Blank && leads_to(&inspected.ssh, host)
+                    || (*relation == Relation::Blank && leads_to(&inspected.ssh, host))
             };
             let host =
                 roster.hosts.iter().find(|entry| is_at_address(&entry.host) && is_free(&matches, entry));
@@ -283,6 +300,7 @@ impl Survey {
             }
             matches[index].host = host.map(|entry| entry.id);
         }
+
         // Two machines match one host: they are behind one NAT, or are one machine under two destinations.
         for index in 0..matches.len() {
             if matches[index].host.is_some()
@@ -305,13 +323,13 @@ impl Survey {
             .iter()
             .filter(has_certificates)
             .find(|entry| has_host_address(inspected, &entry.host));
-        let relation = if credentials.is_empty()
-            || inspected.file(files::HOSTS).is_none() && !credentials.is_trusted()
-        {
+
+        let is_unmanaged = inspected.file(files::HOSTS).is_none() && !credentials.is_trusted();
+        let is_revoked = store
+            .is_some_and(|store| credentials.revocations().any(|revocation| store.has_revoked(&revocation)));
+        let relation = if credentials.is_empty() || is_unmanaged {
             Relation::Blank
-        } else if store
-            .is_some_and(|store| credentials.revocations().any(|revocation| store.has_revoked(&revocation)))
-        {
+        } else if is_revoked {
             Relation::Removed
         } else if exact_match.is_some() {
             Relation::Known
@@ -324,10 +342,8 @@ impl Survey {
         } else {
             Relation::Foreign
         };
-        Match {
-            machine: machine.clone(),
-            relation,
-            host: exact_match.filter(|_| relation == Relation::Known).map(|entry| entry.id),
-        }
+
+        let host = if relation == Relation::Known { exact_match.map(|entry| entry.id) } else { None };
+        Match { machine: machine.clone(), relation, host }
     }
 }
