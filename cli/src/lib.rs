@@ -166,6 +166,7 @@ fn usage(mut error: clap::Error, argv: &[OsString]) -> ExitCode {
         let _ = error.print();
         return Exit::Success.into();
     }
+
     let hint = hint(argv);
     if hint.is_some() {
         // The hint is more useful than clap's spelling suggestion.
@@ -175,6 +176,7 @@ fn usage(mut error: clap::Error, argv: &[OsString]) -> ExitCode {
     if let Some(hint) = hint {
         let _ = writeln!(io::stderr(), "\n{hint}");
     }
+
     let root = Cli::command();
     let command = command_name(argv).and_then(|name| root.find_subcommand(name));
     match command.map_or("", clap::Command::get_name) {
@@ -195,8 +197,12 @@ fn hint(argv: &[OsString]) -> Option<String> {
         name @ ("put" | "del" | "txn") => Some(format!(
             "{name} is a command of etcd's v3 API: run `cli kv {name}`, or set ETCDCTL_API=3 when using the etcdctl symlink"
         )),
-        name if v2::is_users_command(name) => v2::parses_as_users_command(argv)
-            .then(|| "for the users of the v2 API set ETCDCTL_API=2".to_owned()),
+        name if v2::is_users_command(name) => {
+            if !v2::parses_as_users_command(argv) {
+                return None;
+            }
+            Some("for the users of the v2 API set ETCDCTL_API=2".to_owned())
+        }
         _ if program_name(argv) == Some("etcdctl") && v3::parses_as_etcdctl(argv) => {
             Some("this command line is for etcd's v3 API: set ETCDCTL_API=3".to_owned())
         }
@@ -213,6 +219,7 @@ fn dispatch(
     if let Some(store) = command.store_mut() {
         cli_common::connect::ask_missing_password(store, cli_common::connect::PASSWORD_PROMPT)?;
     }
+
     let exit = match command {
         Command::Health(args) => health::run(&args, &mut out)?,
         Command::PingMesh(args) => ping_mesh::run(&args, &mut out)?,
@@ -253,6 +260,7 @@ fn dispatch(
             Exit::Success
         }
     };
+
     out.flush()?;
     Ok(exit.into())
 }

@@ -68,11 +68,19 @@ fn files(path: &Path) -> Vec<PathBuf> {
 /// Strips comments and unit tests. Unit tests may import from higher levels for comparison.
 fn code(text: &str) -> String {
     let mut is_test = false;
-    let is_code = |line: &&str| {
-        is_test = line.ends_with("mod tests {") || is_test && *line != "}";
-        !is_test && !line.trim_start().starts_with("//")
-    };
-    text.lines().filter(is_code).collect::<Vec<_>>().join("\n")
+    let mut lines = Vec::new();
+    for line in text.lines() {
+        if line.ends_with("mod tests {") {
+            is_test = true;
+        } else if line == "}" {
+            is_test = false;
+        }
+
+        if !is_test && !line.trim_start().starts_with("//") {
+            lines.push(line);
+        }
+    }
+    lines.join("\n")
 }
 
 /// Returns the module names that follow `root` in the paths of `code`, including each name of a list in
@@ -85,7 +93,11 @@ fn modules_after<'a>(root: &str, code: &'a str) -> BTreeSet<&'a str> {
         found.extend(first_word(path));
         let mut depth = 0;
         for (at, character) in path.char_indices() {
-            depth += i32::from(character == '{') - i32::from(character == '}');
+            match character {
+                '{' => depth += 1,
+                '}' => depth -= 1,
+                _ => {}
+            }
             match (depth, character) {
                 (..=0, _) => break,
                 (1, '{' | ',') => found.extend(first_word(&path[at + 1..])),
@@ -108,6 +120,7 @@ fn upward_imports(source: &str, levels: Levels) -> Vec<String> {
         let module: Vec<&str> = module.trim_end_matches("/mod").split('/').collect();
         let subject = module[0];
         assert!(level(subject).is_some(), "{name}: give `{subject}` a level, here and in the diagram");
+
         let code = code(&fs::read_to_string(&file).unwrap());
         for root in ["crate::", &"super::".repeat(module.len())] {
             // A crate that is re-exported has no level, and `None` is the lowest.

@@ -32,13 +32,14 @@ pub(super) struct NothingJoins(pub(super) Vec<String>);
 pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Vec<String>)> {
     ensure!(!project.services.is_empty(), "the project has no services");
     let used: BTreeSet<&str> = project.services.values().flat_map(Service::networks).collect();
-    if let Some(unknown) = options.local.iter().find(|it| !used.contains(it.as_str())) {
-        let used = list(used.iter().map(|it| name(it)));
+    if let Some(unknown) = options.local.iter().find(|network| !used.contains(network.as_str())) {
+        let used = list(used.iter().map(|network| name(network)));
         bail!("--local names {}, but the project's services use only these networks: {used}", name(unknown));
     }
+
     let mut conversion =
         Conversion { project, options, joined: BTreeSet::new(), link_lists: Vec::new(), notes: Vec::new() };
-    let maps_nothing = used.iter().all(|it| conversion.reason_to_keep(it).is_some());
+    let maps_nothing = used.iter().all(|network| conversion.reason_to_keep(network).is_some());
     let mut services = String::new();
     for (key, service) in &project.services {
         let lines = conversion.service(key, service, maps_nothing && !used.contains(NAME))?;
@@ -51,24 +52,31 @@ pub(super) fn render(project: &Project, options: &Options) -> Result<(String, Ve
     }
 
     let mut text = format!("{HEADER}\n");
-    let local = options.local.iter().map(|network| format!("--local {}", name(network)));
-    let flags = [options.isolate.then_some("--isolate"), options.podman.then_some("--podman")];
-    for option in flags.into_iter().flatten().map(str::to_owned).chain(local) {
-        writeln!(text, "{OPTION_COMMENT}{option}")?;
+    if options.isolate {
+        writeln!(text, "{OPTION_COMMENT}--isolate")?;
+    }
+    if options.podman {
+        writeln!(text, "{OPTION_COMMENT}--podman")?;
+    }
+    for network in &options.local {
+        writeln!(text, "{OPTION_COMMENT}--local {}", name(network))?;
     }
     if !conversion.link_lists.is_empty() {
         text += "# If podman reports \"link is not supported\", generate this file with --podman.\n";
     }
+
     if let Some(version) = &project.version {
         writeln!(text, "version: {}", quoted(version))?;
     }
     if !services.is_empty() {
         write!(text, "services:\n{services}")?;
     }
+
     text += "networks:\n";
     for network in conversion.joined.clone() {
         text += &conversion.network(network)?;
     }
+
     let Conversion { joined, mut notes, .. } = conversion;
     if !options.isolate {
         if joined.len() > 1 {
@@ -103,20 +111,24 @@ impl<'a> Conversion<'a> {
     /// Returns the reason why a network must not be mapped to `weft`, if there is one.
     fn reason_to_keep(&self, key: &str) -> Option<Kept> {
         let network = self.project.network(key);
-        let external_name =
-            network.is_on("external").then(|| network.value("name").unwrap_or_else(|| key.to_owned()));
-        if self.options.local.iter().any(|it| it == key) {
+        let is_external = network.is_on("external");
+        let actual_name = network.value("name").unwrap_or_else(|| key.to_owned());
+        let has_other_driver =
+            network.value("driver").is_some_and(|driver| driver != "bridge" && driver != "overlay");
+        let is_host_or_none = is_external && matches!(actual_name.as_str(), "host" | "none");
+
+        if self.options.local.iter().any(|local| local == key) {
             Some(Kept::OnRequest)
-        } else if network.value("driver").is_some_and(|it| !["bridge", "overlay"].contains(&it.as_str()))
-            || matches!(external_name.as_deref(), Some("host" | "none"))
-        {
+        } else if has_other_driver || is_host_or_none {
             Some(Kept::OtherDriver)
         } else if self.options.isolate {
             None
         } else if network.is_on("internal") {
             Some(Kept::Internal)
+        } else if is_external && actual_name != NAME {
+            Some(Kept::External)
         } else {
-            external_name.filter(|it| it != NAME).map(|_| Kept::External)
+            None
         }
     }
 
@@ -128,19 +140,22 @@ impl<'a> Conversion<'a> {
             self.notes.push(format!("{} has network_mode {}, and is left as it is", name(key), name(mode)));
             return Ok(lines);
         }
+
         let (mapped, kept): (Vec<&str>, Vec<&str>) =
-            service.networks().into_iter().partition(|it| self.reason_to_keep(it).is_none());
+            service.networks().into_iter().partition(|network| self.reason_to_keep(network).is_none());
         self.note_kept_networks(key, &kept);
         let adds_network =
-            adds_network && kept.iter().any(|it| self.reason_to_keep(it) == Some(Kept::External));
+            adds_network && kept.iter().any(|network| self.reason_to_keep(network) == Some(Kept::External));
         if mapped.is_empty() && !adds_network {
             return Ok(lines);
         }
+
         let mut labels =
             if self.options.isolate { self.isolation_labels(key, service)? } else { BTreeMap::new() };
         if self.must_redirect_traefik(service, &mapped, &kept) {
             labels.insert(TRAEFIK_NETWORK, NAME.to_owned());
         }
+
         let mut volumes = Vec::from_iter(self.resolv_conf(key, service));
         let asks_overlayd = !volumes.is_empty();
         if asks_overlayd && service.has("dns") {
@@ -150,6 +165,7 @@ impl<'a> Conversion<'a> {
         if asks_overlayd || !service.has("dns") {
             lines += &self.links(service);
         }
+
         if labels.contains_key(INTERNAL) {
             volumes.push(format!(
                 "{{type: bind, source: {INTERNAL_MARKER}, target: /.weft-internal, read_only: true, bind: {{create_host_path: false}}}}"
@@ -163,17 +179,20 @@ impl<'a> Conversion<'a> {
         if !volumes.is_empty() {
             writeln!(lines, "    volumes: [{}]", list(volumes))?;
         }
+
         if adds_network {
             writeln!(lines, "    networks: {{{NAME}: {{}}}}")?;
             self.joined.insert(NAME);
         }
         lines += &self.attachments(key, service, &mapped)?;
+
         if !labels.is_empty() {
             lines += "    labels:\n";
         }
         for (label, value) in labels {
             writeln!(lines, "      {label}: {}", quoted(&value))?;
         }
+
         self.joined.extend(mapped);
         Ok(lines)
     }
@@ -193,7 +212,7 @@ impl<'a> Conversion<'a> {
     /// Returns the volume that makes overlayd the service's DNS server, unless the service has chosen another.
     fn resolv_conf(&mut self, key: &str, service: &Service) -> Option<String> {
         let is_supported = !service.has_own_resolv_conf && dns::can_forward(service);
-        if !is_supported || service.has("dns") && self.options.is_plain() {
+        if !is_supported || (service.has("dns") && self.options.is_plain()) {
             let fix = if is_supported { ": pass --isolate or --write" } else { "" };
             self.notes.push(format!(
                 "{} has DNS settings of its own, so it may not resolve containers on other hosts, and may get \
@@ -202,7 +221,8 @@ impl<'a> Conversion<'a> {
             ));
             return None;
         }
-        for setting in ["dns_search", "dns_opt"].into_iter().filter(|it| service.has(it)) {
+
+        for setting in ["dns_search", "dns_opt"].into_iter().filter(|setting| service.has(setting)) {
             self.notes.push(format!("{} uses the host's DNS settings instead of its {setting}", name(key)));
         }
         Some(quoted(&format!("{RESOLV_CONF}:/etc/resolv.conf:ro")))
@@ -212,13 +232,15 @@ impl<'a> Conversion<'a> {
         if self.options.is_plain() || self.options.podman {
             return String::new();
         }
+
         let links = dns::links(self.project, service);
-        if let Some(index) = self.link_lists.iter().position(|it| *it == links) {
+        if let Some(index) = self.link_lists.iter().position(|known| *known == links) {
             return format!("    external_links: *names{index}\n");
         }
+
         let index = self.link_lists.len();
         let line =
-            format!("    external_links: &names{index} [{}]\n", list(links.iter().map(|it| quoted(it))));
+            format!("    external_links: &names{index} [{}]\n", list(links.iter().map(|link| quoted(link))));
         self.link_lists.push(links);
         line
     }
@@ -227,7 +249,11 @@ impl<'a> Conversion<'a> {
     /// each of them needs all the aliases.
     fn attachments(&mut self, key: &str, service: &Service, mapped: &[&str]) -> Result<String> {
         let mut aliases = BTreeSet::new();
-        for (network, attachment) in service.attachments.iter().filter(|it| mapped.contains(&it.0.as_str())) {
+        for (network, attachment) in &service.attachments {
+            if !mapped.contains(&network.as_str()) {
+                continue;
+            }
+
             let [key, network] = [key, network].map(name);
             for setting in attachment.settings.keys() {
                 ensure!(
@@ -247,6 +273,7 @@ impl<'a> Conversion<'a> {
         if mapped.len() < 2 || aliases.is_empty() {
             return Ok(String::new());
         }
+
         let aliases: Option<Vec<_>> = aliases.into_iter().map(|alias| alias.text().map(quoted)).collect();
         let aliases = list(aliases.with_context(|| format!("an alias of {} {UNKNOWN_SPELLING}", name(key)))?);
         let mut lines = "    networks:\n".to_owned();
@@ -263,8 +290,9 @@ impl<'a> Conversion<'a> {
             let network = self.project.network(key);
             label == *key
                 || network.value("name").as_ref() == Some(&label)
-                || network.shared_name.is_none() && label.ends_with(&format!("_{key}"))
+                || (network.shared_name.is_none() && label.ends_with(&format!("_{key}")))
         };
+
         if kept.is_empty() {
             self.options.isolate
         } else {
@@ -279,18 +307,22 @@ impl<'a> Conversion<'a> {
             "{} already has the label {NETWORKS}, which --isolate sets: list those networks under `networks` instead",
             name(key)
         );
+
         let networks = service
             .networks()
             .into_iter()
-            .map(|it| self.logical_name(it))
+            .map(|network| self.logical_name(network))
             .collect::<Result<BTreeSet<_>>>()?;
         let selectors = || networks.iter().map(|network| format!("@{network}"));
-        allow::parse(&list(selectors().filter(|it| !it.contains('$'))).into())
+        allow::parse(&list(selectors().filter(|selector| !selector.contains('$'))).into())
             .with_context(|| format!("the networks of {} do not fit into the label {ALLOW}", name(key)))?;
+
         let mut labels = BTreeMap::from([(NETWORKS, list(&networks))]);
         // The labels in one network namespace add up, so a generated one would widen that of a sidecar.
-        let mut labelled = self.project.services.iter().filter(|it| it.1.labels.contains_key(ALLOW));
-        if let Some((holder, _)) = labelled.find(|it| self.project.namespace_owner(it.0) == key) {
+        let holder = self.project.services.iter().find(|(other_key, other)| {
+            other.labels.contains_key(ALLOW) && self.project.namespace_owner(other_key) == key
+        });
+        if let Some((holder, _)) = holder {
             self.notes.push(format!(
                 "{} has its own {ALLOW} label, which applies instead of {:?}",
                 name(holder),
@@ -299,7 +331,9 @@ impl<'a> Conversion<'a> {
         } else {
             labels.insert(ALLOW, list(selectors()));
         }
-        let is_internal = service.networks().iter().all(|it| self.project.network(it).is_on("internal"));
+
+        let is_internal =
+            service.networks().iter().all(|network| self.project.network(network).is_on("internal"));
         if is_internal && !service.labels.contains_key(INTERNAL) {
             labels.insert(INTERNAL, "true".to_owned());
         }
@@ -324,6 +358,7 @@ impl<'a> Conversion<'a> {
     fn network(&mut self, key: &str) -> Result<String> {
         let network = self.project.network(key);
         let shown = name(key);
+
         // Other options may restrict ports or traffic, so dropping them would expose the project.
         let options = network.settings.get("driver_opts").map(entries).unwrap_or_default();
         if let Some(option) = options.keys().find(|option| !HARMLESS_OPTIONS.contains(&option.as_str())) {
@@ -333,12 +368,16 @@ impl<'a> Conversion<'a> {
                 name(option)
             );
         }
-        let lost = ["driver_opts", "ipam", "enable_ipv4", "enable_ipv6"]
-            .into_iter()
-            .filter(|it| network.settings.contains_key(*it));
-        self.notes.extend(lost.map(|setting| format!("the network {shown} loses its {setting}")));
-        if let Some(shared) =
-            network.shared_name.as_ref().map(|it| it.text().unwrap_or(key)).filter(|it| *it != NAME)
+
+        for setting in ["driver_opts", "ipam", "enable_ipv4", "enable_ipv6"] {
+            if network.settings.contains_key(setting) {
+                self.notes.push(format!("the network {shown} loses its {setting}"));
+            }
+        }
+
+        let shared_name = network.shared_name.as_ref().map(|spelling| spelling.text().unwrap_or(key));
+        if let Some(shared) = shared_name
+            && shared != NAME
         {
             let condition = if network.is_on("external") {
                 ", as you should if it is internal or not a bridge"
@@ -355,9 +394,10 @@ impl<'a> Conversion<'a> {
                 )
             });
         }
+
         // An external network must have no other settings, so `!override` discards them. The tag requires
         // Compose 2.24.4.
-        let has_settings = network.settings.keys().any(|it| it != "name" && it != "external");
+        let has_settings = network.settings.keys().any(|setting| setting != "name" && setting != "external");
         let tag = if has_settings { " !override" } else { "" };
         Ok(format!("  {}:{tag} {{name: {NAME}, external: true}}\n", quoted(key)))
     }
@@ -370,8 +410,8 @@ fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
 /// Formats `text` as a YAML string, with quotes unless it is safe as a plain scalar.
 fn quoted(text: &str) -> String {
     let is_word = text.starts_with(|first: char| first.is_ascii_alphabetic())
-        && text.chars().all(|it| it.is_ascii_alphanumeric() || "-_.".contains(it))
-        && !["y", "n", "yes", "no", "on", "off", "true", "false", "null"]
-            .contains(&&*text.to_ascii_lowercase());
-    if is_word { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+        && text.chars().all(|character| character.is_ascii_alphanumeric() || "-_.".contains(character));
+    let is_keyword =
+        ["y", "n", "yes", "no", "on", "off", "true", "false", "null"].contains(&&*text.to_ascii_lowercase());
+    if is_word && !is_keyword { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }

@@ -98,12 +98,16 @@ pub fn run(args: &ComposeArgs, out: &mut dyn Write) -> Result<()> {
     } else {
         Files::given(&args.file)?
     };
+
     let resolved = resolve::project(&files)?;
     let (text, notes) = convert::render(&resolved.project, &args.options)?;
     // A plain override file may be meant for hosts with a newer Compose than this machine has.
-    if let Some(compose) = resolved.compose.as_ref().filter(|_| !args.options.is_plain()) {
+    if !args.options.is_plain()
+        && let Some(compose) = &resolved.compose
+    {
         compose.verify(&resolved.project, &text)?;
     }
+
     if args.options.write {
         install::write(&files, &text, out)?;
     } else {

@@ -97,6 +97,7 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
         std::fs::remove_file(std::env::current_exe()?)?;
     }
     ensure!(geteuid().is_root(), "this command must run as root");
+
     match &args.command {
         HostCommand::Serve { .. } => serve().await,
         HostCommand::Projects { .. } => Box::pin(projects::serve()).await,
@@ -107,6 +108,7 @@ async fn run_async(args: &HostArgs) -> Result<Exit> {
 async fn serve() -> Result<Exit> {
     let _lock = lock(Path::new(LOCK), LOCK_TIMEOUT).await.context(LOCK)?;
     let mut input = greet()?;
+
     let mut line = String::new();
     let mut listeners = port_probe::Listeners::default();
     let mut backup = store::Backup::default();
@@ -129,7 +131,9 @@ fn greet() -> Result<Input> {
     let mut out = io::stdout();
     writeln!(out, "{READY}")?;
     out.flush()?;
-    Ok(BufReader::new(fs::File::from_std(File::from(io::stdin().as_fd().try_clone_to_owned()?))))
+
+    let stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    Ok(BufReader::new(fs::File::from_std(stdin)))
 }
 
 fn respond(result: Result<serde_json::Value>) -> Result<()> {
@@ -137,6 +141,7 @@ fn respond(result: Result<serde_json::Value>) -> Result<()> {
         Ok(value) => Response::Done(value),
         Err(error) => Response::Failed(format!("{error:#}")),
     };
+
     let mut out = io::stdout();
     serde_json::to_writer(&mut out, &response)?;
     writeln!(out)?;

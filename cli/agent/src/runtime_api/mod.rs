@@ -98,6 +98,7 @@ impl<'a> Api<'a> {
         let request = request.header(header::CONTENT_TYPE, "application/json");
         let request = request.body(body.map(ToString::to_string).unwrap_or_default().into());
         let request = request.expect("paths are made of constants, numbers and checked IDs");
+
         let exchange = async {
             let mut connection = self.connect().await?;
             let response = connection.send_request(request).await.map_err(|_| ApiError::Closed)?;
@@ -105,12 +106,14 @@ impl<'a> Api<'a> {
             if status.is_success() || status == StatusCode::NOT_MODIFIED {
                 return Ok(());
             }
+
             let body = Limited::new(response.into_body(), MAX_LINE_BYTES).collect().await;
             let body = body.map_err(|_| ApiError::Incomplete)?.to_bytes();
             let error_body: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
-            Err(error_body["message"]
-                .as_str()
-                .map_or(ApiError::Refused(status), |it| ApiError::Failed(to_line(it))))
+            match error_body["message"].as_str() {
+                Some(message) => Err(ApiError::Failed(to_line(message))),
+                None => Err(ApiError::Refused(status)),
+            }
         };
         timeout(limit, exchange).await.map_err(|_| ApiError::Timeout(limit))?
     }
@@ -132,6 +135,7 @@ impl<'a> Api<'a> {
                 Some(connection) => connection,
                 None => self.connect().await?,
             };
+
             let request = Request::get(path).header(header::HOST, "localhost").body(Full::default());
             let request = request.expect("paths are made of constants, numbers and checked IDs");
             if connection.ready().await.is_ok()
@@ -139,6 +143,8 @@ impl<'a> Api<'a> {
             {
                 return Ok((response, connection));
             }
+
+            // The runtime may have closed an idle connection, so only the failure of a new one is final.
             if is_new {
                 return Err(ApiError::Closed);
             }
@@ -149,6 +155,7 @@ impl<'a> Api<'a> {
         if self.activation.would_start_docker(self.socket).await {
             return Err(ApiError::Stopped);
         }
+
         let stream = UnixStream::connect(self.socket).await.map_err(|error| {
             let is_absent = [ErrorKind::NotFound, ErrorKind::ConnectionRefused].contains(&error.kind());
             if is_absent { ApiError::Stopped } else { ApiError::Connect(error) }
@@ -170,6 +177,7 @@ impl Lines {
             if self.unread.len() > MAX_LINE_BYTES {
                 return Err(ApiError::Incomplete);
             }
+
             let frame = self.body.frame().await.and_then(Result::ok).ok_or(ApiError::Closed)?;
             self.unread.extend_from_slice(&frame.into_data().unwrap_or_default());
         }

@@ -107,7 +107,9 @@ impl Placer<'_> {
         for name in group {
             match &self.draft(name).wishes.hosts {
                 None => {}
-                Some(Hosts::All) => drop(choices.insert(self.all_hosts(name))),
+                Some(Hosts::All) => {
+                    choices.insert(self.all_hosts(name));
+                }
                 Some(Hosts::Named(hosts)) => {
                     if let Some(unknown) = hosts.iter().find(|host| !self.world.has_host(host)) {
                         return Err(format!(

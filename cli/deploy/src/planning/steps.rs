@@ -98,7 +98,7 @@ fn is_in_the_way(container: &Container, host: &str, release: &Release) -> bool {
     release.services.values().any(|service| {
         let has_conflict = !service.host_ports.is_disjoint(&container.host_ports)
             || service.container_name.as_ref() == Some(&container.name);
-        groups::uses_data_of(container, service) || has_conflict && service.replicas.contains_key(host)
+        groups::uses_data_of(container, service) || (has_conflict && service.replicas.contains_key(host))
     })
 }
 
@@ -300,12 +300,10 @@ impl<'a> Planner<'a> {
         }
 
         let has_anonymous_volume = service.written_data().any(|data| *data == Data::Anonymous);
-        if stops_first
-            && site.current.is_empty()
-            && !site.outdated.is_empty()
-            && (site.wanted == 1 || has_anonymous_volume)
-        {
-            return Self::recreate(site, hold(Hold::Keep), layer);
+        let has_only_outdated = site.current.is_empty() && !site.outdated.is_empty();
+        if stops_first && has_only_outdated && (site.wanted == 1 || has_anonymous_volume) {
+            Self::recreate(site, hold(Hold::Keep), layer);
+            return;
         }
 
         let (mut serving, stopped): (Vec<&Container>, Vec<&Container>) =
@@ -375,20 +373,19 @@ impl<'a> Planner<'a> {
         if !matches!(self.purpose, Purpose::Deploy { .. }) {
             return stage;
         }
-        for name in needed.into_iter().filter(|name| self.started.iter().all(|(started, _)| started != *name))
-        {
-            if self.world.replicas(name).any(|(_, container)| container.is_ready()) {
+        for name in needed {
+            let is_started = self.started.iter().any(|(started, _)| started == name);
+            if is_started || self.world.replicas(name).any(|(_, container)| container.is_ready()) {
                 continue;
             }
 
             let is_removed =
                 |container: &Container| self.stages.iter().flatten().any(|step| step.removes(container));
             let waiting = self.world.replicas(name).find(|(_, container)| !is_removed(container));
-            stage.extend(waiting.map(|(host, container)| Step {
-                host: host.clone(),
-                service: name.clone(),
-                action: Action::Await { container: container.id.clone() },
-            }));
+            if let Some((host, container)) = waiting {
+                let action = Action::Await { container: container.id.clone() };
+                stage.push(Step { host: host.clone(), service: name.clone(), action });
+            }
         }
         stage
     }
