@@ -79,7 +79,10 @@ fn failure_reason(dir: &str, error: &ClientError) -> String {
     if error.is_unavailable() {
         return format!("because the store does not answer: {error}");
     }
-    let fix = if error.to_string().contains("a node's certificate") {
+
+    // Released members mark the refusal of a worker certificate only by this phrase.
+    let is_worker_refusal = error.to_string().contains("a node's certificate");
+    let fix = if is_worker_refusal {
         "; store members of earlier releases do not let worker hosts write there: upgrade them".to_owned()
     } else if error.is_permission_denied() {
         format!(

@@ -102,23 +102,35 @@ impl Containers {
     /// clusters have none.
     pub(super) fn has_labels(&mut self) -> bool {
         self.track_internal_containers();
-        let table = self.table.borrow();
-        let search = || {
-            (
-                table.version(),
-                table
-                    .records()
-                    .values()
-                    .chain(table.stale().values())
-                    .any(|record| record.contains("\"allow\":")),
-            )
-        };
-        let searched = self.label_search.filter(|it| it.0 == table.version()).unwrap_or_else(search);
-        self.label_search = Some(searched);
-        searched.1
+
+        let has_labelled_record = self.search_records_for_label();
+        if has_labelled_record
             || self.internal_runtimes.is_some()
             || self.inventory.entries().any(Entry::has_label)
-            || matches!(&*self.list.borrow(), LocalList::Present(list) if list.containers.iter().any(|it| it.allow.is_some()))
+        {
+            return true;
+        }
+
+        let LocalList::Present(list) = &*self.list.borrow() else { return false };
+        list.containers.iter().any(|container| container.allow.is_some())
+    }
+
+    /// Returns whether a current or stale record has the field `allow`. The result is cached until the table changes.
+    fn search_records_for_label(&mut self) -> bool {
+        /// The field in a record's JSON. Searching the text avoids parsing every record of the cluster.
+        const ALLOW_FIELD: &str = "\"allow\":";
+
+        let table = self.table.borrow();
+        if let Some((version, is_found)) = self.label_search
+            && version == table.version()
+        {
+            return is_found;
+        }
+
+        let is_found =
+            table.records().values().chain(table.stale().values()).any(|record| record.contains(ALLOW_FIELD));
+        self.label_search = Some((table.version(), is_found));
+        is_found
     }
 
     fn track_internal_containers(&mut self) {

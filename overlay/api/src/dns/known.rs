@@ -116,10 +116,14 @@ impl HostServices {
         for (service, names) in &self.project_names {
             all.entry(service.clone()).or_insert_with(|| names.clone());
         }
+
         let mut remaining = MAX_SERVICES;
         all.retain(|service, names| {
-            is_service(service)
-                && remaining.checked_sub(names.len()).inspect(|left| remaining = *left).is_some()
+            if !is_service(service) || names.len() > remaining {
+                return false;
+            }
+            remaining -= names.len();
+            true
         });
         all
     }
