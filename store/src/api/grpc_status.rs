@@ -11,7 +11,7 @@ use crate::auth;
 use crate::keyspace::v3::records::ArchiveError;
 use crate::keyspace::v3::{V3Error, V3Refusal};
 use crate::shared::handle::CORRUPT;
-use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS};
+use crate::wire::v2::{ApiError, TOO_MANY_REQUESTS, error_code};
 use crate::wire::v3_request::InvalidRequest;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -213,8 +213,8 @@ impl From<ArchiveError> for GrpcStatus {
 /// Converts the errors of code that is shared with the v2 API, such as replication and quorum reads.
 impl From<ApiError> for GrpcStatus {
     fn from(error: ApiError) -> GrpcStatus {
-        // Code 210 means that the request body was too large, timed out or was incomplete.
-        if error.code == 210 {
+        // This code means that the request body was too large, timed out or was incomplete.
+        if error.code == error_code::INVALID_FORM {
             return match error.status() {
                 408 => GrpcStatus::new(GrpcCode::DeadlineExceeded, error.cause),
                 _ if error == ApiError::too_large() => GrpcStatus::too_large(),

@@ -10,6 +10,20 @@ pub use super::v2_body::{
 pub use super::v2_path::{KEYS_ROOT, full_path, user_path};
 use crate::keyspace::v2::{TreeError, TreeErrorCode};
 
+/// etcd's codes for the errors that arise outside the tree. [`TreeErrorCode`] has the others.
+pub(crate) mod error_code {
+    pub(crate) const UNAUTHORIZED: u32 = 110;
+    pub(crate) const PREV_VALUE_REQUIRED: u32 = 201;
+    pub(crate) const TTL_NOT_A_NUMBER: u32 = 202;
+    pub(crate) const INDEX_NOT_A_NUMBER: u32 = 203;
+    pub(crate) const INVALID_FIELD: u32 = 209;
+    pub(crate) const INVALID_FORM: u32 = 210;
+    pub(crate) const REFRESH_WITH_VALUE: u32 = 211;
+    pub(crate) const REFRESH_WITHOUT_TTL: u32 = 212;
+    pub(crate) const RAFT_INTERNAL: u32 = 300;
+    pub(crate) const LEADER_ELECTION: u32 = 301;
+}
+
 /// An error of the v2 keys API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiError {
@@ -49,12 +63,12 @@ impl ApiError {
 
     /// Creates the error for a client that lacks the required permission.
     pub fn no_credentials() -> ApiError {
-        ApiError::new(110, "Insufficient credentials")
+        ApiError::new(error_code::UNAUTHORIZED, "Insufficient credentials")
     }
 
     /// Creates the error for a request body that exceeds the size limit.
     pub fn too_large() -> ApiError {
-        ApiError::new(210, "http: POST too large")
+        ApiError::new(error_code::INVALID_FORM, "http: POST too large")
     }
 
     /// Creates the error for a request body that did not arrive in time, with status 408.
@@ -62,20 +76,20 @@ impl ApiError {
         ApiError {
             http: Some(408),
             limit: Some("the form did not arrive in time"),
-            ..ApiError::new(210, cause)
+            ..ApiError::new(error_code::INVALID_FORM, cause)
         }
     }
 
     /// The limit that the request exceeded, for the log. The text contains no numbers, so repeated messages
     /// can be throttled by it.
     pub fn limit(&self) -> Option<&'static str> {
-        let overload = self.code == 300 && self.cause == TOO_MANY_REQUESTS;
+        let overload = self.code == error_code::RAFT_INTERNAL && self.cause == TOO_MANY_REQUESTS;
         self.limit.or(overload.then_some(TOO_MANY_REQUESTS))
     }
 
     /// Creates an error with code 300, for a request that Raft did not commit or confirm.
     pub fn raft(cause: impl Into<String>) -> ApiError {
-        ApiError::new(300, cause)
+        ApiError::new(error_code::RAFT_INTERNAL, cause)
     }
 
     pub const fn status(&self) -> u16 {
@@ -86,8 +100,8 @@ impl ApiError {
             100 => 404,
             101 | 105 => 412,
             102 | 108 => 403,
-            110 => 401,
-            300 | 301 => 500,
+            error_code::UNAUTHORIZED => 401,
+            error_code::RAFT_INTERNAL | error_code::LEADER_ELECTION => 500,
             _ => 400,
         }
     }
@@ -102,16 +116,16 @@ impl ApiError {
             105 => "Key already exists",
             107 => "Root is read only",
             108 => "Directory not empty",
-            110 => "The request requires user authentication",
-            201 => "PrevValue is Required in POST form",
-            202 => "The given TTL in POST form is not a number",
-            203 => "The given index in POST form is not a number",
-            209 => "Invalid field",
-            210 => "Invalid POST form",
-            211 => "Value provided on refresh",
-            212 => "A TTL must be provided on refresh",
-            300 => "Raft Internal Error",
-            301 => "During Leader Election",
+            error_code::UNAUTHORIZED => "The request requires user authentication",
+            error_code::PREV_VALUE_REQUIRED => "PrevValue is Required in POST form",
+            error_code::TTL_NOT_A_NUMBER => "The given TTL in POST form is not a number",
+            error_code::INDEX_NOT_A_NUMBER => "The given index in POST form is not a number",
+            error_code::INVALID_FIELD => "Invalid field",
+            error_code::INVALID_FORM => "Invalid POST form",
+            error_code::REFRESH_WITH_VALUE => "Value provided on refresh",
+            error_code::REFRESH_WITHOUT_TTL => "A TTL must be provided on refresh",
+            error_code::RAFT_INTERNAL => "Raft Internal Error",
+            error_code::LEADER_ELECTION => "During Leader Election",
             401 => "The event in requested index is outdated and cleared",
             _ => "Client Internal Error",
         }

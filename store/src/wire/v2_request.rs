@@ -4,7 +4,7 @@
 
 use weft_common::flags::parse_bool;
 
-use super::v2::{ApiError, full_path};
+use super::v2::{ApiError, error_code, full_path};
 use crate::keyspace::v2::TreeOp;
 use crate::keyspace::v2::path::{is_too_long as path_is_too_long, too_long_cause};
 
@@ -132,14 +132,16 @@ impl RequestParameters {
     /// A boolean parameter; `None` if absent. Values that Go does not accept as a boolean are an error, which
     /// names the parameter as `display_name`.
     fn flag(&self, name: &str, display_name: impl std::fmt::Display) -> Result<Option<bool>, ApiError> {
-        let invalid = || ApiError::new(209, format!("invalid value for {display_name}"));
+        let invalid =
+            || ApiError::new(error_code::INVALID_FIELD, format!("invalid value for {display_name}"));
         self.get(name).map(|text| parse_bool(text).ok_or_else(invalid)).transpose()
     }
 
     /// An index parameter; 0 if absent. An empty value is an error: an empty variable in a script must not
     /// turn a conditional write into an unconditional one.
     fn index(&self, name: &str) -> Result<u64, ApiError> {
-        let invalid = || ApiError::new(203, format!("invalid value for \"{name}\""));
+        let invalid =
+            || ApiError::new(error_code::INDEX_NOT_A_NUMBER, format!("invalid value for \"{name}\""));
         self.get(name).map_or(Ok(0), |text| parse_uint(text).ok_or_else(invalid))
     }
 }
@@ -157,7 +159,7 @@ fn check_escapes(text: &[u8]) -> Result<(), ApiError> {
         let digits = text.get(at + 1..at + 3).filter(|pair| pair.iter().all(u8::is_ascii_hexdigit));
         if digits.is_none() {
             let escape = String::from_utf8_lossy(&text[at..text.len().min(at + 3)]).into_owned();
-            return Err(ApiError::new(210, format!("invalid URL escape \"{escape}\"")));
+            return Err(ApiError::new(error_code::INVALID_FORM, format!("invalid URL escape \"{escape}\"")));
         }
         at += 3;
     }
@@ -190,32 +192,35 @@ pub fn parse(method: Method, key: &str, query: &str, form: Option<&[u8]>) -> Res
     let quorum = quoted("quorum")?.unwrap_or(false);
     let stream = quoted("stream")?.unwrap_or(false);
     if wait && method != Method::Get {
-        return Err(ApiError::new(209, "\"wait\" can only be used with GET requests"));
+        return Err(ApiError::new(error_code::INVALID_FIELD, "\"wait\" can only be used with GET requests"));
     }
 
     let prev_value = form.get("prevValue");
     if prev_value == Some("") {
-        return Err(ApiError::new(201, "\"prevValue\" cannot be empty"));
+        return Err(ApiError::new(error_code::PREV_VALUE_REQUIRED, "\"prevValue\" cannot be empty"));
     }
 
     let no_value = quoted("noValueOnSuccess")?.unwrap_or(false);
     let ttl_s = match form.text("ttl") {
         "" => None,
-        text => Some(parse_uint(text).ok_or_else(|| ApiError::new(202, "invalid value for \"ttl\""))?),
+        text => Some(
+            parse_uint(text)
+                .ok_or_else(|| ApiError::new(error_code::TTL_NOT_A_NUMBER, "invalid value for \"ttl\""))?,
+        ),
     };
 
     let prev_exist = form.flag("prevExist", "prevExist")?;
     let refresh = form.flag("refresh", "refresh")?.unwrap_or(false);
     if refresh && !form.text("value").is_empty() {
-        return Err(ApiError::new(211, "A value was provided on a refresh"));
+        return Err(ApiError::new(error_code::REFRESH_WITH_VALUE, "A value was provided on a refresh"));
     }
     if refresh && ttl_s.is_none() {
-        return Err(ApiError::new(212, "No TTL value set"));
+        return Err(ApiError::new(error_code::REFRESH_WITHOUT_TTL, "No TTL value set"));
     }
 
     let path = full_path(key);
     if path_is_too_long(&path) {
-        return Err(ApiError::new(209, too_long_cause()));
+        return Err(ApiError::new(error_code::INVALID_FIELD, too_long_cause()));
     }
 
     let value = form.text("value").to_owned();

@@ -31,7 +31,7 @@ use crate::shared::limits::{
 use crate::shared::stats::OperationKind;
 use crate::wire::command::{Command, encoded_len};
 use crate::wire::json::count_values;
-use crate::wire::v2::{self, ApiError};
+use crate::wire::v2::{self, ApiError, error_code};
 use crate::wire::v2_request::{self, Get, Method, V2Request};
 
 const ETCD_INDEX: HeaderName = HeaderName::from_static("x-etcd-index");
@@ -331,8 +331,7 @@ where
             return Ok((buffer.freeze(), reservation));
         };
 
-        // Error code 210 is etcd's "Invalid POST form".
-        let frame = frame.map_err(|error| ApiError::new(210, error.to_string()))?;
+        let frame = frame.map_err(|error| ApiError::new(error_code::INVALID_FORM, error.to_string()))?;
         let Ok(data) = frame.into_data() else { continue };
 
         let bytes = buffer.len() + data.len();
