@@ -42,7 +42,7 @@ impl Mounts {
     }
 
     /// Moves a member's data aside. Returns the new path, or `None` if there was no data.
-    pub(super) fn put_data_aside(&self, data: &Path, stamp: &str) -> Result<Option<PathBuf>> {
+    pub(super) fn move_data_aside(&self, data: &Path, stamp: &str) -> Result<Option<PathBuf>> {
         if !has_data(data) {
             return Ok(None);
         }
@@ -63,7 +63,7 @@ impl Mounts {
         if !self.must_stay(state) && !self.must_stay(data) {
             return put_aside(state, stamp).map(drop);
         }
-        self.put_data_aside(data, stamp)?;
+        self.move_data_aside(data, stamp)?;
         STATE_ENTRIES.into_iter().try_for_each(|name| put_aside(&state.join(name), stamp).map(drop))
     }
 

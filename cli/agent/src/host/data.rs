@@ -33,9 +33,9 @@ use super::{
 };
 
 /// Stops the member and moves its data aside. Returns the new path, or `None` if there was no data.
-pub(super) async fn put_data_aside() -> Result<Option<PathBuf>> {
+pub(super) async fn move_data_aside() -> Result<Option<PathBuf>> {
     services::stop_member().await?;
-    Mounts::read()?.put_data_aside(Path::new(files::DATA), &files::stamp(OffsetDateTime::now_utc()))
+    Mounts::read()?.move_data_aside(Path::new(files::DATA), &files::stamp(OffsetDateTime::now_utc()))
 }
 
 /// Restores [`files::RESTORE`] into a staging directory, as the data of a single member. The revision is
@@ -82,7 +82,7 @@ pub(super) fn use_backup() -> Result<()> {
 }
 
 /// Stops the services, removes the network, and renames all of the cluster's files.
-pub(super) async fn put_all_aside() -> Result<PartialFailures> {
+pub(super) async fn tear_down() -> Result<PartialFailures> {
     services::disable_member().await?;
     systemctl(&["disable", "--now", "overlayd", "store"]).await?;
     // The fallback DNS server would restore the load balancer and network isolation, unless it starts without a load

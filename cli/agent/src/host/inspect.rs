@@ -117,7 +117,7 @@ pub(super) async fn facts() -> Result<Facts> {
         mislabeled: mislabeled().await,
         free: statvfs(data_disk).map_or(0, |stats| stats.blocks_available() * stats.fragment_size()),
         // A full or failed disk must not prevent the commands that repair it.
-        save_us: fsync_latency_us(data_disk).unwrap_or_default(),
+        fsync_latency_us: fsync_latency_us(data_disk).unwrap_or_default(),
         networks: networks.collect(),
         ports_in_use: ports::ALL
             .into_iter()

@@ -204,12 +204,12 @@ async fn handle_request(
         Request::StopOverlayd => json(services::stop_overlayd().await?),
         Request::DisableMember => json(services::disable_member().await?),
         Request::StartBackups => json(services::start_backups(BACKUP_TIMEOUT).await?),
-        Request::PutDataAside => json(data::put_data_aside().await?),
+        Request::MoveDataAside => json(data::move_data_aside().await?),
         Request::StageBackup { name, url, token, bump } => {
             json(data::stage_backup(&name, &url, &token, bump).await?)
         }
         Request::UseBackup => json(data::use_backup()?),
-        Request::PutAllAside => json(Box::pin(data::put_all_aside()).await?),
+        Request::TearDown => json(Box::pin(data::tear_down()).await?),
         Request::Purge => json(Box::pin(purge::purge()).await?),
         Request::Diagnose { endpoints, what } => json(store::diagnose(&endpoints, what).await?),
         Request::KeepRevocations => json(unpack::keep_revocations()?),

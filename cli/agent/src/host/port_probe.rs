@@ -108,7 +108,7 @@ fn answer_udp(socket: &UdpSocket) -> io::Result<()> {
 /// Probes all targets concurrently.
 pub(super) async fn probe(targets: &[ProbeTarget]) -> Vec<Reachability> {
     join_all(targets.iter().map(async |&target| {
-        let lost = Reachability { target, arrives: false, longest: None, hangs: false, captured_by: None };
+        let lost = Reachability { target, arrives: false, path_mtu: None, hangs: false, captured_by: None };
         match target.port {
             Port::Tcp(port) => match timeout(TCP_TIMEOUT, TcpStream::connect((target.address, port))).await {
                 Ok(Ok(stream)) => {
@@ -118,7 +118,7 @@ pub(super) async fn probe(targets: &[ProbeTarget]) -> Vec<Reachability> {
                 _ => Reachability { captured_by: capturing_vpn(target.address).await, ..lost },
             },
             Port::Udp(port) => match probe_udp_mtu((target.address, port).into()).await {
-                Ok(longest) => Reachability { arrives: true, longest, ..lost },
+                Ok(path_mtu) => Reachability { arrives: true, path_mtu, ..lost },
                 Err(_) => Reachability { captured_by: capturing_vpn(target.address).await, ..lost },
             },
         }
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(listeners.start(&[taken, tcp, udp]).await, [tcp, udp]);
         let reached = probe(&[target(tcp), target(udp)]).await;
         assert!(
-            reached.iter().all(|reached| reached.arrives && reached.longest.is_none() && !reached.hangs),
+            reached.iter().all(|reached| reached.arrives && reached.path_mtu.is_none() && !reached.hangs),
             "{reached:?}"
         );
         assert_eq!(listeners.start(&[udp]).await, [udp]);

@@ -54,7 +54,7 @@ pub(crate) enum Operation<'a> {
     /// Keeps the member and its backups from starting at the next boot.
     DisableStore,
     /// Stops the member, and renames its data directory.
-    PutDataAside,
+    MoveDataAside,
     /// Restores a backup from this machine into a staging directory, as the data of a single member. `bump` raises its revision.
     StageBackup {
         file: &'a Path,
@@ -64,7 +64,7 @@ pub(crate) enum Operation<'a> {
     /// Renames the staging directory to the member's data directory.
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates.
-    PutAllAside,
+    TearDown,
     /// Deletes the binaries, and everything that has been moved aside.
     Purge,
 }

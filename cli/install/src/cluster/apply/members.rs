@@ -137,7 +137,7 @@ impl<R: Remote> Cluster<'_, R> {
             self.remove_member(member.id).await?;
         }
         self.ensure_no_member(target).await?;
-        target.apply(self.remote, Operation::PutDataAside).await?;
+        target.apply(self.remote, Operation::MoveDataAside).await?;
         self.change_store(StoreChange::AddMember { peer_url: url.clone() }).await?;
         let (name, cluster) = join_settings(&target.host.name, &url, &self.read_store().await?.members)?;
         let settings = settings(target, &name, &cluster, false);
@@ -226,7 +226,7 @@ impl<R: Remote> Cluster<'_, R> {
         }
         self.ensure_no_member(target).await?;
         target.apply(self.remote, Operation::DisableStore).await?;
-        target.apply(self.remote, Operation::PutDataAside).await?;
+        target.apply(self.remote, Operation::MoveDataAside).await?;
         // Delete the server certificate last: its presence tells a rerun that this step is unfinished.
         let [admin, admin_key] = files::certificate("admin");
         let [server, server_key] = files::certificate("server");

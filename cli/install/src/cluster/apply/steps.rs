@@ -79,7 +79,7 @@ impl Target {
 
     /// Stops the cluster's services on the host, moves its files aside, and verifies both.
     pub(crate) async fn take_down(&self, remote: &impl Remote) -> Result<()> {
-        self.apply(remote, Operation::PutAllAside).await?;
+        self.apply(remote, Operation::TearDown).await?;
         let machine = self.inspect_again(remote).await?;
         for service in ["store", "overlayd"] {
             ensure!(!machine.runs(service), "{service} is still running");

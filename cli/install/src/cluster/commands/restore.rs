@@ -330,7 +330,8 @@ impl Plan<'_> {
         first
             .write(remote, files::STORE_ENV, 0o640, &files::with_variables(&final_settings, "", &urls))
             .await?;
-        for operation in [Operation::PutDataAside, Operation::UseBackup, Operation::Restart(Service::Store)] {
+        for operation in [Operation::MoveDataAside, Operation::UseBackup, Operation::Restart(Service::Store)]
+        {
             first.apply(remote, operation).await.with_context(|| name.clone())?;
         }
 
@@ -447,5 +448,5 @@ async fn stop_member(remote: &impl Remote, target: &Target) -> Result<()> {
             .apply(remote, Operation::Write { path: files::STORE_ENV, mode: 0o640, contents: &contents })
             .await?;
     }
-    target.apply(remote, Operation::PutDataAside).await
+    target.apply(remote, Operation::MoveDataAside).await
 }

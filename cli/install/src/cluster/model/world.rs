@@ -522,10 +522,10 @@ impl World {
                 assert!(!disk.files.contains_key(files::HOSTS), "a host of a cluster is purged");
                 *disk = Disk::default();
             }
-            Operation::PutDataAside | Operation::PutAllAside => {
+            Operation::MoveDataAside | Operation::TearDown => {
                 let is_last = is_listed && self.roster().is_some_and(|roster| roster.hosts.len() == 1);
                 let is_teardown =
-                    (is_last || self.is_tearing_down) && matches!(operation, Operation::PutAllAside);
+                    (is_last || self.is_tearing_down) && matches!(operation, Operation::TearDown);
                 let is_restore = self
                     .machines
                     .iter()
@@ -539,7 +539,7 @@ impl World {
                 disk.is_data_stale = false;
                 disk.store = None;
                 disk.revoked = BTreeSet::new();
-                if matches!(operation, Operation::PutAllAside) {
+                if matches!(operation, Operation::TearDown) {
                     *disk = Disk { binaries: disk.binaries, ..Disk::default() };
                 }
             }

@@ -129,8 +129,8 @@ pub fn hosts(hosts: &[(&Host, &InspectedHost)]) -> Vec<Finding> {
             );
             warn("root", text);
         }
-        if host.is_store && facts.save_us > SLOW_DISK_US {
-            let ms = facts.save_us / 1000;
+        if host.is_store && facts.fsync_latency_us > SLOW_DISK_US {
+            let ms = facts.fsync_latency_us / 1000;
             warn(
                 "disk",
                 format!(
@@ -461,7 +461,7 @@ mod tests {
         a.facts.conflicting_services = vec!["etcd".to_owned()];
         a.facts.ports_in_use = vec![(Port::Tcp(2379), "etcd".to_owned())];
         a.facts.free = 300 << 20;
-        b.facts.save_us = 14_200;
+        b.facts.fsync_latency_us = 14_200;
         b.time_to_root = Duration::from_secs(20);
         b.clock_skew_ms = -360_000;
         b.facts.weft = Installed { has_data: true, ..Installed::default() };

@@ -169,7 +169,7 @@ fn mtu_black_holes(hosts: &[(&Host, &InspectedHost)], probes: &[ProbeResult]) ->
 
 /// Returns the smallest path MTU between two hosts, if it is below the MTU of their interfaces. A new network gets this MTU.
 pub(crate) fn path_mtu(probes: &[ProbeResult]) -> Option<u16> {
-    probes.iter().filter_map(|probes| probes.reached.longest).min()
+    probes.iter().filter_map(|probes| probes.reached.path_mtu).min()
 }
 
 /// Returns the rules that the operator is advised to add. The store's ports require certificates, but VXLAN accepts
@@ -277,13 +277,13 @@ mod tests {
             ("web3", Port::Tcp(2380), false, None),
             ("web4", Port::Udp(8472), true, Some(1400)),
         ]
-        .map(|(from, port, arrives, longest)| ProbeResult {
+        .map(|(from, port, arrives, path_mtu)| ProbeResult {
             from: from.to_owned(),
             to: address,
             reached: Reachability {
                 target: ProbeTarget { address, port },
                 arrives,
-                longest,
+                path_mtu,
                 hangs: false,
                 captured_by: None,
             },
@@ -324,7 +324,7 @@ mod tests {
                 reached: Reachability {
                     target,
                     arrives: true,
-                    longest: None,
+                    path_mtu: None,
                     hangs: true,
                     captured_by: None,
                 },
@@ -348,7 +348,7 @@ mod tests {
         let probes = ALL.map(|port| {
             let target = ProbeTarget { address: Ipv4Addr::new(10, 0, 0, 1), port };
             let captured_by = Some(vpn::Vpn::Tailscale);
-            let reached = Reachability { target, arrives: false, longest: None, hangs: false, captured_by };
+            let reached = Reachability { target, arrives: false, path_mtu: None, hangs: false, captured_by };
             ProbeResult { from: "web2".to_owned(), to: target.address, reached }
         });
         let text = "an exit node or an accepted route of Tailscale captures the packets to other hosts. Run this on \

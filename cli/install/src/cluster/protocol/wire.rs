@@ -63,13 +63,15 @@ pub enum Request {
     /// failed).
     StartBackups,
     /// Stops the member, and renames its data directory (`OptionalLine`: the new name).
-    PutDataAside,
+    #[serde(rename = "put_data_aside")]
+    MoveDataAside,
     /// Restores the uploaded backup into a staging directory, as the data of this single member (nothing).
     StageBackup { name: String, url: String, token: String, bump: i64 },
     /// Moves the staging directory into place as the member's data directory (nothing).
     UseBackup,
     /// Stops the services, removes the network, and renames data, settings and certificates (`PartialFailures`).
-    PutAllAside,
+    #[serde(rename = "put_all_aside")]
+    TearDown,
     /// Deletes the binaries, and everything that has been moved aside (`PartialFailures`).
     Purge,
     /// Reports on the cluster (`Output`).
@@ -129,7 +131,7 @@ impl Request {
         match self {
             Self::Restart { limit_s, .. } => Duration::from_secs(limit_s.unwrap_or(0)) + STEP_TIMEOUT,
             // Allow time for containers to stop, and for Docker to start twice.
-            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::PutAllAside | Self::Purge => {
+            Self::ConfigureDocker { .. } | Self::StartNames { .. } | Self::TearDown | Self::Purge => {
                 9 * STEP_TIMEOUT
             }
             // Each host needs its own rules, and ufw can take a second for each.
@@ -139,7 +141,7 @@ impl Request {
             | Self::OpenBackup { .. }
             | Self::StageBackup { .. }
             | Self::StartBackups => BACKUP_TIMEOUT + STEP_TIMEOUT,
-            Self::CompleteInstallation { .. } | Self::PutDataAside | Self::Diagnose { .. } => {
+            Self::CompleteInstallation { .. } | Self::MoveDataAside | Self::Diagnose { .. } => {
                 2 * STEP_TIMEOUT
             }
             _ => STEP_TIMEOUT,
@@ -194,8 +196,8 @@ pub struct Reachability {
     /// Whether the probe reached the port.
     pub arrives: bool,
     /// For UDP: the path MTU, if it is below the MTU of the interface.
-    #[serde(default, deserialize_with = "checked::mtu")]
-    pub longest: Option<u16>,
+    #[serde(rename = "longest", default, deserialize_with = "checked::mtu")]
+    pub path_mtu: Option<u16>,
     /// For TCP: the connection is established, but full-sized segments are lost.
     pub hangs: bool,
     /// The VPN into which the sender routes the probe, if it was lost.
@@ -257,7 +259,8 @@ pub struct Facts {
     /// The free disk space for the store's data, in bytes.
     pub free: u64,
     /// The latency of a write with fsync, in microseconds.
-    pub save_us: u64,
+    #[serde(rename = "save_us")]
+    pub fsync_latency_us: u64,
     /// The addresses of the host, with their interfaces and networks.
     pub addresses: Vec<Address>,
     /// The address of the default route's interface.

@@ -90,8 +90,8 @@ impl Executor<'_> {
                 Ok(())
             }
             Operation::DisableStore => connection.request(Request::DisableMember).await,
-            Operation::PutDataAside => {
-                if let OptionalLine(Some(aside)) = connection.request(Request::PutDataAside).await? {
+            Operation::MoveDataAside => {
+                if let OptionalLine(Some(aside)) = connection.request(Request::MoveDataAside).await? {
                     self.screen.step(&format!(
                         "{}: the old member is stopped, and its data is in {aside}",
                         self.host.name
@@ -111,8 +111,8 @@ impl Executor<'_> {
                 self.report(&connection.request(Request::Purge).await?);
                 Ok(())
             }
-            Operation::PutAllAside => {
-                self.report(&connection.request(Request::PutAllAside).await?);
+            Operation::TearDown => {
+                self.report(&connection.request(Request::TearDown).await?);
                 Ok(())
             }
         }
