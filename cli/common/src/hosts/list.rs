@@ -31,6 +31,18 @@ pub struct Host {
 }
 
 impl Host {
+    /// Creates a host that runs no store member, and that SSH and the other hosts reach at `address`.
+    pub fn new(name: &str, address: Ipv4Addr) -> Self {
+        Self {
+            name: name.to_owned(),
+            address,
+            public: None,
+            site: None,
+            is_store: false,
+            ssh: address.to_string(),
+        }
+    }
+
     /// Returns the address at which the other hosts reach this one. Unlike `address`, it is unique in the
     /// cluster. For a host with a `site`, it is only an identifier.
     pub fn reached_at(&self) -> Ipv4Addr {
@@ -117,14 +129,7 @@ fn host(line: &str) -> Result<Host> {
         anyhow!("{address:?} is not an IPv4 address; a line has a name and an address, as in `web1 192.168.31.63 store`")
     })?;
     ensure!(is_name(name), "{name:?} is not a valid host name");
-    let mut host = Host {
-        name: name.to_owned(),
-        address,
-        public: None,
-        site: None,
-        is_store: false,
-        ssh: address.to_string(),
-    };
+    let mut host = Host::new(name, address);
     for field in fields {
         match field.split_once('=') {
             None if field == "store" => host.is_store = true,

@@ -434,14 +434,7 @@ pub(crate) fn host(text: &str) -> Result<Host> {
     let (name, address) = text.split_once('=').context("write it as web1=192.168.31.63")?;
     ensure!(hosts::is_name(name), "{name:?} is not a valid host name");
     let address: Ipv4Addr = address.parse().map_err(|_| anyhow!("{address:?} is not an IPv4 address"))?;
-    Ok(Host {
-        name: name.to_owned(),
-        address,
-        public: None,
-        site: None,
-        is_store: false,
-        ssh: address.to_string(),
-    })
+    Ok(Host::new(name, address))
 }
 
 #[cfg(test)]

@@ -296,14 +296,7 @@ impl Layout {
             && may_be_member
             && let Some(address) = machine.member_address()
         {
-            let host = Host {
-                name: facts.name.clone(),
-                address,
-                public: None,
-                site: None,
-                is_store: true,
-                ssh: ssh.clone(),
-            };
+            let host = Host { is_store: true, ssh: ssh.clone(), ..Host::new(&facts.name, address) };
             self.other_members.push(target(&Entry::new(host, b"other"), machine.clone()));
         }
     }

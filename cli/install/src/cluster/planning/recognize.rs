@@ -124,14 +124,7 @@ impl Machine {
         let host = |member: &str| {
             let (name, url) = member.split_once('=').filter(|(name, _)| hosts::is_name(name))?;
             let address = files::address_of_peer(url)?;
-            Some(Host {
-                name: name.to_owned(),
-                address,
-                public: None,
-                site: None,
-                is_store: true,
-                ssh: address.to_string(),
-            })
+            Some(Host { is_store: true, ..Host::new(name, address) })
         };
         let members = files::variable(settings, "ETCD_INITIAL_CLUSTER").unwrap_or_default();
         members.split(',').filter_map(host).collect()
