@@ -210,11 +210,12 @@ impl Startup<'_> {
         }
 
         let lease = load_snapshot(self.config)?.own_lease()?;
-        let mac = lease.value.vtep_mac().ok()?;
+        let mac = lease.vtep_mac_for(lease.subnet.family())?;
         host.setup.mac_seed = mac.octets();
 
-        let ipv6_mac = lease.ipv6_lease().and_then(|lease| lease.value.vtep_mac().ok());
-        if let (Some(ipv6), Some(ipv6_mac)) = (&mut host.ipv6, ipv6_mac) {
+        if let Some(ipv6) = &mut host.ipv6
+            && let Some(ipv6_mac) = lease.vtep_mac_for(Family::V6)
+        {
             ipv6.setup.mac_seed = ipv6_mac.octets();
         }
         Some(mac)

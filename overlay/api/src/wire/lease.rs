@@ -246,6 +246,14 @@ impl Lease {
         LeaseName { subnet: self.subnet, rest: self.rest.clone() }
     }
 
+    /// Returns the MAC address of the host's VXLAN device for `family`, if the lease has one.
+    pub fn vtep_mac_for(&self, family: Family) -> Option<VtepMac> {
+        if family == self.subnet.family() {
+            return self.value.vtep_mac().ok();
+        }
+        self.ipv6_lease()?.value.vtep_mac().ok()
+    }
+
     /// Returns the IPv6 part of a dual-stack host's lease as a separate lease.
     pub fn ipv6_lease(&self) -> Option<Self> {
         let LeaseName { subnet, rest } = self.name().ipv6_name()?;

@@ -55,10 +55,7 @@ impl Leases for SavedNetwork {
     }
 
     fn former_mac(&self, family: Family) -> Option<VtepMac> {
-        if family == self.own.subnet.family() {
-            return self.own.value.vtep_mac().ok();
-        }
-        self.own.ipv6_lease()?.value.vtep_mac().ok()
+        self.own.vtep_mac_for(family)
     }
 
     fn check_duplicates<'a>(
