@@ -1,6 +1,8 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
-//! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, [error] messages, and a [watchdog].
+//! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, [error] messages,
+//! a [backoff], and a [watchdog].
 
+pub mod backoff;
 pub mod duration;
 pub mod error;
 pub mod file;

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use super::backoff::Backoff;
+use super::Backoff;
 use crate::keyspace::v3::records::RecentRecords;
 use crate::keyspace::v3::stored::LeaseChanges;
 use crate::os::clock::now;
@@ -169,6 +169,6 @@ impl KeyspaceWriter {
         }
         self.leases.clear();
         self.durable = index;
-        self.backoff.record_success();
+        self.backoff.reset();
     }
 }

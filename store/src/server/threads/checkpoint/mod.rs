@@ -17,7 +17,6 @@
 //! When disk space is low (see [`disk_space`](crate::shared::disk_space)), or a rewrite will soon not fit, this
 //! thread syncs every change immediately and asks the raft thread to compact the log as far as possible.
 
-mod backoff;
 pub mod keyspace;
 mod unwritten;
 
@@ -26,7 +25,6 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
-use self::backoff::Backoff;
 use self::keyspace::KeyspaceWriter;
 use self::unwritten::UnwrittenPaths;
 use crate::logging::call_site::should_log;
@@ -49,6 +47,9 @@ const LOW_SPACE_WRITE_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Applying entries pauses while the unwritten data of the v3 keyspace exceeds this size.
 const MAX_UNWRITTEN_BYTES: usize = 256 << 20;
+
+/// The delay after a failed disk write, which doubles from 3 to 60 seconds.
+type Backoff = weft_common::backoff::Backoff<3, 60>;
 
 /// A job for the checkpoint thread.
 pub enum Job {
@@ -382,7 +383,7 @@ impl<S: StateStore> CheckpointWriter<S> {
         match keyspace.write(&self.shared, sync) {
             Ok(()) => {
                 if keyspace.has_failed() {
-                    keyspace.backoff().record_success();
+                    keyspace.backoff().reset();
                     self.clear_fault();
                 }
                 true
@@ -426,7 +427,7 @@ impl<S: StateStore> CheckpointWriter<S> {
             Ok(()) => {
                 self.written_tree_index = delta.snapshot().tree().index();
                 self.applied = delta.snapshot().applied().index;
-                self.delta_backoff.record_success();
+                self.delta_backoff.reset();
                 self.clear_fault();
                 true
             }
@@ -469,8 +470,8 @@ impl<S: StateStore> CheckpointWriter<S> {
         self.durable = raft_index;
         self.sync_pending = false;
         self.unwritten.clear();
-        self.delta_backoff.record_success();
-        self.rewrite_backoff.record_success();
+        self.delta_backoff.reset();
+        self.rewrite_backoff.reset();
         self.rewrite_fault = false;
         self.clear_fault();
     }

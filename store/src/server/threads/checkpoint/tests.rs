@@ -8,7 +8,6 @@ use std::sync::mpsc::sync_channel;
 
 use weft_test_support::wait::{LONG, TIMEOUT, eventually};
 
-use super::backoff::MIN_DELAY;
 use super::*;
 use crate::keyspace::v2::TreeOp;
 use crate::state_machine::membership::{Member, Membership};
@@ -232,7 +231,10 @@ fn full_disk_loses_nothing_and_writing_resumes_with_free_space() {
         0,
         "the dirty paths must be moved out of the tree"
     );
-    assert!(fixture.reports().is_empty() && !fixture.writer.delta_backoff.has_elapsed(begun + MIN_DELAY / 2));
+    assert!(
+        fixture.reports().is_empty()
+            && !fixture.writer.delta_backoff.has_elapsed(begun + Backoff::MIN_DELAY / 2)
+    );
     // Start a back-off so long that only `tick` ends it.
     fixture.writer.delta_backoff.record_failure(now() + LONG);
     fixture.set_fault(|faults| &faults.no_space_for_delta, false);
