@@ -25,7 +25,7 @@ use tracing::{Event, Level, Subscriber, info, warn};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
 
-pub(crate) use self::throttle::{LogThrottle, should_log};
+pub(crate) use self::throttle::should_log;
 
 /// How long a logged warning stays listed unless it is logged again.
 const RETENTION: Duration = Duration::from_secs(300);

@@ -1,6 +1,6 @@
 //! Small utilities that all three binaries share: Go's [flags] and [durations](duration), [help] texts, [hosts and ports](url),
 //! [text files](text) in any encoding, [atomic writes](mod@file), a [progress] line, the [host] name, [error] messages,
-//! a [backoff], and a [watchdog].
+//! a [backoff], a log [throttle], and a [watchdog].
 
 pub mod backoff;
 pub mod duration;
@@ -11,5 +11,6 @@ pub mod help;
 pub mod host;
 pub mod progress;
 pub mod text;
+pub mod throttle;
 pub mod url;
 pub mod watchdog;

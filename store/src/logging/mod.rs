@@ -5,4 +5,5 @@ pub(crate) mod call_site;
 pub(crate) mod capture;
 pub mod level;
 pub mod outputs;
-pub(crate) mod throttle;
+
+pub(crate) use weft_common::throttle;

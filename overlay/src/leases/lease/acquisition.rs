@@ -75,7 +75,7 @@ impl LeaseMachine {
             }
             (_, Reply::Refused(why)) => return Err(LeaseError::Refused(why)),
             (_, Reply::Unavailable(why)) => {
-                let should_log = self.log_throttle.admit(&why, now);
+                let should_log = self.log_throttle.admit_line(&why, now);
                 if should_log {
                     warn!("{ACQUISITION_FAILED}, trying again in {} s: {why}", self.retry_delay.as_secs());
                 }

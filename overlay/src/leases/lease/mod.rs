@@ -45,9 +45,9 @@ use overlay_api::host_networks::HostNetworks;
 use overlay_api::leases::peers::Skipped;
 use overlay_api::wire::lease::{Lease, LeaseName, LeaseValue, TTL_S};
 use overlay_types::{HostId, Subnet};
+use weft_common::throttle::LogThrottle;
 
 pub(crate) use self::messages::{LeaseError, LeaseLoss, LeaseRequest, OwnLeaseEvent, Reply};
-use crate::problem::LogThrottle;
 
 /// How many races for a subnet this host may lose before it gives up. A nearly full network takes many
 /// rounds.
@@ -125,7 +125,7 @@ pub(crate) struct LeaseMachine {
     deadline: Option<Instant>,
     retry_delay: Duration,
     /// Recently logged failures, so that none is repeated.
-    log_throttle: LogThrottle,
+    log_throttle: LogThrottle<()>,
     /// The number of write conflicts while acquiring the lease.
     rounds: u32,
     /// Whether the host currently has its underlay address.

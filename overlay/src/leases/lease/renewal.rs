@@ -55,7 +55,7 @@ impl LeaseMachine {
 
     fn write_again(&mut self, held: HeldLease, index: u64, why: &str, now: Instant) {
         let HeldLease { subnet, expires, .. } = held;
-        if self.log_throttle.admit(why, now) {
+        if self.log_throttle.admit_line(why, now) {
             warn!(%subnet, "the key of this host's lease {subnet} was overwritten ({why}): writing the lease again");
         }
         self.pending =
@@ -89,7 +89,7 @@ impl LeaseMachine {
             Reply::NotFound => self.lose(LeaseLoss::Revoked { subnet }),
             Reply::Unreadable { index, why } => self.write_again(held, index, &why, now),
             Reply::Unavailable(why) | Reply::Refused(why) => {
-                if self.log_throttle.admit(&why, now) {
+                if self.log_throttle.admit_line(&why, now) {
                     warn!(%subnet, "{RENEWAL_FAILED} (trying again in {} s): {why}", self.retry_delay.as_secs());
                 }
                 self.retry_after(now);

@@ -1,4 +1,4 @@
-//! Rate-limits repeated log messages. A recurring message is logged once, and then every [`REPEAT_INTERVAL`]
+//! Rate-limits repeated log messages. A recurring message is logged once, and then every 30 seconds
 //! with the number of suppressed repeats.
 //!
 //! This module performs no I/O. The caller passes the time.
@@ -12,16 +12,16 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_KEPT: usize = 256;
 
 /// The messages that were logged, by subject (`K`) and cause.
-#[derive(Debug)]
-pub(crate) struct LogThrottle<K> {
+#[derive(Debug, Default)]
+pub struct LogThrottle<K> {
     logged: BTreeMap<(K, String), LoggedLast>,
 }
 
 /// Permission to log a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Admitted {
+pub struct Admitted {
     /// The number of repeats suppressed since the message was last logged, or `None` for a new message.
-    pub(crate) held_back: Option<u64>,
+    pub held_back: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -31,12 +31,12 @@ struct LoggedLast {
 }
 
 impl<K: Ord + Clone> LogThrottle<K> {
-    pub(crate) const fn new() -> LogThrottle<K> {
+    pub const fn new() -> LogThrottle<K> {
         LogThrottle { logged: BTreeMap::new() }
     }
 
     /// Returns `Some` if the message with this subject and cause should be logged now.
-    pub(crate) fn admit(&mut self, now: Instant, subject: &K, cause: &str) -> Option<Admitted> {
+    pub fn admit(&mut self, now: Instant, subject: &K, cause: &str) -> Option<Admitted> {
         let key = (subject.clone(), cause.to_owned());
         if let Some(entry) = self.logged.get_mut(&key) {
             if now.saturating_duration_since(entry.at) < REPEAT_INTERVAL {
@@ -55,7 +55,7 @@ impl<K: Ord + Clone> LogThrottle<K> {
     }
 
     /// Forgets all messages: the next one is logged.
-    pub(crate) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         self.logged.clear();
     }
 
@@ -70,16 +70,23 @@ impl<K: Ord + Clone> LogThrottle<K> {
     }
 }
 
+impl LogThrottle<()> {
+    /// Returns whether `line` should be logged now, for callers that need neither a subject nor the number of repeats.
+    pub fn admit_line(&mut self, line: &str, now: Instant) -> bool {
+        self.admit(now, &(), line).is_some()
+    }
+}
+
 #[cfg(test)]
+#[allow(clippy::disallowed_methods, reason = "tests")]
 mod tests {
     use super::*;
-    use crate::os::clock::now;
 
     const FIRST_TIME: Option<Admitted> = Some(Admitted { held_back: None });
 
     #[test]
     fn recurring_message_is_logged_once_per_interval() {
-        let start = now();
+        let start = Instant::now();
         let mut throttle = LogThrottle::new();
         let at = |ms: u64| start + Duration::from_millis(ms);
         assert_eq!(throttle.admit(at(0), &1, "expired"), FIRST_TIME);
@@ -91,8 +98,17 @@ mod tests {
     }
 
     #[test]
+    fn line_is_throttled_even_when_it_alternates_with_others() {
+        let start = Instant::now();
+        let mut throttle = LogThrottle::new();
+        let logged = (0..60)
+            .filter(|s| throttle.admit_line(["a", "b"][s % 2], start + Duration::from_secs(*s as u64)));
+        assert_eq!(logged.collect::<Vec<_>>(), [0, 1, 30, 31]);
+    }
+
+    #[test]
     fn subjects_and_causes_are_throttled_separately() {
-        let start = now();
+        let start = Instant::now();
         let mut throttle = LogThrottle::new();
         assert_eq!(throttle.admit(start, &1, "expired"), FIRST_TIME);
         assert_eq!(throttle.admit(start, &1, "wrong CA"), FIRST_TIME);
@@ -104,7 +120,7 @@ mod tests {
 
     #[test]
     fn memory_is_bounded_and_the_newest_are_kept() {
-        let start = now();
+        let start = Instant::now();
         let mut throttle = LogThrottle::new();
         for who in 0..1000_u64 {
             let at = start + Duration::from_millis(who);
