@@ -28,6 +28,7 @@ use super::clients::{Clients, ConnectionId, MAX_STREAMS, MAX_STREAMS_PER_PROCESS
 use super::render;
 use super::request::{self, Call, Filter, Refusal};
 use super::view::{Entry, Event, LIST_VALIDITY, View};
+use crate::host::system::http::next_connection;
 use crate::host::system::mutex::lock;
 use crate::problem::log_warn;
 
@@ -61,15 +62,13 @@ impl Server {
         let mut connections = JoinSet::new();
         let mut sweep = interval(Duration::from_secs(1));
         sweep.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let report = |error| log_warn(&format!("the discovery API cannot accept a connection: {error}"));
+
         loop {
             tokio::select! {
-                accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => _ = connections.spawn(Arc::clone(&self).serve_connection(stream)),
-                    Err(error) => {
-                        log_warn(&format!("the discovery API cannot accept a connection: {error}"));
-                        sleep(Duration::from_millis(100)).await;
-                    }
-                },
+                stream = next_connection(|| listener.accept(), report) => {
+                    connections.spawn(Arc::clone(&self).serve_connection(stream));
+                }
                 Some(_) = connections.join_next() => {}
                 _ = sweep.tick(), if !connections.is_empty() => lock(&self.clients).close_inactive(Instant::now()),
             }

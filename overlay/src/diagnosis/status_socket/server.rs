@@ -28,6 +28,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
 
+use crate::host::system::http::next_connection;
 use crate::host::system::unix_socket::{self, SocketError, SocketFile};
 use crate::isolation::Isolation;
 use crate::problem::log_warn;
@@ -93,15 +94,9 @@ async fn accept(
     let mut connections = JoinSet::new();
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => stream,
-            Err(error) => {
-                let line = format!("status server: {error}");
-                log_warn(&line);
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
+        let report = |error| log_warn(&format!("status server: {error}"));
+        let stream = next_connection(|| listener.accept(), report).await;
+
         while connections.try_join_next().is_some() {}
         let source = source.clone();
         let isolation = isolation.clone();

@@ -1,4 +1,5 @@
 //! A minimal HTTP/1 server for endpoints such as `/metrics`, whose response depends only on the request path.
+//! overlayd's other HTTP servers share its accept loop, [`next_connection`].
 
 use std::convert::Infallible;
 use std::io;
@@ -22,6 +23,8 @@ use crate::problem::Problems;
 
 /// The maximum number of concurrent connections. Further clients wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
+/// The delay after `accept` has failed. An error such as too many open files would otherwise cause a busy loop.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Listens at `address`. As in Go, `0.0.0.0` and `::` accept both address families, because the kubelet and the
 /// API server may use either.
@@ -44,6 +47,23 @@ fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
+/// Calls a listener's `accept` until it succeeds, and passes each error to `report`. Cancel safe.
+pub(crate) async fn next_connection<Stream, Address, F>(
+    accept: impl Fn() -> F,
+    mut report: impl FnMut(io::Error),
+) -> Stream
+where
+    F: Future<Output = io::Result<(Stream, Address)>>,
+{
+    loop {
+        match accept().await {
+            Ok((stream, _)) => return stream,
+            Err(error) => report(error),
+        }
+        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+    }
+}
+
 /// Serves requests until the task is aborted. `respond` receives each request's path, and `name` identifies
 /// the server in the log.
 pub(crate) async fn serve<R, F>(listener: TcpListener, name: &'static str, respond: R)
@@ -55,17 +75,10 @@ where
     let mut failing = Problems::new(Code::PortTaken);
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
-        let stream = match listener.accept().await {
-            Ok((stream, _)) => {
-                failing.resolve();
-                stream
-            }
-            Err(error) => {
-                failing.warn(&format!("{name}: {error}"));
-                tokio::time::sleep(Duration::from_millis(100)).await;
-                continue;
-            }
-        };
+        let report = |error| failing.warn(&format!("{name}: {error}"));
+        let stream = next_connection(|| listener.accept(), report).await;
+        failing.resolve();
+
         let respond = respond.clone();
         let service = service_fn(move |request: Request<Incoming>| {
             respond(request.uri().path().to_owned()).map(Ok::<_, Infallible>)
