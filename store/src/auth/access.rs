@@ -1,6 +1,6 @@
 //! Access control: one table of every HTTP path and gRPC call that a member serves, and who may use it.
 //!
-//! The client port checks this table before it runs a handler. A path that is not listed is not served. `docs/concepts/security.md` shows the
+//! The client port checks this table before it runs a handler. A path that is not listed is not served. `docs/reference/access-control.md` shows the
 //! same table, and a test compares the two.
 //!
 //! A worker host is a host that runs no member. Its certificate allows only the rows that are marked for
