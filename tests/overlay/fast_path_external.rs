@@ -1,16 +1,29 @@
 //! Tests that external traffic uses the fast path exactly while no firewall rule needs its packets.
 
+use std::io::{Read as _, Write as _};
+
 use anyhow::{Result, ensure};
 use weft_tests::fabric::{Fabric, HOSTS, ROUTER};
-use weft_tests::fast_path::{check_not_taken, in_a_second, status, wait_external_enabled, wait_taken};
+use weft_tests::fast_path::{check_not_taken, for_a_second, status, wait_external_enabled, wait_taken};
 use weft_tests::flows::connection::Connection;
 use weft_tests::flows::udp::SocketPair;
 use weft_tests::testbed::{A, RUST, VXLAN_EXTERNAL};
 use weft_tests::trips::{Family, Trip, Trips, with_both_families};
-use weft_tests::wait::{SOON, wait_for};
+use weft_tests::wait::{SILENCE, SOON, wait_for};
 
 fn exchange(connection: &Connection) -> Result<()> {
     [64, 100_000].repeat(10).into_iter().try_for_each(|bytes| connection.exchange(bytes))
+}
+
+fn check_cut_within_a_second(Connection { client, server }: &mut Connection) -> Result<()> {
+    for_a_second(|| Ok(client.write_all(b".")?))?;
+    client.write_all(b"!")?;
+
+    let mut received = Vec::new();
+    server.set_read_timeout(Some(SILENCE))?;
+    ensure!(server.read_to_end(&mut received).is_err(), "the connection was closed");
+    ensure!(!received.contains(&b'!'), "the banned client still reaches the server");
+    Ok(())
 }
 
 #[test]
@@ -39,14 +52,13 @@ fn external_fast_path_follows_the_firewall_rules() -> Result<()> {
     trips.host().sh(&format!("iptables -D {LIMIT}"))?;
     wait_taken(&directions, || exchange(&connections[0]))?;
 
-    // These are the rules with which fail2ban bans a client, but with a reset, which the client notices at once.
+    // These are the rules with which fail2ban bans a client.
     trips.host().sh(&format!(
         "iptables -N f2b-web; iptables -A f2b-web -j RETURN
         iptables -I DOCKER-USER -p tcp -m multiport --dports 443,11000 -j f2b-web
-        iptables -I f2b-web -p tcp -s {ROUTER} -j REJECT --reject-with tcp-reset"
+        iptables -I f2b-web -s {ROUTER} -j REJECT"
     ))?;
-    let outcome = connections[0].exchange_until(in_a_second()).and_then(|()| connections[0].exchange(1));
-    ensure!(outcome.is_err(), "the banned client is still served after a second");
+    check_cut_within_a_second(&mut connections[0])?;
     wait_taken(&directions, || exchange(&connections[1]))
 }
 
