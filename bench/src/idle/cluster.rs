@@ -18,7 +18,7 @@ use weft_tests::process::{CPU_TICK, Process};
 use weft_tests::tutorial::{ENDPOINTS, make_certificates};
 use weft_tests::tutorial_hosts::SubnetEnv;
 use weft_tests::wait::TIMEOUT;
-use weft_tests::{command, programs};
+use weft_tests::{command, pki, programs};
 
 pub(super) const MEMBERS: usize = HOSTS.len();
 const CONFIG: &str = r#"{"Network": "10.77.0.0/16", "Backend": {"Type": "vxlan", "Datapath": "rust", "ExternalFastPath": true}}"#;
@@ -79,6 +79,7 @@ impl<'a> IdleCluster<'a> {
     pub(super) fn start(underlay: &'a Underlay, rival: Option<Rival<'a>>) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         make_certificates(dir.path())?;
+        pki::issue(dir.path(), "client", "DNS:client")?;
         let server = if rival.is_some() { Server::Debian } else { Server::Weft };
         let mut store = Cluster::on_fabric(&underlay.fabric, server, dir.path())?;
         if let Some(etcd) = rival.and_then(|rival| rival.etcd) {
@@ -109,7 +110,8 @@ impl<'a> IdleCluster<'a> {
         command
             .args(["-iface=eth0", "-ip-masq", "-etcd-endpoints", ENDPOINTS, "-subnet-file"])
             .arg(&env_file);
-        command.arg("-etcd-cafile").arg(self.dir.path().join("ca.pem"));
+        command.current_dir(self.dir.path());
+        command.args(["-etcd-cafile=ca.pem", "-etcd-certfile=client.pem", "-etcd-keyfile=client-key.pem"]);
         if self.rival.is_none() {
             command.args(["-dns", "-names-resolv-conf=/dev/null", "-containers-file"]).arg(&list_file);
         }
@@ -139,7 +141,12 @@ impl<'a> IdleCluster<'a> {
 
     fn cli(&self, args: &[&str]) -> Result<()> {
         let mut cli = self.underlay.fabric.outside.command(programs::ours("cli")?)?;
-        cli.env("WEFT_ENDPOINTS", ENDPOINTS).env("WEFT_CA_FILE", self.dir.path().join("ca.pem"));
+        cli.env("WEFT_ENDPOINTS", ENDPOINTS).current_dir(self.dir.path());
+        cli.envs([
+            ("WEFT_CA_FILE", "ca.pem"),
+            ("WEFT_CERT_FILE", "client.pem"),
+            ("WEFT_KEY_FILE", "client-key.pem"),
+        ]);
         command::run(cli.args(args))?.ok().map(drop)
     }
 
