@@ -44,7 +44,8 @@ pub(super) fn legacy_table(family: Family) -> Option<String> {
         Ok(tables) => {
             let table = tables.lines().find(|table| *table != "nat")?;
             Some(format!(
-                "overlayd cannot follow the rules of {ip}tables-legacy: see `{ip}tables-legacy -t {table} -S`"
+                "overlayd cannot follow the rules of {ip}tables-legacy. If `{ip}tables-legacy -t {table} -S` \
+                 lists none, remove the table with `modprobe -r {ip}table_{table}` or a reboot"
             ))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,

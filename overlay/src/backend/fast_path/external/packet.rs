@@ -161,10 +161,10 @@ impl Packet {
             "comment" => Some(Holds::Always),
             "udp" | "icmp" | "icmp6" | "sctp" | "rt" | "frag" | "hbh" | "dst" => Some(Holds::Never),
             "addrtype" | "connmark" | "devgroup" | "dscp" | "hl" | "iprange" | "mac" | "mark"
-            | "multiport" | "physdev" | "pkttype" | "policy" | "rpfilter" | "set" | "ttl" => {
-                Some(Holds::PerFlow)
-            }
+            | "multiport" | "physdev" | "pkttype" | "policy" | "rpfilter" | "ttl" => Some(Holds::PerFlow),
             "length" | "string" | "tcpmss" | "u32" => Some(Holds::PerPacket),
+            // From revision 3 on, these bytes compare the counters of an element with limits.
+            "set" if revision < 3 || info.get(8..40)? == [0; 32] => Some(Holds::PerFlow),
             "tcp" => matches_tcp(info),
             "state" => Some(self.has_state(u32::from_ne_bytes(*info.first_chunk()?))),
             "conntrack" if (2..=3).contains(&revision) => self.matches_conntrack(info),

@@ -74,6 +74,10 @@ impl Evaluation<'_> {
                 let bytes = self.read(*from, mask.len()).into_iter().zip(mask.iter().zip(xor));
                 self.write(*to, bytes.map(|(byte, (mask, xor))| byte.masked(*mask, *xor)).collect());
             }
+            Instruction::ConvertByteOrder { from, to, length } => {
+                let varies = Holds::depending_on(&self.read(*from, *length)) == Holds::PerPacket;
+                self.write(*to, vec![if varies { Byte::PER_PACKET } else { Byte::PER_FLOW }; *length]);
+            }
             Instruction::Equals { from, value, is_inverted } => {
                 return Ok(Holds::if_equal(&self.read(*from, value.len()), value).inverted_if(*is_inverted));
             }

@@ -83,7 +83,7 @@ fn nftables_rules_are_unsafe_only_if_established_connections_reach_them() {
         ("add @banned { ip saddr }", "`dynset`"),
         ("counter name total accept", "`objref`"),
         ("tcp dport 80 counter", "counts"),
-        ("meta length 100 drop", "inspects"),
+        ("meta length > 100 drop", "inspects"),
         ("ip length > 100 drop", "inspects"),
         ("ip saddr . ip id { 10.0.0.1 . 1 } drop", "inspects"),
         ("@th,160,8 1 drop", "inspects"),
@@ -113,4 +113,15 @@ fn every_kind_of_table_on_the_path_is_considered() {
         ),
     ];
     check(&cases, str::to_owned);
+}
+
+#[test]
+#[ignore = "needs root and ipset: tests/run"]
+fn ipset_is_safe_unless_a_rule_compares_its_counters() {
+    let cases = [("", "safe"), ("--bytes-gt 50000", "`set`"), ("--packets-lt 9", "`set`")];
+    check(&cases, |limit| {
+        format!(
+            "ipset create s hash:ip counters; iptables-nft -A FORWARD -m set --match-set s src {limit} -j DROP"
+        )
+    });
 }

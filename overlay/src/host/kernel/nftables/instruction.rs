@@ -29,6 +29,11 @@ pub(crate) enum Instruction {
         value: Vec<u8>,
         is_inverted: bool,
     },
+    ConvertByteOrder {
+        from: Register,
+        to: Register,
+        length: usize,
+    },
     /// Compares a value of `length` bytes with one or two bounds.
     Range {
         from: Register,
@@ -138,6 +143,9 @@ fn decode(name: &str, data: &[u8]) -> Option<Instruction> {
             to: register(3),
             is_inverted: number(5) == Some(1),
         },
+        "byteorder" => {
+            Instruction::ConvertByteOrder { from: register(1)?, to: register(2)?, length: size(4)? }
+        }
         "counter" => Instruction::Count,
         "reject" => Instruction::Verdict(Verdict::Final),
         "match" => Instruction::Match {
