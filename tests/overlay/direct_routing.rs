@@ -28,7 +28,10 @@ fn only_peers_may_use_their_subnets_even_after_a_change_of_their_mac_address() -
     let testbed = Testbed::ipv4_with_docker(&fabric, DIRECT, &[RUST, RUST])?;
     let [host, peer, stranger] = [A, B, 2].map(|index| &fabric.hosts[index].ns);
     let [server, client] = [A, B].map(|index| &testbed.containers[index]);
-    stranger.ip(&format!("address add {} dev lo", client.address))?;
+    let spoofed = [client.address, Ipv4Addr::new(172, 17, 250, 2)];
+    for address in spoofed {
+        stranger.ip(&format!("address add {address} dev lo"))?;
+    }
     stranger.ip(&format!("route add {} via {}", server.address, HOSTS[A]))?;
 
     let receiver = UdpReceiver::open(&server.ns, server.address)?;
@@ -47,10 +50,10 @@ fn only_peers_may_use_their_subnets_even_after_a_change_of_their_mac_address() -
         // The first datagram shows that the stranger's route works.
         send(stranger, HOSTS[2], "stranger")?;
         assert_eq!(receiver.wait()?, "stranger");
-        send(stranger, client.address, "spoofed")?;
+        spoofed.into_iter().try_for_each(|address| send(stranger, address, "spoofed"))?;
         send(&client.ns, client.address, "genuine")?;
         assert_eq!(receiver.wait()?, "genuine");
-        assert_eq!(host.nft_packet_count(&format!("ip {TABLE}"))?, 1);
+        assert_eq!(host.nft_packet_count(&format!("ip {TABLE}"))?, spoofed.len());
     }
     Ok(())
 }
@@ -83,4 +86,23 @@ fn runtime_cannot_masquerade_direct_traffic_and_the_rules_end_with_the_setting()
     let tables = host.run("nft", "list tables")?;
     ensure!(!tables.ok()?.contains(TABLE), "{tables}");
     Ok(())
+}
+
+#[test]
+fn peer_with_a_second_nic_in_the_lan_is_accepted() -> Result<()> {
+    const SECOND_NIC: &str = "02:00:00:00:77:03";
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let testbed = Testbed::ipv4_with_docker(&fabric, DIRECT, &[RUST, RUST])?;
+    let [host, peer] = [A, B].map(|index| &fabric.hosts[index].ns);
+
+    fabric
+        .outside
+        .ip(&format!("link add second master br0 up type veth peer name eth1 netns {}", peer.name()))?;
+    peer.ip(&format!("link set eth1 address {SECOND_NIC} up"))?;
+    peer.ip("address add 192.168.31.22/24 dev eth1 metric 200")?;
+    // Either NIC can be the first to answer an ARP request.
+    host.ip(&format!("neighbour replace {} lladdr {SECOND_NIC} dev eth0", HOSTS[B]))?;
+
+    wait_for_mac(host, SECOND_NIC)?;
+    Connection::open(testbed.path(A, B))?.exchange(100)
 }

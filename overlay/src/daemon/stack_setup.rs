@@ -75,8 +75,8 @@ impl StackSetup<'_> {
             is_divided: false,
         };
         let (targets, targets_rx) = watch::channel(None);
-        self.direct_routing_rules(&wanted, targets_rx.clone(), tasks)?;
         let (rule_set, rule_set_rx) = watch::channel(ScopeChoice::for_host(host_watch.networks(), own));
+        self.direct_routing_rules(&wanted, &host_watch, targets_rx.clone(), rule_set_rx.clone(), tasks)?;
         let previous_network = Previous::parse_family(family, previous_env).network;
         if let Some(firewall) = Firewall::find(wanted, previous_network, network.nftables) {
             tasks.spawn(firewall.maintain(config.iptables_resync, rule_set_rx).boxed());
@@ -151,20 +151,24 @@ impl StackSetup<'_> {
     fn direct_routing_rules(
         &self,
         firewall: &FirewallConfig,
+        host_watch: &HostWatch,
         targets: watch::Receiver<Option<Vec<ProbeTarget>>>,
+        scope: watch::Receiver<ScopeChoice>,
         tasks: &mut JoinSet<()>,
     ) -> Result<(), DaemonError> {
-        let FirewallConfig { subnet: own, vni, uplink, .. } = *firewall;
-        let (true, Some(uplink)) = (self.network.backend.has_strict_direct_routing(), uplink) else {
+        let FirewallConfig { network, subnet: own, vni, .. } = *firewall;
+        if !self.network.backend.has_strict_direct_routing() {
             leftovers::remove_direct_routing_rules(own.family(), vni);
             return Ok(());
-        };
+        }
 
         let settings = direct_routes::Settings {
             netlink: Netlink::open()?.for_family(own.family()),
             vni,
+            network,
             own,
-            uplink: uplink.to_string(),
+            uplink: host_watch.endpoint().external.clone(),
+            scope,
             checks_sources: self.config.datapath.source_check,
             targets,
         };

@@ -2,28 +2,35 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use futures_util::future::join_all;
 use nix::net::if_::if_nametoindex;
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
+use super::ScopeChoice;
 use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
 use super::rules::direct::DirectPeers;
+use crate::host::kernel::arp;
 use crate::host::kernel::neighbours::{self, NeighbourChanges};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::nftables::layout::ManagedTable;
 use crate::host::kernel::nftables::table::NetlinkTable;
-use crate::host::kernel::nftables::{family_number, means_no_nftables};
+use crate::host::kernel::nftables::{DIRECT, family_number, means_no_nftables};
+use crate::host::underlay::iface::External;
 
 pub(crate) struct Settings {
     pub netlink: Netlink,
     pub vni: Vni,
+    pub network: Subnet,
     pub own: Subnet,
-    pub uplink: String,
+    pub uplink: External,
+    pub scope: watch::Receiver<ScopeChoice>,
     /// `-datapath-source-check`.
     pub checks_sources: bool,
     /// The other hosts, once the leases are listed.
@@ -39,7 +46,7 @@ struct DirectRoutes {
 }
 
 fn table_name(vni: Vni) -> String {
-    format!("overlayd-direct-{vni}")
+    format!("{DIRECT}{vni}")
 }
 
 /// Maintains the table until the task is aborted. The table then stays in the kernel.
@@ -64,7 +71,7 @@ pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
 
 impl DirectRoutes {
     async fn update(&mut self, targets: Vec<ProbeTarget>) -> anyhow::Result<Outcome> {
-        let Settings { netlink, vni, own, uplink, checks_sources, .. } = &self.settings;
+        let Settings { netlink, vni, network, own, uplink, checks_sources, scope, .. } = &self.settings;
         let family = own.family();
         let (table, _) = match &mut self.sockets {
             Some(sockets) => sockets,
@@ -73,34 +80,63 @@ impl DirectRoutes {
                 NeighbourChanges::open()?,
             )),
         };
-        let device = if_nametoindex(uplink.as_str())?;
+        let device = if_nametoindex(uplink.name.as_str())?;
         self.uplink_index = device;
 
         let mut hosts = BTreeMap::new();
-        let mut checked = Vec::new();
+        let mut leased = vec![*own];
+        let mut on_uplink = Vec::new();
         for target in targets.into_iter().filter(|target| target.skip.is_none()) {
+            leased.push(target.subnet);
             let Some(interface) = netlink.onlink_interface(target.public_ip).await? else { continue };
             hosts.insert(target.subnet, target.public_ip);
-            if *checks_sources && interface == device {
-                checked.push(target.public_ip);
+            if interface == device {
+                on_uplink.push(target.public_ip);
             }
         }
-
-        // A host that is down keeps its MAC address, so that nobody can send in its name meanwhile.
         self.peers.hosts = hosts;
-        self.peers.macs.retain(|host, _| checked.contains(host));
-        self.peers.macs.extend(spawn_blocking(move || neighbours::resolve(family, device, &checked)).await??);
+        update_macs(&mut self.peers, uplink.address, device, on_uplink).await?;
 
+        let checked = if !checks_sources {
+            Vec::new()
+        } else if scope.borrow().inside.is_some() {
+            // Other machines have addresses in the overlay's range.
+            leased
+        } else {
+            vec![*network]
+        };
         let was_intact = table.verify();
-        table.write(self.peers.layout(*own, uplink))?;
+        table.write(self.peers.layout(*own, &checked, &uplink.name))?;
         Ok(if was_intact { Outcome::Written } else { Outcome::Repaired })
     }
 }
 
+/// Updates the MAC addresses of the `hosts` in the LAN of this host's address `local`.
+async fn update_macs(
+    peers: &mut DirectPeers,
+    local: IpAddr,
+    device: u32,
+    hosts: Vec<IpAddr>,
+) -> io::Result<()> {
+    // A host that is down keeps its MAC addresses, so that nobody can send in its name meanwhile.
+    peers.macs.retain(|host, _| hosts.contains(host));
+
+    let mut changed =
+        spawn_blocking(move || neighbours::resolve(Family::of(local), device, &hosts)).await??;
+    changed.retain(|host, mac| peers.is_new(*host, *mac));
+
+    // All of a host's NICs in the LAN answer for its address, and the kernel may have recorded one that does not send.
+    let answers = join_all(changed.keys().map(|host| arp::find_owners(local, *host))).await;
+    for ((host, mac), owners) in changed.into_iter().zip(answers) {
+        let others = owners.unwrap_or_default().into_iter().map(|owner| owner.0);
+        peers.macs.insert(host, others.chain([mac]).collect());
+    }
+    Ok(())
+}
+
 impl Reconcile for DirectRoutes {
     async fn changed(&mut self) {
-        let DirectPeers { hosts, macs } = &self.peers;
-        let is_new = |ip, mac| macs.get(&ip) != Some(&mac) && hosts.values().any(|host| *host == ip);
+        let is_new = |host, mac| self.peers.is_new(host, mac);
         let new_neighbour = async {
             match &self.sockets {
                 Some((_, changes)) => changes.wait_for(self.uplink_index, is_new).await,
@@ -110,6 +146,7 @@ impl Reconcile for DirectRoutes {
 
         tokio::select! {
             Ok(()) = self.settings.targets.changed() => {}
+            Ok(()) = self.settings.scope.changed() => {}
             () = new_neighbour => {}
         }
     }

@@ -10,7 +10,7 @@ use overlay_api::wire::problem::Code;
 use overlay_types::{Encapsulation, Family, Subnet};
 
 use super::drops::TrafficKind;
-use crate::host::kernel::nftables::SOURCES;
+use crate::host::kernel::nftables::{DIRECT, SOURCES};
 use crate::netfilter::rules::docker_table::DOCKER_TABLE;
 use crate::netfilter::rules::{FirewallConfig, nftables, tunnel_only};
 
@@ -24,6 +24,9 @@ const FIX_TUNNEL_BYPASS: &str =
 /// The fix if overlayd's source check drops the packets. A rule added to that table would be overwritten.
 const FIX_WRONG_SOURCE: &str = "give the sending host a -public-ip that its packets arrive from, or give \
     this one -datapath-source-check=false";
+
+/// The fix if the source check of direct routes drops the packets.
+const FIX_WRONG_MAC: &str = "switch to the tunnel with `cli cluster up --no-direct-routing`, or give this host -datapath-source-check=false";
 
 /// The name prefixes of the tables and chains that enforce Kubernetes network policies.
 const POLICY_PREFIXES: [&str; 6] =
@@ -109,6 +112,9 @@ pub(crate) fn fault(
         _ if table.starts_with(SOURCES) => {
             format!("the source check drops {traffic} from an address that is not in the sender's lease")
         }
+        _ if table.starts_with(DIRECT) => {
+            format!("the source check drops {traffic} from a MAC address that no host answers with")
+        }
         ("nft", _) => format!("nftables drops {traffic}: `{text}` in table {family} {table}, chain {chain}"),
         (_, "filter") => format!("{program} drops {traffic}: `{chain} {text}`"),
         _ => format!("{program} drops {traffic}: `{chain} {text}` in table {table}"),
@@ -176,6 +182,9 @@ fn fix(rule: &Rule, kinds: &BTreeSet<TrafficKind>, config: &FirewallConfig, tunn
     }
     if table.starts_with(SOURCES) {
         return FIX_WRONG_SOURCE.to_owned();
+    }
+    if table.starts_with(DIRECT) {
+        return FIX_WRONG_MAC.to_owned();
     }
     if is_docker_rule && !config.docker {
         return FIX_FORWARD_RULES.to_owned();

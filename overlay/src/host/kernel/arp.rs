@@ -26,7 +26,7 @@ const NEIGHBOURS: &str = "/proc/net/arp";
 
 /// The MAC address of a NIC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct NicMac([u8; 6]);
+pub struct NicMac(pub(crate) [u8; 6]);
 
 impl fmt::Display for NicMac {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

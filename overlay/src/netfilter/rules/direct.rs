@@ -3,11 +3,11 @@
 //! Other rules recognize the overlay's packets by the tunnel device. Directly routed packets share the uplink with the
 //! LAN, so they need two rules of their own:
 //!
-//! - A packet from a peer's subnet must have the MAC address of a peer. Otherwise any machine in the LAN could pass
+//! - A packet from the overlay's range must have the MAC address of a peer. Otherwise any machine in the LAN could pass
 //!   network isolation by using a container's address.
 //! - A packet to a peer's subnet keeps its source address, which podman would masquerade.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 
@@ -33,17 +33,26 @@ pub(crate) struct DirectPeers {
     /// The underlay address of each subnet's host.
     pub hosts: BTreeMap<Subnet, IpAddr>,
     /// The last known MAC addresses of these hosts. The subnet of a host without one is not checked.
-    pub macs: BTreeMap<IpAddr, Mac>,
+    pub macs: BTreeMap<IpAddr, BTreeSet<Mac>>,
 }
 
 impl DirectPeers {
-    pub(crate) fn layout(&self, own: Subnet, uplink: &str) -> Layout {
+    /// Returns whether `host` is one of these peers, and is not known to have this MAC address.
+    pub(crate) fn is_new(&self, host: IpAddr, mac: Mac) -> bool {
+        self.hosts.values().any(|peer| *peer == host)
+            && self.macs.get(&host).is_none_or(|macs| !macs.contains(&mac))
+    }
+
+    /// Returns the table that checks the packets with a source address in `checked`.
+    pub(crate) fn layout(&self, own: Subnet, checked: &[Subnet], uplink: &str) -> Layout {
         let family = own.family();
         let mut layout = Layout::default();
 
-        let resolved = self.hosts.iter().filter(|(_, host)| self.macs.contains_key(host));
-        let checked = add_set(&mut layout, family, resolved.map(|(subnet, _)| subnet));
-        layout.set(HOSTS, &[Field::SourceMac], self.macs.values().map(|mac| mac.to_vec()));
+        let checked = add_set(&mut layout, family, checked.iter());
+        let unresolved = self.hosts.iter().filter(|(_, host)| !self.macs.contains_key(host));
+        let exempt = add_set(&mut layout, family, unresolved.map(|(subnet, _)| subnet));
+        layout.set(HOSTS, &[Field::SourceMac], self.macs.values().flatten().map(|mac| mac.to_vec()));
+
         let mut uplink = uplink.as_bytes().to_vec();
         uplink.resize(IFNAMSIZ, 0);
         layout
@@ -53,6 +62,7 @@ impl DirectPeers {
                 In(vec![Field::Source(family)], &checked),
                 Is(Field::InputType, ARPHRD_ETHER.to_ne_bytes().to_vec()),
                 NotIn(vec![Field::SourceMac], HOSTS),
+                NotIn(vec![Field::Source(family)], &exempt),
                 Count(0),
                 Drop,
             ])

@@ -41,6 +41,8 @@ pub(super) const TABLE: u16 = 1;
 pub(super) const PROBE_TABLE_PREFIX: &str = "overlayd-probes-";
 /// The name prefix of the source check's tables.
 pub(crate) const SOURCES: &str = "overlayd-sources-";
+/// The name prefix of the tables of `StrictDirectRouting`.
+pub(crate) const DIRECT: &str = "overlayd-direct-";
 /// The name prefix of the network isolation tables.
 pub(crate) const ISOLATION: &str = "overlayd-separation-";
 /// The name prefix of the load balancer's tables.
