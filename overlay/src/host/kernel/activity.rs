@@ -1,32 +1,44 @@
 //! Tells from the kernel's counters whether the host has traffic, so that overlayd can send fewer probes while it has none.
 //!
 //! The host forwards the packets of its containers and of its published ports, including one per second of each flow on
-//! the fast path. Its own programs reach containers by opening TCP connections. overlayd's probes change neither counter.
+//! the fast path. The load balancer counts the connections of the host's own programs. overlayd's probes change neither
+//! counter.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
 use std::fs;
 use std::time::{Duration, Instant};
 
+use netlink_sys::Socket;
+
+use super::bulk::{REQUEST_DUMP, query};
+use super::nftables::table::packet_count;
+use super::nftables::{GET_RULE, GET_TABLE, PROTOCOL, SERVICES, TABLE, batch, text};
+use super::responses::{attribute, attributes};
+
 /// The time without traffic after which a host is idle. It guesses that no request is about to arrive, which nobody can know.
 const IDLE_AFTER: Duration = Duration::from_mins(1);
 
 #[derive(Debug)]
 pub(crate) struct Activity {
+    /// The socket is kept, because closing it blocks on the kernel's clean-up.
+    nftables: Option<Socket>,
     count: Option<u64>,
     changed_at: Instant,
 }
 
 impl Activity {
     pub(crate) fn new() -> Self {
-        Self { count: None, changed_at: Instant::now() }
+        Self { nftables: Socket::new(PROTOCOL).ok(), count: None, changed_at: Instant::now() }
     }
 
     /// Reads the counters, and returns whether the host is idle. It never is if they cannot be read.
     pub(crate) fn is_idle(&mut self) -> bool {
         let [ipv4, ipv6] = ["snmp", "snmp6"]
             .map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default());
-        self.record(count(&ipv4, &ipv6), Instant::now())
+        // Without nftables, there are no service addresses.
+        let connections = self.nftables.as_ref().and_then(own_service_connections).unwrap_or(0);
+        self.record(forwarded_packets(&ipv4, &ipv6).map(|packets| packets + connections), Instant::now())
     }
 
     fn record(&mut self, count: Option<u64>, now: Instant) -> bool {
@@ -38,18 +50,35 @@ impl Activity {
     }
 }
 
-/// Returns the sum of the forwarded packets and the opened connections.
-fn count(snmp: &str, snmp6: &str) -> Option<u64> {
+fn forwarded_packets(snmp: &str, snmp6: &str) -> Option<u64> {
     // Each protocol has a line of names, and a line of values.
-    let counter = |protocol: &str, name: &str| -> Option<u64> {
-        let mut lines = snmp.lines().filter(|line| line.starts_with(protocol)).map(str::split_whitespace);
-        let column = lines.next()?.position(|word| word == name)?;
-        lines.next()?.nth(column)?.parse().ok()
-    };
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Ip:")).map(str::split_whitespace);
+    let column = lines.next()?.position(|name| name == "ForwDatagrams")?;
+    let ipv4: u64 = lines.next()?.nth(column)?.parse().ok()?;
+
     let ipv6 =
         snmp6.lines().find_map(|line| line.strip_prefix("Ip6OutForwDatagrams")?.trim().parse::<u64>().ok());
+    Some(ipv4 + ipv6.unwrap_or(0))
+}
 
-    Some(counter("Ip:", "ForwDatagrams")? + counter("Tcp:", "ActiveOpens")? + ipv6.unwrap_or(0))
+/// Sums the counters in the load balancer's `output` chains.
+fn own_service_connections(socket: &Socket) -> Option<u64> {
+    let read_table = |table: &[u8]| Some((*table.first()?, text(attribute(table, 4, TABLE)?)));
+    let read_counter = |rule: &[u8]| {
+        attributes(attribute(rule, 4, 4)?, 0).find_map(|(_, expression)| packet_count(expression))
+    };
+
+    let mut sum = 0;
+    for (family, table) in query(socket, [GET_TABLE, REQUEST_DUMP], 0, &[], read_table).ok()? {
+        if table.starts_with(SERVICES) {
+            let chain = [batch::text(TABLE, &table), batch::text(2, "output")].concat();
+            sum += query(socket, [GET_RULE, REQUEST_DUMP], family, &chain, read_counter)
+                .ok()?
+                .iter()
+                .sum::<u64>();
+        }
+    }
+    Some(sum)
 }
 
 #[cfg(test)]
@@ -57,15 +86,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_forwarded_packets_and_opened_connections_count() {
+    fn forwarded_packets_of_both_families_count() {
         let snmp =
             "Ip: Forwarding InReceives ForwDatagrams\nIp: 1 5000 1\nTcp: MaxConn ActiveOpens\nTcp: -1 20\n";
-        assert_eq!(count(snmp, "Ip6InReceives \t7\nIp6OutForwDatagrams \t300\n"), Some(321));
-        assert_eq!(count(snmp, ""), Some(21));
+        assert_eq!(forwarded_packets(snmp, "Ip6InReceives \t7\nIp6OutForwDatagrams \t300\n"), Some(301));
+        assert_eq!(forwarded_packets(snmp, ""), Some(1));
 
         let mut activity = Activity::new();
         assert!(!activity.is_idle());
         assert!(activity.count.is_some(), "this kernel's counters cannot be parsed");
+    }
+
+    #[test]
+    #[ignore = "needs root: tests/run"]
+    fn connections_of_the_host_to_service_addresses_count() {
+        let tables = "table ip overlayd-services-1 { chain output { counter packets 5 bytes 0; }; chain c { counter packets 1 bytes 0; }; }
+            table ip other { chain output { counter packets 2 bytes 0; }; }";
+        let in_namespace = move || {
+            nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a namespace");
+            assert!(std::process::Command::new("nft").arg(tables).status().expect("nft").success());
+
+            let mut activity = Activity::new();
+            activity.is_idle();
+            activity.count
+        };
+        assert_eq!(std::thread::spawn(in_namespace).join().expect("no panic"), Some(5));
     }
 
     #[test]

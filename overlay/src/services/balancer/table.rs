@@ -9,8 +9,8 @@ use overlay_types::{Subnet, Vni, number};
 
 use super::translations::{Pool, Translations, unpublished};
 use crate::host::kernel::nftables::expression::Expression::{
-    self, Accept, DestinationNat, Drop, Goto, GotoBy, In, Is, IsNot, Masquerade, PortUnreachable, Reset,
-    SourceNat,
+    self, Accept, Count, DestinationNat, Drop, Goto, GotoBy, In, Is, IsNot, Masquerade, PortUnreachable,
+    Reset, SourceNat,
 };
 use crate::host::kernel::nftables::expression::{Field, bytes, has_destination_nat, is_in, is_outside};
 use crate::host::kernel::nftables::layout::{Chain, Layout};
@@ -64,7 +64,8 @@ fn add_hooks(layout: &mut Layout, translations: &Translations) {
     {
         let chain = layout.base_chain(name, hook, DNAT_PRIORITY);
         for range in ranges {
-            chain.rule([is_in(to, *range), Goto(next)]).comment(&range.to_string());
+            // The counter tells `host::kernel::activity` that services are in use.
+            chain.rule([is_in(to, *range), Count(0), Goto(next)]).comment(&range.to_string());
         }
         if !ports.is_empty() {
             // Address type 2 is `RTN_LOCAL`.
