@@ -34,7 +34,7 @@ use crate::diagnosis::explain::drops::{ProbingHost, TrafficKind, drops};
 use crate::diagnosis::explain::{legacy, rule};
 use crate::diagnosis::rounds::frames::min_packet_length;
 use crate::host::kernel::bridge::Bridge;
-use crate::host::kernel::nftables::{ISOLATION, SERVICES, SOURCES};
+use crate::host::kernel::nftables::{DIRECT, ISOLATION, SERVICES, SOURCES};
 use crate::host::kernel::sysctl;
 use crate::host::kernel::trace::{TraceScope, Tracing};
 use crate::host::kernel::traced::RuleId;
@@ -142,6 +142,7 @@ impl Prober {
         let is_lost = were_lost || lost.echoes || lost.containers || lost.unsent;
         // The source check is meant to drop the probes of hosts without a lease.
         drops.retain(|rule, _| !rule.table.starts_with(SOURCES) || is_lost && rule.chain == SPOOFED);
+        drops.retain(|rule, _| !rule.table.starts_with(DIRECT) || is_lost);
         // Likewise, network isolation is meant to drop probes to containers.
         drops.retain(|rule, _| !rule.table.starts_with(ISOLATION));
         // The load balancer rejects only packets for services, which say nothing about the path.
