@@ -270,6 +270,10 @@ fn has_ipv6_gateway(change: &Change) -> bool {
 }
 
 fn is_already_removed(change: &Change, errno: Errno) -> bool {
+    if matches!(change, Change::RemoveAddress(..)) {
+        return matches!(errno, Errno::EADDRNOTAVAIL | Errno::ENODEV);
+    }
+
     let is_removal = matches!(
         change,
         Change::DeleteLink(_) | Change::RemoveRoute(_) | Change::RemoveNeighbour(_) | Change::RemoveFdb(..)
