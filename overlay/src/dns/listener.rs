@@ -26,7 +26,7 @@ const BACKLOG: i32 = 128;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Daemon,
-    /// The fallback DNS server (`-dns-only`), which runs while the daemon is stopped. It suggests no fix if
+    /// The fallback DNS server (`-dns-only`), which runs while the daemon is stopped. It does not warn if
     /// the port is in use, because systemd holds the sockets of a killed daemon for its next start.
     Fallback,
 }
@@ -99,7 +99,15 @@ impl Listener {
                 self.problems.set(None);
             }
             Err(error) => {
-                if self.failure.replace(error.kind()) != Some(error.kind()) {
+                let previous = self.failure.replace(error.kind());
+                if previous == Some(error.kind()) {
+                    return;
+                }
+
+                if self.role == Role::Fallback && error.kind() == io::ErrorKind::AddrInUse {
+                    let holder = self.port_holder(address);
+                    info!("waiting for {address} ({protocol}), because {holder} is using that port");
+                } else {
                     self.problems.set([self.explain(address, &error)]);
                 }
             }
@@ -140,13 +148,16 @@ impl Listener {
         Ok(())
     }
 
+    fn port_holder(&self, address: SocketAddr) -> String {
+        let protocol = if self.transport == Transport::Tcp { Protocol::Tcp } else { Protocol::Udp };
+        listeners::holder_of(address, protocol)
+    }
+
     fn explain(&self, address: SocketAddr, error: &io::Error) -> String {
         let why = match error.kind() {
             io::ErrorKind::AddrInUse => {
-                let fix = ": make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it";
-                let fix = if self.role == Role::Daemon { fix } else { "" };
-                let protocol = if self.transport == Transport::Tcp { Protocol::Tcp } else { Protocol::Udp };
-                format!("{} is using that port{fix}", listeners::holder_of(address, protocol))
+                let fix = "make it listen on other addresses only (for dnsmasq: `bind-interfaces` with `listen-address`), or stop it";
+                format!("{} is using that port: {fix}", self.port_holder(address))
             }
             io::ErrorKind::PermissionDenied => {
                 "overlayd is not permitted to bind that port: grant it CAP_NET_BIND_SERVICE".to_owned()
