@@ -242,6 +242,8 @@ fn saved_records_survive_a_reboot_without_the_store_and_avoid_a_dead_host() {
 /// Returns a table in which a round has confirmed the only container of host 2.
 fn settled() -> (Table, HostChecks) {
     let mut table = table(&[], vec![(2, replicas(2, 1))]);
+    table.set_origin(Origin::Store);
+
     let mut checks = HostChecks::new(lease(2).subnet);
     run_round(&mut checks, &mut table, Some(&table_of(2, &replicas(2, 1))), true);
     (table, checks)
