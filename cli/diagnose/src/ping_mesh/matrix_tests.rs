@@ -492,7 +492,9 @@ proptest! {
         for from in 0..4usize {
             for to in (0..4usize).filter(|to| *to != from) {
                 let reached = reporting[from] && answers[from][to].is_some_and(|received| received > 0);
-                all &= reached;
+                // A host with flanneld never reports, but its answers show that both directions work.
+                let has_answered = reporting[to] && answers[to][from].is_some_and(|received| received > 0);
+                all &= reached || !reporting[from] && has_answered;
                 let a = mesh.nodes[from].name.clone();
                 let b = mesh.nodes[to].name.clone();
                 let named = mesh.problems().iter().any(|p| {
