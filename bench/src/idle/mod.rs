@@ -17,14 +17,14 @@ use weft_tests::wait::not_interrupted;
 use self::cluster::{IdleCluster, MEMBERS, Rival, Underlay, Usage};
 use crate::report::{BenchMachine, BenchReport};
 
-/// overlayd considers its host idle after a minute.
-const SETTLING_S: u16 = 75;
+/// overlayd considers its host idle a minute after the probes that follow a change of the firewall.
+const SETTLING_S: u16 = 120;
 
 /// Options of the `idle` benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct IdleArgs {
     /// The number of worker hosts in each cluster, in addition to three store hosts.
-    #[arg(long, value_delimiter = ',', default_values_t = [3, 100], value_parser = clap::value_parser!(u8).range(1..=150))]
+    #[arg(long, value_delimiter = ',', default_values_t = [3, 30], value_parser = clap::value_parser!(u8).range(1..=150))]
     workers: Vec<u8>,
     /// The duration of the measurement.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u16).range(1..))]
@@ -60,9 +60,7 @@ pub(crate) fn run(args: &IdleArgs) -> Result<BenchReport> {
         clusters.push(IdleCluster::start(underlay, *rival)?);
     }
 
-    // The service comes last, because one machine cannot run the liveness checks of 100 busy hosts.
     eprintln!("waiting until the hosts are idle");
-    pause(SETTLING_S)?;
     clusters.iter().try_for_each(IdleCluster::add_service)?;
     pause(SETTLING_S)?;
 

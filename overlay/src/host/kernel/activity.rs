@@ -1,8 +1,8 @@
 //! Tells from the kernel's counters whether the host has traffic, so that overlayd can send fewer probes while it has none.
 //!
 //! The host forwards the packets of its containers and of its published ports, including one per second of each flow on
-//! the fast path. The load balancer counts the connections of the host's own programs. overlayd's probes change neither
-//! counter.
+//! the fast path. The load balancer counts the connections of the host's own programs. overlayd's periodic probes change
+//! neither counter, but those of `cli ping-mesh` and those after a change of the firewall do.
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
