@@ -2,6 +2,7 @@
 //! timers that need an emulated machine.
 
 mod application;
+mod chaos;
 mod cluster;
 mod deploy;
 mod docker_settings;

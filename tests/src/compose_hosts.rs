@@ -11,8 +11,7 @@ use crate::fabric::{Fabric, HOSTS};
 use crate::machine::{Machine, Root};
 use crate::manual::block;
 use crate::operator::{Operator, boot, boot_again, host_disks};
-use crate::wait::LONG;
-use crate::{prepared, programs};
+use crate::prepared;
 
 /// Three machines, and the operator who manages them.
 #[derive(Debug)]
@@ -32,12 +31,7 @@ impl<'f> ComposeHosts<'f> {
     pub fn new(fabric: &'f Fabric) -> Result<Self> {
         let operator = Operator::new(fabric)?;
         let disks = host_disks(&operator, &vec!["debian-docker"; fabric.hosts.len()])?;
-        let compose = prepared::directory("compose")?.join("bin/docker-compose");
-        for disk in &disks {
-            let plugins = disk.file("/usr/libexec/docker/cli-plugins");
-            fs::create_dir_all(&plugins)?;
-            fs::copy(&compose, plugins.join("docker-compose"))?;
-        }
+        disks.iter().try_for_each(install_compose)?;
         let machines = boot(fabric, &disks)?.into_iter().map(Some).collect();
         let hosts = Self { fabric, operator, machines, disks };
         let mut ssh_config = String::new();
@@ -81,9 +75,7 @@ impl<'f> ComposeHosts<'f> {
     /// # Errors
     /// Fails if the commands time out.
     pub fn run(&self, lines: &str) -> Result<Output> {
-        let path = programs::directory()?.display();
-        // Group the lines into one command, or `ssh` would consume the following lines from stdin.
-        self.operator.run(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
+        self.operator.run_with_weft(lines)
     }
 
     /// Returns the machine at this index.
@@ -124,4 +116,12 @@ impl<'f> ComposeHosts<'f> {
         self.machines[index] = Some(boot_again(&self.disks[index], network, plug_in)?);
         Ok(())
     }
+}
+
+/// Installs Compose on a disk, as a plugin of Docker.
+pub(crate) fn install_compose(disk: &Root) -> Result<()> {
+    let plugins = disk.file("/usr/libexec/docker/cli-plugins");
+    fs::create_dir_all(&plugins)?;
+    fs::copy(prepared::directory("compose")?.join("bin/docker-compose"), plugins.join("docker-compose"))?;
+    Ok(())
 }

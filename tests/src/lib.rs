@@ -45,6 +45,7 @@
 //! | [`operator`] | a simulated administrator with ssh access to booted machines |
 //! | [`compose_hosts`], [`http_load`] | three booted machines with Compose; HTTP requests at a fixed rate during an event |
 //! | [`application`], [`ingress`] | the example application and the Traefik guide on those machines |
+//! | [`chaos`] | seeded events on a whole cluster under load, and the checks of its invariants |
 //! | [`manual`] | code blocks extracted from the manual |
 //! | [`demo`] | runs `cli demo` and checks for leftovers |
 //! | [`pki`] | test certificates, issued with `cli pki` |
@@ -53,6 +54,7 @@
 
 pub mod api;
 pub mod application;
+pub mod chaos;
 pub mod cluster;
 pub mod compose_hosts;
 pub mod demo;

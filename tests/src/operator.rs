@@ -17,7 +17,7 @@ use crate::fabric::Fabric;
 use crate::machine::{Machine, Root};
 use crate::ns::Namespace;
 use crate::programs;
-use crate::wait::{TIMEOUT, wait_for};
+use crate::wait::{LONG, TIMEOUT, wait_for};
 
 /// A script that runs its first argument in a shell on a pseudo-terminal. The other arguments are pairs of a
 /// prompt and its answer.
@@ -97,6 +97,13 @@ impl<'f> Operator<'f> {
     /// Fails if it does not finish within `limit`.
     pub fn run(&self, script: &str, limit: Duration) -> Result<Output> {
         command::run_with(&mut self.shell()?, script.as_bytes(), limit)
+    }
+
+    /// Runs shell commands with Weft's binaries on the `PATH`, and stops at the first failure.
+    pub(crate) fn run_with_weft(&self, lines: &str) -> Result<Output> {
+        let path = programs::directory()?.display();
+        // Group the lines into one command, or `ssh` would consume the following lines from stdin.
+        self.run(&format!("set -e; PATH={path}:$PATH; {{\n{lines}\n}} </dev/null"), LONG)
     }
 
     /// Runs a `cli cluster` command, kills it after some steps, and repeats that until it completes. Returns

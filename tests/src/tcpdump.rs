@@ -24,6 +24,8 @@ impl PacketCapture {
     pub fn start(ns: &Namespace, device: &str, filter: &str, count: u32) -> Result<Self> {
         let dir = tempfile::tempdir()?;
         let mut command = ns.command(programs::tool("tcpdump")?)?;
+        // Without immediate mode, a capture that is stopped misses the packets of its last second.
+        command.arg("--immediate-mode");
         command.args(["-n", "-e", "-l", "-c", &count.to_string(), "-i", device, filter]);
         let mut process = Process::spawn("tcpdump", command, &dir.path().join("log"))?;
         process.wait_for_log("listening on", TIMEOUT)?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use weft_tests::compose_hosts::ComposeHosts;
-use weft_tests::fabric::{Fabric, HOSTS, Host, ROUTER};
+use weft_tests::fabric::{Fabric, HOME_ROUTER_RULES, HOSTS, Host, ROUTER};
 use weft_tests::manual::{block, file};
 use weft_tests::ns::Namespace;
 use weft_tests::wait::{TIMEOUT, wait_for};
@@ -11,13 +11,6 @@ use super::Site;
 
 const SERVER: &str = "198.51.100.11";
 const AT_HOME: &str = "192.168.1.11";
-
-/// The rules of a home router, which changes source ports and admits only replies.
-const ROUTER_RULES: &str = "table ip home {
-    chain out { type nat hook postrouting priority 100; oifname eth0 masquerade random; }
-    chain through { type filter hook forward priority 0; iifname eth0 ct state != { established, related } drop; }
-    chain own { type filter hook input priority 0; iifname eth0 drop; }
-}";
 
 /// Builds an application that responds with its client's address.
 const BUILD_IMAGE: &str = r#"mkdir -p /root/image/www/cgi-bin; cd /root/image; tar xf ../busybox.tar
@@ -48,7 +41,7 @@ fn add_router(host: &Host, address: &str) -> Result<Namespace> {
     router.ip(&format!("link add lan up type veth peer name eth0 netns {}", host.ns.name()))?;
     router.ip("address add 192.168.1.1/24 dev lan")?;
     router.sysctl("net/ipv4/ip_forward", "1")?;
-    router.nft(ROUTER_RULES)?;
+    router.nft(HOME_ROUTER_RULES)?;
 
     host.ns.ip("link set eth0 up")?;
     host.ns.ip(&format!("address add {AT_HOME}/24 dev eth0"))?;

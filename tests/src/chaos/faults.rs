@@ -1,0 +1,153 @@
+//! Injects the faults of the chaos test, and ends them again. Ending a fault removes only its cause, and leaves the
+//! recovery to Weft.
+
+use std::thread;
+use std::time::Duration;
+
+use anyhow::Result;
+
+use super::event::{Daemon, Fault};
+use super::invariants::{Invariant, LASTING_OUTAGE};
+use super::layout::{Host, Project, SPARE_HOST, STORE_HOSTS};
+use super::run::Run;
+use crate::wait::{TIMEOUT, wait_for};
+
+/// How long a replica runs between two crashes. After 10 s, Docker restarts a container without a growing delay.
+const CRASH_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Returns a script that kills the containers whose names match a pattern. After `docker kill`, they would not restart.
+fn crash_script(pattern: &str) -> String {
+    format!(
+        "for pid in $(docker ps -qf 'name={pattern}' | xargs -r docker inspect -f '{{{{.State.Pid}}}}'); do
+            [ $pid = 0 ] || kill -KILL $pid || [ ! -e /proc/$pid ]
+        done"
+    )
+}
+
+impl Run<'_> {
+    /// Injects a fault, and returns when it has ended.
+    pub(super) fn inject(&self, fault: Fault, duration: Duration) -> Result<()> {
+        let hosts = self.hosts;
+        match fault {
+            Fault::Restart(daemon, host) => self.systemctl(host, &format!("restart --no-block {daemon}")),
+            Fault::Kill(daemon, host) => self.signal(daemon, host, "KILL"),
+            Fault::Pause(daemon, host) => {
+                self.signal(daemon, host, "STOP")?;
+                thread::sleep(duration);
+                self.signal(daemon, host, "CONT")
+            }
+            Fault::Stop(daemon, host) => self.stop(daemon, &[host], duration),
+            Fault::LoseQuorum(survivor) => {
+                let others: Vec<Host> = STORE_HOSTS.into_iter().filter(|host| *host != survivor).collect();
+                self.stop(Daemon::Store, &others, duration)
+            }
+            Fault::RestartDocker(host) => self.systemctl(host, "restart docker"),
+            Fault::Reboot(host) => {
+                self.load.withdraw(host);
+                hosts.shut_down(host)?;
+                thread::sleep(duration);
+                hosts.boot(host)
+            }
+            Fault::CutPower(host) => {
+                hosts.cut_power(host)?;
+                thread::sleep(duration);
+                hosts.boot(host)
+            }
+            Fault::Partition(first, second) => {
+                let both = format!("{{ {first}, {second} }}");
+                self.drop_frames(fault, &[format!("iifname {both} oifname {both}")], duration)
+            }
+            // ARP still passes, or the other direction would fail too.
+            Fault::DropOneWay(from, to) => {
+                self.drop_frames(fault, &[format!("iifname {from} oifname {to} ether type ip")], duration)
+            }
+            Fault::Unplug(host) => {
+                self.drop_frames(fault, &[format!("iifname {host}"), format!("oifname {host}")], duration)
+            }
+            Fault::FillDisk(host) => {
+                hosts.fill_disk(host)?;
+                thread::sleep(duration);
+                hosts.free_disk(host)
+            }
+            Fault::FlushFirewall(host) => hosts.nft(host, "flush ruleset").map(drop),
+            Fault::Crash(host) => hosts.on(host, &crash_script("shop|blog")).map(drop),
+            Fault::CrashLoop(project, host) => self.crash_repeatedly(project, host),
+            Fault::Disconnect(project, host) => self.disconnect(project, host),
+            Fault::CopyDatabase(project) => self.copy_database(project, duration),
+        }
+    }
+
+    fn systemctl(&self, host: Host, arguments: &str) -> Result<()> {
+        self.hosts.on(host, &format!("systemctl {arguments}")).map(drop)
+    }
+
+    fn signal(&self, daemon: Daemon, host: Host, signal: &str) -> Result<()> {
+        let pids = self.hosts.on(host, &daemon.find_command())?;
+        if pids.is_empty() {
+            self.timeline.note(format_args!("{host} runs no {daemon} that could get SIG{signal}"));
+        }
+
+        for pid in pids.lines() {
+            self.hosts.on(host, &format!("kill -{signal} {pid} || [ ! -e /proc/{pid} ]"))?;
+        }
+        Ok(())
+    }
+
+    fn stop(&self, daemon: Daemon, hosts: &[Host], duration: Duration) -> Result<()> {
+        hosts.iter().try_for_each(|host| self.systemctl(*host, &format!("stop --no-block {daemon}")))?;
+        thread::sleep(duration);
+        hosts.iter().try_for_each(|host| self.systemctl(*host, &format!("start --no-block {daemon}")))
+    }
+
+    /// Drops the frames on the underlay's bridge that match one of these nftables expressions.
+    fn drop_frames(&self, fault: Fault, expressions: &[String], duration: Duration) -> Result<()> {
+        let table = format!("{fault:?}").replace(|letter: char| !letter.is_alphanumeric(), "_");
+        let rules = expressions.join(" drop; ");
+        let chains = ["input", "forward", "output"]
+            .map(|hook| format!("chain on_{hook} {{ type filter hook {hook} priority 0; {rules} drop; }}\n"));
+
+        self.hosts.underlay().nft(&format!("table bridge {table} {{\n{}}}\n", chains.concat()))?;
+        thread::sleep(duration);
+        self.hosts.underlay().nft(&format!("delete table bridge {table}\n"))
+    }
+
+    fn crash_repeatedly(&self, project: Project, host: Host) -> Result<()> {
+        for uptime in [CRASH_INTERVAL, CRASH_INTERVAL, CRASH_INTERVAL / 2] {
+            self.hosts.on(host, &crash_script(&format!("{project}-web")))?;
+            thread::sleep(uptime);
+        }
+        self.expect_unhealthy(&format!("web.{project} keeps crashing on {host}"))
+    }
+
+    fn disconnect(&self, project: Project, host: Host) -> Result<()> {
+        let replica = self.hosts.on(host, &format!("docker ps -qf name={project}-web"))?;
+        self.hosts.on(host, &format!("docker network disconnect weft {replica}"))?;
+        thread::sleep(LASTING_OUTAGE);
+        self.expect_unhealthy(&format!("web.{project} is disconnected on {host}"))?;
+        self.hosts.on(host, &format!("docker network connect weft {replica}")).map(drop)
+    }
+
+    /// Checks that `cli health` reports a lasting outage of one replica, which the other one hides from the clients.
+    fn expect_unhealthy(&self, outage: &str) -> Result<()> {
+        if self.check_health()?.code == Some(0) {
+            self.timeline
+                .violation(Invariant::Health, &format!("`cli health --strict` passes while {outage}"));
+        }
+        Ok(())
+    }
+
+    /// Runs an empty second instance of a project's database, as `docker compose up` on the wrong host does.
+    fn copy_database(&self, project: Project, duration: Duration) -> Result<()> {
+        let name = format!("{project}-db-1");
+        let labels = [&format!("project={project}"), "service=db", "container-number=1", "oneoff=False"];
+        let labels = labels.map(|label| format!("--label com.docker.compose.{label}")).join(" ");
+        let start =
+            format!("docker run --detach --name {name} --network weft {labels} --env NAME=copy postgres");
+        self.hosts.on(SPARE_HOST, &start)?;
+
+        let is_ready = format!("docker exec {name} sh -c 'until pg_isready -h /tmp; do sleep 1; done'");
+        wait_for("the copy of the database", TIMEOUT, || self.hosts.on(SPARE_HOST, &is_ready))?;
+        thread::sleep(duration);
+        self.hosts.on(SPARE_HOST, &format!("docker rm --force {name}")).map(drop)
+    }
+}
