@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `subnets/SUBNET` | create it with an address of its own; change and delete its own |
 //! | `mesh/nodes/SUBNET`, `mesh/results/ID/SUBNET` | write it, unless another host has that subnet |
-//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the ID `+services` may have no v3 lease |
+//! | `names/SUBNET`, `names/SUBNET/ID` | write and delete it while `subnets/SUBNET` is its own; only the IDs `+services` and `+drain` may have no v3 lease |
 //! | `mesh/requests/ID` | write it, and delete it with its results |
 //! | `refused/ADDRESS` | write it for an address of its own |
 //!
@@ -215,9 +215,9 @@ impl WorkerHost<'_> {
             }
             WorkerKey::DnsRecords(subnet) => {
                 self.check_dns_records(subnet, keyspace)?;
-                // The list of a host's services outlives the host, so it has no v3 lease. It contains no
-                // addresses.
-                if put.lease == 0 && put.key.ends_with(b"/+services") {
+                // A host's services and drains outlive the host, so they have no v3 lease. They contain no addresses.
+                let is_persistent = put.key.ends_with(b"/+services") || put.key.ends_with(b"/+drain");
+                if put.lease == 0 && is_persistent {
                     return Ok(());
                 }
             }

@@ -253,9 +253,13 @@ fn worker_host_publishes_dns_records_only_for_its_own_subnet() {
         }
     }
     let name = "names/172.17.1.0-24&fd00:1::-64";
-    let services = format!("{name}/+services");
-    assert!(submit(connecting_from(&one, 1), &mut keyspace, always(put(&services, "{}", 0))).is_ok());
-    assert!(submit(connecting_from(&two, 2), &mut keyspace, always(put(&services, "{}", 0))).is_err());
+    for key in [format!("{name}/+services"), format!("{name}/+drain")] {
+        assert!(submit(connecting_from(&one, 1), &mut keyspace, always(put(&key, "{}", 0))).is_ok(), "{key}");
+        assert!(
+            submit(connecting_from(&two, 2), &mut keyspace, always(put(&key, "{}", 0))).is_err(),
+            "{key}"
+        );
+    }
     let container = put(&format!("{name}/abc"), "{}", 0);
     for op in [put(name, "{}", 0), container, put(name, "{}", other_lease), delete(name, "names0")] {
         assert!(submit(connecting_from(&one, 1), &mut keyspace, always(op)).is_err());
