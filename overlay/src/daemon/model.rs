@@ -19,8 +19,8 @@ use crate::catalog::checker::tests::{HostChecks, run_round};
 use crate::catalog::table::{Origin, Table};
 use crate::discovery::tests::{ModelDiscovery, PREFIXES};
 use crate::dns::tests::{ip, lease, replica, resolve_a};
-use crate::isolation::reboots::owners::OwnerHistory;
 use crate::isolation::tests::ModelIsolation;
+use crate::isolation::vacated::reboots::OwnerHistory;
 
 const HOSTS: [u8; 3] = [1, 2, 3];
 const PROJECTS: [&str; 3] = ["blog", "shop", "wiki"];

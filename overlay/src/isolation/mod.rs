@@ -36,13 +36,13 @@ mod pods;
 mod policies;
 mod port_table;
 mod queue;
-pub(crate) mod reboots;
 mod rules;
 mod stale_flows;
 mod tables;
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "tests")]
 pub(crate) mod tests;
+pub(crate) mod vacated;
 mod watching;
 
 use std::future::pending;
@@ -162,7 +162,7 @@ impl Isolation {
             tasks.spawn(this.clone().wake_on_change(watcher.changes.subscribe()).boxed());
             tasks.spawn(async move { watcher.follow(&api).await });
         } else if let Some((list, table)) = catalog.map(Catalog::subscribe) {
-            tasks.spawn(reboots::run(table.clone(), this.0.vni.subscribe()).boxed());
+            tasks.spawn(vacated::run(table.clone(), this.0.vni.subscribe()).boxed());
             tasks.spawn(this.clone().wake_on_change(list).boxed());
             tasks.spawn(this.clone().wake_on_change(table).boxed());
         } else {
@@ -363,7 +363,7 @@ impl Isolation {
 pub fn remove(vni: Vni) -> io::Result<()> {
     match Tables::open(vni) {
         Err(error) if means_no_nftables(&error) => Ok(()),
-        tables => tables?.remove().and(reboots::table::remove(vni)),
+        tables => tables?.remove().and(vacated::table::remove(vni)),
     }
 }
 

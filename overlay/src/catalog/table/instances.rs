@@ -19,6 +19,8 @@ pub(crate) struct Instance<'a> {
     pub(crate) liveness: Liveness,
     /// Whether the container is local, or its first liveness check has ended.
     pub(crate) is_checked: bool,
+    /// Whether the container is local, or its host has confirmed its address.
+    pub(crate) is_confirmed: bool,
 }
 
 /// Whether a container still runs at its address, according to its record and the liveness checks.
@@ -72,6 +74,7 @@ impl Table {
             _ => Liveness::Alive,
         };
         let is_checked = is_local || verdict.is_some();
-        Instance { container: &target.container, host, is_local, liveness, is_checked }
+        let is_confirmed = is_local || verdict == Some(Verdict::Confirmed);
+        Instance { container: &target.container, host, is_local, liveness, is_checked, is_confirmed }
     }
 }

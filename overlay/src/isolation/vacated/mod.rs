@@ -1,4 +1,4 @@
-//! Ends the TCP connections of local clients to the containers of a host that has rebooted.
+//! Ends the TCP connections of local clients to addresses that their containers have vacated.
 //!
 //! After a power cut, a client keeps retransmitting for minutes, and the address may belong to another project by then.
 //! A pending SYN would reach that project. An established connection would be reset, but a proxy then repeats its request
@@ -6,8 +6,11 @@
 //!
 //! A host announces its boot ID before it starts containers. overlayd then makes each waiting client send a packet, and
 //! resets that packet and the client's next attempts. Clients without such a connection are not affected.
+//!
+//! [`reboots`] finds the addresses of rebooted hosts, and [`proxied`] those of single containers behind a proxy.
 
-pub(crate) mod owners;
+mod proxied;
+pub(crate) mod reboots;
 pub(super) mod table;
 
 use std::collections::BTreeMap;
@@ -21,7 +24,8 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep};
 use tracing::info;
 
-use self::owners::{FormerOwner, OwnerHistory, Owners};
+use self::proxied::{Changes, ProxiedAddresses};
+use self::reboots::{FormerOwner, OwnerHistory, Owners};
 use self::table::Pair;
 use crate::catalog::COOLDOWN_MS;
 use crate::catalog::table::Table;
@@ -32,21 +36,28 @@ use crate::problem::log_warn;
 
 /// After each comparison with the catalog, the task rests this many times as long, which bounds its CPU time.
 const REST_FACTOR: u32 = 10;
+/// Clients are refused for as long as a proxy may keep using an address.
+const REFUSAL: Duration = Duration::from_millis(COOLDOWN_MS);
 
 /// Follows the catalog until the task is aborted. `vni` is `None` until the network is known.
 pub(super) async fn run(mut catalog: watch::Receiver<Table>, vni: watch::Receiver<Option<Vni>>) {
     let mut history = OwnerHistory::default();
     let mut refusals = Refusals::default();
     loop {
-        let (vacated, cost) = measure_cpu_time(|| history.update(&catalog.borrow_and_update()));
-        let has_lifted = refusals.lift(&catalog.borrow());
+        let (changes, cost) = measure_cpu_time(|| {
+            let table = catalog.borrow_and_update();
+            let mut changes = refusals.addresses.update(&table, Instant::now());
+            changes.taken_over.extend(history.update(&table));
+            changes.has_opened |= refusals.lift(&table);
+            changes
+        });
 
         let vni = *vni.borrow();
         if let Some(vni) = vni
-            && let Err(error) = refusals.apply(vni, vacated, has_lifted).await
+            && let Err(error) = refusals.apply(vni, changes).await
         {
             log_warn(&format!(
-                "a client may repeat a request at another container, because its connections to a rebooted host \
+                "a client may repeat a request at another container, because its connections to a stopped one \
                  cannot be reset: {error}; run `modprobe -a nf_conntrack_netlink nft_reject_inet`"
             ));
         }
@@ -62,6 +73,7 @@ pub(super) async fn run(mut catalog: watch::Receiver<Table>, vni: watch::Receive
 struct Refusals {
     /// The refused pairs, each with the server that the client expects and the end of the refusal.
     pairs: BTreeMap<Pair, (FormerOwner, Instant)>,
+    addresses: ProxiedAddresses,
     challenges: JoinSet<()>,
 }
 
@@ -75,27 +87,30 @@ impl Refusals {
         self.pairs.len() < before
     }
 
-    /// Refuses the clients of the `vacated` addresses, and brings the kernel's table up to date.
-    async fn apply(&mut self, vni: Vni, vacated: Owners, has_lifted: bool) -> io::Result<()> {
-        let waiting =
-            if vacated.is_empty() { Vec::new() } else { spawn_blocking(move || find(&vacated)).await?? };
-        if waiting.is_empty() && !has_lifted {
+    /// Brings the kernel's table up to date, and makes the waiting clients run into it.
+    async fn apply(&mut self, vni: Vni, changes: Changes) -> io::Result<()> {
+        let mut waiting = find(changes.taken_over).await?;
+        if waiting.is_empty() && changes.closed.is_empty() && !changes.has_opened {
             return Ok(());
         }
 
         let now = Instant::now();
         for (Connection { client, dialled, .. }, owner) in &waiting {
-            self.pairs.insert(
-                [client.ip(), dialled.ip()],
-                (owner.clone(), now + Duration::from_millis(COOLDOWN_MS)),
-            );
+            self.pairs.insert([client.ip(), dialled.ip()], (owner.clone(), now + REFUSAL));
         }
         let refused: Vec<_> = self.pairs.iter().map(|(pair, (_, until))| (*pair, *until - now)).collect();
-        spawn_blocking(move || table::write(vni, &refused)).await??;
+        let closed: Vec<_> =
+            self.addresses.closed.iter().map(|(address, (_, until))| (*address, *until - now)).collect();
+        spawn_blocking(move || table::write(vni, &refused, &closed)).await??;
 
+        // An established connection to a closed address stays, because its host may only be cut off for a moment.
+        waiting.extend(
+            find(changes.closed).await?.into_iter().filter(|(connection, _)| connection.is_connecting),
+        );
         if !waiting.is_empty() {
-            info!(count = waiting.len(), "resetting the connections to containers whose host has rebooted");
+            info!(count = waiting.len(), "resetting the connections to containers that are gone");
         }
+
         while self.challenges.try_join_next().is_some() {}
         for family in Family::ALL {
             let connections = waiting.iter().map(|(connection, _)| *connection);
@@ -107,7 +122,14 @@ impl Refusals {
 }
 
 /// Returns the open and pending connections to these addresses. The load balancer looks after translated ones.
-fn find(vacated: &Owners) -> io::Result<Vec<(Connection, FormerOwner)>> {
+async fn find(vacated: Owners) -> io::Result<Vec<(Connection, FormerOwner)>> {
+    if vacated.is_empty() {
+        return Ok(Vec::new());
+    }
+    spawn_blocking(move || search_conntrack(&vacated)).await?
+}
+
+fn search_conntrack(vacated: &Owners) -> io::Result<Vec<(Connection, FormerOwner)>> {
     conntrack::select(|entry, progress| {
         let owner = vacated.get(&entry.server.ip())?;
         let is_open = progress.is_established || !progress.is_answered;

@@ -7,16 +7,20 @@ use std::sync::Arc;
 use overlay_api::containers::{BootId, Container};
 use overlay_types::Subnet;
 
-use crate::catalog::table::{ListState, Liveness, Table};
+use crate::catalog::table::{Instance, ListState, Liveness, Table};
 
-/// The container that had an address before its host rebooted.
+/// The container that clients expect at an address.
 #[derive(Debug, Clone)]
 pub(crate) struct FormerOwner {
-    host: Subnet,
-    container: Arc<Container>,
+    pub(super) host: Subnet,
+    pub(super) container: Arc<Container>,
 }
 
 impl FormerOwner {
+    pub(super) fn of(instance: &Instance<'_>) -> Self {
+        Self { host: instance.host, container: Arc::clone(instance.container) }
+    }
+
     /// Returns whether the container, or another replica of its service, has the address again.
     pub(super) fn is_back_at(&self, address: IpAddr, table: &Table) -> bool {
         table.instances_of(self.host).any(|instance| {
@@ -67,7 +71,7 @@ fn add_current_owners(owners: &mut Owners, host: Subnet, table: &Table) {
             continue;
         }
         for address in instance.container.addresses() {
-            owners.insert(address, FormerOwner { host, container: Arc::clone(instance.container) });
+            owners.insert(address, FormerOwner::of(&instance));
         }
     }
 }
