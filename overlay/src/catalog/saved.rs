@@ -13,7 +13,8 @@ use tokio::sync::watch;
 use tracing::info;
 
 use super::table::{Table, Versions};
-use crate::host::system::{file, state_file};
+use crate::host::system::file;
+use crate::host::system::state_file::{self, RETRY_DELAY};
 use crate::problem::Problems;
 
 /// The minimum time between two writes.
@@ -96,15 +97,23 @@ impl Saver {
         while self.table.changed().await.is_ok() {
             let intervals = u32::try_from(1 + self.save() / BYTES_PER_INTERVAL).unwrap_or(u32::MAX);
             tokio::time::sleep(MIN_WRITE_INTERVAL * intervals).await;
+
+            if self.problems.is_active() {
+                self.table.mark_changed();
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
         }
     }
 
     /// Writes the file if the table is complete and has changed. Returns the number of bytes written.
     fn save(&mut self) -> usize {
         let table = self.table.borrow();
-        if !table.is_complete() || std::mem::replace(&mut self.version, table.version()) == table.version() {
+        let is_saved = self.version == table.version() && !self.problems.is_active();
+        if !table.is_complete() || is_saved {
             return 0;
         }
+        self.version = table.version();
+
         let saved = Saved {
             peers: table.peers(),
             records: table.records(),
@@ -129,5 +138,29 @@ impl Saver {
 impl Drop for Saver {
     fn drop(&mut self) {
         self.save();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_write_is_repeated_without_another_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        std::fs::create_dir(&path).unwrap();
+
+        let table = watch::Sender::new(Table::default());
+        let mut task = Box::pin(Saver::new(path.clone(), table.subscribe()).run());
+        table.send_modify(Table::mark_as_complete);
+        timeout(RETRY_DELAY / 2, &mut task).await.unwrap_err();
+
+        std::fs::remove_dir(&path).unwrap();
+        timeout(RETRY_DELAY * 2, &mut task).await.unwrap_err();
+        assert!(state_file::load::<Loaded>(&path).is_some());
     }
 }

@@ -16,10 +16,10 @@ use tokio::time::sleep;
 
 use super::table::{Origin, Table};
 use crate::host::system::file;
+use crate::host::system::state_file::RETRY_DELAY;
 use crate::problem::Problems;
 
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(200);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone)]
 pub(crate) struct SavedRegistry {

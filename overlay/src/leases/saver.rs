@@ -44,6 +44,8 @@ pub(crate) struct LeaseSaver {
     subnet_env: String,
     public_ip: IpAddr,
     saved: Option<HeldLease>,
+    /// The time of the last write, if it has failed.
+    failed_at: Option<Instant>,
     snapshot: watch::Sender<Snapshot>,
 }
 
@@ -68,7 +70,7 @@ impl LeaseSaver {
         if config.kube.is_none() {
             tasks.spawn(state_file::keep_saved(config.persistent_file(SNAPSHOT_FILE), snapshot.subscribe()));
         }
-        Some(Self { file, subnet_env, public_ip, saved: None, snapshot })
+        Some(Self { file, subnet_env, public_ip, saved: None, failed_at: None, snapshot })
     }
 
     pub(crate) fn observe(&self, update: &Update) {
@@ -77,7 +79,8 @@ impl LeaseSaver {
 
     /// Saves the lease if it has changed. Deletes the file if the lease is lost, because another host may take the subnet.
     pub(crate) fn save(&mut self, held: Option<&HeldLease>) {
-        if self.saved.as_ref() == held {
+        let is_retry_due = self.failed_at.is_some_and(|at| at.elapsed() >= state_file::RETRY_DELAY);
+        if self.saved.as_ref() == held && !is_retry_due {
             return;
         }
         self.saved = held.copied();
@@ -86,12 +89,18 @@ impl LeaseSaver {
             Some(held) => self.write(held),
             None => file::remove(&self.file),
         };
-        if let Err(error) = outcome {
+        let Err(error) = outcome else {
+            self.failed_at = None;
+            return;
+        };
+
+        if self.failed_at.is_none() {
             warn!(
                 "flag -saved-subnet-file: containers will wait for the store after a reboot, because {} cannot be written: {error}",
                 self.file.display()
             );
         }
+        self.failed_at = Some(Instant::now());
     }
 
     fn write(&self, held: &HeldLease) -> std::io::Result<()> {

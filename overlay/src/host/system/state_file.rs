@@ -15,6 +15,8 @@ use crate::problem::log_warn;
 
 /// The average rate at which a file is rewritten at most, so that a busy cluster does not wear out disks.
 const BYTES_PER_SECOND: u64 = 32 << 10;
+/// The time after which a failed write is repeated. Nothing announces that a full disk has space again.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Reads a value that [`keep_saved`] has written. Returns `None` if the file is missing or damaged.
 pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
@@ -30,10 +32,14 @@ pub(crate) fn load<T: DeserializeOwned>(path: &Path) -> Option<T> {
 
 /// Returns a task that writes the file after each change of `value`, and when the task is dropped.
 pub(crate) fn keep_saved<T: Serialize>(path: PathBuf, value: watch::Receiver<T>) -> impl Future<Output = ()> {
-    let mut writer = Writer { path, value };
+    let mut writer = Writer { path, value, has_failed: false };
     async move {
         while writer.value.changed().await.is_ok() {
-            let bytes = writer.write();
+            let Some(bytes) = writer.write() else {
+                writer.value.mark_changed();
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
             sleep(Duration::from_millis(1000 * bytes / BYTES_PER_SECOND)).await;
         }
     }
@@ -42,15 +48,21 @@ pub(crate) fn keep_saved<T: Serialize>(path: PathBuf, value: watch::Receiver<T>)
 struct Writer<T: Serialize> {
     path: PathBuf,
     value: watch::Receiver<T>,
+    has_failed: bool,
 }
 
 impl<T: Serialize> Writer<T> {
-    /// Writes the current value, and returns its size.
-    fn write(&mut self) -> u64 {
-        self.try_write().unwrap_or_else(|error| {
+    /// Writes the current value. Returns its size, or `None` after a failure.
+    fn write(&mut self) -> Option<u64> {
+        let written = self.try_write();
+        if let Err(error) = &written
+            && !self.has_failed
+        {
             log_warn(&format!("{} cannot be written for the next start: {error}", self.path.display()));
-            0
-        })
+        }
+
+        self.has_failed = written.is_err();
+        written.ok()
     }
 
     fn try_write(&mut self) -> io::Result<u64> {
@@ -65,5 +77,29 @@ impl<T: Serialize> Drop for Writer<T> {
         if self.value.borrow().has_changed() {
             self.write();
         }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "tests")]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn failed_write_is_repeated_without_another_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        std::fs::create_dir(&path).unwrap();
+
+        let value = watch::Sender::new(1);
+        let mut task = Box::pin(keep_saved(path.clone(), value.subscribe()));
+        value.send_replace(2);
+        timeout(RETRY_DELAY / 2, &mut task).await.unwrap_err();
+
+        std::fs::remove_dir(&path).unwrap();
+        timeout(RETRY_DELAY * 2, &mut task).await.unwrap_err();
+        assert_eq!(load(&path), Some(2));
     }
 }
