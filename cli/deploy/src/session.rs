@@ -284,9 +284,13 @@ impl<'a> Session<'a> {
     }
 
     /// Deletes what neither release of the history needs. A failure only wastes disk space until the next deployment.
-    pub(crate) async fn clean(&self) {
+    ///
+    /// A release that has just `failed` stays too, so that the next attempt need not copy its images again.
+    pub(crate) async fn clean(&self, failed: Option<&Release>) {
+        let services =
+            self.history.services().chain(failed.into_iter().flat_map(|release| &release.services));
         let keep: BTreeSet<_> =
-            self.history.services().map(|(name, service)| (name.clone(), service.revision.clone())).collect();
+            services.map(|(name, service)| (name.clone(), service.revision.clone())).collect();
         let clean = async |host: &Host| host.request::<()>(Request::Clean { keep: keep.clone() }).await;
         for error in
             join_all(self.cluster.docker_hosts().map(clean)).await.into_iter().filter_map(Result::err)

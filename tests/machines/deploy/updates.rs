@@ -111,6 +111,10 @@ fn releases(site: &Site<'_>) -> Result<()> {
     ensure!(failed.stdout.contains("| no such module"), "{failed}");
     ensure!(site.containers("app")? == before, "the failed release has changed a container");
 
+    site.expect(&deploy("exit 8"), 1, "the previous release is restored")?;
+    let revisions = site.on(1, "ls /srv/weft/app/revisions")?;
+    ensure!(revisions.lines().count() == 3, "only the last failed release should stay: {revisions}");
+
     site.ok("cli deploy --rollback app --yes")?;
     expect_page(site, "good 1")?;
     expect_replicas(site, 1)

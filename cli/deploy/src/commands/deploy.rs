@@ -179,7 +179,10 @@ async fn roll_out(
     if let Err(error) = result {
         session.screen.fail(&with_causes(&error));
         match restore(&mut session, touched, timing).await {
-            Ok(outcome) => session.screen.print(outcome),
+            Ok(outcome) => {
+session.clean(Some(&plan.release)).await;
+session.screen.print(outcome);
+}
             Err(error) => session.screen.print(&format!(
                 "The previous release is not completely restored: {}\n`cli ps {1}` shows what runs. When the cause is \
                  fixed, deploy again, or run `cli deploy --rollback {1}`.",
@@ -288,7 +291,7 @@ async fn record(session: &mut Session<'_>, mut release: Release, world: &World) 
     session.history.complete(release.clone());
     session.save_history().await?;
     session.save_record(&release, world, removed).await?;
-    session.clean().await;
+    session.clean(None).await;
     Ok(())
 }
 

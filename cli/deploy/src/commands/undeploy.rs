@@ -65,6 +65,6 @@ async fn remove(session: &mut Session<'_>, plan: &Plan, world: &World) -> Result
 
     Rollout::new(session, &plan.release, None, world, Timing::default()).run(&plan.stages).await?;
     session.save_record(&plan.release, world, vec![session.project.clone()]).await?;
-    session.clean().await;
+    session.clean(None).await;
     Ok(())
 }
