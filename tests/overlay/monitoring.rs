@@ -297,7 +297,7 @@ impl Fault {
             };
             let message = texts(code).find(is_expected);
             // These are only warnings, because overlayd is running again, and the service still has a replica.
-            let must_fail = is_present && !["crash-loop", "service-degraded"].contains(&code);
+            let must_fail = is_present && code != "crash-loop";
             ensure!(message.is_some() == is_present && (!must_fail || out.code == Some(1)), "{findings:#?}");
             ensure!(code == "overlayd-stopped" || texts("overlayd-stopped").count() == 0, "{findings:#?}");
             ensure!(is_present || texts("no-report").count() == 0, "{findings:#?}");

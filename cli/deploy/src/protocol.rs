@@ -7,7 +7,7 @@ use std::{
 };
 
 use overlay_api::{
-    containers::{Health, Name},
+    containers::{Health, Name, crashes},
     services::{Registry, deployment::Deployment},
 };
 use pki::identity::KeyHash;
@@ -267,6 +267,9 @@ pub struct Container {
     pub exposed: BTreeSet<u16>,
     /// The IDs of the containers whose namespaces this one has joined.
     pub joins: BTreeSet<String>,
+    /// Whether the container belongs in the network `weft`, but has been disconnected from it.
+    #[serde(default)]
+    pub is_disconnected: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -287,7 +290,12 @@ impl Container {
     }
 
     pub(crate) fn is_ready(&self) -> bool {
-        self.is_running() && self.health.is_ready()
+        self.is_running() && self.health.is_ready() && !self.is_disconnected
+    }
+
+    pub(crate) fn keeps_crashing(&self) -> bool {
+        let uptime = Duration::from_millis(self.uptime_ms);
+        crashes::remaining_probation(self.restarts, uptime).is_some()
     }
 
     pub(crate) fn has_completed(&self) -> bool {

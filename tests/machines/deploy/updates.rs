@@ -94,6 +94,7 @@ fn no_request_fails_during_any_deployment() -> Result<()> {
     fails_no_request(site, "releases with a health check", || releases(site))?;
     fails_no_request(site, "scaling", || scale(site))?;
     fails_no_request(site, "interruptions", || interrupt(site))?;
+    a_replica_is_disconnected(site).context("a disconnected replica")?;
     a_host_is_down(site).context("a host that is down")
 }
 
@@ -159,6 +160,13 @@ fn interrupt(site: &Site<'_>) -> Result<()> {
 
     site.expect(&good(4), 0, "app is deployed")?;
     expect_page(site, "good 4")?;
+    expect_replicas(site, 2)
+}
+
+fn a_replica_is_disconnected(site: &Site<'_>) -> Result<()> {
+    site.on(1, "docker network disconnect weft $(docker ps -qf name=app-web)")?;
+    site.expect("cli ps app", 0, "disconnected")?;
+    site.expect(&good(4), 0, "web: replace 1 replica on web2")?;
     expect_replicas(site, 2)
 }
 

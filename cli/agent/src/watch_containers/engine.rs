@@ -15,9 +15,10 @@ use futures_util::future::OptionFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use hyper::StatusCode;
 use overlay_api::containers::{
-    INTERNAL, Name, OWN_DNS, Runtime,
+    INTERNAL, Name, OWN_DNS, Runtime, crashes,
     engine::{self, ApiVersion, FullId, Running},
 };
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::RuntimeState;
@@ -53,6 +54,7 @@ pub(super) async fn follow(runtime: Runtime, socket: &Path, report: &dyn Fn(Runt
         is_partial: true,
         stopping: BTreeMap::new(),
         restarting: BTreeMap::new(),
+        next_probation_end: None,
         services: None,
         names: BTreeSet::new(),
         flags: BTreeSet::new(),
@@ -83,6 +85,12 @@ fn is_alive(id: &FullId, pid: u32) -> bool {
     fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|groups| groups.contains(id.as_str()))
 }
 
+/// Returns for how much longer a container counts as crashing, if it does.
+fn remaining_probation(running: &Running) -> Option<Duration> {
+    let started = OffsetDateTime::parse(running.started_at.as_ref()?, &Rfc3339).ok()?;
+    crashes::remaining_probation(running.restarts, SystemTime::from(started).elapsed().ok()?)
+}
+
 /// Tracks the containers of one runtime across reconnections.
 struct RuntimeWatcher<'a> {
     runtime: Runtime,
@@ -94,6 +102,8 @@ struct RuntimeWatcher<'a> {
     stopping: BTreeMap<FullId, u32>,
     /// The containers that wait to be restarted, each with its Compose service.
     restarting: BTreeMap<FullId, Name>,
+    /// The time at which the next of the reported containers stops counting as crashing.
+    next_probation_end: Option<Instant>,
     /// The Compose services. A service whose containers were removed stays until the next listing.
     services: Option<BTreeSet<Name>>,
     /// The names of all containers, in any state. A removed container's name stays until the next listing.
@@ -155,6 +165,10 @@ impl RuntimeWatcher<'_> {
                 () = database.changed(), if !self.known.is_empty() => {
                     let running = engine::listed_ids(&api.get(&format!("/v{version}/containers/json")).await?)?;
                     queue.changed.extend(self.known.keys().filter(|id| !running.contains(id)).cloned());
+                }
+                Some(()) = OptionFuture::from(self.next_probation_end.map(sleep_until)) => {
+                    self.next_probation_end = None;
+                    has_changed = true;
                 }
                 () = sleep_until(listed_at + resync_delay) => {
                     resync_delay = if events.is_some() { RESYNC_INTERVAL } else { FIRST_RESYNC_DELAY };
@@ -240,10 +254,14 @@ impl RuntimeWatcher<'_> {
 
     fn report(&mut self, is_unreachable: bool) {
         self.stopping.retain(|id, pid| self.known.get(id).is_some_and(|running| running.pid == *pid));
+        let shortest_probation = self.known.values().filter_map(remaining_probation).min();
+        self.next_probation_end = shortest_probation.map(|remaining| Instant::now() + remaining);
+
         let mut containers = Vec::new();
         let mut stopped = self.names.clone();
         for (id, running) in &self.known {
             let mut container = running.container.clone();
+            container.keeps_crashing = remaining_probation(running).is_some();
             if self.stopping.contains_key(id) {
                 container.withdraw();
             }

@@ -29,7 +29,7 @@ const HEADING: [&str; 8] = ["SERVICE", "READY", "HOST", "CONTAINER", "STATE", "H
 struct ServiceStatus {
     project: String,
     service: String,
-    /// The number of replicas that run and pass their health check.
+    /// The number of replicas that run steadily, have their network, and pass their health check.
     ready: usize,
     /// `None` if `cli deploy` has not recorded the service.
     wanted: Option<u32>,
@@ -87,7 +87,7 @@ fn statuses<'a>(
     let mut services: BTreeMap<(String, String), ServiceStatus> = BTreeMap::new();
     for (host, container) in containers {
         let status = services.entry((container.project.clone(), container.service.clone())).or_default();
-        status.ready += usize::from(container.is_ready());
+        status.ready += usize::from(container.is_ready() && !container.keeps_crashing());
         status.replicas.push(replica_status(host, container));
     }
 
@@ -131,6 +131,7 @@ fn replica_status(host: &str, container: &Container) -> ReplicaStatus {
     };
     status.state = match container.state {
         State::Created => "created",
+        State::Running if container.is_disconnected => "disconnected",
         State::Running => "running",
         State::Paused => "paused",
         State::Restarting => "restarting",

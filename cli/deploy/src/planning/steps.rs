@@ -224,7 +224,8 @@ impl<'a> Planner<'a> {
         let exists = |id: &String| state.survey.containers.iter().any(|other| other.id == *id);
         let can_stay = |container: &&Container| {
             let has_owners = service.joins.is_empty() || container.joins.iter().all(exists);
-            container.revision == service.revision && has_owners && !owner_restarts && !is_forced
+            let is_intact = has_owners && !owner_restarts && !container.is_disconnected;
+            container.revision == service.revision && is_intact && !is_forced
         };
 
         let (mut current, outdated): (Vec<_>, Vec<_>) = state.replicas(name).partition(can_stay);

@@ -80,6 +80,20 @@ fn services_that_share_data_or_a_namespace_stay_together() {
 }
 
 #[test]
+fn disconnected_replica_is_replaced() {
+    let services = json!({"web": {"image": "app"}});
+    let mut model = Model::new();
+    model.deploy(services.clone(), &on("web1"));
+
+    let replica = &mut model.world.hosts.get_mut("web1").unwrap().survey.containers[0];
+    replica.is_disconnected = true;
+    let replica = replica.clone();
+
+    let planned = try_plan(&model, services, &Options::default()).unwrap();
+    assert!(planned.stages.iter().flatten().any(|step| step.removes(&replica)));
+}
+
+#[test]
 fn migration_runs_on_one_host_even_if_it_names_all() {
     let services = json!({
         "web": {"image": "app", "x-hosts": "all", "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},

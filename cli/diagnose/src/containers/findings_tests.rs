@@ -69,6 +69,20 @@ fn crashing_and_unhealthy_replicas_are_reported_but_starting_and_drained_ones_ar
 }
 
 #[test]
+fn running_replica_is_unavailable_if_it_keeps_crashing_or_has_lost_its_network() {
+    let ready = &running(json!({}));
+    for (fields, cause) in [
+        (json!({"keeps_crashing": true}), "(1 restarting). `docker compose logs` on web2 "),
+        (json!({"keeps_crashing": true, "health": "healthy"}), "(1 restarting)"),
+        (json!({"networks": []}), "(1 disconnected from the network)"),
+        (json!({"networks": [], "member_of": "_default"}), "(1 disconnected from the network)"),
+        (json!({"networks": [], "network_of": "vpn"}), ""),
+    ] {
+        assert_finding(&json!({}), &[ready, &running(fields)], cause);
+    }
+}
+
+#[test]
 fn deployed_services_are_compared_with_their_record() {
     let two = &deployed(&json!({"replicas": {"web1": 1, "web2": 1}}));
     let empty = &json!({"containers": []});

@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use cli_common::section::{count, english_list, grouped};
 use overlay_api::{
     containers::Name,
-    services::{Registry, availability::Availability},
+    services::{
+        Registry,
+        availability::{Availability, Failure},
+    },
 };
 
 use super::inventory::{Entry, Inventory};
@@ -43,6 +46,7 @@ fn describe(inventory: &Inventory, name: &Name, replicas: Availability) -> Strin
     let causes = [
         (replicas.restarting, "restarting"),
         (replicas.unhealthy, "unhealthy"),
+        (replicas.disconnected, "disconnected from the network"),
         (missing, "not reported as running"),
     ];
     let causes: Vec<String> = causes
@@ -67,8 +71,9 @@ fn describe(inventory: &Inventory, name: &Name, replicas: Availability) -> Strin
 fn failing_hosts<'a>(inventory: &'a Inventory, name: &Name) -> Vec<&'a str> {
     let mut hosts = Vec::new();
     for host in &inventory.hosts {
-        let Some(list) = host.list() else { continue };
-        let mut unready = list.containers.iter().filter(|container| !container.checked_health().is_ready());
+        let Some((list, published)) = host.list().zip(host.published.as_ref()) else { continue };
+        let mut unready =
+            list.containers.iter().filter(|container| Failure::of(container, published).is_some());
         if list.restarting.contains_key(name)
             || unready.any(|container| container.service_name().as_ref() == Some(name))
         {

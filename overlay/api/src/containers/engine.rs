@@ -51,6 +51,10 @@ pub struct Running {
     pub metadata: Arc<Metadata>,
     /// The PID of the container's init process.
     pub pid: u32,
+    /// The number of times that the restart policy has started the container.
+    pub restarts: u64,
+    /// The time of the last start, in the format of RFC 3339.
+    pub started_at: Option<String>,
     /// The signal that the runtime sends to stop the container.
     stop_signal: Option<i32>,
 }
@@ -204,6 +208,15 @@ fn signal(text: &str) -> Option<i32> {
     name.parse().ok().or_else(real_time).or_else(named)
 }
 
+fn parse_stop_signal(setting: serde_json::Value) -> Option<i32> {
+    match setting {
+        serde_json::Value::String(name) if !name.is_empty() => signal(&name),
+        // Older podman versions report the signal as a number.
+        serde_json::Value::Number(number) => signal(&number.to_string()),
+        _ => Some(libc::SIGTERM),
+    }
+}
+
 /// Parses the response to `GET /containers/ID/json`. Returns `None` if the container is not running.
 ///
 /// # Errors
@@ -231,12 +244,6 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     };
     let Config { hostname, healthcheck, env, labels, exposed_ports, stop_signal } =
         config.unwrap_or_default();
-    let stop_signal = match stop_signal {
-        serde_json::Value::String(name) if !name.is_empty() => signal(&name),
-        // Older podman versions report the signal as a number.
-        serde_json::Value::Number(number) => signal(&number.to_string()),
-        _ => Some(libc::SIGTERM),
-    };
     let mut labels = labels.unwrap_or_default();
     let ports = exposed_ports.iter().chain(network_settings.iter().flat_map(|settings| &settings.ports));
     let ports = ports.flatten().filter_map(|(port, _)| port.parse().ok()).collect();
@@ -293,6 +300,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         own_health: None,
         is_temporary,
         has_crashed: restart_count > 0,
+        keeps_crashing: false,
         has_local_data: mounts.iter().any(Mount::holds_local_data),
         asks_overlayd: mounts.iter().any(Mount::is_our_resolv_conf),
         allow,
@@ -310,7 +318,14 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         listings: Vec::new(),
     };
     container.local.checked_names = health_check::checked_names(&container, &test, &args, &env);
-    Ok(Some(Running { container, metadata, pid: state.pid, stop_signal }))
+    Ok(Some(Running {
+        container,
+        metadata,
+        pid: state.pid,
+        restarts: restart_count,
+        started_at: state.started_at,
+        stop_signal: parse_stop_signal(stop_signal),
+    }))
 }
 
 /// Returns the Compose service of a container that waits to be restarted, given the response to
@@ -381,6 +396,7 @@ struct State {
     status: String,
     #[serde(default)]
     pid: u32,
+    started_at: Option<String>,
     health: Option<HealthCheck>,
 }
 

@@ -7,6 +7,7 @@
 //! Only [`mod@file`] does I/O.
 
 pub mod allow;
+pub mod crashes;
 pub mod discovery;
 pub mod engine;
 pub mod file;
@@ -150,6 +151,9 @@ pub struct Container {
     /// Whether the runtime has restarted the container because of its restart policy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_crashed: bool,
+    /// Whether the container has [crashed repeatedly](crashes), and has not run for long since.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub keeps_crashing: bool,
     /// Whether the container can write to a volume that exists only on its host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_local_data: bool,
@@ -420,6 +424,7 @@ impl Container {
             own_health: None,
             is_temporary: false,
             has_crashed: false,
+            keeps_crashing: false,
             has_local_data: false,
             asks_overlayd: false,
             allow: None,

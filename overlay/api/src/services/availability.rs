@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Registry;
 use super::single::Instance;
-use crate::containers::{Container, Health, Name};
+use crate::containers::{Container, Health, Name, Runtime};
 use crate::dns::records::HostContainers;
 use crate::wire::problem::Code;
 
@@ -17,6 +17,7 @@ pub struct Availability {
     pub available: u64,
     pub unhealthy: u64,
     pub restarting: u64,
+    pub disconnected: u64,
 }
 
 impl Availability {
@@ -26,7 +27,7 @@ impl Availability {
 
     /// Returns the number of containers that run or are being restarted.
     pub fn existing(self) -> u64 {
-        self.available + self.unhealthy + self.restarting
+        self.available + self.unhealthy + self.restarting + self.disconnected
     }
 
     pub fn unavailable(self) -> u64 {
@@ -43,14 +44,54 @@ impl Availability {
         }
     }
 
-    /// Counts a running container. A drain or an ordinary start is not a failure.
-    fn add(&mut self, container: &Container) {
-        match container.checked_health() {
-            Health::Unhealthy => self.unhealthy += 1,
-            Health::Starting if container.has_crashed => self.restarting += 1,
-            Health::Starting | Health::Healthy | Health::Unchecked => self.available += 1,
+    fn add(&mut self, failure: Option<Failure>) {
+        match failure {
+            None => self.available += 1,
+            Some(Failure::Unhealthy) => self.unhealthy += 1,
+            Some(Failure::Restarting) => self.restarting += 1,
+            Some(Failure::Disconnected) => self.disconnected += 1,
         }
     }
+}
+
+/// The reason why a running container is not available.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    Unhealthy,
+    Restarting,
+    Disconnected,
+}
+
+impl Failure {
+    /// Judges one of a host's containers. A drain or an ordinary start is not a failure.
+    pub fn of(container: &Container, host: &HostContainers) -> Option<Self> {
+        if is_disconnected(container, host) {
+            return Some(Self::Disconnected);
+        }
+        if container.keeps_crashing {
+            return Some(Self::Restarting);
+        }
+
+        match container.checked_health() {
+            Health::Unhealthy => Some(Self::Unhealthy),
+            Health::Starting if container.has_crashed => Some(Self::Restarting),
+            Health::Starting | Health::Healthy | Health::Unchecked => None,
+        }
+    }
+}
+
+fn is_disconnected(container: &Container, host: &HostContainers) -> bool {
+    if container.network_of.is_some() {
+        return false;
+    }
+
+    // Logical networks exist only in the overlay.
+    if container.member_of.is_some() {
+        return !container.addresses().any(|address| host.is_in_overlay(address));
+    }
+
+    // Docker lists even `host` and `none` as networks.
+    container.runtime == Runtime::Docker && container.networks.is_empty()
 }
 
 /// Returns the numbers of every service that is deployed or has a container.
@@ -74,7 +115,7 @@ pub fn count<'a>(
             if active
                 .is_none_or(|active| active.is_same(&Instance::new(host.subnet, &host.hostname, container)))
             {
-                services.entry(name).or_default().add(container);
+                services.entry(name).or_default().add(Failure::of(container, host));
             }
         }
     }

@@ -107,7 +107,7 @@ codes! {
     ServiceAddress Error "A service has no stable address, its address or published port conflicts with another use, or a host does not support service addresses." => "Reserve more addresses, resolve the conflict, or upgrade the host, as the message describes. See `cli help services`.",
     ServiceInstance Error "A service that was added with `--single` has a running instance that receives no traffic." => "Remove the extra container, or make it the active instance with `cli service add SERVICE --instance HOST`.",
     ServiceDown Error "A Compose service should run, but all of its replicas are crashing, unhealthy or missing." => "Read the logs of its containers, and start or fix them. `cli undeploy` removes a project that should no longer run.",
-    ServiceDegraded Warning "Some replicas of a Compose service are crashing, unhealthy or missing." => "Read the logs of its containers, and start or fix them. After you have removed a host, run `cli deploy` again.",
+    ServiceDegraded Error "Some replicas of a Compose service are crashing, unhealthy or missing." => "Read the logs of its containers, and start or fix them. After you have removed a host, run `cli deploy` again.",
     ServiceDuplicate Error "A service that writes to a volume runs on several hosts, so its clients see different data." => "Remove the extra container. If the replicas are intended, run `cli service add SERVICE --no-single`.",
     ContainerOutside Error "Some containers are not attached to the overlay, so other hosts cannot reach them." => "Attach the containers to the `weft` network. See `cli help compose`.",
     #[serde(rename = "separation")]

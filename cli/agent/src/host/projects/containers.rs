@@ -15,7 +15,7 @@ use cli_deploy::{
     protocol::{Container, IMAGE_LABEL, REVISION_LABEL, ROOT, State, Survey},
     release::{ADOPTED, Data, Mount},
 };
-use overlay_api::containers::{Health, Name, engine::FullId};
+use overlay_api::containers::{Health, NETWORK, NETWORKS, Name, engine::FullId};
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
@@ -120,7 +120,19 @@ fn parse(inspected: &Value, processes: &Processes) -> Option<Container> {
         listening: processes.listening_ports(id),
         exposed: exposed.collect(),
         joins: modes.filter_map(|mode| mode.strip_prefix("container:")).map(str::to_owned).collect(),
+        is_disconnected: is_disconnected(inspected),
     })
+}
+
+/// Returns whether a member of logical networks lacks the network `weft`. A service with `network_mode` never joins it.
+fn is_disconnected(inspected: &Value) -> bool {
+    let mode = inspected["HostConfig"]["NetworkMode"].as_str().unwrap_or_default();
+    if mode.starts_with("container:") || ["bridge", "default", "host", "none"].contains(&mode) {
+        return false;
+    }
+
+    inspected["Config"]["Labels"][NETWORKS].is_string()
+        && inspected["NetworkSettings"]["Networks"][NETWORK].is_null()
 }
 
 /// Returns whether a bind mount holds data. A single file does only once it has been written to, because most are
