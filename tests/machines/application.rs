@@ -37,9 +37,11 @@ fn planned_events_fail_no_request_and_none_reaches_another_project() -> Result<(
     let fabric = Fabric::new(&HOSTS)?;
     let app = &mut Application::new(&fabric, Variant::Strict, Balancing::VirtualIp)?;
     app.start_on_weft()?;
-    app.run("cli cluster backup before.db")?.ok()?;
+    app.run("cli drain web2; cli cluster backup before.db; cli drain --undo web2")?.ok()?;
     fails_no_request(app, "a drained redeploy", |app| app.redeploy())?;
     fails_no_request(app, "a restore", |app| app.run("cli cluster restore before.db --yes")?.ok().map(drop))?;
+    let keys = app.machine(0)?.run("cli kv get --prefix /coreos.com/network/names")?;
+    ensure!(!keys.ok()?.contains(r#""host":"web2","containers""#), "the backup's drain is back: {keys}");
     fails_no_request(app, "a clean shutdown", |app| app.shut_down(1))?;
 
     survives(app, "a power cut", |app| {

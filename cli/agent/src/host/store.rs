@@ -124,6 +124,7 @@ pub(super) async fn read(endpoints: Vec<String>) -> Result<StoreState> {
         let (acknowledged, _) = network.keys.value(&acknowledged_key(&network.prefix)).await?;
         state.acknowledged = Acknowledgements::parse(&acknowledged.unwrap_or_default());
         state.services = services::store::read(&store, hosts::NETWORK_PREFIX).await?;
+        state.drains = Some(published::read_drains(&store, hosts::NETWORK_PREFIX).await?);
         state.is_network_v2 = state.network.is_some() && matches!(network.keys, Keys::V2(_));
     }
     Ok(state)
@@ -218,7 +219,11 @@ pub(super) async fn change(endpoints: Vec<String>, change: StoreChange) -> Resul
         StoreChange::KeepAcknowledgements { acknowledged } => {
             protection::update(&store, hosts::NETWORK_PREFIX, |stored| stored.merge(&acknowledged)).await?;
         }
-        StoreChange::KeepServices { services, is_own_backup } => {
+        StoreChange::KeepServices { services, is_own_backup, drains } => {
+            if let Some(drains) = drains {
+                published::write_drains(&store, hosts::NETWORK_PREFIX, &drains).await?;
+            }
+
             let restored = services::store::read(&store, hosts::NETWORK_PREFIX).await?;
             let wanted = services.after_restore(&restored, is_own_backup);
             return Ok(services::store::replace(&store, hosts::NETWORK_PREFIX, &restored, &wanted).await?);

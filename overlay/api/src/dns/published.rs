@@ -74,6 +74,28 @@ pub async fn change_drain(
     }
 }
 
+/// Returns the drain records of all hosts.
+///
+/// # Errors
+/// Fails if the store rejects a request or does not respond.
+pub async fn read_drains(client: &Client, prefix: &str) -> Result<Records, ClientError> {
+    let (mut records, _) = list(client, &records::dir(prefix)).await?;
+    records.retain(|key, _| drain::host_of(key).is_some());
+    Ok(records)
+}
+
+/// Replaces the drain records of all hosts.
+///
+/// # Errors
+/// Fails if the store rejects a request or does not respond.
+pub async fn write_drains(client: &Client, prefix: &str, wanted: &Records) -> Result<(), ClientError> {
+    for change in records::changes(&read_drains(client, prefix).await?, wanted) {
+        let success = vec![operation(&records::dir(prefix), change, 0)];
+        client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+    }
+    Ok(())
+}
+
 /// Removes the matching services from all hosts' persistent records. A host adds back the services that still
 /// run on it.
 ///

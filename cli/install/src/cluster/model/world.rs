@@ -782,6 +782,7 @@ impl World {
                 Acknowledgements::default()
             },
             services: Some(self.store.services.clone()).filter(|_| has_quorum).unwrap_or_default(),
+            drains: None,
             is_network_v2: self.store.is_network_v2,
         })
     }
@@ -798,7 +799,7 @@ impl World {
             StoreChange::Roster { revision, .. } if *revision != self.store.revision => return Ok(false),
             StoreChange::Roster { json, .. } => self.write_roster(json),
             StoreChange::Network { config } => drop(self.store.network.get_or_insert_with(|| config.clone())),
-            StoreChange::KeepServices { services, is_own_backup } => {
+            StoreChange::KeepServices { services, is_own_backup, .. } => {
                 self.store.services = services.after_restore(&self.store.services, *is_own_backup);
             }
             StoreChange::KeepAcknowledgements { acknowledged } => self.store.acknowledged.merge(acknowledged),

@@ -7,7 +7,7 @@
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use cli_common::hosts::{self, Entry, LeavingHost, Roster};
-use overlay_api::{protection::Acknowledgements, services::Registry};
+use overlay_api::{dns::records::Records, protection::Acknowledgements, services::Registry};
 use pki::identity::{KeyHash, Revocation};
 use serde::{Deserialize, Serialize};
 
@@ -38,6 +38,8 @@ pub(crate) struct Journal {
     /// The service addresses that clients hold, and the active instances.
     #[serde(default)]
     pub(crate) services: Registry,
+    /// The drain records, if they are known. A backup that was saved during a deployment has a drain that nobody would end.
+    pub(crate) drains: Option<Records>,
 }
 
 /// Returns the unreachable hosts that have a member. They are removed from the cluster, because together they
@@ -183,7 +185,9 @@ impl Journal {
         let stored_services = if is_store_current { Some(layout.store.services.clone()) } else { None };
         let copies = saved_services(layout).chain([journal.services]).chain(stored_services);
         let services = copies.max_by_key(Registry::version).unwrap_or_default();
-        Self { roster, network, services, ..journal }
+
+        let stored_drains = if is_store_current { layout.store.drains.clone() } else { None };
+        Self { roster, network, services, drains: stored_drains.or(journal.drains), ..journal }
     }
 
     /// Whether the removal of this host was finished before the restore began.

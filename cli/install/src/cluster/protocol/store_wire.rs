@@ -4,6 +4,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use overlay_api::{
+    dns::records::Records,
     protection::{Acknowledgements, Protections},
     services::Registry,
 };
@@ -31,6 +32,8 @@ pub struct StoreState {
     /// The service addresses, if there is a quorum.
     #[serde(default)]
     pub services: Registry,
+    /// The drain records, if there is a quorum. The agent of release 0.4.0 does not read them.
+    pub drains: Option<Records>,
     /// Whether the network config is a v2 key. Worker hosts with restricted certificates can use only the v3
     /// API.
     pub is_network_v2: bool,
@@ -93,6 +96,8 @@ pub enum StoreChange {
     KeepServices {
         services: Registry,
         is_own_backup: bool,
+        /// The drain records, if they are known. The agent of release 0.4.0 ignores them.
+        drains: Option<Records>,
     },
     /// Saves the rollback point of a network change, unless one exists. `None` deletes it.
     NetworkBefore {
