@@ -134,8 +134,13 @@ pub(super) fn admit_hosts(
     ports: &[Port],
     hosts: &BTreeSet<IpAddr>,
 ) {
+    // Like a proxy, a host may still forward connections that are meant for the address's previous owner.
+    if ports.is_empty() || container.has_reused_address {
+        return;
+    }
+
     let group = id(&ClientSelector::Hosts);
-    for address in container.addresses().filter(|_| !ports.is_empty()) {
+    for address in container.addresses() {
         let Some(index) = rules.guards.get_mut(&(Side::Ingress, address)).and_then(|it| it.first_mut())
         else {
             continue;

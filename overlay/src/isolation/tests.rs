@@ -103,6 +103,19 @@ fn the_same_network_label_selects_other_clients_in_each_project() {
 }
 
 #[test]
+fn a_published_port_waits_for_the_cooldown_of_a_reused_address() {
+    for has_reused_address in [false, true] {
+        let servers = [Container { has_reused_address, ..container("web.wiki", "1.2", Some("wiki")) }];
+        let mut inventory = Inventory::default();
+        inventory.update_host(&host(1, Some(&servers)), 0);
+
+        let mut rules = rules_from_labels(&inventory, false);
+        labels::admit_hosts(&mut rules, &servers[0], &["80".parse().unwrap()], &[ip("2.0")].into());
+        assert_eq!(passes(&rules, "2.0", "1.2", "80"), !has_reused_address);
+    }
+}
+
+#[test]
 fn a_reused_address_admits_only_the_new_owners_project() {
     let member = |name, address| Container {
         member_of: Some("_back, proxy".to_owned().into()),
