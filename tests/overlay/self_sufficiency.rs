@@ -32,6 +32,8 @@ struct Host<'f> {
     service: &'static str,
     /// Whether each container admits only its own project.
     is_isolated: bool,
+    /// Whether the containers have entries for the discovery API.
+    is_behind_proxy: bool,
     containers: Vec<(&'static str, Container, TcpListener)>,
     list: Writer,
     version: ListVersion,
@@ -61,6 +63,7 @@ impl<'f> Host<'f> {
             node,
             service: ["web", "db"][index],
             is_isolated: true,
+            is_behind_proxy: false,
             containers: Vec::new(),
             list,
             version: ListVersion { boot: BootId(1), generation: 0 },
@@ -84,9 +87,16 @@ impl<'f> Host<'f> {
         for (project, last) in projects.iter().zip(2..) {
             let container = self.node.container_at(project, self.address(last))?;
             let listener = container.ns.enter(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)))??;
+
+            let mut listings = Vec::new();
+            if self.is_behind_proxy {
+                listings.push(json!({
+                    "id": project, "name": project, "health": "healthy", "prefixes": "traefik.", "labels": {}, "ports": [],
+                }));
+            }
             listed.push(serde_json::from_value(json!({
                 "id": format!("{project}-{}", self.service), "runtime": "docker",
-                "allow": self.is_isolated.then_some(project),
+                "allow": self.is_isolated.then_some(project), "listings": listings,
                 "compose": {"project": project, "service": self.service, "replica": 1},
                 "networks": [{"name": "weft", "addresses": [container.address]}],
             }))?);
@@ -263,6 +273,38 @@ fn waiting_clients_are_reset_before_a_rebooted_host_starts_containers() -> Resul
     a.node.host.ns.load_saved_rules(a.node.host.ns.run("nft", "list ruleset inet")?.ok()?)?;
     b.node.host.ns.nft("delete table ip silent")?;
     b.run(&["blog", "shop"])?;
+    a.wait_until_connected(&b)
+}
+
+#[test]
+fn pending_connection_to_a_replica_behind_a_proxy_ends_when_the_replica_stops() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS[..2])?;
+    let overlay = Overlay::new(&fabric, &config("vxlan"))?;
+    let [mut a, mut b] = [Host::new(&overlay, A, &[])?, Host::new(&overlay, B, &[])?];
+    b.is_behind_proxy = true;
+    a.run(&["shop"])?;
+    b.run(&["shop"])?;
+    a.wait_until_connected(&b)?;
+    a.wait_until_saved("names", r#""is_verified":true"#)?;
+
+    // The replica's host drops packets to an unknown address, as it does with `Isolate`.
+    let silence = "add table ip silent { chain c { type filter hook forward priority -50; policy drop; }; }";
+    b.node.host.ns.nft(silence)?;
+    let proxy = &a.containers[0].1;
+    let server = SocketAddr::from((b.address(2), PORT));
+
+    thread::scope(|scope| {
+        let pending = scope.spawn(|| proxy.ns.enter(|| TcpStream::connect_timeout(&server, TIMEOUT)));
+        wait_for("a connection attempt", TIMEOUT, || proxy.ns.sh("ss -tn | grep SYN-SENT"))?;
+        b.run(&[])?;
+
+        let attempt = pending.join().ok().context("the client has panicked")??.map_err(|error| error.kind());
+        ensure!(matches!(attempt, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused)), "{attempt:?}");
+        Ok(())
+    })?;
+
+    b.node.host.ns.nft("delete table ip silent")?;
+    b.run(&["shop"])?;
     a.wait_until_connected(&b)
 }
 
