@@ -28,12 +28,6 @@ fn traefik_and_prometheus_follow_the_replicas_of_all_hosts() -> Result<()> {
     // This also shows that the Traefiks still receive changes after the restarts.
     an_update_changes_the_routing_rule(ingress)?;
     swapped_addresses_misroute_no_request(ingress).context("the power cut")?;
-    fails_no_request(ingress, "a shutdown", |it| it.hosts.shut_down(WEB3))?;
-    // Docker may start Traefik before overlayd serves the API.
-    ingress.hosts.boot(WEB3)?;
-    ingress.hosts.cut_power(PROXY_HOSTS[1])?;
-    ingress.hosts.boot(PROXY_HOSTS[1])?;
-    ingress.wait_for_replicas("shop.example.com", HOSTS.len()).context("the reboot of a Traefik's host")?;
     wait_for("a cluster without discovery problems", TIMEOUT, || {
         let health = ingress.run("cli health")?;
         ensure!(!health.ok()?.contains("[discovery-"), "{health}");

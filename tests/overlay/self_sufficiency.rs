@@ -299,7 +299,10 @@ fn pending_connection_to_a_replica_behind_a_proxy_ends_when_the_replica_stops() 
         b.run(&[])?;
 
         let attempt = pending.join().ok().context("the client has panicked")??.map_err(|error| error.kind());
-        ensure!(matches!(attempt, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused)), "{attempt:?}");
+        ensure!(
+            matches!(attempt, Err(ErrorKind::ConnectionReset | ErrorKind::ConnectionRefused)),
+            "{attempt:?}"
+        );
         Ok(())
     })?;
 
