@@ -31,8 +31,7 @@ fn open(vni: Vni) -> io::Result<NetlinkTable> {
 fn element(addresses: &[IpAddr], time: Duration) -> Element {
     Element {
         key: addresses.iter().copied().flat_map(bytes).collect(),
-        // With a timeout of 0 ms, the element would never expire.
-        timeout: Some(Duration::from_millis(1).max(time)),
+        timeout: Some(time),
         ..Element::default()
     }
 }

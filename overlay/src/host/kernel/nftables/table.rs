@@ -329,11 +329,17 @@ impl Element {
         let mut parts = vec![nested(1, &[attribute(1, &self.key)])];
         // `NFT_SET_ELEM_INTERVAL_END`.
         parts.extend(self.ends_interval.then(|| number(3, 1)));
-        parts.extend(self.timeout.map(|timeout| attribute(4, &(timeout.as_secs() * 1000).to_be_bytes())));
+        parts.extend(self.timeout.map(|timeout| attribute(4, &timeout_ms(timeout).to_be_bytes())));
         parts.extend(self.packets.map(|packets| counter(7, packets)));
         parts.extend(self.chain.as_deref().map(|chain| verdict(GOTO, Some(chain))));
         nested(1, &parts)
     }
+}
+
+/// Converts an element's timeout. It is at least one tick of the slowest kernel, because an element with a timeout of 0
+/// never expires.
+fn timeout_ms(timeout: Duration) -> u64 {
+    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX).max(10)
 }
 
 /// Returns the packet count if the expression is a counter.
@@ -346,6 +352,15 @@ pub(crate) fn packet_count(expression: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn element_with_less_than_a_second_left_still_expires() {
+        for (remaining_ms, expected_ms) in [(0, 10_u64), (700, 700), (3999, 3999)] {
+            let element =
+                Element { timeout: Some(Duration::from_millis(remaining_ms)), ..Element::default() };
+            assert!(element.encode().ends_with(&expected_ms.to_be_bytes()), "{remaining_ms}");
+        }
+    }
 
     #[test]
     fn a_failed_request_does_not_count_as_a_missing_table() {
