@@ -296,7 +296,7 @@ impl Fault {
                 findings.iter().filter(move |it| it["code"] == code).filter_map(|it| it["text"].as_str())
             };
             let message = texts(code).find(is_expected);
-            // These are only warnings, because overlayd is running again, and the service still has a replica.
+            // A crash loop is only a warning, because overlayd is running again.
             let must_fail = is_present && code != "crash-loop";
             ensure!(message.is_some() == is_present && (!must_fail || out.code == Some(1)), "{findings:#?}");
             ensure!(code == "overlayd-stopped" || texts("overlayd-stopped").count() == 0, "{findings:#?}");

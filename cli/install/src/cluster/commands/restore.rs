@@ -244,7 +244,7 @@ impl Plan<'_> {
         }
         text += "  hosts that were added since the backup stay, and those that were removed stay out\n";
         text += &self.describe_network();
-        if self.journal.services.version() > 0 || self.journal.drains.is_some() {
+        if self.journal.services.version() > 0 {
             text += "  keep the current service addresses and active instances\n";
         }
         if !self.journal.is_complete {
@@ -406,7 +406,7 @@ impl Plan<'_> {
 
     /// Writes the journal's service addresses and drains to the restored store.
     async fn carry_over_services<R: Remote>(&self, cluster: &Cluster<'_, R>) -> Result<()> {
-        if self.journal.services.version() > 0 {
+        if self.journal.services.version() > 0 || self.journal.drains.is_some() {
             let services = self.journal.services.clone();
             let drains = self.journal.drains.clone();
             let change = StoreChange::KeepServices { services, drains, is_own_backup: self.is_own_backup };
