@@ -318,14 +318,10 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
         listings: Vec::new(),
     };
     container.local.checked_names = health_check::checked_names(&container, &test, &args, &env);
-    Ok(Some(Running {
-        container,
-        metadata,
-        pid: state.pid,
-        restarts: restart_count,
-        started_at: state.started_at,
-        stop_signal: parse_stop_signal(stop_signal),
-    }))
+
+    let stop_signal = parse_stop_signal(stop_signal);
+    let State { pid, started_at, .. } = state;
+    Ok(Some(Running { container, metadata, pid, restarts: restart_count, started_at, stop_signal }))
 }
 
 /// Returns the Compose service of a container that waits to be restarted, given the response to

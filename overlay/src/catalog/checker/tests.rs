@@ -281,7 +281,7 @@ async fn pause_of_an_idle_host_ends_as_soon_as_anything_depends_on_the_checks() 
             "proxy" => checker.set_scope(1, Some(Scope::All)),
             "store outage" => assert!(table.send_if_modified(|table| table.set_store_lost(true))),
             _ => table.send_modify(|table| {
-                table.apply_all(table.records().keys().map(|key| (key.clone(), None)).collect())
+                table.apply_all(table.records().keys().map(|key| (key.clone(), None)).collect());
             }),
         }
         assert_eq!(pause.now_or_never(), Some(()), "{event}");

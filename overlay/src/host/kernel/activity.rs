@@ -17,7 +17,7 @@ use super::nftables::{GET_RULE, GET_TABLE, PROTOCOL, SERVICES, TABLE, batch, tex
 use super::responses::{attribute, attributes};
 
 /// The time without traffic after which a host is idle. It guesses that no request is about to arrive, which nobody can know.
-const IDLE_AFTER: Duration = Duration::from_mins(1);
+const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct Activity {

@@ -100,7 +100,7 @@ impl Evaluation<'_> {
             Instruction::Verdict(verdict) => self.set_verdict(verdict.clone()),
             Instruction::Target(name) if name == "REJECT" => self.set_verdict(Verdict::Final),
             Instruction::Target(name) if OBSERVABLE_TARGETS.contains(&name.as_str()) => {
-                self.set_verdict(Verdict::Continue)
+                self.set_verdict(Verdict::Continue);
             }
             Instruction::Target(name) | Instruction::Other(name) => return Err(Hazard::Uses(name.clone())),
         }
