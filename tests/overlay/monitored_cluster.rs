@@ -130,8 +130,9 @@ impl<'f> MonitoredCluster<'f> {
     pub(crate) fn list_replicas(&mut self, running: u32, restarting: usize) -> Result<()> {
         let replica = |number| {
             let compose = serde_json::json!({"project": "shop", "service": "web", "replica": number});
+            let networks = serde_json::json!([{"name": "host", "addresses": []}]);
             serde_json::from_value(
-                serde_json::json!({"id": format!("web{number}"), "runtime": "docker", "compose": compose}),
+                serde_json::json!({"id": format!("web{number}"), "runtime": "docker", "compose": compose, "networks": networks}),
             )
         };
         let list = List::new((1..=running).map(replica).collect::<Result<_, _>>()?, Vec::new());
