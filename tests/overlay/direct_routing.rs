@@ -59,6 +59,34 @@ fn only_peers_may_use_their_subnets_even_after_a_change_of_their_mac_address() -
 }
 
 #[test]
+fn subnet_of_a_peer_that_is_down_stays_protected_after_a_restart() -> Result<()> {
+    let fabric = Fabric::new(&HOSTS)?;
+    let mut testbed = Testbed::ipv4_with_docker(&fabric, DIRECT, &[RUST, RUST])?;
+    let [host, stranger] = [A, 2].map(|index| &fabric.hosts[index].ns);
+
+    // As after a reboot, neither overlayd nor the kernel knows the peer's MAC address.
+    fabric.set_cable(B, false)?;
+    testbed.nodes[A].stop()?;
+    host.ip("neighbour flush dev eth0")?;
+    host.nft(&format!("add table ip {TABLE}; delete table ip {TABLE}"))?;
+    testbed.nodes[A].start()?;
+    wait_for("the table", SOON, || host.nft(&format!("list table ip {TABLE}")))?;
+
+    let [server, client] = [A, B].map(|index| &testbed.containers[index]);
+    stranger.ip(&format!("address add {} dev lo", client.address))?;
+    stranger.ip(&format!("route add {} via {}", server.address, HOSTS[A]))?;
+    let receiver = UdpReceiver::open(&server.ns, server.address)?;
+    let target = receiver.address()?;
+    for (source, text) in [(HOSTS[2], "first"), (client.address, "spoofed"), (HOSTS[2], "last")] {
+        stranger.enter(|| UdpSocket::bind((source, 5000))?.send_to(text.as_bytes(), target))??;
+    }
+    assert_eq!([receiver.wait()?, receiver.wait()?], ["first", "last"]);
+
+    fabric.set_cable(B, true)?;
+    wait_for("the peer's container", SOON, || ping(&client.ns, server.address, 56))
+}
+
+#[test]
 fn runtime_cannot_masquerade_direct_traffic_and_the_rules_end_with_the_setting() -> Result<()> {
     let fabric = Fabric::new(&HOSTS[..2])?;
     let mut testbed = Testbed::with_docker(&fabric, DIRECT, &[RUST, RUST])?;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use futures_util::future::join_all;
-use nix::net::if_::if_nametoindex;
 use overlay_api::wire::mesh::ProbeTarget;
 use overlay_types::{Family, Subnet, Vni};
 use tokio::sync::watch;
@@ -40,7 +39,8 @@ pub(crate) struct Settings {
 struct DirectRoutes {
     settings: Settings,
     peers: DirectPeers,
-    uplink_index: u32,
+    /// The indexes of the interfaces through which the peers are reached.
+    interfaces: Vec<u32>,
     sockets: Option<(ManagedTable, NeighbourChanges)>,
     reporter: OutcomeReporter,
 }
@@ -54,7 +54,7 @@ pub(crate) async fn maintain(settings: Settings, interval: Duration) {
     let routes = DirectRoutes {
         settings,
         peers: DirectPeers::default(),
-        uplink_index: 0,
+        interfaces: Vec::new(),
         sockets: None,
         reporter: OutcomeReporter::default(),
     };
@@ -80,22 +80,26 @@ impl DirectRoutes {
                 NeighbourChanges::open()?,
             )),
         };
-        let device = if_nametoindex(uplink.name.as_str())?;
-        self.uplink_index = device;
 
         let mut hosts = BTreeMap::new();
         let mut leased = vec![*own];
-        let mut on_uplink = Vec::new();
+        let mut hosts_by_interface = BTreeMap::<u32, Vec<IpAddr>>::new();
         for target in targets.into_iter().filter(|target| target.skip.is_none()) {
             leased.push(target.subnet);
             let Some(interface) = netlink.onlink_interface(target.public_ip).await? else { continue };
             hosts.insert(target.subnet, target.public_ip);
-            if interface == device {
-                on_uplink.push(target.public_ip);
-            }
+            hosts_by_interface.entry(interface).or_default().push(target.public_ip);
         }
+
+        // A host that is down keeps its MAC addresses, so that it can return while overlayd is stopped.
+        self.peers.macs.retain(|host, _| hosts.values().any(|peer| peer == host));
         self.peers.hosts = hosts;
-        update_macs(&mut self.peers, uplink.address, device, on_uplink).await?;
+
+        // With a second NIC in the LAN, a peer's packets arrive on the uplink even if the route to it uses the other NIC.
+        self.interfaces = hosts_by_interface.keys().copied().collect();
+        for (interface, hosts) in hosts_by_interface {
+            update_macs(&mut self.peers, uplink.address, interface, hosts).await?;
+        }
 
         let checked = if !checks_sources {
             Vec::new()
@@ -118,9 +122,6 @@ async fn update_macs(
     device: u32,
     hosts: Vec<IpAddr>,
 ) -> io::Result<()> {
-    // A host that is down keeps its MAC addresses, so that nobody can send in its name meanwhile.
-    peers.macs.retain(|host, _| hosts.contains(host));
-
     let mut changed =
         spawn_blocking(move || neighbours::resolve(Family::of(local), device, &hosts)).await??;
     changed.retain(|host, mac| peers.is_new(*host, *mac));
@@ -139,7 +140,7 @@ impl Reconcile for DirectRoutes {
         let is_new = |host, mac| self.peers.is_new(host, mac);
         let new_neighbour = async {
             match &self.sockets {
-                Some((_, changes)) => changes.wait_for(self.uplink_index, is_new).await,
+                Some((_, changes)) => changes.wait_for(&self.interfaces, is_new).await,
                 None => std::future::pending().await,
             }
         };

@@ -49,11 +49,11 @@ impl NeighbourChanges {
         Ok(Self(socket))
     }
 
-    /// Waits for an entry of the device that `is_new` accepts, or until notifications are lost. This method is cancel safe.
-    pub(crate) async fn wait_for(&self, device: u32, is_new: impl Fn(IpAddr, Mac) -> bool) {
+    /// Waits for an entry of one of the devices that `is_new` accepts, or until notifications are lost. This method is cancel safe.
+    pub(crate) async fn wait_for(&self, devices: &[u32], is_new: impl Fn(IpAddr, Mac) -> bool) {
         while let Ok((bytes, _)) = self.0.recv_from_full().await {
             if messages(&bytes)
-                .filter_map(|message| parse(message.body, device))
+                .filter_map(|message| devices.iter().find_map(|device| parse(message.body, *device)))
                 .any(|(ip, mac)| is_new(ip, mac))
             {
                 return;

@@ -32,7 +32,7 @@ const HOSTS: &str = "hosts";
 pub(crate) struct DirectPeers {
     /// The underlay address of each subnet's host.
     pub hosts: BTreeMap<Subnet, IpAddr>,
-    /// The last known MAC addresses of these hosts. The subnet of a host without one is not checked.
+    /// The last known MAC addresses of these hosts. A host's packets are dropped until it has one.
     pub macs: BTreeMap<IpAddr, BTreeSet<Mac>>,
 }
 
@@ -49,8 +49,6 @@ impl DirectPeers {
         let mut layout = Layout::default();
 
         let checked = add_set(&mut layout, family, checked.iter());
-        let unresolved = self.hosts.iter().filter(|(_, host)| !self.macs.contains_key(host));
-        let exempt = add_set(&mut layout, family, unresolved.map(|(subnet, _)| subnet));
         layout.set(HOSTS, &[Field::SourceMac], self.macs.values().flatten().map(|mac| mac.to_vec()));
 
         let mut uplink = uplink.as_bytes().to_vec();
@@ -62,7 +60,6 @@ impl DirectPeers {
                 In(vec![Field::Source(family)], &checked),
                 Is(Field::InputType, ARPHRD_ETHER.to_ne_bytes().to_vec()),
                 NotIn(vec![Field::SourceMac], HOSTS),
-                NotIn(vec![Field::Source(family)], &exempt),
                 Count(0),
                 Drop,
             ])
