@@ -20,7 +20,7 @@ use crate::host::kernel::neighbours::{self, NeighbourChanges};
 use crate::host::kernel::netlink::Netlink;
 use crate::host::kernel::nftables::layout::ManagedTable;
 use crate::host::kernel::nftables::table::NetlinkTable;
-use crate::host::kernel::nftables::{DIRECT, family_number, means_no_nftables};
+use crate::host::kernel::nftables::{DIRECT, family_number};
 use crate::host::underlay::iface::External;
 
 pub(crate) struct Settings {
@@ -63,10 +63,7 @@ pub(crate) async fn maintain(settings: Settings, interval: Duration) {
 
 /// Removes the table, if there is one.
 pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
-    match NetlinkTable::open(family, table_name(vni)) {
-        Err(error) if means_no_nftables(&error) => Ok(()),
-        table => table?.remove(),
-    }
+    NetlinkTable::remove_named(family, table_name(vni))
 }
 
 impl DirectRoutes {

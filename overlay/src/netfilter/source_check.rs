@@ -18,7 +18,6 @@ use tracing::debug;
 
 use super::reconciler::{self, Outcome, OutcomeReporter, Reconcile};
 use super::rules::sources::{self, Drops, ENFORCED, PEERS, Sources, VTEPS, mac_key, peer_key, table_name};
-use crate::host::kernel::nftables::means_no_nftables;
 use crate::host::kernel::nftables::table::{NetlinkTable, TableChange};
 use crate::host::system::mutex::lock;
 use crate::problem::Problems;
@@ -248,10 +247,7 @@ pub(crate) async fn renew_previous(vni: Vni) {
     }
 }
 
-/// Removes the check, if there is one. A kernel without nftables has none.
+/// Removes the check, if there is one.
 pub(crate) fn remove(family: Family, vni: Vni) -> io::Result<()> {
-    match open(family, vni) {
-        Err(error) if means_no_nftables(&error) => Ok(()),
-        table => table?.remove(),
-    }
+    NetlinkTable::remove_named(family, table_name(vni))
 }

@@ -6,14 +6,11 @@ use std::{collections::BTreeSet, net::IpAddr};
 use anyhow::{Context as _, Result, ensure};
 use overlay_api::protection::Protections;
 
-use super::{
-    network::{MAX_ATTEMPTS, UNFINISHED},
-    steps::Cluster,
-};
+use super::{network::UNFINISHED, steps::Cluster};
 use crate::cluster::{
     planning::{
         change::{NetworkOptions, Path, RollbackPoint},
-        network::{MeshReport, Verdict},
+        network::Verdict,
     },
     protocol::store_wire::StoreChange,
     remote::Remote,
@@ -73,7 +70,7 @@ impl<R: Remote> Cluster<'_, R> {
             [from, to].iter().all(|host| reached.contains(host))
                 && [from, to].iter().any(|host| joined.contains(host))
         };
-        let before = self.settled_mesh(is_new).await?;
+        let before = self.settled_mesh(is_new, false).await?;
         let working = before.with_status("reached");
         let mut broken = before.with_status("unreachable");
         broken.retain(|path| is_new(*path));
@@ -85,7 +82,8 @@ impl<R: Remote> Cluster<'_, R> {
             "network: some paths of the new hosts fail with direct routing, so the tunnel is being tried",
         );
         self.switch_all_hosts(direct, tunnelled).await?;
-        let after = self.settled_mesh(|path| broken.contains(&path) || working.contains(&path)).await?;
+        let after =
+            self.settled_mesh(|path| broken.contains(&path) || working.contains(&path), false).await?;
         let repaired = broken.intersection(&after.with_status("reached")).next().copied();
         if repaired.is_some() && after.verdict(|path| working.contains(&path)) != Verdict::Broken {
             return Ok(repaired);
@@ -94,18 +92,6 @@ impl<R: Remote> Cluster<'_, R> {
         self.switch_all_hosts(tunnelled, direct).await?;
         self.screen.step("network: the tunnel does not work better, so direct routing stays enabled");
         Ok(None)
-    }
-
-    /// Tests connectivity until the relevant paths work, or the attempts are used up.
-    async fn settled_mesh(&self, is_relevant: impl Fn(Path) -> bool) -> Result<MeshReport> {
-        for _ in 1..MAX_ATTEMPTS {
-            let mesh = self.mesh().await?;
-            if mesh.verdict(&is_relevant) == Verdict::Works {
-                return Ok(mesh);
-            }
-            self.remote.pause().await;
-        }
-        self.mesh().await
     }
 
     async fn switch_all_hosts(&self, from: &str, to: &str) -> Result<()> {

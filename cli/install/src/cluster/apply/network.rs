@@ -20,7 +20,7 @@ use crate::cluster::{
 };
 
 /// The maximum number of connectivity tests. Hosts need a moment to learn of each other's new leases.
-pub(super) const MAX_ATTEMPTS: usize = 3;
+const MAX_ATTEMPTS: usize = 3;
 /// The maximum number of faulty paths in the rollback point, which must fit into one store key.
 const MAX_FAULTY_PATHS: usize = 10_000;
 /// The maximum number of `cli ping-mesh` lines that are shown as reasons for a rollback.
@@ -170,6 +170,27 @@ impl<R: Remote> Cluster<'_, R> {
             .map_err(|_| anyhow!("cannot test connectivity: {}", last_line(&output.stderr)))
     }
 
+    /// Tests connectivity until the relevant paths work, or the attempts are used up.
+    pub(super) async fn settled_mesh(
+        &self,
+        is_relevant: impl Fn(Path) -> bool,
+        lacks_ipv6: bool,
+    ) -> Result<MeshReport> {
+        let mut attempt = 1;
+        loop {
+            let mut mesh = self.mesh().await?;
+            if lacks_ipv6 {
+                mesh.ignore_ipv6_faults();
+            }
+            if attempt == MAX_ATTEMPTS || mesh.verdict(&is_relevant) == Verdict::Works {
+                return Ok(mesh);
+            }
+
+            attempt += 1;
+            self.remote.pause().await;
+        }
+    }
+
     /// Tests connectivity, and returns the reasons why paths that worked `before` now fail. The result is
     /// empty if all of them work.
     ///
@@ -187,20 +208,8 @@ impl<R: Remote> Cluster<'_, R> {
         let is_relevant = |path: Path| {
             !before.faulty.contains(&path) && !skipped.contains(&path.0) && !skipped.contains(&path.1)
         };
-        let probe = async || {
-            let mut mesh = self.mesh().await.context(UNFINISHED)?;
-            if lacks_ipv6 {
-                mesh.ignore_ipv6_faults();
-            }
-            anyhow::Ok(mesh)
-        };
-        let mut mesh = probe().await?;
-        for _ in 1..MAX_ATTEMPTS {
-            if mesh.verdict(is_relevant) != Verdict::Works {
-                self.remote.pause().await;
-                mesh = probe().await?;
-            }
-        }
+
+        let mesh = self.settled_mesh(is_relevant, lacks_ipv6).await.context(UNFINISHED)?;
         let mut lines: Vec<String> =
             mesh.problems.iter().take(MAX_REASONS).map(|line| to_line(line)).collect();
         match mesh.verdict(is_relevant) {

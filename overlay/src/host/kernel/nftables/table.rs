@@ -280,6 +280,14 @@ impl NetlinkTable {
         if self.may_exist() { self.change(&[TableChange::Create, TableChange::Delete]) } else { Ok(()) }
     }
 
+    /// Removes the table with this name, if there is one. A kernel without nftables has none.
+    pub(crate) fn remove_named(family: Family, name: String) -> io::Result<()> {
+        match Self::open(family, name) {
+            Err(error) if super::means_no_nftables(&error) => Ok(()),
+            table => table?.remove(),
+        }
+    }
+
     /// Lists the rules of all chains.
     pub(crate) fn rules(&self) -> io::Result<Vec<ListedRule>> {
         self.query([GET_RULE, REQUEST_DUMP], None, |rule| {
