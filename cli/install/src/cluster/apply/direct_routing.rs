@@ -43,9 +43,21 @@ impl<R: Remote> Cluster<'_, R> {
         if let Some((from, to)) =
             self.switch_if_better(config, &tunnel.config, joined).await.context(UNFINISHED)?
         {
+            let is_missed = |id| self.targets.iter().all(|target| &target.id != id);
+            let missed = self.roster.hosts.iter().filter(|entry| is_missed(&entry.id));
+            let missed: Vec<String> = missed.map(|entry| entry.host.name.clone()).collect();
+            let state = if missed.is_empty() {
+                "All hosts use the tunnel".to_owned()
+            } else {
+                format!(
+                    "To switch the remaining hosts to the tunnel, restart overlayd on {}",
+                    missed.join(", ")
+                )
+            };
+
             let outcome = format!(
                 "network: direct routing is disabled, because packets with containers' addresses do not pass between {from} \
-                 and {to}. All hosts use the tunnel. To try again, allow such packets in the cloud or switch, and run \
+                 and {to}. {state}. To try again, allow such packets in the cloud or switch, and run \
                  `cli cluster up --direct-routing`"
             );
             if is_requested {
