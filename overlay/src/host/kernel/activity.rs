@@ -6,14 +6,14 @@
 
 #![expect(clippy::disallowed_methods, reason = "this I/O module reads the clock")]
 
-use std::fs;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use netlink_sys::Socket;
 
 use super::bulk::{REQUEST_DUMP, query};
 use super::nftables::table::packet_count;
-use super::nftables::{GET_RULE, GET_TABLE, PROTOCOL, SERVICES, TABLE, batch, text};
+use super::nftables::{GET_RULE, GET_TABLE, PROTOCOL, SERVICES, TABLE, batch, means_no_nftables, text};
 use super::responses::{attribute, attributes};
 
 /// The time without traffic after which a host is idle. It guesses that no request is about to arrive, which nobody can know.
@@ -36,9 +36,15 @@ impl Activity {
     pub(crate) fn is_idle(&mut self) -> bool {
         let [ipv4, ipv6] = ["snmp", "snmp6"]
             .map(|name| fs::read_to_string(format!("/proc/thread-self/net/{name}")).unwrap_or_default());
-        // Without nftables, there are no service addresses.
-        let connections = self.nftables.as_ref().and_then(own_service_connections).unwrap_or(0);
-        self.record(forwarded_packets(&ipv4, &ipv6).map(|packets| packets + connections), Instant::now())
+        let connections = match self.nftables.as_ref().map(own_service_connections) {
+            Some(Ok(connections)) => Some(connections),
+            Some(Err(error)) if !means_no_nftables(&error) => None,
+            // Without nftables, there are no service addresses.
+            _ => Some(0),
+        };
+
+        let counts = forwarded_packets(&ipv4, &ipv6).zip(connections);
+        self.record(counts.map(|(packets, connections)| packets + connections), Instant::now())
     }
 
     fn record(&mut self, count: Option<u64>, now: Instant) -> bool {
@@ -62,23 +68,20 @@ fn forwarded_packets(snmp: &str, snmp6: &str) -> Option<u64> {
 }
 
 /// Sums the counters in the load balancer's `output` chains.
-fn own_service_connections(socket: &Socket) -> Option<u64> {
+fn own_service_connections(socket: &Socket) -> io::Result<u64> {
     let read_table = |table: &[u8]| Some((*table.first()?, text(attribute(table, 4, TABLE)?)));
     let read_counter = |rule: &[u8]| {
         attributes(attribute(rule, 4, 4)?, 0).find_map(|(_, expression)| packet_count(expression))
     };
 
     let mut sum = 0;
-    for (family, table) in query(socket, [GET_TABLE, REQUEST_DUMP], 0, &[], read_table).ok()? {
+    for (family, table) in query(socket, [GET_TABLE, REQUEST_DUMP], 0, &[], read_table)? {
         if table.starts_with(SERVICES) {
             let chain = [batch::text(TABLE, &table), batch::text(2, "output")].concat();
-            sum += query(socket, [GET_RULE, REQUEST_DUMP], family, &chain, read_counter)
-                .ok()?
-                .iter()
-                .sum::<u64>();
+            sum += query(socket, [GET_RULE, REQUEST_DUMP], family, &chain, read_counter)?.iter().sum::<u64>();
         }
     }
-    Some(sum)
+    Ok(sum)
 }
 
 #[cfg(test)]
@@ -92,7 +95,8 @@ mod tests {
         assert_eq!(forwarded_packets(snmp, "Ip6InReceives \t7\nIp6OutForwDatagrams \t300\n"), Some(301));
         assert_eq!(forwarded_packets(snmp, ""), Some(1));
 
-        let mut activity = Activity::new();
+        // An ordinary user cannot read the counters of nftables.
+        let mut activity = Activity { nftables: None, ..Activity::new() };
         assert!(!activity.is_idle());
         assert!(activity.count.is_some(), "this kernel's counters cannot be parsed");
     }
