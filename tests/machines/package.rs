@@ -354,19 +354,20 @@ fn the_list_of_containers_follows_docker_and_does_not_start_it() -> Result<()> {
     std::fs::write(root.file("/etc/docker/daemon.json"), r#"{"pidfile": "/run/other.pid"}"#)?;
     let network = network()?;
     let machine = root.boot(&network)?;
+    // The values in the list's version differ in each run.
+    let read_list =
+        r#"sed -E 's/"boot":"[0-9a-f]+","generation":[0-9]+/.../' /run/weft-containers/list.json"#;
     let list_has = |text: &str| {
-        wait_for("the list of containers", TIMEOUT, || {
-            expect_output(&machine.run("cat /run/weft-containers/list.json")?, text)
-        })
+        wait_for("the list of containers", TIMEOUT, || expect_output(&machine.run(read_list)?, text))
     };
     let start = "dpkg -i /root/weft.deb; systemctl start docker weft-containers; docker import /root/busybox.tar busybox
         docker run --detach --restart always --stop-timeout 1 --name db busybox sleep 9999";
     machine.run(start)?.ok()?;
     list_has(r#""name":"db""#)?;
     machine.run("systemctl stop docker.service")?.ok()?;
-    list_has(r#"{"containers":[],"stopped":["db"],"answered":["docker"]}"#)?;
+    list_has(r#"{"containers":[],"version":{...},"stopped":["db"],"answered":["docker"]}"#)?;
     machine.run("systemctl restart weft-containers")?.ok()?;
-    list_has(r#"{"containers":[]}"#)?;
+    list_has(r#"{"containers":[],"version":{...}}"#)?;
     let states = machine.run("systemctl is-active docker.socket docker.service")?;
     ensure!(states.stdout == "active\ninactive\n", "{states}");
     machine.run("systemctl start docker")?.ok()?;
