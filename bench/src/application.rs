@@ -1,6 +1,7 @@
 //! The `application` benchmark. It counts the failed requests of a replicated application during
 //! redeployments, shutdowns and power cuts, on Weft and on Docker Swarm.
 
+use std::num::NonZeroUsize;
 use std::path::Path;
 
 use anyhow::Result;
@@ -11,26 +12,41 @@ use weft_tests::http_load::Outcome;
 
 use crate::report::{BenchMachine, BenchReport};
 
+#[derive(Debug, clap::Args)]
+pub(crate) struct ApplicationArgs {
+    /// The number of power cuts. Their effect depends on their timing, so a single one says little.
+    #[arg(long, default_value = "5")]
+    power_cuts: NonZeroUsize,
+}
+
+const POWER_CUT: &str = "power cut";
+
 type Event = fn(&mut Application<'_>) -> Result<()>;
 
 /// The disruptions to measure. Those that affect one host target web2, which runs one of the two replicas.
-/// Only the first three also run on Swarm.
+/// Those that are `cli` commands do not run on Swarm, and come last.
 const EVENTS: [(&str, Event); 7] = [
     ("redeploy, one host after the other", |app| app.redeploy()),
     ("systemctl poweroff", |app| app.shut_down(1)),
-    ("power cut", |app| app.cut_power(1)),
+    (POWER_CUT, |app| app.cut_power(1)),
     ("cli cluster restore", |app| app.run("cli cluster restore saved.db --yes")?.ok().map(drop)),
     ("cli cluster up --encrypt", |app| app.run("cli cluster up --encrypt --yes")?.ok().map(drop)),
     ("cli cluster up --no-encrypt", |app| app.run("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
     ("cli cluster remove", |app| app.run("cli cluster remove web2 --yes --restart-docker")?.ok().map(drop)),
 ];
 
-/// Runs each event once.
+/// Repeats the power cut, and runs each other event once.
 ///
 /// # Errors
 /// Fails if the process is not root, or if the application does not recover.
-pub(crate) fn run() -> Result<BenchReport> {
-    let weft = measure(false, Balancing::VirtualIp)?;
+pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
+    let mut events = Vec::new();
+    for (name, event) in EVENTS {
+        let count = if name == POWER_CUT { args.power_cuts.get() } else { 1 };
+        events.extend(std::iter::repeat_n((name, event), count));
+    }
+
+    let weft = measure(&events, false, Balancing::VirtualIp)?;
     // Swarm implements its virtual IPs with IPVS.
     let (balancing, swarm_mode) = if Path::new("/proc/net/ip_vs").exists() {
         (Balancing::VirtualIp, "Swarm runs in its default VIP mode, with the same nginx.conf")
@@ -40,12 +56,13 @@ pub(crate) fn run() -> Result<BenchReport> {
             "Swarm runs in dnsrr mode with an nginx that resolves every second, because the module ip_vs is not loaded",
         )
     };
-    let swarm = measure(true, balancing)?;
+    let swarm = measure(&events, true, balancing)?;
+
     let cell = |outcome: Option<&Outcome>| outcome.map(Outcome::to_string).unwrap_or_default();
     let row = |(at, (name, _)): (usize, &(&str, Event))| {
         vec![(*name).to_owned(), cell(weft.get(at)), cell(swarm.get(at))]
     };
-    let rows: Vec<Vec<String>> = EVENTS.iter().enumerate().map(row).collect();
+    let rows: Vec<Vec<String>> = events.iter().enumerate().map(row).collect();
     Ok(BenchReport {
         method: vec![
             "three booted machines; 10 requests a second with a timeout of 3 s; nginx resolves `web` once"
@@ -59,7 +76,7 @@ pub(crate) fn run() -> Result<BenchReport> {
     })
 }
 
-fn measure(is_swarm: bool, balancing: Balancing) -> Result<Vec<Outcome>> {
+fn measure(events: &[(&str, Event)], is_swarm: bool, balancing: Balancing) -> Result<Vec<Outcome>> {
     let fabric = Fabric::new(&HOSTS)?;
     let mut app = Application::new(&fabric, Variant::Documented, balancing)?;
     if is_swarm {
@@ -69,7 +86,11 @@ fn measure(is_swarm: bool, balancing: Balancing) -> Result<Vec<Outcome>> {
         app.run("cli cluster backup saved.db")?.ok()?;
     }
     let mut outcomes = Vec::new();
-    for (name, event) in &EVENTS[..if is_swarm { 3 } else { EVENTS.len() }] {
+    for (name, event) in events {
+        if is_swarm && name.starts_with("cli ") {
+            break;
+        }
+
         if app.machine(1).is_err() {
             app.boot(1)?;
         }

@@ -123,7 +123,7 @@ enum Benchmark {
     /// Compare failed requests during host outages with Docker Swarm (needs root).
     ///
     /// Also needs the tools that tests/run installs.
-    Application,
+    Application(application::ApplicationArgs),
     /// Count failed requests through Traefik during deploys and outages (needs root).
     ///
     /// Also needs the tools that tests/run installs.
@@ -158,7 +158,7 @@ pub fn main() -> anyhow::Result<()> {
         Benchmark::Services(args) => services::run(&args)?,
         Benchmark::Datapath(args) => datapath::run(&args)?,
         Benchmark::Tunnels(args) => datapath::tunnels::run(&args)?,
-        Benchmark::Application => application::run()?,
+        Benchmark::Application(args) => application::run(&args)?,
         Benchmark::Ingress => ingress::run()?,
         Benchmark::Waits(args) => waits::run(&args)?,
     };
