@@ -123,6 +123,19 @@ fn backup_of_an_earlier_release_is_restored_completely() -> Result<()> {
 }
 
 #[test]
+#[ignore = "needs etcdctl: tests/run"]
+fn cluster_backup_of_0_4_0_is_restored_with_its_services_and_hosts() -> Result<()> {
+    let cluster = restore("0.4.0/ingress/backup.db.gz")?;
+    let mut keys = v3(&cluster.members[0].endpoint(), &[])?["kvs"].take();
+
+    // Nothing renews the leases, so their keys may have expired.
+    keys.as_array_mut().context("the store is empty")?.retain(|key| key["lease"].is_null());
+    let stored = recorded_response("0.4.0/ingress/backup.json")?;
+    ensure!(keys == stored, "{keys:#}\ninstead of {stored:#}");
+    Ok(())
+}
+
+#[test]
 #[ignore = "needs gzip: tests/run"]
 fn scheduled_backup_of_0_3_0_is_restored_and_recognized_by_the_rotation() -> Result<()> {
     const NAME: &str = "store-2027-01-01-121924.db";

@@ -186,6 +186,18 @@ fn every_released_problem_code_exists() {
     }
 }
 
+/// These are also written back unchanged, so that release 0.4.0 can read them after a rollback.
+#[test]
+fn roster_and_protections_of_release_0_4_0_load_completely() {
+    let text = include_str!("../../../tests/formats/0.4.0/ingress/hosts.json");
+    let roster = cli_common::hosts::Roster::parse(text).unwrap();
+    assert_eq!(roster.to_json(), text.trim_end());
+
+    let text = include_str!("../../../tests/formats/0.4.0/ingress/overlayd.protection.json");
+    let record: overlay_api::protection::Record = serde_json::from_str(text).unwrap();
+    assert_eq!(serde_json::to_string(&record).unwrap(), text);
+}
+
 /// Checks the generic methods. `record-items` skips them, because they cannot be named without type
 /// arguments.
 const _: fn(&Path) = |path| {

@@ -33,35 +33,58 @@ fn copy_fixture(release: &str, name: &str) -> (TempDir, Value) {
 }
 
 /// Returns the table of web1 after it has loaded a release's records, and the content of that file.
-fn load_records(release: &str) -> (watch::Sender<Table>, Value) {
+fn load_records(release: &str, subnet: &str) -> (watch::Sender<Table>, Value) {
     let (dir, content) = copy_fixture(release, NAMES);
     let table = watch::Sender::new(Table::default());
-    table.send_modify(|table| table.set_local(&["10.1.1.0/24".parse().unwrap()], &[]));
+    table.send_modify(|table| table.set_local(&[subnet.parse().unwrap()], &[]));
     saved::restore(&dir.path().join(NAMES), &table);
     (table, content)
+}
+
+/// Asserts that the table has everything from the `content` of a file.
+fn assert_complete(table: &Table, content: &Value, release: &str) {
+    let loaded = json!({
+        "peers": table.peers(), "records": table.records(), "lapsed": table.stale(),
+        "answered": table.hosts_that_have_answered(),
+    });
+    assert_eq!(&loaded, content, "{release}");
+
+    // A field that is no longer understood would be missing when its record is serialized again.
+    for (key, value) in table.records().iter().chain(table.stale()) {
+        let parsed = match key.split_once('/') {
+            Some((_, "+services")) => json!(HostServices::parse(key, value)),
+            Some(_) if !records::is_persistent(key) => json!(records::container(key, value).unwrap().1),
+            _ => continue,
+        };
+        assert_eq!(parsed, value.parse::<Value>().unwrap(), "{release}: {key}");
+    }
+}
+
+#[test]
+fn discovery_records_of_0_4_0_load_completely() {
+    let (table, content) = load_records("0.4.0/ingress", "172.17.22.0/24");
+    let table = table.borrow();
+    assert_complete(&table, &content, "0.4.0");
+
+    let hosts = records::hosts(table.records());
+    assert_eq!(hosts.len(), 3);
+    for host in hosts {
+        let key = host.subnet.to_string().replace('/', "-");
+        let stored: Value = content["records"][key].as_str().unwrap().parse().unwrap();
+        let list = json!(host.list.unwrap());
+        assert_eq!(list["discovery"], stored["discovery"]);
+        assert!(list["containers"].to_string().contains("Host(`shop.example.com`)"), "{list}");
+    }
 }
 
 #[test]
 fn saved_records_of_releases_load_completely() {
     // In the fixture of 0.4.0, the database has a service address.
     for (release, database) in [("0.3.0", "10.1.2.2"), ("0.4.0", "10.1.0.2")] {
-        let (table, content) = load_records(release);
+        let (table, content) = load_records(release, "10.1.1.0/24");
         let table = table.borrow();
-        let loaded = json!({
-            "peers": table.peers(), "records": table.records(), "lapsed": table.stale(),
-            "answered": table.hosts_that_have_answered(),
-        });
-        assert_eq!(loaded, content, "{release}");
+        assert_complete(&table, &content, release);
 
-        // A field that is no longer understood would be missing when its record is serialized again.
-        for (key, value) in table.records().iter().chain(table.stale()) {
-            let parsed = match key.split_once('/') {
-                Some((_, "+services")) => json!(HostServices::parse(key, value)),
-                Some(_) if !records::is_persistent(key) => json!(records::container(key, value).unwrap().1),
-                _ => continue,
-            };
-            assert_eq!(parsed, value.parse::<Value>().unwrap(), "{release}: {key}");
-        }
         let web2 = records::hosts(table.records()).remove(1);
         assert_eq!(web2.hostname.as_str(), "web2");
         assert_eq!(json!(web2.list.unwrap().services), json!(["db.shop", "web.shop"]));
@@ -78,7 +101,7 @@ fn service_registry_of_0_4_0_loads_completely_from_both_files() {
     let from_own_file = watch::Sender::new(Table::default());
     SavedRegistry::new(&config, true).restore(&from_own_file);
 
-    for table in [from_own_file, load_records("0.4.0").0] {
+    for table in [from_own_file, load_records("0.4.0", "10.1.1.0/24").0] {
         let registry = Registry::clone(table.borrow().registry());
         assert_eq!(json!(registry), content);
         let single = registry.get("db.shop").unwrap().single.as_ref().unwrap();

@@ -533,3 +533,14 @@ proptest! {
         prop_assert!(allow::parse(&label).is_err() || !label.as_str().contains('?'));
     }
 }
+
+#[test]
+fn inventory_and_container_list_of_release_0_4_0_load_completely() {
+    let text = include_str!("../../../tests/formats/0.4.0/ingress/overlayd.separation.json");
+    let inventory: Inventory = serde_json::from_str(text).unwrap();
+    assert_eq!(json!(inventory), text.parse::<Value>().unwrap());
+
+    let text = include_str!("../../../tests/formats/0.4.0/ingress/list.json");
+    let list = List::parse(text.as_bytes()).unwrap();
+    assert_eq!(json!(list), text.parse::<Value>().unwrap());
+}

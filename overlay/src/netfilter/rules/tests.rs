@@ -347,3 +347,10 @@ fn bridges_that_share_the_subnet_reach_each_other_with_every_dockerd() {
     assert_eq!(rules(&divided, DOCKER, "PREROUTING").len(), 4);
     assert_eq!(rules(&wanted("172.17.71.0/24"), "-N DOCKER-USER\n", "DOCKER-USER"), [""; 0]);
 }
+
+#[test]
+fn tunnel_filter_of_release_0_4_0_loads_completely() {
+    let text = include_str!("../../../../tests/formats/0.4.0/ingress/overlayd.filter.json");
+    let filters: Vec<tunnel_only::TunnelOnly> = serde_json::from_str(text).unwrap();
+    assert_eq!(serde_json::json!(filters), text.parse::<serde_json::Value>().unwrap());
+}
