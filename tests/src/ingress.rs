@@ -42,11 +42,11 @@ pub struct Ingress<'f> {
 }
 
 impl<'f> Ingress<'f> {
-    /// Boots the hosts, and follows the guide until both Traefiks route to all replicas.
+    /// Boots the hosts, and writes the guide's Compose files. Weft is not installed yet.
     ///
     /// # Errors
     /// Fails if a machine does not come up, or a command fails.
-    pub fn start(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
+    pub fn boot(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
         let ingress = Self { hosts: ComposeHosts::new(fabric)?, variant };
         ingress.import(PROXY_HOSTS[0], "traefik.tar", "traefik:v3.7", &[r#"ENTRYPOINT ["/traefik"]"#])?;
         ingress.import_application(WEB3, "shop")?;
@@ -58,6 +58,15 @@ impl<'f> Ingress<'f> {
             ingress.edit("edge/compose.yaml", "dialtimeout=1s", "dialtimeout=10s")?;
             ingress.edit(SHOP_FILE, r#"attempts: "3""#, r#"attempts: "1""#)?;
         }
+        Ok(ingress)
+    }
+
+    /// Boots the hosts, and follows the guide until both Traefiks route to all replicas.
+    ///
+    /// # Errors
+    /// Fails if a machine does not come up, or a command fails.
+    pub fn start(fabric: &'f Fabric, variant: Variant) -> Result<Self> {
+        let ingress = Self::boot(fabric, variant)?;
         ingress.hosts.create_cluster()?;
         let enable = block("docs/guides/ingress.md#enabling-discovery", 0)?.command()?;
         ingress.run(&format!("{enable} --yes"))?.ok()?;
