@@ -96,7 +96,7 @@ fn upgrade(machines: &[Machine], run: &impl Fn(&str) -> Result<Output>) -> Resul
 
     // `up` adds what a new cluster would have. For release 0.4.0, those are the reserved subnets.
     for (command, expected) in [
-        ("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths"),
+        ("upgrade", "mesh is complete: 4 hosts, 12 of 12 paths\nNow run `cli cluster up`"),
         ("up", "12 of 12 paths"),
         ("up", "nothing to do"),
     ] {

@@ -105,6 +105,8 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
         session.screen.print(
             "Now run `cli cluster up`, which adds daily backups and compaction of the store's history.",
         );
+    } else if to_upgrade.iter().any(|target| !target.machine.facts.weft.supports_reservation) {
+        session.screen.print("Now run `cli cluster up`, which reserves each host's subnet.");
     }
     Ok(cluster.finish())
 }
