@@ -52,8 +52,10 @@ jobs:
       - run: >-
           apt-get update && apt-get install -y --no-install-recommends
           debhelper help2man python3-venv qemu-user-static binutils-aarch64-linux-gnu libc6-arm64-cross libgcc-s1-arm64-cross
+          qemu-system-arm busybox-static kmod
       - run: tests/by-hand/compilers
       - run: packaging/release "$GITHUB_REF_NAME"
+      - run: tests/by-hand/arm64 target/packages/weft-*/weft-*-linux-aarch64.tar.xz
       - uses: actions/upload-artifact@v4
         with:
           name: release
