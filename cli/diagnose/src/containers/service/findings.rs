@@ -1,5 +1,7 @@
 //! Finds the problems of service addresses, which `cli service` and `cli health` print. This module performs no I/O.
 
+use std::collections::BTreeMap;
+
 use cli_common::section::english_list;
 use overlay_api::services::{Registry, Service, hosts::Host, ports::PortMapping};
 use overlay_types::Family;
@@ -38,6 +40,7 @@ pub(super) fn check(cluster: &Cluster<'_>, registry: &Registry) -> Problems {
         let bindings = service.published.iter().filter_map(|mapping| binding_obstacle(cluster, *mapping));
         addresses.chain(ports).chain(bindings).map(move |text| (name.to_string(), Code::ServiceAddress, text))
     }));
+    check_shared_ports(registry, &mut problems);
     check_allocation(cluster, registry, &mut problems);
     problems.add_each(status::all(cluster.inventory, registry).iter().filter_map(|service| {
         Some((service.name.to_string(), Code::ServiceInstance, describe_inactive(service)?))
@@ -105,6 +108,23 @@ pub(super) fn outdated_hosts<'a>(cluster: &Cluster<'a>) -> Vec<&'a str> {
     let inventory = cluster.inventory;
     let is_outdated = |subnet| inventory.service_hosts.get(subnet).is_some_and(|it| it.balancer.is_none());
     inventory.hosts.iter().filter(|host| is_outdated(&host.subnet)).map(|host| host.name.as_str()).collect()
+}
+
+/// Reports the ports that are published twice. `cli` refuses that, but release 0.4.0 does not see the ports that are bound to an address.
+fn check_shared_ports(registry: &Registry, problems: &mut Problems) {
+    let mut owners = BTreeMap::new();
+    for (name, service) in registry.assigned() {
+        for mapping in &service.published {
+            let port = mapping.host;
+            let Some((other, other_mapping)) = owners.insert(port, (name, mapping)) else { continue };
+
+            let text = format!(
+                "its published port {mapping} conflicts with {other_mapping} of {other}, so only one of them works: run \
+                 `cli service add SERVICE --unpublish {port}` for the service that should give it up"
+            );
+            problems.add(Code::ServiceAddress, [name], text);
+        }
+    }
 }
 
 /// Reports the services that should have an address, and that overlayd cannot give one.

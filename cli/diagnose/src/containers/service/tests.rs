@@ -120,3 +120,19 @@ fn publishing_a_port_says_who_can_reach_it() {
         assert!(output.contains(expected), "{mapping}: {output}");
     }
 }
+
+#[test]
+fn port_that_an_earlier_release_has_published_twice_is_reported_until_one_is_closed() {
+    let inventory = inventory(Some(BalancerFacts::default()));
+    let mut registry = Registry::default();
+    add(&inventory, &mut registry, "web.blog --publish 80:8080");
+    add(&inventory, &mut registry, "db.shop");
+    registry.add("db.shop".parse().unwrap()).published.insert("192.168.31.1:80:80".parse().unwrap());
+
+    let output = add(&inventory, &mut registry, "web.blog");
+    assert!(output.contains("80:8080/tcp conflicts with 192.168.31.1:80:80/tcp of db.shop"), "{output}");
+
+    add(&inventory, &mut registry, "db.shop --unpublish 80");
+    let output = add(&inventory, &mut registry, "web.blog");
+    assert!(!output.contains("[service-address]"), "{output}");
+}
