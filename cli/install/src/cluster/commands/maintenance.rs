@@ -86,7 +86,7 @@ pub(crate) async fn upgrade<R: Remote>(session: &Session<'_, R>, consent: &Conse
     plan::upgrade_order(&layout, &mut to_upgrade);
     let names: Vec<&str> = to_upgrade.iter().map(|target| target.host.name.as_str()).collect();
     let text = format!(
-        "  back up the store\n  {}: new binaries{versions}, one host at a time. Containers keep running. A downgrade may not be possible",
+        "  back up the store\n  {}: new binaries{versions}, one host at a time. Containers keep running. `cli help upgrading` describes the rollback",
         names.join(", ")
     );
     if let Some(exit) = session.confirm(consent, &text, false)? {
@@ -129,7 +129,7 @@ async fn rolling_upgrade<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Targ
             let count = cluster.for_each_target(|target| target.id == *id, restart).await?;
             if service == Service::Store && has_member && count > 0 {
                 let status = cluster.wait_for_store().await?;
-                cluster.screen.step(&format!("{name}: new binaries. {status}"));
+                cluster.screen.step(&format!("{name}: its member is upgraded. {status}"));
             }
             // Do not stop another host while this one is down.
             let failed_host = cluster.unfinished.first().map_or("", String::as_str);
