@@ -136,9 +136,9 @@ has! { store_client: use Alarm AnyCertificate Client ClientError Config DeleteOp
 has! { store_client::Alarm: impl Clone Debug Deserialize Eq Ord PartialEq PartialOrd Send Sync; let alarm, member, text;
     }
 has! { store_client::AnyCertificate: impl Debug Send Sync; fn new; }
-has! { store_client::Client: impl Clone Debug Send Sync; fn add_member delete endpoints get health identity leader
-    members new post presented_certificates put raw_get remove_member revocations revoke through update_member v2_users
-    version watch_once with_endpoints with_keys_at; }
+has! { store_client::Client: impl Clone Debug Send Sync; fn add_member delete endpoints get health identity
+    ignores_client_ca leader members new post presented_certificates put raw_get remove_member revocations revoke
+    through update_member v2_users version watch_once with_endpoints with_keys_at; }
 has! { store_client::ClientError: impl Clone Debug Display Eq Error PartialEq Send Sync; fn api_code is_compacted
     is_key_not_found is_lease_not_found is_member_local is_member_not_found is_permission_denied is_unavailable
     is_wrong_password rpc_code; match Api{code message cause index status endpoint} Config{field why} Decode{endpoint
