@@ -148,7 +148,8 @@ fn bad_input(site: &Site<'_>) -> Result<()> {
     }
     site.expect("cli deploy --rollback bad --yes", 3, "bad has no earlier release")?;
     site.expect("cli logs nothing", 1, "nothing has no replica")?;
-    site.expect("cd /; cli ps", 1, "there is no weft.hosts")?;
+    site.expect("cd /; cli ps", 0, "lite-app")?;
+    site.expect("cd /; WEFT_CLUSTER=none cli ps", 1, "there is no weft.hosts")?;
     ensure!(site.containers("bad")?.is_empty(), "a refused project has a container");
     Ok(())
 }
