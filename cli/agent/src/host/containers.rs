@@ -14,12 +14,15 @@ use anyhow::{Context as _, Result};
 use cli_common::output::with_causes;
 use cli_install::cluster::protocol::wire::{self, RestartOutcome};
 use futures_util::future::join_all;
-use overlay_api::{config::DEFAULT_CONTAINER_LIST, containers::file::leaving_file};
+use overlay_api::{
+    config::DEFAULT_CONTAINER_LIST,
+    containers::{file::leaving_file, inspect::InspectedContainer},
+};
 use tokio::time::sleep;
 
 use crate::{
     network,
-    runtime_api::docker::{Container, Docker, SOCKET},
+    runtime_api::docker::{Docker, SOCKET},
 };
 
 /// The time for a DNS withdrawal to reach other hosts and for client caches to expire. `weft-drain.service`
@@ -52,16 +55,16 @@ pub(super) fn restore_dns_records() {
 
 /// A snapshot of the running containers.
 #[derive(Default)]
-pub(super) struct RunningContainers(Vec<Container>);
+pub(super) struct RunningContainers(Vec<InspectedContainer>);
 
 impl RunningContainers {
     /// Lists the running containers. The snapshot is empty if Docker is not running.
     pub(super) async fn snapshot() -> Result<Self> {
         match connect().await {
             Err(error) if network::docker::is_stopped(&error) => Ok(Self::default()),
-            docker => {
-                Ok(Self(docker?.containers("").await?.into_iter().filter(Container::is_running).collect()))
-            }
+            docker => Ok(Self(
+                docker?.containers("").await?.into_iter().filter(InspectedContainer::is_running).collect(),
+            )),
         }
     }
 
@@ -71,7 +74,7 @@ impl RunningContainers {
         let in_weft = self.0.iter().filter_map(|container| container.endpoint(network::NAME));
         let bridges: BTreeSet<String> =
             in_weft.map(|it| it.gateway.clone()).chain(bridge.map(|it| it.to_string())).collect();
-        let describe = |container: &Container| wire::Container {
+        let describe = |container: &InspectedContainer| wire::Container {
             name: container.name().to_owned(),
             restart_outcome: if container.is_temporary() {
                 RestartOutcome::Deleted
@@ -93,7 +96,7 @@ impl RunningContainers {
     /// which is detected later.
     pub(super) async fn stop(&self) {
         if let Ok(docker) = connect().await {
-            let stop = async |it: &Container| {
+            let stop = async |it: &InspectedContainer| {
                 docker.post(&format!("containers/{}/stop", it.id.as_str()), None).await
             };
             join_all(self.0.iter().map(stop)).await;
@@ -103,7 +106,7 @@ impl RunningContainers {
     /// Starts the containers that are no longer running. Returns a message for each one that does not end up
     /// running with all its networks.
     pub(super) async fn restore(&self) -> Vec<String> {
-        let persistent: Vec<&Container> = self.0.iter().filter(|it| !it.is_temporary()).collect();
+        let persistent: Vec<&InspectedContainer> = self.0.iter().filter(|it| !it.is_temporary()).collect();
         if persistent.is_empty() {
             return Vec::new();
         }
@@ -158,7 +161,7 @@ struct StartAttempts {
 /// successful start it is not started again, because it may be a job that exits by itself.
 async fn restore_container(
     docker: &Docker<'_>,
-    before: &Container,
+    before: &InspectedContainer,
     starts: &mut StartAttempts,
 ) -> Result<Outcome> {
     /// A start is retried, because a container may share the network namespace of one that starts later.

@@ -18,7 +18,7 @@ use cli_common::{
 use cli_install::cluster::protocol::settings::Layout;
 use nix::fcntl::{Flock, FlockArg};
 use overlay::exports::host::Backoff;
-use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF};
+use overlay_api::containers::{INTERNAL_MARKER, RESOLV_CONF, inspect::InspectedContainer};
 use overlay_types::Subnet;
 use serde_json::{Value, json};
 
@@ -28,7 +28,7 @@ use super::{
 };
 use crate::runtime_api::{
     ApiError,
-    docker::{Container, Docker, SOCKET},
+    docker::{Docker, SOCKET},
 };
 
 /// The record of the containers that are disconnected while the network is replaced. After an interruption,
@@ -114,7 +114,7 @@ pub(super) async fn check(layout: &Layout) -> Result<DesiredNetwork> {
     }
 }
 
-fn members(containers: &[Container]) -> Vec<Member> {
+fn members(containers: &[InspectedContainer]) -> Vec<Member> {
     containers.iter().filter_map(Member::from_container).collect()
 }
 
@@ -290,7 +290,7 @@ pub(crate) async fn mounted_paths() -> BTreeSet<PathBuf> {
         && let Ok(docker) = Docker::connect(Path::new(SOCKET)).await
         && let Ok(containers) = docker.containers("all=1").await
     {
-        return containers.iter().flat_map(Container::mount_sources).map(PathBuf::from).collect();
+        return containers.iter().flat_map(InspectedContainer::mount_sources).map(PathBuf::from).collect();
     }
 
     // A Docker that does not respond may still have containers, so assume the files that Weft tells them to mount.

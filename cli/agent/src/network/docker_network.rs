@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use anyhow::{Result, bail};
 use cli_install::cluster::protocol::settings::Layout;
+use overlay_api::containers::inspect::{Endpoint, InspectedContainer};
 use overlay_api::dns::ZONE;
 use overlay_api::runtimes::slices::{NAMED_BRIDGE, Slice};
 use overlay_types::{Subnet, number};
@@ -15,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::NAME;
-use crate::runtime_api::docker::{Container, Endpoint};
 
 const BRIDGE_OPTION: &str = "com.docker.network.bridge.name";
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
@@ -268,7 +268,7 @@ pub(super) fn lost_macs(before: &[Member], after: &[Member]) -> Vec<String> {
 }
 
 impl Member {
-    pub(super) fn from_container(container: &Container) -> Option<Self> {
+    pub(super) fn from_container(container: &InspectedContainer) -> Option<Self> {
         let endpoint = container.endpoint(NAME)?.clone();
         Some(Self {
             id: container.id.as_str().to_owned(),

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -13,6 +12,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::discovery::{Metadata, traefik};
+use super::inspect::{Config, Endpoint, HostConfig, InspectedContainer, NetworkSettings, State};
 use super::mounts::Mount;
 use super::{
     ALLOW, Compose, Container, Health, IMAGE, INTERNAL, LocalNames, NETWORKS, Name, Network, OWN_DNS,
@@ -222,7 +222,7 @@ fn parse_stop_signal(setting: serde_json::Value) -> Option<i32> {
 /// # Errors
 /// Fails if the response has an unexpected format.
 pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, InvalidResponse> {
-    let Inspected {
+    let InspectedContainer {
         id,
         name,
         created,
@@ -252,7 +252,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
     let name = name.trim_start_matches('/');
     let compose = compose(&labels);
     let automatic = [name, id.short(), compose.as_ref().map_or("", |compose| compose.service.as_str())];
-    let HostConfig { network_mode, dns, auto_remove, restart_policy } = host_config.unwrap_or_default();
+    let HostConfig { network_mode, dns, auto_remove, restart_policy, .. } = host_config.unwrap_or_default();
     let restarts = restart_policy["Name"].as_str().is_some_and(|policy| !["", "no"].contains(&policy));
     let is_temporary = auto_remove || compose.is_none() && !restarts && looks_generated(name);
     // For a container that shares a network namespace, podman reports the owner's networks and aliases, which
@@ -327,7 +327,7 @@ pub fn parse_inspect(json: &[u8], runtime: Runtime) -> Result<Option<Running>, I
 /// Returns the Compose service of a container that waits to be restarted, given the response to
 /// `GET /containers/ID/json`.
 pub fn restarting_service(json: &[u8]) -> Option<Name> {
-    let inspected: Inspected = serde_json::from_slice(json).ok()?;
+    let inspected: InspectedContainer = serde_json::from_slice(json).ok()?;
     if inspected.state.status != "restarting" {
         return None;
     }
@@ -368,75 +368,6 @@ fn parse<T: DeserializeOwned>(json: &[u8], what: &'static str) -> Result<T, Inva
     serde_json::from_slice(json).map_err(|_| InvalidResponse(what))
 }
 
-/// The response to `GET /containers/ID/json`. Many fields are optional because Go encodes empty values as
-/// `null`.
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Inspected {
-    id: FullId,
-    name: String,
-    created: Option<String>,
-    args: Option<Vec<String>>,
-    state: State,
-    #[serde(default)]
-    restart_count: u64,
-    config: Option<Config>,
-    host_config: Option<HostConfig>,
-    mounts: Option<Vec<Mount>>,
-    network_settings: Option<NetworkSettings>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct State {
-    status: String,
-    #[serde(default)]
-    pid: u32,
-    started_at: Option<String>,
-    health: Option<HealthCheck>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct HealthCheck {
-    status: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct HealthCheckConfig {
-    test: Option<Vec<String>>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Config {
-    healthcheck: Option<HealthCheckConfig>,
-    /// The environment may contain secrets, and must not be passed on.
-    env: Option<Vec<String>>,
-    hostname: Option<String>,
-    labels: Option<BTreeMap<String, String>>,
-    exposed_ports: Option<BTreeMap<String, serde_json::Value>>,
-    #[serde(default)]
-    stop_signal: serde_json::Value,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct HostConfig {
-    network_mode: Option<String>,
-    dns: Option<Vec<String>>,
-    auto_remove: bool,
-    restart_policy: serde_json::Value,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkSettings {
-    networks: Option<BTreeMap<String, Endpoint>>,
-    ports: Option<BTreeMap<String, serde_json::Value>>,
-}
-
 impl NetworkSettings {
     /// Returns the ports that are published on all of the host's addresses.
     fn host_ports(&self) -> BTreeSet<Port> {
@@ -454,28 +385,12 @@ impl NetworkSettings {
     }
 }
 
-#[derive(Deserialize)]
-struct Endpoint {
-    #[serde(rename = "IPAddress")]
-    ipv4: Option<String>,
-    #[serde(rename = "GlobalIPv6Address")]
-    ipv6: Option<String>,
-    #[serde(rename = "Aliases")]
-    aliases: Option<Vec<String>>,
-    #[serde(rename = "Links")]
-    links: Option<Vec<String>>,
-}
-
 impl Endpoint {
-    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.ipv4.iter().chain(&self.ipv6).filter_map(|address| address.parse().ok())
-    }
-
     /// Returns the links as `(alias, container)` pairs. The API formats each as `CONTAINER:ALIAS` or
     /// `/CONTAINER:/OWNER/ALIAS`. A link to [`ZONE`] only makes Docker forward the alias to overlayd.
     fn links(&self) -> impl Iterator<Item = (Name, Name)> {
         let name = |path: &str| path.rsplit('/').next()?.parse::<Name>().ok();
-        let links = self.links.iter().flatten().filter_map(|link| link.split_once(':'));
+        let links = self.list("Links").filter_map(|link| link.split_once(':'));
         links
             .filter_map(move |(container, alias)| name(alias).zip(name(container)))
             .filter(|(alias, container)| alias != container && container.as_str() != ZONE)
@@ -484,11 +399,11 @@ impl Endpoint {
     /// Converts the endpoint to a [`Network`] with only the user's aliases. Older runtimes append the ID and
     /// then the hostname to those aliases.
     fn network(self, name: &str, automatic: &[&str], id: &str, hostname: Option<&str>) -> Network {
-        let aliases = self.aliases.as_deref().unwrap_or_default();
+        let aliases: Vec<&str> = self.list("Aliases").collect();
         let (user_aliases, added) =
-            aliases.split_at(aliases.iter().position(|alias| alias == id).unwrap_or(aliases.len()));
-        let added = added.iter().filter(|alias| Some(alias.as_str()) != hostname);
-        let chosen = user_aliases.iter().chain(added).filter(|alias| !automatic.contains(&alias.as_str()));
+            aliases.split_at(aliases.iter().position(|alias| *alias == id).unwrap_or(aliases.len()));
+        let added = added.iter().filter(|alias| Some(**alias) != hostname);
+        let chosen = user_aliases.iter().chain(added).filter(|alias| !automatic.contains(alias));
         Network {
             name: Text::lossy(name),
             addresses: self.addresses().collect(),

@@ -12,6 +12,7 @@ pub mod discovery;
 pub mod engine;
 pub mod file;
 pub mod health_check;
+pub mod inspect;
 mod mounts;
 mod port_set;
 pub mod sockets;

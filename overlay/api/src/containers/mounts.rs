@@ -14,7 +14,7 @@ const DATA_DIRECTORIES: [&str; 3] = ["/var/lib", "/data", "/bitnami"];
 pub(super) struct Mount {
     r#type: String,
     driver: String,
-    source: String,
+    pub(super) source: String,
     destination: String,
     #[serde(rename = "RW")]
     is_writable: bool,

@@ -1,0 +1,166 @@
+//! The Docker Engine API's response to `GET /containers/ID/json`, which `docker inspect` prints. Many fields are
+//! optional, because Go encodes empty collections as `null`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::engine::FullId;
+use super::mounts::Mount;
+
+/// A container, running or not. It does not implement `Debug`, because its environment may contain secrets.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct InspectedContainer {
+    pub id: FullId,
+    pub(super) name: String,
+    pub(super) created: Option<String>,
+    pub(super) args: Option<Vec<String>>,
+    pub state: State,
+    #[serde(default)]
+    pub(super) restart_count: u64,
+    pub(super) config: Option<Config>,
+    pub(super) host_config: Option<HostConfig>,
+    pub(super) mounts: Option<Vec<Mount>>,
+    pub(super) network_settings: Option<NetworkSettings>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct State {
+    pub status: String,
+    #[serde(default)]
+    pub exit_code: i64,
+    #[serde(default)]
+    pub(super) pid: u32,
+    pub(super) started_at: Option<String>,
+    pub(super) health: Option<HealthCheck>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HealthCheck {
+    pub(super) status: Option<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HealthCheckConfig {
+    pub(super) test: Option<Vec<String>>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Config {
+    pub(super) healthcheck: Option<HealthCheckConfig>,
+    /// The environment may contain secrets, and must not be passed on.
+    pub(super) env: Option<Vec<String>>,
+    pub(super) hostname: Option<String>,
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    pub(super) exposed_ports: Option<BTreeMap<String, Value>>,
+    #[serde(default)]
+    pub(super) stop_signal: Value,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct HostConfig {
+    pub(super) network_mode: Option<String>,
+    pub(super) dns: Option<Vec<String>>,
+    pub(super) auto_remove: bool,
+    pub(super) restart_policy: Value,
+    port_bindings: Option<BTreeMap<String, Option<Vec<Value>>>>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    pub(super) networks: Option<BTreeMap<String, Endpoint>>,
+    pub(super) ports: Option<BTreeMap<String, Value>>,
+}
+
+/// A container's attachment to a network. It is also saved to disk while that network is replaced.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Endpoint {
+    #[serde(rename = "NetworkID", default)]
+    pub network: String,
+    #[serde(rename = "IPAddress", default)]
+    address: String,
+    #[serde(rename = "Gateway", default)]
+    pub gateway: String,
+    #[serde(rename = "IPAMConfig")]
+    pub fixed: Option<FixedAddresses>,
+    /// All other fields, such as aliases, links and driver options.
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct FixedAddresses {
+    #[serde(rename = "IPv4Address", default)]
+    pub ipv4: String,
+    #[serde(rename = "IPv6Address", default)]
+    pub ipv6: String,
+    #[serde(flatten)]
+    pub other: Map<String, Value>,
+}
+
+impl InspectedContainer {
+    pub fn name(&self) -> &str {
+        self.name.trim_start_matches('/')
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.state.status == "running" || self.is_paused()
+    }
+
+    pub fn is_paused(&self) -> bool {
+        self.state.status == "paused"
+    }
+
+    /// Returns whether Docker deletes the container when it stops (`--rm`).
+    pub fn is_temporary(&self) -> bool {
+        self.host_config.as_ref().is_some_and(|config| config.auto_remove)
+    }
+
+    pub fn endpoint(&self, network: &str) -> Option<&Endpoint> {
+        self.endpoints()?.get(network)
+    }
+
+    fn endpoints(&self) -> Option<&BTreeMap<String, Endpoint>> {
+        self.network_settings.as_ref()?.networks.as_ref()
+    }
+
+    /// Returns the networks in which the container has an address.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        let all = self.endpoints().into_iter().flatten();
+        all.filter(|(_, endpoint)| !endpoint.address.is_empty()).map(|(name, _)| name.as_str())
+    }
+
+    pub fn publishes_at(&self, address: &str) -> bool {
+        let Some(config) = &self.host_config else { return false };
+
+        let ports = config.port_bindings.iter().flat_map(BTreeMap::values);
+        ports.flatten().flatten().any(|binding| !address.is_empty() && binding["HostIp"] == address)
+    }
+
+    /// Returns the paths on the host that the container mounts.
+    pub fn mount_sources(&self) -> impl Iterator<Item = &str> {
+        self.mounts.iter().flatten().map(|mount| mount.source.as_str())
+    }
+}
+
+impl Endpoint {
+    pub(super) fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let ipv6 = self.other.get("GlobalIPv6Address").and_then(Value::as_str).unwrap_or_default();
+        [self.address.as_str(), ipv6].into_iter().filter_map(|address| address.parse().ok())
+    }
+
+    /// Returns the strings of a list such as `Aliases` or `Links`.
+    pub(super) fn list(&self, field: &str) -> impl Iterator<Item = &str> {
+        let values = self.other.get(field).and_then(Value::as_array);
+        values.into_iter().flatten().filter_map(Value::as_str)
+    }
+}
