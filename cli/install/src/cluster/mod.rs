@@ -40,10 +40,10 @@ use self::{
     args::ClusterCommand,
     authority::CaDirs,
     commands::{
-        backup, check, down, maintenance, pack, purge, restore,
+        backup, check, down, pack, purge, renew, restore,
         selection::{self, InventorySnapshot},
         session::Session,
-        up,
+        up, upgrade,
     },
     planning::layout::Departure,
     remote::Remote,
@@ -105,10 +105,8 @@ async fn dispatch<R: Remote>(command: &ClusterCommand, session: &Session<'_, R>)
             purge::named_hosts(session, &maintenance.consent).await
         }
         ClusterCommand::Down { purge, maintenance } => down::run(session, &maintenance.consent, *purge).await,
-        ClusterCommand::Upgrade(args) => maintenance::upgrade(session, &args.consent).await,
-        ClusterCommand::Renew(args) => {
-            maintenance::renew(session, &args.maintenance.consent, args.new_ca).await
-        }
+        ClusterCommand::Upgrade(args) => upgrade::run(session, &args.consent).await,
+        ClusterCommand::Renew(args) => renew::run(session, &args.maintenance.consent, args.new_ca).await,
         ClusterCommand::Backup { file, .. } => backup::run(session, file.as_deref()).await,
         ClusterCommand::Restore { file, restore_network_config, change } => {
             restore::run(session, change, file, *restore_network_config).await

@@ -43,15 +43,13 @@ impl<R: Remote> Cluster<'_, R> {
         if let Some((from, to)) =
             self.switch_if_better(config, &tunnel.config, joined).await.context(UNFINISHED)?
         {
-            let is_missed = |id| self.targets.iter().all(|target| &target.id != id);
-            let missed = self.roster.hosts.iter().filter(|entry| is_missed(&entry.id));
-            let missed: Vec<String> = missed.map(|entry| entry.host.name.clone()).collect();
-            let state = if missed.is_empty() {
+            let skipped = self.skipped_hosts();
+            let state = if skipped.is_empty() {
                 "All hosts use the tunnel".to_owned()
             } else {
                 format!(
                     "To switch the remaining hosts to the tunnel, restart overlayd on {}",
-                    missed.join(", ")
+                    skipped.join(", ")
                 )
             };
 

@@ -440,12 +440,8 @@ impl<'a, R: Remote> Cluster<'a, R> {
 
     /// Prints the hosts that were unreachable, and returns the command's exit code.
     pub(crate) fn finish(&self) -> Exit {
-        let is_unreachable = |entry: &&hosts::Entry| {
-            !self.targets.iter().any(|target| target.id == entry.id)
-                && !self.unfinished.contains(&entry.host.name)
-        };
-        let unreachable: Vec<&str> =
-            self.roster.hosts.iter().filter(is_unreachable).map(|entry| entry.host.name.as_str()).collect();
+        let mut unreachable = self.skipped_hosts();
+        unreachable.retain(|name| !self.unfinished.contains(name));
         if !unreachable.is_empty() {
             self.screen.print(&format!(
                 "not reached: {}. Run the same command again when they are back",
@@ -457,6 +453,12 @@ impl<'a, R: Remote> Cluster<'a, R> {
         } else {
             Exit::Failure
         }
+    }
+
+    /// Returns the names of the hosts that the steps do not run on, because they are unreachable or have failed.
+    pub(super) fn skipped_hosts(&self) -> Vec<String> {
+        let is_skipped = |entry: &&hosts::Entry| self.targets.iter().all(|target| target.id != entry.id);
+        self.roster.hosts.iter().filter(is_skipped).map(|entry| entry.host.name.clone()).collect()
     }
 }
 

@@ -4,12 +4,14 @@
 pub(super) mod backup;
 pub(super) mod check;
 pub(super) mod down;
-pub(super) mod maintenance;
+mod maintenance;
 mod new_address;
 pub(super) mod pack;
 pub(super) mod purge;
+pub(super) mod renew;
 pub(super) mod restore;
 pub(super) mod selection;
 pub(super) mod session;
 pub(super) mod survey;
 pub(super) mod up;
+pub(super) mod upgrade;

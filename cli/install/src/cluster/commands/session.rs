@@ -16,7 +16,7 @@ use cli_common::{
 use crate::cluster::{
     args::{ConsentArgs, HostsArgs},
     authority::CaDirs,
-    planning::{finding::Finding, target::Target},
+    planning::{dns::Scope, finding::Finding, plan::OptionalFeatures, target::Target},
     protocol::files,
     screen::Screen,
 };
@@ -53,6 +53,18 @@ impl<'a, R> Session<'a, R> {
             hosts: RefCell::default(),
             seed: rand::random(),
             is_confirmed: Cell::new(false),
+        }
+    }
+
+    /// Returns the features that `cli cluster up` sets up without being asked, except those that `--ignore` declines.
+    pub(super) fn default_features(&self) -> OptionalFeatures<'static> {
+        OptionalFeatures {
+            backups: !self.args.ignores("timer"),
+            metrics: None,
+            discovery: None,
+            restrict_workers: !self.args.ignores("rights"),
+            scope: if self.args.ignores("names") { Scope::Nowhere } else { Scope::Everywhere },
+            include_existing_hosts: true,
         }
     }
 

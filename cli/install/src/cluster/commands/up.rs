@@ -68,7 +68,8 @@ pub(crate) async fn run<R: Remote>(
         network: up.map(|_| requested),
         stops_store: false,
     };
-    let scope = if session.args.ignores("names") {
+    let defaults = session.default_features();
+    let scope = if defaults.scope == Scope::Nowhere {
         Scope::Nowhere
     } else if departure.is_some() {
         Scope::NewHosts
@@ -81,11 +82,10 @@ pub(crate) async fn run<R: Remote>(
     let discovery = up.and_then(UpArgs::discovery);
     let features = OptionalFeatures {
         discovery: discovery.as_ref(),
-        backups: !session.args.ignores("timer"),
         metrics: up.and_then(UpArgs::metrics),
-        restrict_workers: !session.args.ignores("rights"),
         scope,
         include_existing_hosts: up.is_some(),
+        ..defaults
     };
     let mut may_restart = true;
     // Addresses are changed at most once in each state of the store and of its roster.

@@ -168,6 +168,8 @@ fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
     }
     sim.expect(0, "up --encrypt", Unchanged, "run `cli cluster upgrade` first");
     sim.expect(0, "upgrade", Success, "Now run `cli cluster up`");
+    // An upgrade that was interrupted after its last restart has not printed the advice.
+    sim.expect(0, "upgrade", Success, "already has these binaries\nNow run `cli cluster up`");
     sim.world().store.value = 1;
     sim.expect(
         0,
@@ -175,6 +177,9 @@ fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
         Success,
         "web1, web2, web3: a backup every day, in /var/backups/weft; keep old versions",
     );
+    let (_, output) = sim.run(0, "upgrade");
+    assert!(output.contains("nothing to do") && !output.contains("Now run"), "{output}");
+
     sim.world().store.value = 2;
     sim.expect(0, "restore web9:", Unchanged, "no such host");
     sim.expect(0, "restore web2:", Success, "serves the keys of web2:daily.db");

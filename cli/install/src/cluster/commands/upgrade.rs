@@ -1,0 +1,149 @@
+//! `cli cluster upgrade`, which does a rolling upgrade of the binaries.
+
+use anyhow::{Result, ensure};
+use cli_common::exit::Exit;
+
+use super::{
+    maintenance::{begin, report_findings},
+    session::Session,
+    survey,
+};
+use crate::cluster::{
+    apply::steps::{Cluster, format_host_count},
+    args::ConsentArgs,
+    planning::{
+        checks, cluster_checks,
+        dns::NEEDS_UPGRADE,
+        layout::{DesiredChange, Layout},
+        plan::{self, VERSION},
+        target::Target,
+    },
+    protocol::wire::Service,
+    remote::{Operation, Remote},
+};
+
+/// Installs this machine's binaries on the hosts.
+pub(crate) async fn run<R: Remote>(session: &Session<'_, R>, consent: &ConsentArgs) -> Result<Exit> {
+    let Some(mut layout) = survey::inspect(session, DesiredChange::default()).await? else {
+        return Ok(Exit::Usage);
+    };
+    for target in &mut layout.targets {
+        target.work.install = session.remote.has_different_binaries(&target.machine);
+        // An interrupted `up` has not created this host's member yet.
+        target.work.new_member = target.host.is_store && !target.machine.has_data();
+    }
+
+    // Hide the warning that recommends this very command.
+    layout.findings.retain(|finding| finding.text != NEEDS_UPGRADE);
+
+    // After an interrupted upgrade, a host may have the new binaries and still run the old ones.
+    let needs_upgrade =
+        |target: &&Target| target.work.install || !target.machine.facts.weft.outdated.is_empty();
+    let mut to_upgrade: Vec<&Target> = layout.targets.iter().filter(needs_upgrade).collect();
+
+    let mut findings = checks::versions(&layout.machines(), VERSION, true);
+    let replaced = to_upgrade.iter().filter(|target| target.work.install);
+    findings.extend(checks::replaceable(
+        &replaced.map(|target| (&target.host, &target.machine)).collect::<Vec<_>>(),
+    ));
+    if !to_upgrade.is_empty() {
+        findings.extend(cluster_checks::members(&layout, |entry| {
+            to_upgrade.iter().any(|target| target.id == entry.id)
+        }));
+    }
+    if report_findings(session, &layout, findings) {
+        return Ok(session.abort_on_problems());
+    }
+    if to_upgrade.is_empty() {
+        session.screen.print("nothing to do: every reachable host already has these binaries");
+        let cluster = Cluster::new(session.remote, session.screen, &layout);
+        return Ok(finish(session, &cluster, layout));
+    }
+
+    let old_version = layout.targets.iter().filter_map(|target| target.machine.facts.weft.version.as_deref());
+    let old_version =
+        old_version.map(|version| version.trim_start_matches("cli ")).find(|version| *version != VERSION);
+    let versions = old_version.map_or(String::new(), |old_version| format!(", {old_version} -> {VERSION}"));
+    plan::upgrade_order(&layout, &mut to_upgrade);
+    let names: Vec<&str> = to_upgrade.iter().map(|target| target.host.name.as_str()).collect();
+    let text = format!(
+        "  back up the store\n  {}: new binaries{versions}, one host at a time. Containers keep running. `cli help upgrading` describes the rollback",
+        names.join(", ")
+    );
+    if let Some(exit) = session.confirm(consent, &text, false)? {
+        return Ok(exit);
+    }
+
+    let mut cluster = begin(session, &layout).await?;
+    let save = async |through: &Target, endpoints: &[String]| {
+        Ok(format!("{}:{}", through.host.name, session.remote.back_up(&through.machine, endpoints).await?))
+    };
+    session.screen.step(&format!("the store's keys are saved in {}", cluster.with_store(save).await?));
+
+    rolling_upgrade(&mut cluster, &to_upgrade).await?;
+    cluster.test_paths().await?;
+    Ok(finish(session, &cluster, layout))
+}
+
+/// Recommends `cli cluster up` if that has work to do with the new binaries, and returns the exit code.
+fn finish<R: Remote>(session: &Session<'_, R>, cluster: &Cluster<'_, R>, mut layout: Layout) -> Exit {
+    // Only the cluster's targets were inspected after the upgrade.
+    layout.targets.clone_from(&cluster.targets);
+    plan::assign_work(&mut layout, session.default_features());
+
+    if layout.targets.iter().any(|target| !target.work.is_done()) {
+        session.screen.print("Now run `cli cluster up`, which brings the hosts' settings up to date.");
+    }
+    cluster.finish()
+}
+
+/// Upgrades these hosts in order, and waits until each works again. All members of the store are restarted before the first overlayd.
+async fn rolling_upgrade<R: Remote>(cluster: &mut Cluster<'_, R>, order: &[&Target]) -> Result<()> {
+    let remote = cluster.remote;
+    for service in [Service::Store, Service::Overlayd] {
+        for Target { id, host, work, .. } in order {
+            let name = &host.name;
+            let has_member = host.is_store && !work.new_member;
+            let has_service = has_member || service == Service::Overlayd;
+            cluster.screen.progress(&format!("{name}: {}", service.name()));
+
+            let restart = async |target: &mut Target| {
+                if std::mem::take(&mut target.work.install) {
+                    target.apply(remote, Operation::Install).await?;
+                }
+                if has_service { target.apply(remote, Operation::Restart(service)).await } else { Ok(()) }
+            };
+            let count = cluster.for_each_target(|target| target.id == *id, restart).await?;
+            if service == Service::Store && has_member && count > 0 {
+                let status = cluster.wait_for_store().await?;
+                cluster.screen.step(&format!(
+                    "{name}: the binaries are installed, and its member has restarted. {status}"
+                ));
+            }
+
+            // Do not stop another host while this one is down.
+            let failed_host = cluster.unfinished.first().map_or("", String::as_str);
+            ensure!(
+                failed_host.is_empty(),
+                "the other hosts are left as they are. Run the same command again when {failed_host} is fixed"
+            );
+        }
+    }
+
+    let verify = async |target: &mut Target| {
+        let machine = target.inspect_again(remote).await?;
+        ensure!(
+            !remote.has_different_binaries(&machine),
+            "its binaries differ from those that were installed"
+        );
+        ensure!(machine.runs("overlayd"), "overlayd is not running: journalctl -u overlayd");
+        let outdated = machine.facts.weft.outdated.join(" ");
+        ensure!(outdated.is_empty(), "the old binary is still running: systemctl restart {outdated}");
+
+        target.machine.facts = machine.facts;
+        Ok(())
+    };
+    let count = cluster.for_each_target(|target| order.iter().any(|old| old.id == target.id), verify).await?;
+    cluster.screen.step(&format!("the new binaries run on {}", format_host_count(count)));
+    Ok(())
+}
