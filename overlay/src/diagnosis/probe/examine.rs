@@ -20,6 +20,7 @@ use overlay_api::wire::mesh::{Fault, ProbeRequest, ProbeTarget};
 use overlay_api::wire::problem::Code;
 use overlay_types::site::is_id_address;
 use overlay_types::{Family, Routing, Subnet, VtepMac, number};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -239,9 +240,10 @@ impl Prober {
     ) -> (T, BTreeMap<RuleId, BTreeSet<TrafficKind>>) {
         let probes = pin!(probes);
         let tunnel = self.context.firewall.device;
-        let port = Attachment::Main.device(&self.me);
-        let devices = [self.context.uplink.as_str(), tunnel.as_str(), &port];
-        let devices = &devices[..if endpoint.is_some() { 3 } else { 2 }];
+        let mut devices = vec![self.context.uplink.clone(), tunnel.as_str().to_owned()];
+        if endpoint.is_some() {
+            devices.push(Attachment::Main.device(&self.me));
+        }
         let scope = TraceScope {
             vni: self.me.vni,
             family: self.me.subnet.family(),
@@ -249,8 +251,15 @@ impl Prober {
             devices,
             probe_endpoint: endpoint,
         };
-        let (outcome, events) = match Tracing::start(&scope) {
-            Ok(tracing) => tracing.during(probes).await,
+
+        // The request's other probes run in this task, and would time out while it is blocked.
+        let started = spawn_blocking(move || Tracing::start(&scope)).await;
+        let (outcome, events) = match started.unwrap_or_else(|error| Err(error.into())) {
+            Ok(mut tracing) => {
+                let traced = tracing.during(probes).await;
+                let _ = spawn_blocking(move || drop(tracing)).await;
+                traced
+            }
             Err(error) => {
                 debug!("cannot start nftables tracing: {error}");
                 (probes.await, Vec::new())
@@ -333,6 +342,10 @@ impl Prober {
         if !container_ips.is_empty() {
             sleep(DELIVERY_DELAY).await;
         }
+
+        // Closing a packet socket blocks for an RCU grace period.
+        let _ = spawn_blocking(move || drop(injector)).await;
+
         let unsent = echoes.is_err();
         let echoes = echoes.is_ok_and(|echoes| echoes.iter().any(|echo| echo.sent > 0 && echo.received == 0));
         Lost { echoes, containers, unsent, probed: container_ips }

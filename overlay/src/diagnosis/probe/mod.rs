@@ -303,7 +303,8 @@ async fn handle_request(server: Arc<Server>, id: u64, text: String) {
             }
             let mut probing = pin!(async {
                 let _slot = slots.acquire().await;
-                join_all(probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()))).await
+                let families = probers.iter().map(|prober| probe_all(prober, id, &request, chosen.as_ref()));
+                participation.monitor(join_all(families)).await
             });
             if let Ok(results) = timeout(SLOW_THRESHOLD, &mut probing).await {
                 results

@@ -2,9 +2,10 @@
 //!
 //! A stalled host loses probes even in a healthy network. So `cli` opens a session before the retry and
 //! releases it afterwards. During the session, this module keeps the probe endpoints attached and checks that
-//! the process never stalls.
+//! neither the process nor the task that sends the probes stalls.
 
 use std::collections::VecDeque;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -29,6 +30,7 @@ struct Session {
     release: oneshot::Sender<()>,
     /// The monitoring task. It returns whether the session ran without a stall.
     task: JoinSet<bool>,
+    have_probes_stalled: bool,
 }
 
 impl Participation {
@@ -39,35 +41,32 @@ impl Participation {
             endpoints.extend(prober.endpoint.get(&prober.me, TICK).await);
         }
 
-        let (release, mut released) = oneshot::channel();
+        let (release, released) = oneshot::channel();
         let mut task = JoinSet::new();
-        let mut last_tick = Instant::now();
+        let start = Instant::now();
         task.spawn(async move {
             let _held = endpoints;
-            let end = last_tick + Duration::from_secs(TTL_S);
-            let mut has_stalled = false;
-            while last_tick < end {
-                let is_released = timeout(TICK, &mut released).await.is_ok();
-
-                // A late tick means that this process was not running, so it may have missed probes.
-                let now = Instant::now();
-                if now - last_tick >= MAX_STALL {
-                    has_stalled = true;
-                }
-                last_tick = now;
-
-                if is_released {
-                    return !has_stalled;
-                }
-            }
-            false
+            let (outcome, has_stalled) =
+                detect_stall(start, timeout(Duration::from_secs(TTL_S), released)).await;
+            outcome.is_ok() && !has_stalled
         });
 
         let mut sessions = lock(&self.0);
         if sessions.len() == MAX_CONCURRENT_REQUESTS {
             sessions.pop_front();
         }
-        sessions.push_back(Session { number, release, task });
+        sessions.push_back(Session { number, release, task, have_probes_stalled: false });
+    }
+
+    /// Runs the `probes` of a request. Their task can stall while the session's task keeps running on another thread.
+    pub(super) async fn monitor<T>(&self, probes: impl Future<Output = T>) -> T {
+        let (outcome, has_stalled) = detect_stall(Instant::now(), probes).await;
+        if has_stalled {
+            for session in lock(&self.0).iter_mut() {
+                session.have_probes_stalled = true;
+            }
+        }
+        outcome
     }
 
     /// Closes the session, and returns whether this host took part in all of it without a stall.
@@ -76,8 +75,52 @@ impl Participation {
             let mut sessions = lock(&self.0);
             sessions.iter().position(|session| session.number == number).and_then(|at| sessions.remove(at))
         };
-        let Some(Session { release, mut task, .. }) = session else { return false };
+        let Some(Session { release, mut task, have_probes_stalled, .. }) = session else { return false };
         let _ = release.send(());
-        matches!(task.join_next().await, Some(Ok(true)))
+        matches!(task.join_next().await, Some(Ok(true))) && !have_probes_stalled
+    }
+}
+
+/// Runs `work`, and also returns whether the current task has stalled since `start`.
+async fn detect_stall<T>(start: Instant, work: impl Future<Output = T>) -> (T, bool) {
+    let mut work = pin!(work);
+    let mut last_tick = start;
+    let mut has_stalled = false;
+    loop {
+        let result = timeout(TICK, &mut work).await;
+
+        // A late tick means that this task was not running, so it may have missed probes.
+        let now = Instant::now();
+        if now - last_tick >= MAX_STALL {
+            has_stalled = true;
+        }
+        last_tick = now;
+
+        if let Ok(outcome) = result {
+            return (outcome, has_stalled);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_replies_is_no_stall() {
+        let participation = Participation::default();
+        participation.join(1, &[]).await;
+
+        participation.monitor(tokio::time::sleep(4 * MAX_STALL)).await;
+        assert!(participation.release(1).await);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn blocked_probes_are_a_stall_although_other_threads_run() {
+        let participation = Participation::default();
+        participation.join(1, &[]).await;
+
+        participation.monitor(async { std::thread::sleep(MAX_STALL) }).await;
+        assert!(!participation.release(1).await);
     }
 }

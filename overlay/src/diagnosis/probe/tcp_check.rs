@@ -41,7 +41,8 @@ impl Prober {
         let working = paths.iter_mut().filter(|(_, path)| path.longest >= mtu);
         let tests = working.map(|(subnet, path)| async move {
             if let Some(remote) = remotes.get(subnet) {
-                path.carries_tcp = Some(self.carries_tcp(*remote, mtu, time).await);
+                let round_trip = Duration::from_micros(path.rtt_us.unwrap_or_default());
+                path.carries_tcp = Some(self.carries_tcp(*remote, mtu, round_trip, time).await);
             }
         });
         join_all(tests).await;
@@ -57,7 +58,7 @@ impl Prober {
         let Some(remote) = failed.first().and_then(|(subnet, _)| remotes.get(subnet)) else { return };
 
         let _guard = self.examining.lock().await;
-        let retry = self.carries_tcp(*remote, self.me.mtu.get(), REPLY_TIMEOUT);
+        let retry = self.carries_tcp(*remote, self.me.mtu.get(), Duration::ZERO, REPLY_TIMEOUT);
         if self.find_dropping_rule(TrafficKind::TcpProbes, None, retry).await.is_some() {
             for (_, path) in failed {
                 path.carries_tcp = None;
@@ -65,14 +66,18 @@ impl Prober {
         }
     }
 
-    async fn carries_tcp(&self, remote: IpAddr, mtu: u16, time: Duration) -> bool {
+    async fn carries_tcp(&self, remote: IpAddr, mtu: u16, round_trip: Duration, time: Duration) -> bool {
+        // A transfer needs two round trips. An earlier retry would only add load to a path that is already slow.
+        let expected = 2 * round_trip;
         let attempts = (0..ATTEMPTS).map(|number| {
             Box::pin(async move {
-                sleep(ATTEMPT_INTERVAL * number).await;
+                if number > 0 {
+                    sleep(expected + ATTEMPT_INTERVAL * number).await;
+                }
                 self.transfer(remote, mtu).await
             })
         });
-        matches!(timeout(time, select_ok(attempts)).await, Ok(Ok(_)))
+        matches!(timeout(expected + time, select_ok(attempts)).await, Ok(Ok(_)))
     }
 
     async fn transfer(&self, remote: IpAddr, mtu: u16) -> io::Result<()> {

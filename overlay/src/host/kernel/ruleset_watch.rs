@@ -94,7 +94,7 @@ mod tests {
                     vni,
                     family,
                     encapsulation,
-                    devices: &["lo"],
+                    devices: vec!["lo".to_owned()],
                     probe_endpoint: None,
                 })
                 .unwrap(),

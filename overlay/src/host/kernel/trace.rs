@@ -36,18 +36,19 @@ const MAX_EVENTS: usize = 20_000;
 
 /// Describes which packets to trace, and on which devices.
 #[derive(Debug)]
-pub(crate) struct TraceScope<'a> {
+pub(crate) struct TraceScope {
     /// The overlay's VNI. Together with `family`, it determines the table name.
     pub(crate) vni: Vni,
     pub(crate) family: Family,
     pub(crate) encapsulation: Encapsulation,
     /// The devices that packets come in through.
-    pub(crate) devices: &'a [&'a str],
+    pub(crate) devices: Vec<String>,
     /// The address of the probe endpoint, which emulates a container, if there is one.
     pub(crate) probe_endpoint: Option<IpAddr>,
 }
 
-/// An active trace. Dropping it removes the tracing rules.
+/// An active trace. Dropping it removes the tracing rules. Both starting and dropping it block the thread for several
+/// RCU grace periods, which take seconds on a busy host.
 pub(crate) struct Tracing {
     table: ProbeTable,
 }
@@ -57,7 +58,7 @@ impl Tracing {
     ///
     /// # Errors
     /// Fails if the kernel has no nftables, or this process may not change it.
-    pub(crate) fn start(scope: &TraceScope<'_>) -> io::Result<Self> {
+    pub(crate) fn start(scope: &TraceScope) -> io::Result<Self> {
         let suffix = if scope.family == Family::V6 { "-ipv6" } else { "" };
         let mut table = ProbeTable::open(&format!("{}{suffix}", scope.vni))?;
         let mut ip = ip_rules(scope.family, scope.encapsulation);
@@ -73,7 +74,7 @@ impl Tracing {
         table.install(INET, OUT, None, &ip)?;
         let mut optional_hooks = vec![(BRIDGE, IN, None, &both), (BRIDGE, OUT, None, &both)];
         optional_hooks.extend([(ARP, IN, None, &arp), (ARP, ARP_OUT, None, &arp)]);
-        optional_hooks.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(*device), &both)));
+        optional_hooks.extend(scope.devices.iter().map(|device| (NETDEV, IN, Some(device.as_str()), &both)));
         for (family, hook, device, rules) in optional_hooks {
             if let Err(error) = table.install(family, hook, device, rules) {
                 debug!(family, hook, device, "cannot trace packets at this hook: {error}");
@@ -87,7 +88,7 @@ impl Tracing {
 
     /// Runs `probes`, and returns its result with the events that contain packet headers or report a drop.
     pub(crate) async fn during<T>(
-        mut self,
+        &mut self,
         mut probes: impl Future<Output = T> + Unpin,
     ) -> (T, Vec<TraceEvent>) {
         let mut events = Vec::new();
@@ -214,7 +215,7 @@ mod tests {
                 vni: Vni::DEFAULT,
                 family: Family::V4,
                 encapsulation: Encapsulation::Udp(8472),
-                devices: &["lo"],
+                devices: vec!["lo".to_owned()],
                 probe_endpoint,
             };
             let tracing = Tracing::start(&wanted).unwrap();
