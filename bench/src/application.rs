@@ -19,16 +19,16 @@ pub(crate) struct ApplicationArgs {
     power_cuts: NonZeroUsize,
 }
 
-const POWER_CUT: &str = "power cut";
+/// The name of a disruption, and the function that causes it.
+type Event = (&'static str, fn(&mut Application<'_>) -> Result<()>);
 
-type Event = fn(&mut Application<'_>) -> Result<()>;
+// The events that affect one host target web2, which runs one of the two replicas.
+const REDEPLOYMENT: Event = ("redeploy, one host after the other", |app| app.redeploy());
+const SHUTDOWN: Event = ("systemctl poweroff", |app| app.shut_down(1));
+const POWER_CUT: Event = ("power cut", |app| app.cut_power(1));
 
-/// The disruptions to measure. Those that affect one host target web2, which runs one of the two replicas.
-/// Those that are `cli` commands do not run on Swarm, and come last.
-const EVENTS: [(&str, Event); 7] = [
-    ("redeploy, one host after the other", |app| app.redeploy()),
-    ("systemctl poweroff", |app| app.shut_down(1)),
-    (POWER_CUT, |app| app.cut_power(1)),
+/// The events that have no counterpart in Swarm.
+const WEFT_COMMANDS: [Event; 4] = [
     ("cli cluster restore", |app| app.run("cli cluster restore saved.db --yes")?.ok().map(drop)),
     ("cli cluster up --encrypt", |app| app.run("cli cluster up --encrypt --yes")?.ok().map(drop)),
     ("cli cluster up --no-encrypt", |app| app.run("cli cluster up --no-encrypt --yes")?.ok().map(drop)),
@@ -40,11 +40,9 @@ const EVENTS: [(&str, Event); 7] = [
 /// # Errors
 /// Fails if the process is not root, or if the application does not recover.
 pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
-    let mut events = Vec::new();
-    for (name, event) in EVENTS {
-        let count = if name == POWER_CUT { args.power_cuts.get() } else { 1 };
-        events.extend(std::iter::repeat_n((name, event), count));
-    }
+    let mut common = vec![REDEPLOYMENT, SHUTDOWN];
+    common.extend(std::iter::repeat_n(POWER_CUT, args.power_cuts.get()));
+    let events = [common.as_slice(), &WEFT_COMMANDS].concat();
 
     let weft = measure(&events, false, Balancing::VirtualIp)?;
     // Swarm implements its virtual IPs with IPVS.
@@ -56,12 +54,11 @@ pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
             "Swarm runs in dnsrr mode with an nginx that resolves every second, because the module ip_vs is not loaded",
         )
     };
-    let swarm = measure(&events, true, balancing)?;
+    let swarm = measure(&common, true, balancing)?;
 
     let cell = |outcome: Option<&Outcome>| outcome.map(Outcome::to_string).unwrap_or_default();
-    let row = |(at, (name, _)): (usize, &(&str, Event))| {
-        vec![(*name).to_owned(), cell(weft.get(at)), cell(swarm.get(at))]
-    };
+    let row =
+        |(at, (name, _)): (usize, &Event)| vec![(*name).to_owned(), cell(weft.get(at)), cell(swarm.get(at))];
     let rows: Vec<Vec<String>> = events.iter().enumerate().map(row).collect();
     Ok(BenchReport {
         method: vec![
@@ -76,7 +73,7 @@ pub(crate) fn run(args: &ApplicationArgs) -> Result<BenchReport> {
     })
 }
 
-fn measure(events: &[(&str, Event)], is_swarm: bool, balancing: Balancing) -> Result<Vec<Outcome>> {
+fn measure(events: &[Event], is_swarm: bool, balancing: Balancing) -> Result<Vec<Outcome>> {
     let fabric = Fabric::new(&HOSTS)?;
     let mut app = Application::new(&fabric, Variant::Documented, balancing)?;
     if is_swarm {
@@ -87,10 +84,6 @@ fn measure(events: &[(&str, Event)], is_swarm: bool, balancing: Balancing) -> Re
     }
     let mut outcomes = Vec::new();
     for (name, event) in events {
-        if is_swarm && name.starts_with("cli ") {
-            break;
-        }
-
         if app.machine(1).is_err() {
             app.boot(1)?;
         }

@@ -72,11 +72,18 @@ pub(crate) struct NamesArgs {
 /// The label of a measurement, and its value in each round.
 type Measurement = (&'static str, Vec<f64>);
 
+/// The prefix of the names of the real host's containers.
+const OWN_NAME: &str = "own-";
+/// The time after a container's start in which updates are attributed to it.
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+
 /// The total events and bytes that the simulated hosts' watches have received.
 #[derive(Default)]
 struct Received {
     events: AtomicUsize,
     bytes: AtomicUsize,
+    /// The events that create the record of a container on the real host. Its other keys change too.
+    new_records: AtomicUsize,
 }
 
 /// The hosts that are simulated in this process.
@@ -196,16 +203,28 @@ impl SimulatedHosts {
                 while let Ok(response) = watch.next().await {
                     received.bytes.fetch_add(response.encoded_len(), Relaxed);
                     received.events.fetch_add(response.events.len(), Relaxed);
+
+                    for record in response.events.iter().filter_map(|event| event.kv.as_ref()) {
+                        // The keys with a `+` repeat the names of containers.
+                        let is_new = record.version == 1 && !record.key.contains(&b'+');
+                        if is_new && String::from_utf8_lossy(&record.value).contains(OWN_NAME) {
+                            received.new_records.fetch_add(1, Relaxed);
+                        }
+                    }
                 }
             });
         }
     }
 
-    /// Waits until every host has received an event. Returns the events and bytes per host, and resets the
-    /// counters.
-    fn wait_for_event(&self) -> Result<[f64; 2]> {
-        let Received { events, bytes } = &*self.received;
-        spin("an event at every host", || events.load(Relaxed) >= self.clients.len())?;
+    /// Waits until every host has received the records of `count` containers of the real host.
+    fn wait_for_records(&self, count: usize) -> Result<()> {
+        let expected = count * self.clients.len();
+        spin("the record at every host", || self.received.new_records.load(Relaxed) >= expected)
+    }
+
+    /// Returns the events and bytes per host, and resets the counters.
+    fn take_traffic(&self) -> Result<[f64; 2]> {
+        let Received { events, bytes, .. } = &*self.received;
         let hosts = f64::from(u32::try_from(self.clients.len())?);
         let per_host =
             |count: &AtomicUsize| anyhow::Ok(f64::from(u32::try_from(count.swap(0, Relaxed))?) / hosts);
@@ -243,14 +262,19 @@ fn measure_container_starts(
     .map(|what| (what, Vec::new()));
     let mut local_containers = Vec::new();
     for round in 0..args.rounds {
-        local_containers.push(container(&format!("own-{round}"), nth(node.env.base, 100 + round))?);
+        local_containers.push(container(&format!("{OWN_NAME}{round}"), nth(node.env.base, 100 + round))?);
         // Vary the delay, so that the write falls at different points of overlayd's polling interval for the
         // file.
-        thread::sleep(Duration::from_millis(200 + 37 * u64::from(round)));
+        thread::sleep(SETTLE_TIME + Duration::from_millis(37 * u64::from(round)));
+        simulated.take_traffic()?;
+
         let begin = Instant::now();
         writer.write(&List::new(local_containers.clone(), Vec::new()))?;
-        let [events, bytes] = simulated.wait_for_event()?;
+        simulated.wait_for_records(local_containers.len())?;
         let propagation_ms = ms(begin.elapsed());
+
+        thread::sleep(SETTLE_TIME);
+        let [events, bytes] = simulated.take_traffic()?;
 
         let records = published(0, args.containers + round + 1)?;
         let begin = Instant::now();
@@ -261,7 +285,6 @@ fn measure_container_starts(
         {
             values.push(value);
         }
-        simulated.wait_for_event()?;
     }
     Ok(figures.into())
 }
