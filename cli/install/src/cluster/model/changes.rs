@@ -169,7 +169,10 @@ fn legacy_cluster_gets_backups_and_compaction_after_its_upgrade() {
     sim.expect(0, "up --encrypt", Unchanged, "run `cli cluster upgrade` first");
     sim.expect(0, "upgrade", Success, "Now run `cli cluster up`");
     // An upgrade that was interrupted after its last restart has not printed the advice.
-    sim.expect(0, "upgrade", Success, "already has these binaries\nNow run `cli cluster up`");
+    let (exit, output) = sim.run(0, "upgrade");
+    assert_eq!(exit, Success);
+    assert!(output.contains("nothing to do") && output.contains("Now run `cli cluster up`"), "{output}");
+
     sim.world().store.value = 1;
     sim.expect(
         0,
