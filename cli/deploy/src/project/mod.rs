@@ -17,21 +17,23 @@ mod paths;
 mod references;
 mod resolve;
 mod settings;
+mod source;
 mod tree;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context as _, Result, anyhow, ensure};
+use anyhow::{Context as _, Result, anyhow};
 use cli_common::{json::fields, output};
 use overlay_api::{containers::Name, dns::ZONE};
 use serde_json::{Value, json};
 
 pub use self::settings::holds_data;
-use self::{files::Rewriter, resolve::Resolver};
+use self::{files::Rewriter, source::Source};
 pub(crate) use self::{
     files::Uploads,
     resolve::Compose,
     settings::{Hosts, Wishes},
+    source::name,
 };
 use crate::{
     args::DeployArgs,
@@ -106,59 +108,18 @@ pub(crate) fn labelled(
     Definition { document: document::escape(&definition.document), ..definition }
 }
 
-/// Returns only the name of the project that the arguments select.
-pub(crate) async fn name(compose: &impl Compose, args: &DeployArgs) -> Result<Name> {
-    project_name(&Resolver::new(compose, args).await?.resolve().await?.0)
-}
-
-fn project_name(document: &Value) -> Result<Name> {
-    let name = document["name"].as_str().unwrap_or_default();
-    let parsed = name.parse::<Name>().ok().filter(|parsed| parsed.labels().count() == 1);
-    parsed.with_context(|| {
-        format!(
-            "the project's name, {}, is no DNS label: choose another with --project-name",
-            output::name(name)
-        )
-    })
-}
-
 /// Loads the project. `special_networks` are the Docker networks of the hosts that the overlay cannot replace.
 pub(crate) async fn load(
     compose: &impl Compose,
     args: &DeployArgs,
     special_networks: &BTreeSet<String>,
 ) -> Result<Project> {
-    let resolver = Resolver::new(compose, args).await?;
-    let (mut resolved, unset_variables) = resolver.resolve().await?;
-    let name = project_name(&resolved)?;
-    ensure!(
-        fields(&resolved["services"]).next().is_some(),
-        "the project has no services, or only such of profiles that --profile does not enable"
-    );
-
-    let mut disabled = resolver.services_of_all_profiles().await?;
-    disabled.retain(|service| resolved["services"].get(service).is_none());
-    document::remove_profiles(&mut resolved);
-    document::replace_links(&mut resolved);
-
-    let escaped = document::escape(&resolved);
-    let (override_file, notes) = cli_compose::isolate(&escaped, special_networks)?;
-    let document = match override_file {
-        Some(text) => resolver.merge(&escaped, text).await?,
-        None => resolved,
-    };
-
-    let names: Vec<String> = document::content_variables(&document).into_iter().collect();
-    let mut variables = BTreeMap::new();
-    if !names.is_empty() {
-        let queries: Vec<String> =
-            names.iter().map(|name| format!("${{{name}?a secret or config needs it}}")).collect();
-        variables.extend(names.into_iter().zip(resolver.interpolate(&queries).await?));
-    }
+    let source = Source::read(compose, args, special_networks).await?;
+    let Source { name, document, variables, .. } = source.clone();
 
     let mut rewriter = Rewriter {
-        mirror: &resolver.mirror,
-        to_local: &|path| resolver.to_local(path),
+        mirror: &source.mirror,
+        to_local: &|path| source.to_local(path),
         project_dir: project_dir(&name),
         written: BTreeSet::new(),
     };
@@ -170,7 +131,9 @@ pub(crate) async fn load(
         services.insert(service.clone(), draft.with_context(|| output::name(service).into_owned())?);
     }
     share_builds(&mut services);
-    Ok(Project { name, services, disabled, unset_variables, notes })
+    let disabled = fields(&source.inactive["services"]).map(|(service, _)| service.clone()).collect();
+    let notes = [source.notes.clone(), source.warnings.clone()].concat();
+    Ok(Project { name, services, disabled, unset_variables: source.unset_variables.clone(), notes })
 }
 
 fn draft(

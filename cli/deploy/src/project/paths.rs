@@ -4,7 +4,12 @@
 //! Compose makes relative paths absolute. The mirror's prefix then tells them apart from the paths that were
 //! absolute already, which belong to the host.
 
-use std::path::{Component, Path, PathBuf};
+use std::{
+    collections::BTreeSet,
+    path::{Component, Path, PathBuf},
+};
+
+use anyhow::{Result, ensure};
 
 use crate::protocol::MIRROR;
 
@@ -60,6 +65,20 @@ impl Mirror {
             return None;
         }
         Some(normalize(&self.local.join(relative(&self.mirrored, &path))))
+    }
+
+    /// Translates a path of the resolved project. Returns `None` if it belongs to the host.
+    ///
+    /// The path comes from a host, which must not be able to ask for the operator's other files.
+    pub(super) fn to_local_within(&self, path: &str, roots: &BTreeSet<PathBuf>) -> Result<Option<PathBuf>> {
+        let Some(local) = self.to_local(path) else { return Ok(None) };
+        ensure!(
+            roots.iter().any(|root| local.starts_with(root)),
+            "the project refers to {}, which is outside its directory: write that path out in \
+             the Compose file or in .env",
+            self.display(&local)
+        );
+        Ok(Some(local))
     }
 
     /// Formats a local path as the Compose file would have it.

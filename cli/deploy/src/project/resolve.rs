@@ -42,7 +42,7 @@ pub(super) struct Resolver<'a, C> {
     /// The contents of all files that Compose reads.
     texts: BTreeMap<PathBuf, String>,
     /// The directories and files that the project may refer to.
-    roots: BTreeSet<PathBuf>,
+    pub(super) roots: BTreeSet<PathBuf>,
 }
 
 impl<'a, C: Compose> Resolver<'a, C> {
@@ -145,20 +145,7 @@ impl<'a, C: Compose> Resolver<'a, C> {
         if !path.starts_with('/') {
             path = format!("{}/{path}", self.mirror.to_mirror(base));
         }
-        self.to_local(&path)
-    }
-
-    /// Translates a path of the resolved project. Returns `None` if it belongs to the host.
-    ///
-    /// The path comes from a host, which must not be able to ask for the operator's other files.
-    pub(super) fn to_local(&self, path: &str) -> Result<Option<PathBuf>> {
-        let Some(local) = self.mirror.to_local(path) else { return Ok(None) };
-        ensure!(
-            self.roots.iter().any(|root| local.starts_with(root)),
-            "the project refers to {}, which is outside its directory: write that path out in the Compose file or in .env",
-            self.mirror.display(&local)
-        );
-        Ok(Some(local))
+        self.mirror.to_local_within(&path, &self.roots)
     }
 
     /// Lets Compose replace the variables in these texts.
@@ -178,13 +165,13 @@ impl<'a, C: Compose> Resolver<'a, C> {
         Ok((document::parse(&resolved.output)?, resolved.unset_variables))
     }
 
-    /// Returns the names of the services of all profiles, unless the project has no profiles.
-    pub(super) async fn services_of_all_profiles(&self) -> Result<BTreeSet<String>> {
+    /// Returns the project with the services of all profiles, or null if it has no profiles.
+    pub(super) async fn resolve_all_profiles(&self) -> Result<Value> {
         if !self.texts.values().any(|text| text.contains("profiles")) {
-            return Ok(BTreeSet::new());
+            return Ok(Value::Null);
         }
-        let config = self.config(&self.main_paths(), &["--profile=*", "config", "--services"]);
-        Ok(self.run(config).await?.output.lines().map(str::to_owned).collect())
+        let config = self.config(&self.main_paths(), &["--profile=*", "config"]);
+        document::parse(&self.run(config).await?.output)
     }
 
     /// Merges an override file into a resolved project.

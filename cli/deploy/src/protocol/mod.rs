@@ -1,6 +1,8 @@
 //! The requests that the commands of this crate send to the agent on a host, and the agent's responses. They use
 //! the framing of `cli cluster`: one line of JSON, which a payload may follow. This module performs no I/O.
 
+mod config;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
@@ -14,6 +16,7 @@ use pki::identity::KeyHash;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::config::*;
 use crate::{
     image::Image,
     release::{History, Mount},
@@ -201,24 +204,6 @@ pub enum RegistryChange {
     Activate { service: Name, container: String },
     /// Records a deployment, and removes the addresses and DNS names of services or of the whole project.
     Record { project: Name, deployment: Deployment, removed: Vec<Name> },
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Config {
-    /// The files' contents, by their paths below [`MIRROR`].
-    pub files: BTreeMap<String, String>,
-    /// The working directory, below [`MIRROR`].
-    pub directory: String,
-    /// The arguments of `docker compose`.
-    pub arguments: Vec<String>,
-    pub variables: BTreeMap<String, String>,
-}
-
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Resolved {
-    pub output: String,
-    /// The variables that Compose has replaced with an empty string.
-    pub unset_variables: BTreeSet<String>,
 }
 
 /// A Compose file with a single service, and the environment variables that its secrets and configs name.

@@ -1,0 +1,127 @@
+//! Reads what a project means to Compose, which does not depend on what the hosts have of it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use anyhow::{Context as _, Result, ensure};
+use cli_common::{json::fields, output};
+use overlay_api::containers::Name;
+use serde_json::Value;
+
+use super::{
+    document,
+    paths::Mirror,
+    resolve::{Compose, Resolver},
+};
+use crate::args::DeployArgs;
+
+/// A resolved and isolated project, whose paths are still those of the mirror.
+#[derive(Debug, Clone)]
+pub(crate) struct Source {
+    pub(crate) name: Name,
+    pub(super) document: Value,
+    /// The project with only the services of the profiles that are not enabled.
+    pub(super) inactive: Value,
+    /// The variables from which secrets and configs take their contents.
+    pub(super) variables: BTreeMap<String, String>,
+    pub(super) unset_variables: BTreeSet<String>,
+    /// The notes for a plan that has a new service.
+    pub(super) notes: Vec<String>,
+    /// The notes for every plan.
+    pub(super) warnings: Vec<String>,
+    pub(super) mirror: Mirror,
+    /// The directories and files that the project may refer to.
+    roots: BTreeSet<PathBuf>,
+}
+
+impl Source {
+    /// Reads the project. `special_networks` are the Docker networks of the hosts that the overlay cannot replace.
+    pub(crate) async fn read(
+        compose: &impl Compose,
+        args: &DeployArgs,
+        special_networks: &BTreeSet<String>,
+    ) -> Result<Self> {
+        let resolver = Resolver::new(compose, args).await?;
+        let (mut resolved, unset_variables) = resolver.resolve().await?;
+        let name = project_name(&resolved)?;
+        ensure!(
+            fields(&resolved["services"]).next().is_some(),
+            "the project has no services, or only such of profiles that --profile does not enable"
+        );
+
+        let mut inactive = resolver.resolve_all_profiles().await?;
+        if let Some(services) = inactive["services"].as_object_mut() {
+            services.retain(|service, _| resolved["services"].get(service).is_none());
+        }
+        document::remove_profiles(&mut resolved);
+        document::replace_links(&mut resolved);
+
+        let escaped = document::escape(&resolved);
+        let (override_file, notes) = cli_compose::isolate(&escaped, special_networks)?;
+        let document = match override_file {
+            Some(text) => resolver.merge(&escaped, text).await?,
+            None => resolved,
+        };
+
+        let names: Vec<String> = document::content_variables(&document).into_iter().collect();
+        let mut variables = BTreeMap::new();
+        if !names.is_empty() {
+            let queries: Vec<String> =
+                names.iter().map(|name| format!("${{{name}?a secret or config needs it}}")).collect();
+            variables.extend(names.into_iter().zip(resolver.interpolate(&queries).await?));
+        }
+
+        let Resolver { mirror, roots, .. } = resolver;
+        Ok(Self {
+            name,
+            document,
+            inactive,
+            variables,
+            unset_variables,
+            notes,
+            warnings: Vec::new(),
+            mirror,
+            roots,
+        })
+    }
+
+    /// Translates a path of the resolved project. Returns `None` if it belongs to the host.
+    pub(super) fn to_local(&self, path: &str) -> Result<Option<PathBuf>> {
+        self.mirror.to_local_within(path, &self.roots)
+    }
+
+    /// Returns the project `shop` in `directory`, from documents that are resolved already.
+    #[cfg(test)]
+    #[allow(clippy::unwrap_used, reason = "tests")]
+    pub(super) fn resolved(directory: PathBuf, document: Value, inactive: Value) -> Self {
+        Self {
+            name: "shop".parse().unwrap(),
+            document,
+            inactive,
+            variables: BTreeMap::new(),
+            unset_variables: BTreeSet::new(),
+            notes: Vec::new(),
+            warnings: Vec::new(),
+            roots: [directory.clone()].into(),
+            mirror: Mirror::new(directory),
+        }
+    }
+}
+
+/// Returns only the name of the project that the arguments select.
+pub(crate) async fn name(compose: &impl Compose, args: &DeployArgs) -> Result<Name> {
+    project_name(&Resolver::new(compose, args).await?.resolve().await?.0)
+}
+
+fn project_name(document: &Value) -> Result<Name> {
+    let name = document["name"].as_str().unwrap_or_default();
+    let parsed = name.parse::<Name>().ok().filter(|parsed| parsed.labels().count() == 1);
+    parsed.with_context(|| {
+        format!(
+            "the project's name, {}, is no DNS label: choose another with --project-name",
+            output::name(name)
+        )
+    })
+}
